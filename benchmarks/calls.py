@@ -29,7 +29,9 @@ import hiredis
 
 import raftkv
 from benchmarks.workload import OPERATIONS, SECTIONS, Command, Keys, LoadFailed, Workload
-from raftkv.engine.launcher import Environment, Launcher
+from raftkv.engine.engine import Engine, Resources
+from raftkv.engine.environment import Environment
+from raftkv.engine.node import Application, Node
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.transport.memory_network import MemoryNetwork
 from raftkv.replica.virtual_time import ThreadlessLoop, VirtualClock, VirtualLoop
@@ -186,18 +188,28 @@ async def start_node(
     def on_failure(error: BaseException) -> None:
         sys.exit(f"node {node_id} has failed: {error!r}")
 
-    launcher = Launcher(config, ServerSecrets(config), stack, on_failure=on_failure, environment=environment)
-    await launcher.enter_cluster(on_waiting=lambda _reason: None)
-    settings = ServerSettings(config)
-    parts = launcher.resources(settings)
-    server = Server(
-        settings,
-        parts,
-        backups=Backups(node_id, disks=parts.disks, clock=parts.clock, worker=parts.snapshots.outgoing),
-        shard_links=PeerLinks(parts.links, parts.loop),
-        request_stop=lambda: None,
+    server: Server
+
+    def make_engine(settings: Any, parts: Resources) -> Engine:
+        nonlocal server
+        server = Server(
+            settings,
+            parts,
+            backups=Backups(node_id, disks=parts.disks, clock=parts.clock, worker=parts.snapshots.outgoing),
+            shard_links=PeerLinks(parts.links, parts.loop),
+            request_stop=lambda: None,
+        )
+        return server.engine
+
+    application = Application(
+        make_settings=lambda _config: ServerSettings(config),
+        make_engine=make_engine,
+        on_failure=on_failure,
+        on_tick=lambda: server.on_tick(),
+        tick_due_ns=lambda: server.tick_due_ns(),
     )
-    launcher.start(server.engine, on_tick=server.on_tick, tick_due_ns=server.tick_due_ns)
+    node = await stack.enter_async_context(Node(config, ServerSecrets(config), environment, application))
+    await node.start()
     return server, meter
 
 

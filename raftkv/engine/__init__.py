@@ -1,6 +1,6 @@
 """A replicated, ordered row store. The Redis server and the library both build on it.
 
-Start with `launcher`, which takes a node from its data directory to a running `engine.Engine`. The engine's
+Start with `node`, which takes a node from its data directory to a running `engine.Engine`. The engine's
 center is `group`, one Raft group that orders writes and applies them to a `StateMachine`. Around it are
 `storage` (log and rows on disk), `transport` (connections to peers), `membership` (bootstrap, joining and
 changes), `snapshots`, `health` and `config`. `offline` works on the directory of a stopped node.

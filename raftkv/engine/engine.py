@@ -1,6 +1,6 @@
 """Builds and connects the components that every node has, whatever it replicates.
 
-`launcher` provides the real disks, sockets and threads. The tests pass in ones that are in memory.
+`node` provides the real disks, sockets and threads. The tests pass in ones that are in memory.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
+from raftkv import __version__
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import Clock
@@ -19,20 +20,23 @@ from raftkv.engine.group.flushes import Flushes
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.ticker import NOW_NS
+from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Reference
 from raftkv.engine.health.clock_skew import ClockSkewDetector
 from raftkv.engine.health.corruption_check import CorruptionCheck
 from raftkv.engine.health.disk_space import DiskSpaceMonitor
 from raftkv.engine.health.lost_state import LostStateDetector
 from raftkv.engine.health.monitor import HealthMonitor
+from raftkv.engine.health.quorum_loss import QuorumLossDetector
 from raftkv.engine.health.scrubber import Scrubber
 from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.membership import changes
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.membership.drain import Drain
+from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.snapshots.manager import SnapshotManager
-from raftkv.engine.status import Operation, Succeeded
+from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, Operation, Succeeded, suffrage_of
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.log.protocols import AnyGroupLog
@@ -40,10 +44,10 @@ from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.damage import DAMAGED_FILE
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
-from raftkv.engine.version import FIRST_CLUSTER_VERSION, encode_cluster_version
+from raftkv.engine.version import FIRST_CLUSTER_VERSION, encode_cluster_version, own_cluster_version
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import decode_membership
-from raftkv.raft.types import AppendEntries, EntryId, Heartbeat, HeartbeatReply, Message, RequestVote
+from raftkv.raft.types import NOBODY, AppendEntries, EntryId, Heartbeat, HeartbeatReply, Message, RequestVote
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +55,8 @@ _Work = Callable[[], None]
 
 #: The messages of an idle cluster. They do not end a rest.
 _HEARTBEATS: Final = frozenset({Heartbeat, HeartbeatReply})
+#: Clients are told of an unreachable replica for this long (redis cluster-node-timeout).
+_LISTED_SECONDS: Final = 15
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -167,6 +173,11 @@ class Engine:
             group=group, address_book=self.address_book, disks=disks, links=links
         )
         self._scrubber = Scrubber(disks, clock, loop)
+        self._starvation = StarvationDetector(group)
+        self._quorum_loss = QuorumLossDetector(group, config)
+        #: By member: for how many seconds it has been unreachable while this node had a leader.
+        self._missing_seconds: dict[int, int] = {}
+        self._started_ms = clock.wall_ms()
 
     def on_messages(self, _sender: int, messages: list[Message]) -> None:
         """Handle a peer's messages. Raises ProtocolError, HistoryDiverged, StorageFailure."""
@@ -200,6 +211,24 @@ class Engine:
         self.compactor.on_tick()
         self.corruption_check.on_tick()
         self._scrubber.on_tick()
+        self._starvation.on_tick()
+
+    def on_second(self) -> None:
+        """Check membership, draining, quorum loss, the cluster version and unreachable members."""
+        self.admission.on_tick()
+        self.drain.on_second()
+        if not (self.admission.is_removed or self.group.core.has_lost_state):
+            self._quorum_loss.on_second()
+        status = self.status()
+        raise_cluster_version(self.group, status)
+        # Members that stay unreachable are left out of the slot map, but only while there is a leader. After
+        # an error, a cluster client fetches the map and forgets all other addresses. If an outage shrank the
+        # map, the client would depend on the surviving node, even after the others are back.
+        self._missing_seconds = {
+            member.node_id: self._missing_seconds.get(member.node_id, 0) + 1
+            for member in status.members
+            if status.has_leader and not member.is_reachable
+        }
 
     def _check_damage(self) -> None:
         """Raise StateDamaged if damage was just found, and DataDirRefused if no other voter can heal it."""
@@ -219,6 +248,79 @@ class Engine:
         if self.snapshots.is_active:
             return NOW_NS
         return min(self.health.tick_due_ns, self.group.tick_due_ns(), self.corruption_check.tick_due_ns)
+
+    # -- status -----------------------------------------------------------------------------
+
+    @property
+    def summary(self) -> str:
+        """What this node does or waits for, in a few words."""
+        if self.group.core.has_lost_state:
+            return "has lost its state: replace it"
+        if self.disks.kv_store.damage:
+            return "has a damaged state: waiting for a snapshot"
+        return "removed from the cluster" if self.admission.is_removed else self._quorum_loss.summary
+
+    def status(self) -> NodeStatus:
+        """Return the state of this node, and what it knows about the other members."""
+        now_ns = self.group.clock.now_ns()
+        raft = self.group.core.status(now_ns)
+        followers = {peer.node_id: peer for peer in raft.peers}
+        damaged = self.snapshots.damaged_followers
+        transfers = self.snapshots.progress()
+        config = self.settings.config
+        membership = self.group.core.membership
+        replaced = {staged.node_id: staged.replaces for staged in membership.staged}
+        members = []
+        endpoints = self.links.peer_endpoints()
+        for member in self.address_book.members:
+            node_id = member.node_id
+            status = MemberStatus(node_id, member.host, member.port, member.peer_port, is_reachable=True)
+            status.peer_host = member.peer_host
+            status.suffrage = suffrage_of(membership, node_id)
+            status.ports = self.links.client_ports.get(node_id, NO_PORTS)
+            status.replaces = replaced.get(node_id, NOBODY)
+            status.snapshot = transfers.get(node_id)
+            status.is_damaged = node_id in damaged
+            status.has_other_data = node_id in self.corruption_check.differing
+            status.clock_error_ms = self.skew.errors_ms.get(node_id)
+            if node_id == config.node_id:
+                status.cluster_version = own_cluster_version(config.cluster_version_max)
+                status.release = __version__
+                status.memory = config.announced_memory
+                status.zone = config.announced_zone
+            else:
+                link = self.links.status(node_id)
+                status.is_reachable = link.is_connected
+                is_overdue = self._missing_seconds.get(node_id, 0) >= _LISTED_SECONDS
+                status.has_failed = is_overdue and raft.leader_id != NOBODY and not link.is_connected
+                status.connects_count = link.conn_oks
+                status.failed_connects_count = link.conn_errors
+            if (peer := endpoints.get(node_id)) is not None:
+                status.cluster_version = peer.cluster_version
+                status.release = peer.release
+                status.memory = peer.memory
+                status.zone = peer.zone
+            if (follower := followers.get(node_id)) is not None:
+                status.match_index = follower.match_index
+                status.heard_ms_ago = follower.heard_ms_ago
+                status.replication = follower.state
+            elif node_id == raft.leader_id:
+                status.heard_ms_ago = self.group.transitions.heard_ms_ago(node_id, now_ns)
+            members.append(status)
+        return NodeStatus(
+            cluster_id=self.admission.cluster_id,
+            node_id=config.node_id,
+            members=members,
+            raft=raft,
+            last_leader_id=raft.leader_id or self.group.transitions.last_leader_id,
+            started_ms=self._started_ms,
+            membership=membership,
+            cluster_version=self.group.machine.cluster_version,
+            cluster_secret=self.links.secret_use,
+            plain_links_count=self.links.plain_count,
+            time_lead_ms=self.skew.lead_ms,
+            is_membership_committed=self.group.core.committed_membership == membership,
+        )
 
     # -- changes of the cluster, which only the leader can make ------------------------------
 

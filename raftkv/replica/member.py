@@ -19,11 +19,12 @@ from typing import Any, ClassVar, Final, Self, TypeVar
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Resources
+from raftkv.engine.environment import Environment
 from raftkv.engine.group.proposals import NoSpace
-from raftkv.engine.group.ticker import Interval
-from raftkv.engine.launcher import Environment, Launcher
+from raftkv.engine.group.ticker import NEVER_NS
+from raftkv.engine.node import Application, Node
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
-from raftkv.engine.storage.errors import LogCorrupted, RestartNeeded
+from raftkv.engine.storage.errors import RestartNeeded
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage
 from raftkv.engine.storage.log.sqlite import SqliteLog
@@ -193,7 +194,7 @@ class ClusterMember(ABC):
             return
         try:
             if self._is_started and self._end is None:
-                await self._launcher.hand_over(self._engine.group)
+                await self._node.prepare_to_stop()
         finally:
             self._stop("the replica has stopped")
             await asyncio.shield(self._task)
@@ -231,34 +232,31 @@ class ClusterMember(ABC):
             path = directory / self._KIND
             self._config = replace(self._config, data_dir=str(path))
             self._secrets = Secrets(self._config, purpose=self._KIND)
-            stack.callback(asyncio.create_task(self._secrets.watch()).cancel)
-            self._launcher = launcher = Launcher(
-                self._config,
-                self._secrets,
-                stack,
+            application = Application(
+                make_engine=self._make_engine,
                 on_failure=lambda error: self._loop.call_soon_threadsafe(self._fail, error),
-                environment=self._environment,
+                on_waiting=lambda _reason: self._is_listening.set(),
+                on_tick=self._on_tick,
+                tick_due_ns=self._tick_due_ns,
             )
-            await launcher.enter_cluster(on_waiting=lambda _reason: self._is_listening.set())
-            settings = RuntimeSettings(launcher.config)
-            resources = launcher.resources(settings)
-            machine = self._make_machine(resources)
-            try:
-                self._engine = Engine(settings, resources, machine, lambda _group: machine)
-            except LogCorrupted as damage:
-                raise launcher.note_failure(damage) from None
-            resources.links.accept_callers(lambda: RpcServer(self._config.command_bytes_max, self._serve))
-            self._second = Interval(resources.clock, 1)
-            self._is_started = True
-            if unlisted := self._engine.address_book.unlisted_voters():
-                log.warning(
-                    "add %s to members: if all listed replicas lose their data, they form a second cluster",
-                    ", ".join(each.address for each in unlisted),
-                )
-            launcher.start(self._engine, on_tick=self._on_tick, tick_due_ns=self._tick_due_ns)
+            self._node = Node(self._config, self._secrets, self._environment, application)
+            await stack.enter_async_context(self._node)
+            await self._node.start()
             self._is_listening.set()
         except Exception as error:  # noqa: BLE001 - the callers get it as the cause of Stopped
             self._fail(error)
+
+    def _make_engine(self, settings: RuntimeSettings, resources: Resources) -> Engine:
+        machine = self._make_machine(resources)
+        self._engine = Engine(settings, resources, machine, lambda _group: machine)
+        resources.links.accept_callers(lambda: RpcServer(self._config.command_bytes_max, self._serve))
+        self._is_started = True
+        if unlisted := self._engine.address_book.unlisted_voters():
+            log.warning(
+                "add %s to members: if all listed replicas lose their data, they form a second cluster",
+                ", ".join(each.address for each in unlisted),
+            )
+        return self._engine
 
     def _fail(self, error: BaseException) -> None:
         if isinstance(error, RestartNeeded) and self._directory is not None:  # a log in memory would be lost
@@ -277,7 +275,7 @@ class ClusterMember(ABC):
             return
         log.error("the replica starts again: %s", damage)
         if self._is_started:
-            self._launcher.loop.is_running = False
+            self._node.loop.is_running = False
         self._is_started = False
         for future in self._writes.values():
             _resolve(future, error_reply(OutcomeUnknown(DAMAGED_TEXT)))
@@ -293,7 +291,7 @@ class ClusterMember(ABC):
         """Refuse all calls from now on, including those that wait."""
         self._end = self._end or reason
         if self._is_started:
-            self._launcher.loop.is_running = False
+            self._node.loop.is_running = False
         futures: list[asyncio.Future[Any]] = [*self._writes.values(), *self._waits]
         for future in futures:
             if not future.done():
@@ -321,13 +319,10 @@ class ClusterMember(ABC):
                 raise self._stopped()
 
     def _tick_due_ns(self) -> int:
-        return self._engine.tick_due_ns()
+        return NEVER_NS
 
     def _on_tick(self) -> None:
         engine = self._engine
-        engine.on_tick()
-        if self._second.maybe_advance():
-            engine.admission.on_tick()
         if self._listeners:
             self._publish_events()
         for future, is_done in self._waits.items():

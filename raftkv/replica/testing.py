@@ -25,7 +25,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, Generic, TypeVar
 
-from raftkv.engine.launcher import TICK_SECONDS
+from raftkv.engine.node import TICK_SECONDS
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.transport.memory_network import MemoryNetwork
 from raftkv.replica.client import Client

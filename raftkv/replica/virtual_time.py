@@ -11,8 +11,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from raftkv.engine.environment import Environment, GuardedLoop
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.launcher import Environment, GuardedLoop
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.storage.log.pluggable import BufferedLog
 from raftkv.engine.storage.state.store import KvStore, state_options

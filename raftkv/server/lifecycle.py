@@ -1,56 +1,37 @@
-"""Runs one node from start to stop: starts the engine, handles signals, and listens for clients.
+"""Runs a Redis server on an engine `Node`: builds the `Server`, opens the client ports, and stops both.
 
-A bug or a failed disk ends the process at once, because the node could no longer guarantee its answers.
-After damage that it can repair, the process starts itself again.
+Nothing here affects the whole process, so a simulation can run many servers. `main` adds that part.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import signal
-import socket
-import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, closing
-from functools import partial
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.health.busy import WatchdogSetup
-from raftkv.engine.health.clock_drift import ClockBroken
-from raftkv.engine.health.watchdog import Watchdog
-from raftkv.engine.launcher import Environment, Launcher
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.engine import Engine, Resources
+from raftkv.engine.environment import Environment
+from raftkv.engine.node import Application, Node
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.storage.directory import TRAFFIC
-from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, RestartNeeded, StateDamaged
-from raftkv.engine.storage.row_store import RowStoreFailure
-from raftkv.engine.storage.threads import log_before_exit
-from raftkv.engine.transport.acceptor import bind_socket
-from raftkv.engine.transport.network import TcpNetwork
-from raftkv.engine.version import UnknownClusterVersion
-from raftkv.raft.types import HistoryDiverged
-from raftkv.server.allocator import Allocator
+from raftkv.engine.transport.acceptor import BoundPort
 from raftkv.server.core.clients.listener import room_for_clients
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
-from raftkv.server.monitoring.logs import LogOutput
 from raftkv.server.monitoring.reporter import Reporter, SampleFile
 from raftkv.server.server import Server
 from raftkv.server.sharding.links import PeerLinks
-from raftkv.server.systemd import Notifier
 from raftkv.server.waiting import WaitingPorts
 
 log = logging.getLogger(__name__)
-
-#: Nanoseconds between two checks whether the watchdog needs other secrets or peers.
-_SETUP_NS: Final = 100_000_000
-#: Replaces `_SETUP_NS` while the node is idle.
-_IDLE_SETUP_NS: Final = 1_000_000_000
 
 _CLIENT_PORT_KEYS: Final = (
     *("port", "standalone_port", "sentinel_port"),
@@ -62,35 +43,37 @@ ServeHttp = Callable[["RunningNode"], AbstractAsyncContextManager[None]]
 
 
 class RunningNode:
-    """Runs one node in this process, from recovery to shutdown. Call `run` only once."""
+    """Runs one server, from recovery to shutdown. Call `run` only once."""
+
+    #: Set once the node is a member of its cluster.
+    _server: Server
 
     def __init__(
-        self, config: ServerConfig, output: LogOutput, config_path: Path | None, watchdog: Watchdog
+        self,
+        config: ServerConfig,
+        environment: Environment,
+        on_failure: Callable[[BaseException], object],
+        config_path: Path | None = None,
     ) -> None:
-        self._config = config
-        self._output = output
-        # Absolute, so that it doesn't depend on the working directory.
-        self._config_path = None if config_path is None else config_path.absolute()
+        """`on_failure` is that of `Application`. `config_path` is the file that CONFIG REWRITE writes."""
+        #: The settings at the start.
+        self.config = config
+        self.environment = environment
         self.secrets = ServerSecrets(config)
-        self.network = TcpNetwork()
-        self._stop = asyncio.Event()
-        #: None before the node takes part in its cluster, and once it is being closed.
+        #: None before the node accepts clients, and once it is being closed.
         self.server: Server | None = None
         self.reports: Reporter | None = None
-        self._watchdog = watchdog
-        self._allocator = Allocator(config.memory)
-        self._notifier = Notifier()
-        #: When the watchdog's setup was last checked.
-        self._setup_ns = 0
+        self._on_failure = on_failure
+        # Absolute, so that it doesn't depend on the working directory.
+        self._config_path = None if config_path is None else config_path.absolute()
+        self._stop = asyncio.Event()
+        self._stack = AsyncExitStack()
+        self._ports: dict[int, BoundPort] = {}
+        self._waiting_ports = WaitingPorts(config, self.secrets, self._ports)
 
-    @property
-    def config(self) -> ServerConfig:
-        """The settings at the start."""
-        return self._config
-
-    async def run(self, serve_http: ServeHttp | None = None) -> int:
-        """Serve until SIGTERM or SIGINT. Raises DataDirRefused, StorageFailure, OSError."""
-        config = self._config
+    async def run(self, serve_http: ServeHttp | None = None) -> None:
+        """Serve until `stop`. Raises DataDirRefused, StorageFailure, RestartNeeded, OSError."""
+        config = self.config
         log.info(
             "raftkv %s starts, data in %s",
             __version__,
@@ -99,102 +82,55 @@ class RunningNode:
         )
         if config.bind_warning:
             log.warning("%s", config.bind_warning)
-        loop = asyncio.get_running_loop()
-        for signal_number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(signal_number, self._stop.set)
-        loop.add_signal_handler(signal.SIGHUP, self.secrets.read_again)
-        async with AsyncExitStack() as stack:
-            stack.callback(asyncio.create_task(self.secrets.watch()).cancel)
-            await self._serve(stack, serve_http)
+        if self.environment.durability_warning:
+            log.warning("%s", self.environment.durability_warning, extra={"event": "not_durable"})
+        application = Application(
+            make_settings=self._make_settings,
+            make_engine=self._make_engine,
+            on_failure=self._on_failure,
+            on_waiting=self._on_waiting,
+            before_tick=self._before_tick,
+            on_tick=lambda: self._server.on_tick(),
+            on_second=self._on_second,
+            tick_due_ns=lambda: self._server.tick_due_ns(),
+            on_pubsub=lambda sender, body: self._server.pubsub.on_frame(sender, body),
+        )
+        node = Node(config, self.secrets, self.environment, application)
+        async with self._stack:
+            if await self._unless_stopped(self._start(node, serve_http)):
+                await self._stop.wait()
+                self._server.is_stopping = True
+                await node.prepare_to_stop()
+                self.server = self.reports = None
         log.info("stopped", extra={"event": "stop"})
-        return 0
 
-    async def _serve(self, stack: AsyncExitStack, serve_http: ServeHttp | None) -> None:
-        if serve_http and not await self._unless_stopped(stack.enter_async_context(serve_http(self))):
-            return
-        environment = Environment(network=self.network)
-        if environment.durability_warning:
-            log.warning("%s", environment.durability_warning, extra={"event": "not_durable"})
-        on_failure = partial(self._on_failure, asyncio.get_running_loop())
-        launcher = Launcher(self._config, self.secrets, stack, on_failure=on_failure, environment=environment)
-        sockets: dict[int, socket.socket] = {}
+    def stop(self) -> None:
+        """Begin a graceful shutdown, at whose end `run` returns."""
+        self._stop.set()
 
-        async def enter() -> None:
-            for key in _CLIENT_PORT_KEYS:
-                if port := getattr(self._config, key):
-                    bound = await bind_socket(
-                        self.network.resolver, self._config.bind, port, f"bind and {key}"
-                    )
-                    sockets[port] = stack.enter_context(closing(bound))
-            ports = WaitingPorts(self._config, self.secrets, sockets)
-
-            def on_waiting(reason: str) -> None:
-                self._notifier.ready(reason)  # the other members may only be started once this one is ready
-                ports.on_waiting(reason)
-
-            async with aclosing(ports):
-                await launcher.enter_cluster(on_waiting=on_waiting)
-
-        if not await self._unless_stopped(enter()):
-            return
-        self._output.formatter.node_id = launcher.config.node_id
-        assert isinstance(launcher.config, ServerConfig), "only the node's id has changed"
-        config = self.secrets.with_password(launcher.config)
-        settings = ServerSettings(
-            config,
-            path=self._config_path,
-            room_for_clients=room_for_clients,
-            prepare_tls=self.secrets.prepare_tls,
-        )
-        self.secrets.follow(settings)
-        settings.watchers.append(self._output.adopt)
-        resources = launcher.resources(settings)
-        backups = Backups(
-            config.node_id, disks=resources.disks, clock=resources.clock, worker=resources.snapshots.outgoing
-        )
-        shard_links = PeerLinks(resources.links, resources.loop)
-        stack.push_async_callback(shard_links.close)
-        try:
-            server = Server(
-                settings,
-                resources,
-                backups=backups,
-                shard_links=shard_links,
-                request_stop=self._stop.set,
-                secrets=self.secrets,
-            )
-        except LogCorrupted as damage:
-            raise launcher.note_failure(damage) from None
-        group = server.engine.group
-        group.add_transition_listener(lambda: self._show_progress(server, server.clock.now_ns()))
-        group.ticker.add_listener(partial(self._show_progress, server))
-        settings.watchers.append(lambda _config: self._update_watchdog(server))
-        self._output.set_shard(server.shards.number)
-        server.shards.add_listener(lambda: self._output.set_shard(server.shards.number))
-        server.scripts.engine.add_listener(self._watchdog.on_script)
-        launcher.start(
-            server.engine,
-            on_tick=lambda: self._on_tick(server),
-            tick_due_ns=server.tick_due_ns,
-            on_pubsub=server.pubsub.on_frame,
-        )
-        stack.callback(self._watchdog.close)  # closing the node may take longer than its limit
+    async def _start(self, node: Node, serve_http: ServeHttp | None) -> None:
+        config = self.config
+        stack = self._stack
+        if serve_http:
+            await stack.enter_async_context(serve_http(self))
+        await stack.enter_async_context(node)
+        for key in _CLIENT_PORT_KEYS:
+            if port := getattr(config, key):
+                bound = await self.environment.bind_port(config.bind, port, f"bind and {key}")
+                self._ports[port] = stack.enter_context(closing(bound))
+        async with aclosing(self._waiting_ports):
+            await node.start()
+        server = self._server
         stack.push_async_callback(server.clients.close)
-        for port, bound in sockets.items():
+        for port, bound in self._ports.items():
             await self._listen(server, port, bound)
         self.server = server
-        samples = SampleFile(resources.disks.data_dir.path / TRAFFIC, resources.snapshots.outgoing)
+        samples = SampleFile(node.engine.disks.data_dir.path / TRAFFIC, node.engine.snapshots.outgoing)
         self.reports = Reporter(server.probe, samples if config.http_port else None)
-        self._notifier.ready(server.summary)
-        await self._stop.wait()
-        self._notifier.stopping()
-        server.is_stopping = True
-        await launcher.hand_over(group)
-        self.server = self.reports = None
 
-    async def _listen(self, server: Server, port: int, bound: socket.socket) -> None:
-        """Accept clients on the socket `bound`. `port` decides the kind of client, and the use of TLS."""
-        config = self._config
+    async def _listen(self, server: Server, port: int, bound: BoundPort) -> None:
+        """Accept clients on `bound`. `port` decides the kind of client, and the use of TLS."""
+        config = self.config
         is_standalone = port in (config.standalone_port, config.tls_standalone_port)
         is_tls = port in (config.tls_port, config.tls_standalone_port, config.tls_sentinel_port)
         sentinel = server.sentinels.get(port)
@@ -208,76 +144,57 @@ class RunningNode:
         clients = "TLS " * is_tls + kind
         log.info("accepting %s at %s", clients, join_address(config.bind, port))
 
-    async def _unless_stopped(self, step: Coroutine[None, None, None]) -> bool:
-        """Run a step of the start that may wait for long. Return False if the node is told to stop first."""
-        task = asyncio.create_task(step)
+    async def _unless_stopped(self, startup: Coroutine[None, None, None]) -> bool:
+        """Run the startup, which may wait for long. Return False if the node is told to stop first."""
+        task = asyncio.create_task(startup)
         stopped = asyncio.create_task(self._stop.wait())
         await asyncio.wait((task, stopped), return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
         if not task.done():
-            self._notifier.stopping()
             task.cancel()
             await asyncio.wait([task])
             return False
         task.result()
         return True
 
-    def _on_failure(self, loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
-        """Handle an engine failure, on any thread: restart the process if that repairs it, else exit."""
-        if not isinstance(error, RestartNeeded) or self._stop.is_set():
-            _die(error)
-        loop.call_soon_threadsafe(start_again, error, self._watchdog)
+    # -- the node's callbacks; see `Application` --------------------------------------------
 
-    def _on_tick(self, server: Server) -> None:
-        now_ns = server.clock.now_ns()
-        interval_ns = _IDLE_SETUP_NS if server.engine.group.ticker.rested_ns else _SETUP_NS
-        if now_ns - self._setup_ns >= interval_ns:
-            self._setup_ns = now_ns
-            self._update_watchdog(server)
-        self._show_progress(server, now_ns)
-        if server.observer.on_tick():
-            server.on_second()
-            self._allocator.on_second()
-            if self.reports is not None:
-                self.reports.on_second()
-            self._notifier.ready(server.summary)
-        server.on_tick()
-
-    def _update_watchdog(self, server: Server) -> None:
-        secrets = self.secrets
-        targets = server.engine.links.busy_targets()
-        self._watchdog.update(
-            WatchdogSetup(server.settings.config, secrets.for_peers, secrets.loads_count, targets)
+    def _make_settings(self, config: EngineConfig) -> ServerSettings:
+        assert isinstance(config, ServerConfig), "only the node's id has changed"
+        settings = ServerSettings(
+            self.secrets.with_password(config),
+            path=self._config_path,
+            room_for_clients=room_for_clients,
+            prepare_tls=self.secrets.prepare_tls,
         )
+        self.secrets.follow(settings)
+        return settings
 
-    def _show_progress(self, server: Server, due_ns: int) -> None:
-        core = server.engine.group.core
-        self._watchdog.on_tick(due_ns, core.current_term, core.leader_id)
-
-
-def start_again(reason: RestartNeeded, watchdog: Watchdog) -> NoReturn:
-    """Restart the node by `exec` of the same command line, so that the start repairs its data.
-
-    For the data and the clients this is like a crash. The process id stays, so no supervisor is needed.
-    """
-    if isinstance(reason, StateDamaged):
-        log_before_exit(log.error, "the node starts again: %s", reason, extra={"event": "state_damaged"})
-    else:
-        log_before_exit(log.warning, "the node starts again: %s", reason)
-    try:
-        watchdog.close()
-        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
-    except OSError as failure:
-        _die(failure)
-
-
-def _die(error: BaseException) -> NoReturn:
-    """Exit at once, from any thread, without sending anything more. The files on disk stay consistent."""
-    is_about_data = isinstance(error, RowStoreFailure | DataDirRefused | RestartNeeded | HistoryDiverged)
-    if is_about_data or isinstance(error, ClockBroken | UnknownClusterVersion):
-        log_before_exit(log.critical, "the node stops: %s", error, extra={"event": "fatal"})
-    else:
-        log_before_exit(
-            log.critical, "the node stops because of a bug", exc_info=error, extra={"event": "fatal"}
+    def _make_engine(self, settings: RuntimeSettings, resources: Resources) -> Engine:
+        assert isinstance(settings, ServerSettings), "they come from `_make_settings`"
+        node_id = settings.config.node_id
+        backups = Backups(
+            node_id, disks=resources.disks, clock=resources.clock, worker=resources.snapshots.outgoing
         )
-    os._exit(1)
+        shard_links = PeerLinks(resources.links, resources.loop)
+        self._stack.push_async_callback(shard_links.close)
+        self._server = Server(
+            settings,
+            resources,
+            backups=backups,
+            shard_links=shard_links,
+            request_stop=self.stop,
+            secrets=self.secrets,
+        )
+        return self._server.engine
+
+    def _on_waiting(self, reason: str) -> None:
+        self._waiting_ports.on_waiting(reason)
+
+    def _before_tick(self) -> None:
+        self._server.observer.on_tick()
+
+    def _on_second(self) -> None:
+        self._server.on_second()
+        if self.reports is not None:
+            self.reports.on_second()

@@ -1,4 +1,8 @@
-"""Runs one node in this process: sets up logging, event loop and watchdog, and returns the exit code."""
+"""Runs one server as a process: sets up logging, signals and the watchdog, and returns the exit code.
+
+A bug or a failed disk ends the process at once, because the node could no longer guarantee its answers.
+After corruption that it can repair, the process starts itself again.
+"""
 
 from __future__ import annotations
 
@@ -6,25 +10,48 @@ import asyncio
 import gc
 import logging
 import os
+import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import Final, NoReturn
 
 import uvloop
 
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.engine import Engine, Resources
+from raftkv.engine.environment import Environment
+from raftkv.engine.health.busy import WatchdogSetup
+from raftkv.engine.health.clock_drift import ClockBroken
 from raftkv.engine.health.watchdog import Watchdog
-from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded, StorageFailure
+from raftkv.engine.node import Node
+from raftkv.engine.storage.errors import (
+    DataDirRefused,
+    RestartNeeded,
+    StateDamaged,
+    StorageFailure,
+)
 from raftkv.engine.storage.rocks import is_damage
-from raftkv.engine.storage.threads import SWITCH_INTERVAL_SECONDS
+from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.engine.storage.threads import SWITCH_INTERVAL_SECONDS, log_before_exit
 from raftkv.engine.system import exit_with_parent
+from raftkv.engine.version import UnknownClusterVersion
+from raftkv.raft.types import HistoryDiverged
+from raftkv.server.allocator import Allocator
 from raftkv.server.core.clients.listener import room_for_clients
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import foreign_variables, kubernetes_variables
-from raftkv.server.lifecycle import RunningNode, ServeHttp, start_again
+from raftkv.server.lifecycle import RunningNode, ServeHttp
 from raftkv.server.monitoring.logs import LogOutput
 from raftkv.server.server import load_commands
+from raftkv.server.systemd import Notifier
 
 log = logging.getLogger(__name__)
+
+#: Nanoseconds between two checks whether the watchdog needs other secrets or peers.
+_SETUP_NS: Final = 100_000_000
+#: Replaces `_SETUP_NS` while the node is idle.
+_IDLE_SETUP_NS: Final = 1_000_000_000
 
 #: No full collections: with 600,000 keys in the cache each one stopped the loop for 0.17 s. Objects that are
 #: freed in cycles here (connections, tasks) are young, and cached ones don't refer back. While keys are
@@ -58,11 +85,16 @@ def run_node(
     load_commands(config)  # refuse a bad module now, and not only once the cluster is formed
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     gc.set_threshold(*_GC_THRESHOLDS)
+
+    async def serve() -> None:
+        await _NodeProcess(config, config_path, output, watchdog).run(serve_http)
+
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(RunningNode(config, output, config_path, watchdog).run(serve_http))
+            runner.run(serve())
+        return 0
     except RestartNeeded as reason:
-        start_again(reason, watchdog)
+        _start_again(reason, watchdog)
     except (StorageFailure, DataDirRefused) as failure:
         log.critical("stopped: %s", failure, extra={"event": "fatal"})
         if advice := advice_on(failure, config):
@@ -70,6 +102,109 @@ def run_node(
     except OSError as failure:
         log.critical("can't start: %s", failure, extra={"event": "fatal"})
     return 1
+
+
+class _NodeProcess(RunningNode):
+    """Connects a server to its process: signals, log output, watchdog, allocator and systemd."""
+
+    def __init__(
+        self, config: ServerConfig, config_path: Path | None, output: LogOutput, watchdog: Watchdog
+    ) -> None:
+        super().__init__(config, Environment(), self._exit_or_restart, config_path)
+        self._output = output
+        self._watchdog = watchdog
+        self._allocator = Allocator(config.memory)
+        self._notifier = Notifier()
+        #: When the watchdog's setup was last checked.
+        self._setup_ns = 0
+        self._loop = asyncio.get_running_loop()
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            self._loop.add_signal_handler(signal_number, self.stop)
+        self._loop.add_signal_handler(signal.SIGHUP, self.secrets.read_again)
+
+    def stop(self) -> None:
+        self._notifier.stopping()
+        super().stop()
+
+    async def _start(self, node: Node, serve_http: ServeHttp | None) -> None:
+        await super()._start(node, serve_http)
+        self._notifier.ready(node.engine.summary)
+
+    def _make_engine(self, settings: RuntimeSettings, resources: Resources) -> Engine:
+        self._output.formatter.node_id = settings.config.node_id
+        settings.watchers.append(self._output.adopt)
+        engine = super()._make_engine(settings, resources)
+        server = self._server
+        self._output.set_shard(server.shards.number)
+        server.shards.add_listener(lambda: self._output.set_shard(server.shards.number))
+        engine.group.add_transition_listener(lambda: self._show_progress(server.clock.now_ns()))
+        engine.group.ticker.add_listener(self._show_progress)
+        settings.watchers.append(lambda _config: self._update_watchdog())
+        server.scripts.engine.add_listener(self._watchdog.on_script)
+        self._stack.callback(self._watchdog.close)  # closing the node may take longer than its limit
+        return engine
+
+    def _on_waiting(self, reason: str) -> None:
+        self._notifier.ready(reason)  # the other members may only be started once this one is ready
+        super()._on_waiting(reason)
+
+    def _before_tick(self) -> None:
+        now_ns = self._server.clock.now_ns()
+        interval_ns = _IDLE_SETUP_NS if self._server.engine.group.ticker.rested_ns else _SETUP_NS
+        if now_ns - self._setup_ns >= interval_ns:
+            self._setup_ns = now_ns
+            self._update_watchdog()
+        self._show_progress(now_ns)
+        super()._before_tick()
+
+    def _on_second(self) -> None:
+        super()._on_second()
+        self._allocator.on_second()
+        self._notifier.ready(self._server.engine.summary)
+
+    def _update_watchdog(self) -> None:
+        secrets = self.secrets
+        config = self._server.settings.config
+        targets = self._server.engine.links.busy_targets()
+        self._watchdog.update(WatchdogSetup(config, secrets.for_peers, secrets.loads_count, targets))
+
+    def _show_progress(self, due_ns: int) -> None:
+        core = self._server.engine.group.core
+        self._watchdog.on_tick(due_ns, core.current_term, core.leader_id)
+
+    def _exit_or_restart(self, error: BaseException) -> None:
+        """Handle an engine failure, on any thread: restart the process if that repairs it, else exit."""
+        if not isinstance(error, RestartNeeded) or self._stop.is_set():
+            _die(error)
+        self._loop.call_soon_threadsafe(_start_again, error, self._watchdog)
+
+
+def _start_again(reason: RestartNeeded, watchdog: Watchdog) -> NoReturn:
+    """Restart the node by `exec` of the same command line, so that the start repairs its data.
+
+    For the data and the clients this is like a crash. The process id stays, so no supervisor is needed.
+    """
+    if isinstance(reason, StateDamaged):
+        log_before_exit(log.error, "the node starts again: %s", reason, extra={"event": "state_damaged"})
+    else:
+        log_before_exit(log.warning, "the node starts again: %s", reason)
+    try:
+        watchdog.close()
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+    except OSError as failure:
+        _die(failure)
+
+
+def _die(error: BaseException) -> NoReturn:
+    """Exit at once, from any thread, without sending anything more. The files on disk stay consistent."""
+    is_about_data = isinstance(error, RowStoreFailure | DataDirRefused | RestartNeeded | HistoryDiverged)
+    if is_about_data or isinstance(error, ClockBroken | UnknownClusterVersion):
+        log_before_exit(log.critical, "the node stops: %s", error, extra={"event": "fatal"})
+    else:
+        log_before_exit(
+            log.critical, "the node stops because of a bug", exc_info=error, extra={"event": "fatal"}
+        )
+    os._exit(1)
 
 
 def _config_that_fits(config: ServerConfig) -> ServerConfig:

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import socket
 from typing import Final, cast
 
 from raftkv.engine.config.settings import is_loopback
 from raftkv.engine.status import WAITING_PREFIX
-from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
+from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, BoundPort
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.resp.parser import GuardedParser, RequestLimits
@@ -26,15 +25,13 @@ _ANSWERED: Final = ((b"RAFT", b"INFO"), (b"RAFT", b"DRAIN"))
 
 
 class WaitingPorts:
-    """Listens on the cluster ports during a long wait. The server takes the sockets over after `aclose`."""
+    """Listens on the cluster ports during a long wait. The server takes them over after `aclose`."""
 
-    def __init__(
-        self, config: ServerConfig, secrets: ServerSecrets, sockets: dict[int, socket.socket]
-    ) -> None:
-        """`sockets` has the bound socket of each port for clients."""
+    def __init__(self, config: ServerConfig, secrets: ServerSecrets, ports: dict[int, BoundPort]) -> None:
+        """`ports` has the ports for clients, by number."""
         self._config = config
         self._secrets = secrets
-        self._sockets = sockets
+        self._ports = ports
         self._reason = ""
         self._opening_time = asyncio.get_running_loop().time() + _DELAY_SECONDS
         self._acceptors: list[Acceptor] = []
@@ -50,11 +47,11 @@ class WaitingPorts:
 
     def _listen(self, port: int) -> None:
         is_tls = port == self._config.tls_port
-        acceptor = Acceptor(
-            self._sockets[port].dup(),
+        acceptor = self._ports[port].listen(
             lambda: _Connection(self),
             lambda: self._secrets.certificates.clients if is_tls else None,
             AcceptLimits(),
+            is_temporary=True,
         )
         self._acceptors.append(acceptor)
 

@@ -239,5 +239,5 @@ def test_nodes_that_drain_and_restart_at_random_keep_a_majority(count: int, seed
         cluster.run(30)
         for each in cluster.nodes.values():
             if step % 5 == 0 and not each.is_stopped:
-                each.server.on_second()
+                each.on_second()
     assert restarts_count >= 5

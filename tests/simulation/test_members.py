@@ -228,7 +228,7 @@ async def test_an_empty_node_waits_while_two_clusters_answer(machines: Machines)
 
 async def test_a_restored_directory_joins_no_existing_cluster(machines: Machines) -> None:
     await machines.start("b", "ab")
-    data_dir = machines.running["b"]._launcher._data_dir
+    data_dir = machines.running["b"]._node._data_dir
     data_dir.save_identity(replace(machines.identity("b"), restored=bytes(16)))
     await machines.start("b", "ab")
     await machines.form("a")

@@ -133,7 +133,7 @@ async def test_a_leader_that_meets_damage_is_replaced_and_its_watchers_go_on(sim
     cluster, (leader, other, _) = await started(simulation)
     counts = cluster[leader].watch(lambda counter: counter.count)
     assert await anext(counts) == 1
-    cluster[leader]._launcher.loop.run(meet_damage)
+    cluster[leader]._node.loop.run(meet_damage)
     await repaired(cluster, leader, leader)
     await cluster[other].apply(Counter.add)
     assert await anext(counts) == 2
@@ -166,7 +166,7 @@ async def test_a_storage_that_keeps_the_old_log_gets_no_new_id_to_run_with(
         patch.setattr(cluster, "_open_log", lambda number, _is_new: cluster._logs[number])
         patch.setattr(cluster, "_on_end", lambda *_: None)
         await cluster.restart(victim)
-        cluster[victim]._launcher.loop.run(meet_damage)
+        cluster[victim]._node.loop.run(meet_damage)
         with pytest.raises(Stopped, match="its old log is stored elsewhere"):
             await cluster[victim].serve_forever()
         await asyncio.sleep(1)
@@ -447,6 +447,6 @@ class Tape:
 async def test_a_repair_applies_no_command_twice(simulation: Simulation) -> None:
     cluster = await simulation.start_bytes(Tape, log_tail_bytes=1 << 20)
     await cluster[1].propose(b"x")
-    cluster[1]._launcher.loop.run(meet_damage)
+    cluster[1]._node.loop.run(meet_damage)
     await repaired(cluster, 1, 1)
     assert cluster[1]._state_machine.snapshot() == b"x", "commands are applied twice"

@@ -20,9 +20,10 @@ from raftkv.cli.archive.history import Target
 from raftkv.cli.client import CliFailure
 from raftkv.cli.restore.main import restore_node
 from raftkv.cli.restore.moments import choose_moment, is_new_shard
-from raftkv.engine.launcher import Environment, make_transport
+from raftkv.engine.environment import Environment
 from raftkv.engine.membership.bootstrap import Survey, agree_on_restore
 from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
+from raftkv.engine.node import make_transport
 from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.storage.directory import DataDir, Identity, may_be_restored_into
 from raftkv.server.core.config.secrets import ServerSecrets

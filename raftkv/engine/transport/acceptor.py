@@ -48,10 +48,10 @@ class AcceptLimits:
     grace_s: float = 1.0
 
 
-async def bind_socket(
+async def bind_port(
     resolver: Resolver, host: str, port: int, settings: str = "bind and port", *, users: str = "clients"
-) -> socket.socket:
-    """Return a bound socket that does not listen yet, so that a node whose port is in use stops early.
+) -> BoundPort:
+    """Reserve a port without listening yet, so that a node whose port is in use stops early.
 
     Raises an OSError that names the address, the `settings` that it comes from, and the port's `users`.
     """
@@ -71,7 +71,30 @@ async def bind_socket(
         raise OSError(
             error.errno or errno.EADDRNOTAVAIL, f"{reason}; check the settings {settings}"
         ) from None
-    return bound
+    return BoundPort(bound)
+
+
+class BoundPort:
+    """A reserved port. Connections to it are refused until `listen`."""
+
+    def __init__(self, bound: socket.socket) -> None:
+        self.socket = bound
+
+    def listen(
+        self,
+        make_protocol: Callable[[], asyncio.Protocol],
+        current_context: Callable[[], ssl.SSLContext | None],
+        limits: AcceptLimits,
+        *,
+        is_temporary: bool = False,
+    ) -> Acceptor:
+        """Return an acceptor. Closing it releases the port, unless it `is_temporary`. Raises OSError."""
+        bound = self.socket.dup() if is_temporary else self.socket
+        return Acceptor(bound, make_protocol, current_context, limits)
+
+    def close(self) -> None:
+        """Release the port."""
+        self.socket.close()
 
 
 class Acceptor:

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 from urllib.parse import quote, unquote
 
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.transport.acceptor import bind_socket
+from raftkv.engine.transport.acceptor import bind_port
 from raftkv.engine.transport.frames import CHUNK_BYTES_MAX
 from raftkv.engine.transport.handshake import Address, check_addresses, printable_reason
 from raftkv.engine.transport.network import Context, MakeProtocol, OpenPort
@@ -101,8 +101,9 @@ class GrpcNetwork:
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
         """Start a gRPC server, and give each stream to a new protocol; see `Network`. Raises OSError."""
         # gRPC doesn't say why it can't listen, so try it first.
-        with await bind_socket(self.resolver, *address, "bind and peer_port", users="other nodes") as bound:
-            target = join_address(bound.getsockname()[0], address[1])
+        bound = await bind_port(self.resolver, *address, "bind and peer_port", users="other nodes")
+        with bound.socket:
+            target = join_address(bound.socket.getsockname()[0], address[1])
         port = _GrpcPort(self._grpc_loop, make_protocol, context)
         await _run_on(self._grpc_loop, port.open, target)
         return port

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol
 
-from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
+from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_port
 from raftkv.engine.transport.certificates import PeerTls
 from raftkv.engine.transport.handshake import SECRETS_MAX, Address, Keyring
 from raftkv.engine.transport.limits import TransportLimits
@@ -87,8 +87,9 @@ class TcpNetwork:
         keyring = context.keyring
         limits = context.limits
         timeout_s = limits.handshake_timeout_ms / 1000
+        bound = await bind_port(self.resolver, *address, "bind and peer_port", users="other nodes")
         return Acceptor(
-            await bind_socket(self.resolver, *address, "bind and peer_port", users="other nodes"),
+            bound.socket,
             make_protocol,
             lambda: None if keyring.tls is None else keyring.tls.listener,
             AcceptLimits(opening_max=limits.half_open_max, timeout_s=timeout_s, grace_s=0),

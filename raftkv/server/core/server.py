@@ -8,18 +8,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import Final
 
-from raftkv import __version__
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.ticker import NOW_NS
-from raftkv.engine.health.busy import StarvationDetector
-from raftkv.engine.health.quorum_loss import QuorumLossDetector
-from raftkv.engine.membership.upgrade import raise_cluster_version
-from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, suffrage_of
+from raftkv.engine.status import NodeStatus
 from raftkv.engine.storage.loader import Loader
-from raftkv.engine.version import own_cluster_version
-from raftkv.raft.types import NOBODY
 from raftkv.server.core.acl.permissions import User
 from raftkv.server.core.acl.users import Users
 from raftkv.server.core.clients.context import ServerContext, run_for_script
@@ -41,9 +34,6 @@ from raftkv.server.core.stats import LatencyMonitor, SlowLog, Statistics
 from raftkv.server.core.stopwatch import Stopwatch
 
 log = logging.getLogger(__name__)
-
-#: Clients are told of an unreachable replica for this long (redis cluster-node-timeout).
-_LISTED_SECONDS: Final = 15
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,8 +77,6 @@ class CoreServer:
         """Recover the node from disk. Raises DataDirRefused."""
         self.settings = settings
         self._request_stop = request_stop
-        #: By member: for how many seconds it has been unreachable while this node had a leader.
-        self._missing_seconds: dict[int, int] = {}
         links = resources.links
         clock = self.clock = resources.clock
         self.commands = commands
@@ -145,8 +133,6 @@ class CoreServer:
         )
         self.clients = Clients(context)
         self.tracked = context.tracked
-        self.quorum_loss = QuorumLossDetector(self._group, config)
-        self._starvation = StarvationDetector(self._group)
         self.settings.watchers += [self.clients.adopt, stopwatch.adopt, self._on_settings_changed]
         self.users.add_listener(self._on_users_changed)
         self._was_current = self._must_flush = False
@@ -163,15 +149,12 @@ class CoreServer:
             log.warning(message, extra={"event": "setting_differs"})
         #: True once the node was told to stop.
         self.is_stopping = False
-        self._started_ms = clock.wall_ms()
 
     # -- ticks ------------------------------------------------------------------------------
 
     def on_tick(self) -> None:
-        """Run the periodic work of the engine, pub/sub, the features and the clients."""
+        """Run the periodic work of pub/sub, the features and the clients."""
         self._was_current = self.has_caught_up
-        self.engine.on_tick()
-        self._starvation.on_tick()
         self._stopwatch.on_tick()
         self.pubsub.on_tick()
         self.callbacks.used_keys.on_tick(self.engine.links)
@@ -187,18 +170,11 @@ class CoreServer:
         """Return the monotonic time at which `on_tick` must next run."""
         if self.pubsub.needs_ticks:
             return NOW_NS
-        return min(self.engine.tick_due_ns(), self.clients.tick_due_ns)
+        return self.clients.tick_due_ns
 
     def on_second(self) -> None:
-        """Run the checks of each second: membership, quorum loss, cluster version and unreachable members.
-
-        Changed users and settings are also flushed to disk. Raises StorageFailure.
-        """
-        self.engine.admission.on_tick()
-        self.engine.drain.on_second()
+        """Report subscriptions to the peers, and flush changed users and settings. Raises StorageFailure."""
         self.pubsub.peers.on_second()
-        if not (self.engine.admission.is_removed or self._group.core.has_lost_state):
-            self.quorum_loss.on_second()
         # After a crash, the node uses the users and settings of its last flush until it has applied the log
         # again. Flush their changes soon, so that a restart does not bring back an old password meanwhile.
         if self._must_flush:
@@ -206,16 +182,6 @@ class CoreServer:
             self.engine.flushes.begin()
             self._must_copy_users = True
         self._maybe_copy_users()
-        status = self.status()
-        raise_cluster_version(self._group, status)
-        # Members that stay unreachable are left out of the slot map, but only while there is a leader. After
-        # an error, a cluster client fetches the map and forgets all other addresses. If an outage shrank the
-        # map, the client would depend on the surviving node, even after the others are back.
-        self._missing_seconds = {
-            member.node_id: self._missing_seconds.get(member.node_id, 0) + 1
-            for member in status.members
-            if status.has_leader and not member.is_reachable
-        }
 
     def _maybe_copy_users(self) -> bool:
         """Save a spare copy of the users and settings if they may have changed. Return True if it was saved.
@@ -264,75 +230,8 @@ class CoreServer:
 
     # -- the cluster ------------------------------------------------------------------------
 
-    @property
-    def summary(self) -> str:
-        """What this node does or waits for, in a few words."""
-        if self._group.core.has_lost_state:
-            return "has lost its state: replace it"
-        if self.is_damaged:
-            return "has a damaged state: waiting for a snapshot"
-        return "removed from the cluster" if self.engine.admission.is_removed else self.quorum_loss.summary
-
     def status(self) -> NodeStatus:
-        now_ns = self.clock.now_ns()
-        raft = self._group.core.status(now_ns)
-        followers = {peer.node_id: peer for peer in raft.peers}
-        damaged = self.engine.snapshots.damaged_followers
-        transfers = self.engine.snapshots.progress()
-        config = self.settings.config
-        membership = self._group.core.membership
-        replaced = {staged.node_id: staged.replaces for staged in membership.staged}
-        members = []
-        endpoints = self.engine.links.peer_endpoints()
-        for member in self.engine.address_book.members:
-            node_id = member.node_id
-            status = MemberStatus(node_id, member.host, member.port, member.peer_port, is_reachable=True)
-            status.peer_host = member.peer_host
-            status.suffrage = suffrage_of(membership, node_id)
-            status.ports = self.engine.links.client_ports.get(node_id, NO_PORTS)
-            status.replaces = replaced.get(node_id, NOBODY)
-            status.snapshot = transfers.get(node_id)
-            status.is_damaged = node_id in damaged
-            status.has_other_data = node_id in self.engine.corruption_check.differing
-            status.clock_error_ms = self.engine.skew.errors_ms.get(node_id)
-            if node_id == config.node_id:
-                status.cluster_version = own_cluster_version(config.cluster_version_max)
-                status.release = __version__
-                status.memory = config.announced_memory
-                status.zone = config.announced_zone
-            else:
-                link = self.engine.links.status(node_id)
-                status.is_reachable = link.is_connected
-                is_overdue = self._missing_seconds.get(node_id, 0) >= _LISTED_SECONDS
-                status.has_failed = is_overdue and raft.leader_id != NOBODY and not link.is_connected
-                status.connects_count = link.conn_oks
-                status.failed_connects_count = link.conn_errors
-            if (peer := endpoints.get(node_id)) is not None:
-                status.cluster_version = peer.cluster_version
-                status.release = peer.release
-                status.memory = peer.memory
-                status.zone = peer.zone
-            if (follower := followers.get(node_id)) is not None:
-                status.match_index = follower.match_index
-                status.heard_ms_ago = follower.heard_ms_ago
-                status.replication = follower.state
-            elif node_id == raft.leader_id:
-                status.heard_ms_ago = self._group.transitions.heard_ms_ago(node_id, now_ns)
-            members.append(status)
-        return NodeStatus(
-            cluster_id=self.engine.admission.cluster_id,
-            node_id=config.node_id,
-            members=members,
-            raft=raft,
-            last_leader_id=raft.leader_id or self._group.transitions.last_leader_id,
-            started_ms=self._started_ms,
-            membership=membership,
-            cluster_version=self.executor.cluster_version,
-            cluster_secret=self.engine.links.secret_use,
-            plain_links_count=self.engine.links.plain_count,
-            time_lead_ms=self.engine.skew.lead_ms,
-            is_membership_committed=self._group.core.committed_membership == membership,
-        )
+        return self.engine.status()
 
     # -- clients ----------------------------------------------------------------------------
 

@@ -28,7 +28,7 @@ from aiohttp import HttpVersion11, web
 from aiohttp.http import RawRequestMessage
 
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, bind_socket
+from raftkv.engine.transport.acceptor import AcceptLimits
 from raftkv.server.core.clients.listener import backlog
 from raftkv.server.core.session.auth import with_passwords
 from raftkv.server.http.api import HEADERS, ROUTES, ApiHandler, json_response
@@ -71,9 +71,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
     connections = HttpConnections(node.config.http_bytes_max, open_max)
     host = config.http_bind or config.bind
     with (
-        closing(
-            await bind_socket(node.network.resolver, host, config.http_port, "http_bind and http_port")
-        ) as bound,
+        closing(await node.environment.bind_port(host, config.http_port, "http_bind and http_port")) as bound,
         closing(StatusCollector()) as collector,
     ):
         web_server = web.Server(
@@ -90,8 +88,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
             # aiohttp logs each malformed request, with lines of its header that may hold a password.
             logger=logging.Logger("aiohttp", logging.CRITICAL),
         )
-        listener = Acceptor(
-            bound,
+        listener = bound.listen(
             partial(HttpConnection, connections, web_server),
             lambda: node.secrets.certificates.anonymous if config.http_tls else None,
             AcceptLimits(opening_max=open_max // 2, grace_s=0.25),  # health checks do not wait long

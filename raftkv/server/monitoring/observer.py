@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.group.ticker import Interval
 from raftkv.engine.storage.threads import Loop
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.stats import LatencyMonitor, Rates, SlowLog, Statistics
@@ -25,14 +24,12 @@ class Observer:
             LatencyMonitor(threshold_ms=config.latency_threshold_ms),
             rates=Rates(clock.now_ns()),
         )
-        self._second = Interval(clock, 1)
 
-    def on_tick(self) -> bool:
-        """Record how late the node's periodic timer tick is. Return True about once a second."""
+    def on_tick(self) -> None:
+        """Record how late the node's periodic timer tick is."""
         late_ns = self.statistics.loop_lag.on_tick(self._clock.now_ns())
         self.statistics.durations.loop_lag.observe(late_ns)
         self.note("event-loop", late_ns)
-        return self._second.maybe_advance()
 
     def await_tick(self, due_ns: int) -> None:
         """Record when the next timer tick is due, so that `on_tick` can measure the event loop's lag."""

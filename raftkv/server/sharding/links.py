@@ -15,7 +15,7 @@ from typing import cast
 from msgspec import DecodeError
 
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.launcher import MESSAGE_BYTES_MAX
+from raftkv.engine.node import MESSAGE_BYTES_MAX
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.link import Refused

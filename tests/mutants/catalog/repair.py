@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from dataclasses import replace
 
-from raftkv.engine import launcher
+from raftkv.engine import node
 from raftkv.engine.membership import repair
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.storage import replacement
@@ -14,7 +14,7 @@ from raftkv.replica.replica import ByteReplica
 from tests.mutants.mutant import Mutant, edited, replaced, returning, wrapped
 
 
-async def _empty_the_directory(self: launcher.Launcher, _on_waiting: object) -> None:
+async def _empty_the_directory(self: node.Node, _on_waiting: object) -> None:
     self._files.close()
     shutil.rmtree(self._path)
     self._open_files()
@@ -32,7 +32,7 @@ MUTANTS = (
     ),
     Mutant(
         "repair_only_empties_the_directory",
-        replaced(launcher.Launcher, "_repair", _empty_the_directory),
+        replaced(node.Node, "_repair", _empty_the_directory),
         killed_by=f"{_TESTS}::test_a_damaged_replica_forms_no_cluster_with_empty_ones",
         failure="AssertionError: a second cluster is formed",
     ),
@@ -62,7 +62,7 @@ MUTANTS = (
     ),
     Mutant(
         "old_files_are_deleted_at_once",
-        returning(launcher, "_has_its_place", True),
+        returning(node, "_has_its_place", True),
         killed_by=f"{_TESTS}::test_old_files_are_kept_until_the_new_id_votes",
         failure="AssertionError: the old files are deleted before the new id votes",
     ),
@@ -86,7 +86,7 @@ MUTANTS = (
     ),
     Mutant(
         "saved_divergence_is_ignored",
-        wrapped(launcher, "read_salvage", lambda read, path: replace(read(path), diverged="")),
+        wrapped(node, "read_salvage", lambda read, path: replace(read(path), diverged="")),
         killed_by=f"{_TESTS}::test_a_diverged_replica_does_not_repair_itself",
         failure="AssertionError: the mark is ignored",
     ),

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from raftkv.engine import launcher
+from raftkv.engine import node
 from raftkv.engine.engine import Engine
+from raftkv.engine.environment import GuardedLoop
 from raftkv.engine.group.group import Group
-from raftkv.engine.launcher import GuardedLoop, Launcher
 from raftkv.engine.membership.repair import Rejoining
+from raftkv.engine.node import Node
 from raftkv.engine.storage import files
 from tests.mutants.mutant import Mutant, edited
 
@@ -14,16 +15,16 @@ MUTANTS = [
     # The node bootstraps a cluster as if it had the backup's data.
     Mutant(
         "restored_node_recreates_its_missing_stores",
-        edited(Launcher._open_files, " and not identity.restored", ""),
-        killed_by="unit/engine/test_launcher.py::test_a_restored_node_without_its_stores_does_not_start",
+        edited(Node._open_files, " and not identity.restored", ""),
+        killed_by="unit/engine/test_node.py::test_a_restored_node_without_its_stores_does_not_start",
     ),
     # A node that crashed while installing a snapshot cannot start again.
     Mutant(
         "log_is_not_reconciled_with_the_state_at_startup",
         edited(
-            Launcher._open_files, "recover_log(group_log, self._kv_store.applied, data_dir.installed)", "pass"
+            Node._open_files, "recover_log(group_log, self._kv_store.applied, data_dir.installed)", "pass"
         ),
-        killed_by="unit/engine/test_launcher.py::test_startup_finishes_an_interrupted_snapshot_install",
+        killed_by="unit/engine/test_node.py::test_startup_finishes_an_interrupted_snapshot_install",
     ),
     # The node gives up what may be the only copy of acknowledged writes.
     Mutant(
@@ -33,25 +34,25 @@ MUTANTS = [
     ),
     Mutant(
         "transport_does_not_get_the_cluster_secret",
-        edited(launcher.make_transport, "secrets.attach(transport)", "pass"),
+        edited(node.make_transport, "secrets.attach(transport)", "pass"),
         killed_by="simulation/test_library.py::test_client_leaves_a_replica_that_is_cut_off",
         failure=r"NotDone: .*different cluster_secret",
     ),
     Mutant(
         "replaced_files_are_deleted_before_the_node_has_caught_up",
-        edited(launcher._has_its_place, " and membership.staging_of(node_id) is None", ""),
+        edited(node._has_its_place, " and membership.staging_of(node_id) is None", ""),
         killed_by="simulation/test_repair.py::test_old_files_are_kept_while_the_new_id_is_a_learner",
     ),
     # Corruption of the last acknowledged entries passes for a torn write.
     Mutant(
         "synced_end_of_the_log_is_not_marked",
-        edited(Launcher._tick, "self._log_store.mark_synced()", "pass"),
-        killed_by="unit/engine/test_launcher.py::test_the_loss_of_a_synced_write_is_detected_after_a_crash",
+        edited(Node._tick, "self._log_store.mark_synced()", "pass"),
+        killed_by="unit/engine/test_node.py::test_the_loss_of_a_synced_write_is_detected_after_a_crash",
     ),
     Mutant(
         "failed_fsync_does_not_stop_the_node",
         edited(GuardedLoop.start_writer, "on_failure=self.fail", "on_failure=log.error"),
-        killed_by="unit/engine/test_launcher.py::test_a_failed_fsync_stops_the_node",
+        killed_by="unit/engine/test_node.py::test_a_failed_fsync_stops_the_node",
     ),
     # A node whose clock has jumped votes while the leader's lease still runs.
     Mutant(

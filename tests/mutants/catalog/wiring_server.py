@@ -14,14 +14,14 @@ from tests.mutants.mutant import Mutant, edited
 MUTANTS = [
     Mutant(
         "password_file_is_ignored_at_startup",
-        edited(RunningNode._serve, "self.secrets.with_password(launcher.config)", "launcher.config"),
+        edited(RunningNode._make_settings, "self.secrets.with_password(config)", "config"),
         killed_by=(
             "unit/server/test_lifecycle.py::test_the_password_file_applies_at_startup_and_after_a_reload"
         ),
     ),
     Mutant(
         "password_removed_from_the_file_stays_valid",
-        edited(RunningNode._serve, "self.secrets.follow(settings)", "pass"),
+        edited(RunningNode._make_settings, "self.secrets.follow(settings)", "pass"),
         killed_by=(
             "unit/server/test_lifecycle.py::test_the_password_file_applies_at_startup_and_after_a_reload"
         ),
@@ -33,13 +33,13 @@ MUTANTS = [
     ),
     Mutant(
         "messages_published_on_other_nodes_are_dropped",
-        edited(RunningNode._serve, "on_pubsub=server.pubsub.on_frame,", ""),
+        edited(RunningNode.run, "self._server.pubsub.on_frame(sender, body)", "None"),
         killed_by="unit/server/test_lifecycle.py::test_a_message_from_a_peer_reaches_subscribers",
     ),
-    # For example, changed users are not flushed, and a drain never ends.
+    # For example, changed users are not flushed.
     Mutant(
         "periodic_server_tasks_never_run",
-        edited(RunningNode._on_tick, "server.on_second()", "pass"),
+        edited(RunningNode._on_second, "self._server.on_second()", "pass"),
         killed_by=(
             "unit/server/test_lifecycle.py::test_a_new_user_is_copied_to_the_data_directory_within_a_second"
         ),

@@ -161,7 +161,10 @@ class Node:
         #: When the timer for the next tick expires.
         self._timer_ns = 0
         self.group.ticker.start(
-            self._on_tick, next_due_ns=self.server.tick_due_ns, set_timer=self._set_timer, run=operator.call
+            self._on_tick,
+            next_due_ns=lambda: min(self.engine.tick_due_ns(), self.server.tick_due_ns()),
+            set_timer=self._set_timer,
+            run=operator.call,
         )
 
     def _make_server(self, resources: Resources) -> Server:
@@ -222,7 +225,13 @@ class Node:
 
     def _on_tick(self) -> None:
         self.ticks_count += 1
+        self.engine.on_tick()
         self.server.on_tick()
+
+    def on_second(self) -> None:
+        """Run the work that a real node does once a second."""
+        self.engine.on_second()
+        self.server.on_second()
 
     def _set_timer(self, wait_ns: int) -> None:
         self._timer_ns = self.clock.ns + wait_ns
@@ -492,7 +501,7 @@ class Cluster:
             self.run(1000)
             for node in self.nodes.values():
                 if not node.is_stopped:
-                    node.server.on_second()
+                    node.on_second()
         self.settle()
 
     def run_until(self, is_done: Callable[[], object], ms_max: int = 10_000) -> None:

@@ -5,19 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-import pytest
-
+from raftkv.engine.environment import Environment
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.launcher import Environment
-from raftkv.server import lifecycle
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.http.server import serve_http
 from raftkv.server.lifecycle import RunningNode
-from raftkv.server.monitoring.logs import LogFormatter
 from tests.support.ports import free_ports
 from tests.support.waiting import SECONDS_MAX
 from tests.support.wire import Wire
@@ -32,43 +27,26 @@ class _SkippingClock(Clock):
         return Clock.now_ns() + self.skipped_ns
 
 
-class _NoProcessSetup:
-    """Replaces the log output, the watchdog and the allocator, which would affect the whole test process."""
-
-    def __init__(self) -> None:
-        self.formatter = LogFormatter()
-
-    def _ignore(self, *_args: object) -> None:
-        pass
-
-    adopt = set_shard = on_tick = on_script = on_second = update = close = _ignore
-
-
 @asynccontextmanager
 async def running_node(path: Path, **settings: Any) -> AsyncIterator[RunningNode]:
     """Start a single node, and yield it once it serves clients. A fatal error of the node fails the test."""
     port, peer_port = free_ports(2)
     config = ServerConfig(data_dir=str(path / "data"), port=port, peer_port=peer_port, **settings)
-    setup: Any = _NoProcessSetup()
     failures: list[BaseException] = []
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(lifecycle, "Allocator", lambda _memory: setup)
-        patch.setattr(lifecycle, "Environment", partial(Environment, clock=_SkippingClock(), references=()))
-        patch.setattr(RunningNode, "_on_failure", lambda _node, _loop, error: failures.append(error))
-        node = RunningNode(config, setup, None, setup)
-        task = asyncio.create_task(node.run(serve_http if config.http_port else None))
-        try:
-            async with asyncio.timeout(SECONDS_MAX):
-                while node.server is None or node.server.reports_loading:
-                    assert not task.done(), "the node has stopped"
-                    assert not failures
-                    await asyncio.sleep(0.005)
-                yield node
-        finally:
-            node._stop.set()
-            await task
-            if failures:
-                raise failures[0]
+    node = RunningNode(config, Environment(clock=_SkippingClock(), references=()), failures.append)
+    task = asyncio.create_task(node.run(serve_http if config.http_port else None))
+    try:
+        async with asyncio.timeout(SECONDS_MAX):
+            while node.server is None or node.server.reports_loading:
+                assert not task.done(), "the node has stopped"
+                assert not failures
+                await asyncio.sleep(0.005)
+            yield node
+    finally:
+        node.stop()
+        await task
+        if failures:
+            raise failures[0]
 
 
 def skip_seconds(node: RunningNode, seconds: int) -> None:

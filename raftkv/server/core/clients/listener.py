@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import resource
-import socket
 import ssl
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -17,7 +16,7 @@ from typing import Final
 
 from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.engine.system import raise_open_files_limit
-from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor
+from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, BoundPort
 from raftkv.server.core.clients.access import adopt_users
 from raftkv.server.core.clients.connection import Connection
 from raftkv.server.core.clients.context import ServerContext
@@ -99,16 +98,16 @@ class Clients:
 
     async def listen(
         self,
-        bound: socket.socket,
+        bound: BoundPort,
         *,
         is_standalone: bool,
         sentinel: SentinelView | None = None,
         current_context: Callable[[], ssl.SSLContext | None] = lambda: None,
     ) -> None:
-        """Accept clients on a socket from `bind_socket`, as a cluster node, a single Redis or a Sentinel."""
+        """Accept clients on a port, as a cluster node, a single Redis or a Sentinel."""
         factory = partial(self._make_connection, is_standalone=is_standalone, sentinel=sentinel)
         limits = AcceptLimits(backlog=backlog(), opening_max=max(1, backlog() // 2))
-        self._listeners.append(Acceptor(bound, factory, current_context, limits))
+        self._listeners.append(bound.listen(factory, current_context, limits))
 
     async def close(self, *, patience_seconds: float = _PATIENCE_SECONDS) -> None:
         """Stop accepting, and close all connections. Kill those that do not take their replies in time."""

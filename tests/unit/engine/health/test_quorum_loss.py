@@ -57,7 +57,7 @@ def test_no_majority_is_repeated_calmly_until_it_is_back(
 ) -> None:
     cluster[2].is_stopped = cluster[3].is_stopped = True
     cluster.run_seconds(37)
-    assert cluster[1].server.quorum_loss.summary == "no majority: waiting for nodes 2 and 3"
+    assert cluster[1].engine.summary == "no majority: waiting for nodes 2 and 3"
     cluster[2].is_stopped = False
     cluster.run_seconds(3)
     *lost, back = lines(caplog, "step_down", "no_majority", "no_leader", "majority_back")

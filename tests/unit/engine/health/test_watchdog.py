@@ -70,7 +70,7 @@ def test_a_process_is_killed_although_the_log_blocks() -> None:
 
 @pytest.mark.slow
 def test_a_failed_node_exits_although_the_log_blocks() -> None:
-    assert status_with_a_full_log("from raftkv.server.lifecycle import _die\n_die(OSError())") == 1
+    assert status_with_a_full_log("from raftkv.server.main import _die\n_die(OSError())") == 1
 
 
 @pytest.mark.slow

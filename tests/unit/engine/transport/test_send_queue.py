@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.engine.config.settings import ENTRY_BYTES_MAX
-from raftkv.engine.launcher import MESSAGE_BYTES_MAX
+from raftkv.engine.node import MESSAGE_BYTES_MAX
 from raftkv.engine.transport.frames import HEADER_BYTES, LENGTH_BYTES, PREAMBLE, FrameReader, split_messages
 from raftkv.engine.transport.send_queue import SendQueue
 from raftkv.raft.codec import encode

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from raftkv.engine.system import IS_LINUX
-from raftkv.engine.transport.acceptor import bind_socket
+from raftkv.engine.transport.acceptor import BoundPort, bind_port
 from raftkv.engine.transport.resolver import Resolver
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 
@@ -20,10 +20,10 @@ def test_a_busy_address_is_named() -> None:
     taken = socket.create_server(("127.0.0.1", 0))
     port = taken.getsockname()[1]
     with pytest.raises(OSError, match=f"can't listen on 127.0.0.1:{port} for clients"):
-        asyncio.run(bind_socket(Resolver(), "127.0.0.1", port))
+        asyncio.run(bind_port(Resolver(), "127.0.0.1", port))
     taken.close()
     with pytest.raises(OSError, match=f"can't listen on no-host.invalid:{port} for clients: looking up "):
-        asyncio.run(bind_socket(Resolver(), "no-host.invalid", port))
+        asyncio.run(bind_port(Resolver(), "no-host.invalid", port))
 
 
 def test_requests_are_served_through_a_real_socket() -> None:
@@ -33,7 +33,7 @@ def test_requests_are_served_through_a_real_socket() -> None:
     address = bound.getsockname()
 
     async def talk() -> bytes:
-        await node.clients.listen(bound, is_standalone=False)
+        await node.clients.listen(BoundPort(bound), is_standalone=False)
         reader, writer = await asyncio.open_connection(*address)
         writer.write(b"PING\r\nNOSUCH\r\n")
         writer.write_eof()
@@ -228,7 +228,7 @@ def test_tcp_probes_silent_clients(setting_s: int, expected: list[int]) -> None:
     address = bound.getsockname()
 
     async def options() -> list[int]:
-        await node.clients.listen(bound, is_standalone=False)
+        await node.clients.listen(BoundPort(bound), is_standalone=False)
         reader, writer = await asyncio.open_connection(*address)
         writer.write(b"PING\r\n")
         await reader.readline()

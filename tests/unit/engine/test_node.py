@@ -1,4 +1,4 @@
-"""How the launcher opens a node's files, and connects them to its ticks and threads."""
+"""How a node opens its files, and connects them to its ticks and threads."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import errno
 import os
 import shutil
 import threading
-from contextlib import AsyncExitStack, closing
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +15,8 @@ import pytest
 
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.credentials import Secrets
-from raftkv.engine.launcher import GuardedLoop, Launcher
+from raftkv.engine.environment import Environment, GuardedLoop
+from raftkv.engine.node import Application, Node
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
 from raftkv.engine.storage.log.store import LogStore
@@ -30,8 +31,12 @@ from tests.unit.replica.bank import Bank
 
 async def open_and_close(path: Path) -> None:
     config = EngineConfig(data_dir=str(path))
-    async with AsyncExitStack() as stack:
-        Launcher(config, Secrets(config), stack, on_failure=lambda error: pytest.fail(str(error)))
+    application = Application(
+        make_engine=lambda *_: pytest.fail("the node was not started"),
+        on_failure=lambda error: pytest.fail(str(error)),
+    )
+    async with Node(config, Secrets(config), Environment(), application):
+        pass
 
 
 def test_a_restored_node_without_its_stores_does_not_start(tmp_path: Path) -> None:

@@ -1,35 +1,31 @@
-"""Takes a node from its data directory to a running `Engine`, and stops it again. The steps are:
+"""Runs one node, from its data directory to its shutdown. This is the entry point of the engine.
 
-launcher = Launcher(config, secrets, stack, on_failure=...)    opens the directory
-await launcher.enter_cluster(on_waiting=...)                   listens; bootstraps, joins or repairs
-resources = launcher.resources(settings)                       collects the disks, links and clocks
-engine = Engine(settings, resources, machine, ...)             recovers the group
-launcher.start(engine, on_tick=..., tick_due_ns=...)           connects to the peers, and ticks
-await launcher.hand_over(engine.group)                         before the stack is closed
+    async with Node(config, secrets, environment, application) as node:     # locks the data directory
+        await node.start()              # bootstraps, joins or repairs, and recovers the Raft group
+        ...                             # `node.engine` takes requests
+        await node.prepare_to_stop()    # transfers leadership
+
+The node runs all periodic work itself, and calls the `Application`: the Redis server or a library replica.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from random import Random
-from typing import Final, TypeVar
+from typing import Final, Self, TypeVar
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.config.settings import ENTRY_BYTES_MAX, EngineConfig
 from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Resources
-from raftkv.engine.group.clock import Clock
-from raftkv.engine.group.group import Group
-from raftkv.engine.group.ticker import TICK_NS, Ticker
-from raftkv.engine.health.clock_drift import Reference
+from raftkv.engine.environment import Environment
+from raftkv.engine.group.ticker import NEVER_NS, TICK_NS, Interval, Ticker
 from raftkv.engine.membership.bootstrap import become_member, open_identity
 from raftkv.engine.membership.repair import Rejoining, may_repair, repairs_after
 from raftkv.engine.snapshots.limits import TransferLimits
@@ -37,17 +33,11 @@ from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.directory import DataDir, Identity, locked_for_repair, read_salvage
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, RestartNeeded, StorageFailure
 from raftkv.engine.storage.healing import open_state
-from raftkv.engine.storage.log.protocols import AnyLogStore
-from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.rocks import is_damage
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_node
 from raftkv.engine.storage.state.recovery import recover_log
-from raftkv.engine.storage.state.store import KvStore
-from raftkv.engine.storage.threads import SyncWriter, Worker
-from raftkv.engine.system import DURABILITY_WARNING, REFERENCES
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.listener import Callbacks
-from raftkv.engine.transport.network import Network, TcpNetwork
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import own_cluster_version
 from raftkv.raft.core import RaftCore
@@ -65,140 +55,106 @@ _DRAIN_SECONDS: Final = 1.0
 MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + (1 << 10)
 
 _Content = TypeVar("_Content")
-_OnFailure = Callable[[BaseException], object]
-
-
-class GuardedLoop:
-    """The event loop and the threads of a node; see `raftkv.engine.storage.threads.Loop`.
-
-    An exception in a callback or on a thread is a bug or a failed disk. No callback runs after it, because
-    the node could no longer guarantee its answers.
-    """
-
-    def __init__(self, on_failure: _OnFailure) -> None:
-        """`on_failure` may be called on any thread."""
-        self._loop = asyncio.get_running_loop()
-        self._on_failure = on_failure
-        self._threads: list[SyncWriter | Worker] = []
-        self.is_running = True
-
-    def run(self, callback: Callable[..., None], *args: object) -> None:
-        """Call `callback(*args)` now, unless the loop has stopped. An exception goes to `fail`."""
-        if self.is_running:
-            try:
-                callback(*args)
-            except BaseException as error:  # noqa: BLE001 - whatever it is, the node must not go on
-                self.fail(error)
-
-    def fail(self, error: BaseException) -> None:
-        """Run no more callbacks, and pass the error to `on_failure`. Any thread may call this."""
-        self.is_running = False
-        self._on_failure(error)
-
-    def call_soon(self, callback: Callable[[], None]) -> None:
-        """Run a callback in the next turn of the event loop."""
-        self._loop.call_soon(self.run, callback)
-
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
-        """Run a callback after this many seconds."""
-        return self._loop.call_later(seconds, self.run, callback)
-
-    def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
-        """Like `call_soon`, for other threads."""
-        self._loop.call_soon_threadsafe(self.run, callback)
-
-    def start_writer(
-        self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
-    ) -> SyncWriter:
-        """Start a thread that calls `sync` on request. `on_synced` gets the ticket, on the event loop."""
-
-        def report(ticket: int) -> None:
-            self._loop.call_soon_threadsafe(self.run, on_synced, ticket)
-
-        writer = SyncWriter(sync, on_synced=report, on_failure=self.fail, name=name)
-        self._threads.append(writer)
-        return writer
-
-    def start_worker(self, name: str) -> Worker:
-        """Start a thread for blocking work. An exception on it goes to `fail`."""
-        worker = Worker(on_failure=self.fail, call_soon_threadsafe=self.call_soon_threadsafe, name=name)
-        self._threads.append(worker)
-        return worker
-
-    def close(self) -> None:
-        """Run no more callbacks. Let the threads finish their work, the newest first."""
-        self.is_running = False
-        for thread in reversed(self._threads):
-            thread.close()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Environment:
-    """What an engine takes from the outside world. The library and its simulation replace some of it."""
+class Application:
+    """The callbacks of the program that a node replicates. All but `on_failure` run on the event loop."""
 
-    clock: Clock = field(default_factory=Clock)
-    references: Sequence[Reference] = REFERENCES
-    #: Empty if a sync protects against a loss of power.
-    durability_warning: str = DURABILITY_WARNING
-    #: Nonces and election timeouts must differ between nodes and restarts.
-    random: Random = field(default_factory=lambda: Random(os.urandom(32)))
-    network: Network = field(default_factory=TcpNetwork)
-    make_loop: Callable[[_OnFailure], GuardedLoop] = GuardedLoop
-    #: Gets the log's directory, and True if the log is to be created.
-    open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new)
-    #: The same for the state. It also gets the settings.
-    open_state: Callable[[Path, bool, EngineConfig], KvStore] = lambda path, is_new, config: KvStore(
-        path,
-        create=is_new,
-        block_cache_bytes=config.block_cache_bytes,
-        write_buffer_bytes=config.write_buffer_bytes,
-    )
+    #: Returns the runtime settings. It gets the configuration with the id that the cluster has assigned.
+    make_settings: Callable[[EngineConfig], RuntimeSettings] = RuntimeSettings
+    #: Builds the state machine on the node's row store, and returns an engine that drives it.
+    make_engine: Callable[[RuntimeSettings, Resources], Engine]
+    #: Gets the exception of a callback or a thread, on any thread. The node has halted by then. After
+    #: RestartNeeded, the application should start a new one.
+    on_failure: Callable[[BaseException], object]
+    #: Called repeatedly with the reason, while `Node.start` waits for other nodes.
+    on_waiting: Callable[[str], None] = lambda _reason: None
+    #: Called before and after the engine's part of each tick, and once a second.
+    before_tick: Callable[[], None] = lambda: None
+    on_tick: Callable[[], None] = lambda: None
+    on_second: Callable[[], None] = lambda: None
+    #: Returns the monotonic time at which the application next needs a tick.
+    tick_due_ns: Callable[[], int] = lambda: NEVER_NS
+    #: Gets the sender's id and the body of each frame on the channel PUBSUB.
+    on_pubsub: Callable[[int, bytes], None] = lambda _sender, _body: None
 
 
-class Launcher:
-    """Opens the files, sockets and threads of one node. The caller's exit stack closes them."""
+class Node:
+    """Owns the files, peer connections, threads and timers of one node. An object runs only once."""
 
-    #: Set by `enter_cluster`.
+    #: Set by `start`.
+    engine: Engine
     _transport: Transport
 
     def __init__(
-        self,
-        config: EngineConfig,
-        secrets: Secrets,
-        stack: AsyncExitStack,
-        *,
-        on_failure: _OnFailure,
-        environment: Environment | None = None,
+        self, config: EngineConfig, secrets: Secrets, environment: Environment, application: Application
     ) -> None:
-        """Lock the data directory, and open or create the log and the state.
-
-        `on_failure` gets the exception of a callback or a thread, on any thread. The node must stop then,
-        and start again if it is RestartNeeded. Raises DataDirRefused and StorageFailure, except for damage
-        that `enter_cluster` repairs.
-        """
-        #: After `enter_cluster`, it has the id that the cluster has assigned.
+        #: After `start`, it has the id that the cluster has assigned.
         self.config = config
         self._secrets = secrets
-        self._stack = stack
-        self._environment = environment or Environment()
-        self.loop = self._environment.make_loop(lambda error: on_failure(self.note_failure(error)))
+        self._environment = environment
+        self._application = application
+        self._stack = AsyncExitStack()
+        self.loop = environment.make_loop(lambda error: application.on_failure(self._note_failure(error)))
         self._path = Path(config.data_dir)
         self._marking = threading.Lock()
         self._tick_timer: asyncio.TimerHandle | None = None
         #: True while files of a former id wait for their deletion.
         self._has_replaced_files = False
         #: The open data directory with its databases, or only its lock while it waits for a repair.
-        self._files = stack.enter_context(ExitStack())
+        self._files = self._stack.enter_context(ExitStack())
         #: Why the node needs a new id. Empty once its files are open.
         self._damage = ""
+
+    async def __aenter__(self) -> Self:
+        """Lock the data directory, and open or create the log and the state.
+
+        Raises DataDirRefused and StorageFailure, except for corruption that `start` repairs.
+        """
+        async with self._stack as stack:
+            stack.callback(asyncio.create_task(self._secrets.watch()).cancel)
+            try:
+                self._open_files()
+            except (DataDirRefused, StorageFailure) as failure:
+                if not (is_damage(failure) and may_repair(self.config, read_salvage(self._path))):
+                    raise
+                self._damage = failure.reason if isinstance(failure, DataDirRefused) else str(failure)
+                self._files.close()
+                self._files.enter_context(locked_for_repair(self._path))
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        """Stop the threads, and close the connections and files. Raises StorageFailure."""
+        await self._stack.aclose()
+
+    async def start(self) -> None:
+        """Become a member of the cluster, build the engine, and start to replicate.
+
+        This waits for other nodes without a time limit, and may be cancelled. Raises OSError if the peer port
+        can't be opened, DataDirRefused, StorageFailure and RestartNeeded.
+        """
+        application = self._application
+        await self._enter_cluster(application.on_waiting)
+        settings = application.make_settings(self.config)
+        resources = self._make_resources(settings)
         try:
-            self._open_files()
-        except (DataDirRefused, StorageFailure) as failure:
-            if not (is_damage(failure) and may_repair(config, read_salvage(self._path))):
-                raise
-            self._damage = failure.reason if isinstance(failure, DataDirRefused) else str(failure)
-            self._files.close()
-            self._files.enter_context(locked_for_repair(self._path))
+            self.engine = application.make_engine(settings, resources)
+        except LogCorrupted as corruption:
+            raise self._note_failure(corruption) from None
+        self._run_engine()
+
+    async def prepare_to_stop(self) -> None:
+        """Wait up to 2 s for a leadership transfer, then up to 1 s for pending writes."""
+        group = self.engine.group
+        if group.is_leader and group.has_peers:
+            successor = group.hand_over(moved=self._transport.moved_peers())
+            log.info("stopping, transferring leadership to node %s", successor)
+            await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
+        await _until(lambda: not group.has_pending, _DRAIN_SECONDS)
+
+    # -- startup ----------------------------------------------------------------------------
 
     def _open_files(self) -> None:
         """Open the directory, the log and the state, and make them fit together after a crash.
@@ -233,7 +189,7 @@ class Launcher:
         recover_log(group_log, self._kv_store.applied, data_dir.installed)
         self._has_replaced_files = data_dir.has_replaced_files()
 
-    def note_failure(self, error: BaseException) -> BaseException:
+    def _note_failure(self, error: BaseException) -> BaseException:
         """Return the exception with which the node ends after `error`. Any thread may call this.
 
         If a restart can repair a damaged log, mark the directory for that, and return RestartNeeded.
@@ -254,7 +210,7 @@ class Launcher:
         assert self._data_dir.identity is not None, "the identity was not saved"
         return self._data_dir.identity
 
-    async def enter_cluster(self, *, on_waiting: Callable[[str], None]) -> None:
+    async def _enter_cluster(self, on_waiting: Callable[[str], None]) -> None:
         """Listen for peers, and wait until the cluster is formed or joined.
 
         While that needs other nodes, `on_waiting` is called again and again with the reason. Raises OSError,
@@ -309,11 +265,8 @@ class Launcher:
         self._stack.callback(task.cancel)
         return rejoining.joining.answer_invitation(invitation)
 
-    def resources(self, settings: RuntimeSettings) -> Resources:
-        """Return what an `Engine` is built on.
-
-        Call it once, after `enter_cluster`. Raises StorageFailure.
-        """
+    def _make_resources(self, settings: RuntimeSettings) -> Resources:
+        """Return what an `Engine` is built on. Raises StorageFailure."""
         data_dir = self._data_dir
         environment = self._environment
         transport = self._transport
@@ -344,19 +297,12 @@ class Launcher:
             random=environment.random,
         )
 
-    def start(
-        self,
-        engine: Engine,
-        *,
-        on_tick: Callable[[], None],
-        tick_due_ns: Callable[[], int],
-        on_pubsub: Callable[[int, bytes], None] = lambda _sender, _body: None,
-    ) -> None:
-        """Connect to the peers, and call `on_tick` now and whenever the group's `Ticker` decides.
+    # -- ticks and peer messages ------------------------------------------------------------
 
-        `on_tick` must call `engine.on_tick`, and `tick_due_ns` must include `engine.tick_due_ns`. `on_pubsub`
-        gets the sender's id and the body of each frame on the channel PUBSUB.
-        """
+    def _run_engine(self) -> None:
+        """Connect to the peers, and tick now and whenever the group's `Ticker` decides."""
+        engine = self.engine
+        application = self._application
         ticker = engine.group.ticker
         core = engine.group.core
         admission = engine.admission
@@ -374,27 +320,34 @@ class Launcher:
             check_peer=admission.check_peer,
             on_messages=self._received(engine.on_messages),
             on_snapshot=self._received(_as_input(ticker, engine.snapshots.on_frame)),
-            on_pubsub=self._received(_as_input(ticker, on_pubsub)),
+            on_pubsub=self._received(_as_input(ticker, application.on_pubsub)),
             on_peer_address=admission.on_peer_address,
             on_refused=admission.on_refused,
         )
         self._transport.start(admission.cluster_id, (own.peer_host, own.peer_port), callbacks)
         ticker.start(
-            partial(self._tick, engine, on_tick),
-            next_due_ns=tick_due_ns,
+            partial(self._tick, Interval(self._environment.clock, 1)),
+            next_due_ns=lambda: min(engine.tick_due_ns(), application.tick_due_ns()),
             set_timer=partial(self._set_tick_timer, ticker),
             run=self.loop.run,
         )
         ticker.tick()
 
-    def _tick(self, engine: Engine, on_tick: Callable[[], None]) -> None:
+    def _tick(self, second: Interval) -> None:
+        engine = self.engine
+        application = self._application
+        application.before_tick()
         if engine.lost_state.explanation and self.config.auto_repair:
             raise RestartNeeded("it has lost acknowledged writes")
         if self._has_replaced_files and _has_its_place(engine.group.core, self.config.node_id):
             self._has_replaced_files = False
             engine.snapshots.remove_replaced_files()
         self._log_store.mark_synced()
-        on_tick()
+        engine.on_tick()
+        if second.maybe_advance():
+            engine.on_second()
+            application.on_second()
+        application.on_tick()
 
     def _set_tick_timer(self, ticker: Ticker, wait_ns: int) -> None:
         if self._tick_timer is not None:
@@ -418,14 +371,6 @@ class Launcher:
                 loop.fail(error)
 
         return on_received
-
-    async def hand_over(self, group: Group) -> None:
-        """Prepare to stop: wait up to 2 s for a transfer of leadership, then 1 s for pending writes."""
-        if group.is_leader and group.has_peers:
-            successor = group.hand_over(moved=self._transport.moved_peers())
-            log.info("stopping, transferring leadership to node %s", successor)
-            await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
-        await _until(lambda: not group.has_pending, _DRAIN_SECONDS)
 
 
 def make_transport(config: EngineConfig, secrets: Secrets, environment: Environment) -> Transport:
