@@ -120,7 +120,7 @@ class Engine:
             disks=disks,
             needed_index=lambda: snapshots.needed_index,
             is_receiving=lambda: config.node_id in snapshots.progress(),
-            is_group_short=lambda: bool(self.group.proposals.disk_pressure),
+            is_group_short=lambda: bool(self.group.writes.disk_pressure),
             request_flush=flushes.begin,
             clock=clock,
             loop=loop,

@@ -389,7 +389,7 @@ class ByteMachine(LibraryMachine):
         self._bytes_left = max(self._config.flush_bytes_max, len(snapshot))
 
     def begin_entry(self, _index: int, _time_ms: int, *, may_add: bool, room_bytes: int) -> None:  # noqa: ARG002
-        """Begin an entry without commands. `Proposals.submit` has refused what `may_add` forbids."""
+        """Begin an entry without commands. `Writes.submit` has refused what `may_add` forbids."""
         self._room_bytes = room_bytes
         self._commands = []
         self._size_bytes = 0

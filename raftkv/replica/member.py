@@ -20,8 +20,8 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.environment import Environment
-from raftkv.engine.group.proposals import NoSpace
 from raftkv.engine.group.ticker import NEVER_NS
+from raftkv.engine.group.writes import NoSpace
 from raftkv.engine.node import Application, Node
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
 from raftkv.engine.storage.errors import RestartNeeded
@@ -385,7 +385,7 @@ class ClusterMember(ABC):
         if size_bytes > self._config.command_bytes_max:
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
         try:
-            self._engine.group.proposals.submit(self, seq, 0, [words], size_bytes)
+            self._engine.group.writes.submit(self, seq, 0, [words], size_bytes)
         except NoSpace:
             raise NotDone(NO_SPACE_TEXT) from None
         except ProposalDropped:

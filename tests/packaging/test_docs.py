@@ -183,7 +183,7 @@ def test_links_lead_to_existing_pages_and_headings(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_named_files_and_methods_exist(page: Path) -> None:
-    """Names such as `raftkv/engine/group/`, `python -m tests.robustness` and `Proposals.submit`."""
+    """Names such as `raftkv/engine/group/`, `python -m tests.robustness` and `Writes.submit`."""
     text = page.read_text(encoding="utf-8")
     paths = set(
         re.findall(

@@ -92,7 +92,7 @@ def test_writes_that_return_or_copy_small_values_are_taken_together(request_: st
     node = single_node()
     node.ask("SET a 1", request_)
     client = node.connect()
-    queue = node.group.proposals._queue
+    queue = node.group.writes.queue
     before = queue.added_count
     client.send(*[request_] * 16)
     assert queue.added_count - before == 1

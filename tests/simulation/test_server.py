@@ -12,7 +12,7 @@ from collections.abc import Callable
 import hiredis
 import pytest
 
-from raftkv.engine.group import proposals
+from raftkv.engine.group import proposer
 from raftkv.engine.storage import overlay
 from raftkv.server.core.clients.waiting import BLOCKED, NODE
 from tests.robustness.consistency.checker import check
@@ -329,7 +329,7 @@ def play(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[Scenario] = Scen
         cut_entries(monkeypatch, 900)
     monkeypatch.setattr(overlay, "SPLICED_BYTES_MIN", 32)
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 1)
-    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", (1, 4, 64)[seed % 3])
+    monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", (1, 4, 64)[seed % 3])
     scenario = kind(seed)
     for _ in range(250):
         scenario.step()

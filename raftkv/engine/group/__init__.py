@@ -1,7 +1,7 @@
 """Runs one Raft group on this node: proposes clients' commands, applies committed entries, sends replies.
 
-Start with `Group._turn` in `group`, which drives everything else. A write is queued and becomes an entry in
-`proposals`; on a follower, `forwarding` sends it to the leader first. `applier` applies committed entries,
+Start with `Group._turn` in `group`, which drives everything else. A write is queued in `writes`, and
+becomes an entry in `proposer`; a follower's `forwarder` sends it there. `applier` applies committed entries,
 stores their rows, and only then acknowledges the writes. `reads` holds reads back until the state is recent
 enough. `state_machine` defines what the application has to provide, and `batch` the format of an entry.
 

@@ -16,8 +16,8 @@ from typing import Final
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock, LogClock
 from raftkv.engine.group.forwarding import BatchResult
-from raftkv.engine.group.proposals import Proposals
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
+from raftkv.engine.group.writes import Writes
 from raftkv.engine.storage.errors import WriteStalled
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import CLUSTER_VERSION, COMMAND, MEMBERSHIP, Entry, EntryId
@@ -44,7 +44,7 @@ class Applier:
         core: RaftCore,
         machine: StateMachine,
         callbacks: GroupCallbacks,
-        proposals: Proposals,
+        writes: Writes,
         log_clock: LogClock,
         clock: Clock,
         wake: Callable[[], None],
@@ -54,7 +54,7 @@ class Applier:
         self._settings = settings
         self._core = core
         self._machine = machine
-        self._proposals = proposals
+        self._writes = writes
         self._callbacks = callbacks
         self._clock = clock
         self._log_clock = log_clock
@@ -168,7 +168,7 @@ class Applier:
     def _apply(self, entry: Entry) -> None:
         entry_id = EntryId(entry.term, entry.index)
         if entry.kind is COMMAND:
-            payload, results = self._proposals.apply(entry_id, entry.payload)
+            payload, results = self._writes.apply(entry_id, entry.payload)
             self.results += results
             self.commands_count += payload.commands_count
             self._logged_bytes += len(entry.payload)
@@ -181,7 +181,7 @@ class Applier:
             log.info("entry %d: the cluster is now at version %d", entry.index, self._machine.cluster_version)
         else:
             self._machine.apply_empty(entry_id)
-        self._proposals.on_entry_applied(entry_id)
+        self._writes.on_entry_applied(entry_id)
 
     # -- rows and replies -------------------------------------------------------------------
 

@@ -55,6 +55,10 @@ class DeadlineClock:
         #: Nanoseconds since the start, as of the last tick.
         self.now_ns = 0
 
+    def deadline_ns(self) -> int:
+        """Return the deadline of a request that arrives now."""
+        return self.now_ns + self._settings.config.request_timeout_ms * 1_000_000
+
     def advance(self, elapsed_ns: int, *, busy_ns: int) -> None:
         """Add the real time since the last tick, of which long work has taken `busy_ns`."""
         config = self._settings.config
@@ -148,7 +152,7 @@ class LogClock:
         self._offset_ns = max(self._offset_ns, time_ms * 1_000_000 - now_ns)
 
     def reset(self) -> int:
-        """Set the log time back, and return by how many milliseconds. See `Group.maybe_reset_clock`."""
+        """Set the log time back, and return by how many milliseconds. See `Proposer.maybe_reset_clock`."""
         lead_ms = self.lead_ms()
         self._offset_ns -= lead_ms * 1_000_000
         self._leader_offset_ns = None

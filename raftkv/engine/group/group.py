@@ -16,12 +16,16 @@ from typing import Final
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.applier import Applier
+from raftkv.engine.group.batching import Batcher
 from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
-from raftkv.engine.group.proposals import Proposals
+from raftkv.engine.group.forwarder import Forwarder
+from raftkv.engine.group.pending import WriteQueue
+from raftkv.engine.group.proposer import Proposer
 from raftkv.engine.group.reads import Read, Reads
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.ticker import NOW_NS, REST_NS_MAX, Ticker
 from raftkv.engine.group.transitions import Transitions
+from raftkv.engine.group.writes import Writes
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
@@ -34,6 +38,7 @@ from raftkv.raft.types import (
     FOLLOWER,
     LEADER,
     AppendEntriesReply,
+    DiskPressureReport,
     EntryId,
     EntryKind,
     Heartbeat,
@@ -61,11 +66,9 @@ class Group:
         "_announced_ns",
         "_driver",
         "_durable_log",
-        "_expiry",
         "_has_deferred_apply",
         "_has_only_reads",
         "_install_snapshot",
-        "_is_expiry_wanted",
         "_is_stopped",
         "_is_timer_set",
         "_is_turn_scheduled",
@@ -87,10 +90,11 @@ class Group:
         "deadline_clock",
         "log_clock",
         "machine",
-        "proposals",
+        "proposer",
         "reads",
         "ticker",
         "transitions",
+        "writes",
     )  # fmt: skip
 
     def __init__(
@@ -149,7 +153,11 @@ class Group:
         self._members = core.membership, core.peers
         self._transition = (core.role, core.current_term, core.leader_id)
         self.callbacks = callbacks = make_callbacks(self)
-        self.proposals = Proposals(
+        retry_ns = 2 * settings.config.heartbeat_interval_ms * 1_000_000
+        self.reads = Reads(core, self.deadline_clock, retry_ns=retry_ns, run=callbacks.run_reads)
+        queue = WriteQueue(deadline_ns=self.deadline_clock.deadline_ns)
+        batcher = Batcher()
+        self.proposer = Proposer(
             settings=settings,
             core=core,
             clock=clock,
@@ -157,19 +165,44 @@ class Group:
             deadline_clock=self.deadline_clock,
             machine=machine,
             callbacks=callbacks,
-            incarnation=incarnation,
-            send=lambda message: links.send(message.to, [message]),
+            queue=queue,
+            batcher=batcher,
+            is_stalled=lambda: self.applier.is_stalled,
             wake=self.wake,
             wake_in=self._wake_in,
         )
-        retry_ns = 2 * settings.config.heartbeat_interval_ms * 1_000_000
-        self.reads = Reads(core, self.deadline_clock, retry_ns=retry_ns, run=callbacks.run_reads)
-        self.applier = Applier(
+        forwarder = Forwarder(
+            settings=settings,
+            core=core,
+            clock=clock,
+            deadline_clock=self.deadline_clock,
+            callbacks=callbacks,
+            queue=queue,
+            batcher=batcher,
+            incarnation=incarnation,
+            send=lambda message: links.send(message.to, [message]),
+            wake=self.wake,
+        )
+        self.writes = Writes(
+            settings=settings,
+            core=core,
+            clock=clock,
+            deadline_clock=self.deadline_clock,
+            machine=machine,
+            callbacks=callbacks,
+            queue=queue,
+            proposer=self.proposer,
+            forwarder=forwarder,
+            reads=self.reads,
+            send=lambda message: links.send(message.to, [message]),
+            wake=self.wake,
+        )
+        self.applier: Applier = Applier(
             settings,
             core,
             machine,
             callbacks,
-            self.proposals,
+            self.writes,
             self.log_clock,
             clock,
             self.wake,
@@ -186,9 +219,6 @@ class Group:
         self._has_only_reads = False
         #: True if the last turn applied nothing because of `_may_apply_later`. That never happens twice.
         self._has_deferred_apply = False
-        self._is_expiry_wanted = False
-        #: The newest entry that this node proposed to remove expired data.
-        self._expiry = EntryId(0, 0)
 
     def add_members_listener(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever the members or the peers have changed."""
@@ -222,7 +252,7 @@ class Group:
     @property
     def is_current(self) -> bool:
         """True if this node serves as the leader, or has caught up with its leader."""
-        return self.core.is_serving or self.proposals.keeps_up
+        return self.core.is_serving or self.reads.keeps_up
 
     def has_lease(self, now_ns: int) -> bool:
         """True if reads may be answered here at `now_ns`, which was sampled after they were received."""
@@ -259,8 +289,7 @@ class Group:
     def read_after_next_entry(self, read: Read) -> None:
         """Run a read again after the next entry, which should remove the expired data that it met."""
         self.reads.run_at(self.core.last_applied + 1, [read], self.clock.now_ns())
-        self._is_expiry_wanted = True
-        self.wake()
+        self.proposer.request_expiry()
 
     @property
     def commit_index(self) -> int:
@@ -275,7 +304,7 @@ class Group:
     @property
     def has_pending(self) -> bool:
         """True if a client's write waits for its reply."""
-        return self.proposals.has_unanswered or self.applier.has_unanswered
+        return self.writes.has_unanswered or self.applier.has_unanswered
 
     @property
     def written_bytes(self) -> int:
@@ -351,13 +380,6 @@ class Group:
         self.wake()
         return entry_id
 
-    def maybe_log_time(self) -> EntryId | None:
-        """As the leader, propose an entry that only carries the log time. Return its id. None if refused."""
-        if self.applier.is_stalled or not self.proposals.may_make_entry():
-            return None
-        self.wake()
-        return self.proposals.make_entry()
-
     # -- events -----------------------------------------------------------------------------
 
     def offer_snapshot(self, entry_id: EntryId, membership: bytes) -> bool:
@@ -374,7 +396,7 @@ class Group:
     def on_rows_dropped(self) -> None:
         """Stop using the state until a snapshot replaces it; see `SnapshotManager._make_room`."""
         self.applier.stall()
-        self.proposals.on_unanswered()
+        self.reads.mark_behind()
         self.machine.reload()
         self.callbacks.on_snapshot()
 
@@ -424,7 +446,7 @@ class Group:
         ):
             self.wake()
         elif last_role is LEADER:
-            self.proposals.note_progress()
+            self.proposer.note_progress()
             for listener in self._turn_listeners:
                 listener()
 
@@ -439,19 +461,18 @@ class Group:
         self.applier.stop_collecting()
         is_busy = self.applier.is_busy
         if self.is_leader:
-            self.proposals.on_leader_tick()
-        if not self.proposals.is_empty:
-            self.proposals.on_tick(is_busy=is_busy)
+            self.proposer.on_leader_tick()
+        if not self.writes.is_empty:
+            self.writes.on_tick(is_busy=is_busy)
         if not is_busy:
             self.applier.give_up_overdue(self.deadline_clock.now_ns)
         config = self._settings.config
         patience_ms = config.request_timeout_ms if self.leader_id else config.leader_wait_ms
         if self.reads.maybe_reject_overdue(patience_ms * 1_000_000):
-            self.proposals.on_unanswered()
-        self.proposals.check_lag(self.reads.when_caught_up)
+            self.reads.mark_behind()
+        self.reads.check_lag()
         self._note_members()
-        self._is_expiry_wanted = True
-        self.wake()
+        self.proposer.request_expiry()
 
     def tick_due_ns(self) -> int:
         """Return when the next tick is needed. The leader does not rest shortly before data expires."""
@@ -466,7 +487,7 @@ class Group:
         return (
             self.is_current
             and self.core.last_applied == self.core.last_index
-            and self.proposals.is_empty
+            and self.writes.is_empty
             and self.reads.is_empty
             and not (self.applier.is_stalled or self.callbacks.long_reads)
         )
@@ -476,8 +497,8 @@ class Group:
         core = self.core
         return (
             self._transition == (FOLLOWER, core.current_term, core.leader_id)
-            and self.proposals.keeps_up
-            and self.proposals.is_empty
+            and self.reads.keeps_up
+            and self.writes.is_empty
             and self.reads.is_empty
             and self.is_caught_up
             and not core.has_ready()
@@ -526,10 +547,7 @@ class Group:
                 return
 
         # Propose or forward the queued writes, ask to confirm reads, and hand entries to the log and peers.
-        has_backlog = self.proposals.begin_turn()
-        if self._is_expiry_wanted:
-            self._is_expiry_wanted = False
-            self._maybe_expire()
+        has_backlog = self.proposer.begin_turn()
         if not self.reads.is_empty:
             now_ns = self.clock.now_ns()
             if self.reads.queued and not self.has_lease(now_ns):
@@ -563,7 +581,7 @@ class Group:
             self.wake()
 
         # Answered clients may have submitted more. Then send all messages, and start the fsync.
-        self.proposals.announce()
+        self.writes.announce()
         self._advance()
         self._links.flush()
         # After all other work, because the sync thread needs the GIL for a moment, and an event loop that is
@@ -584,7 +602,7 @@ class Group:
         """Propose queued commands and carry out every Ready."""
         core = self.core
         while True:
-            self.proposals.advance()
+            self.writes.advance()
             if not core.has_ready():
                 return
             self._carry_out(core.ready())
@@ -601,7 +619,11 @@ class Group:
         if ready.read_states:
             self.reads.on_read_states(ready.read_states)
         if ready.forwards:
-            self.proposals.take_forwards(ready.forwards)
+            for forward in ready.forwards:
+                if isinstance(forward, DiskPressureReport):
+                    self.writes.on_report(forward)
+                else:
+                    self.proposer.take_forward(forward)
         self.applier.take(ready.committed_entries)
 
     def _send(self, messages: list[Message]) -> None:
@@ -649,11 +671,12 @@ class Group:
         if core.role is not LEADER:
             self.reads.on_follower()
         if core.leader_id != self._transition[2]:
-            self.proposals.on_new_leader()
-            self.proposals.check_lag(self.reads.when_caught_up)
+            self.writes.on_new_leader()
+            self.reads.mark_behind()
+            self.reads.check_lag()
             self.wake()  # to ask the new leader for its commit index
         if core.current_term != self._transition[1]:
-            self.proposals.on_new_term()
+            self.proposer.on_new_term()
         self._transition = transition
         for listener in self._transition_listeners:
             listener()
@@ -691,35 +714,4 @@ class Group:
         )
         self.callbacks.on_snapshot()
         self.applier.on_snapshot()
-        self.proposals.on_snapshot(snapshot)
-
-    # -- expired data -----------------------------------------------------------------------
-
-    def _maybe_expire(self) -> None:
-        """As the leader, propose the removal of expired data. At most one such entry is in flight."""
-        core = self.core
-        is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
-        if is_under_way or self.applier.is_stalled or not self.proposals.may_make_entry():
-            return
-        if self.machine.has_due(self.log_clock.now_ms()):
-            self._expiry = self.proposals.remove_due()
-
-    def maybe_reset_clock(self) -> EntryId | None:
-        """As the leader, propose an entry that sets the log time back to the majority's time. Return its id.
-
-        Return None if that is not safe yet. A client may have seen that a key has expired, and the key would
-        come back if it were still stored. So all entries must be applied, and no stored key may have expired
-        by the time of the last entry.
-        """
-        core = self.core
-        machine = self.machine
-        if core.last_applied < core.last_index or not self.proposals.may_make_entry():
-            return None
-        if machine.has_due(machine.applied.log_time_ms):
-            return None
-        lead_ms = self.log_clock.reset()
-        log.warning(
-            "setting the cluster's time back by %.3f s", lead_ms / 1000, extra={"event": "clock_reset"}
-        )
-        self.wake()
-        return self.proposals.make_entry()
+        self.writes.on_snapshot(snapshot)

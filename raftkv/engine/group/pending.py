@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field, replace
 from itertools import compress, islice
-from operator import not_
+from operator import attrgetter, not_
 from typing import Any, Final, Protocol
 
 from raftkv.engine.group.batch import ARG_MEMORY_BYTES, Answer, ForwardedBatch, Origin, Payload, SubBatch
@@ -23,6 +23,8 @@ from raftkv.raft.types import EntryId
 #: A batch takes no more commands beyond these. Those that one client sends together may exceed them.
 BATCH_COMMANDS_MAX: Final = 2048
 BATCH_BYTES_MAX: Final = 1 << 20
+#: Smaller batches rarely have commands that can run together, so they are not sorted.
+SORTED_COUNT_MIN: Final = 6
 
 
 class WriteSink(Protocol):
@@ -313,12 +315,16 @@ class WriteQueue:
 
     def __init__(self, *, deadline_ns: Callable[[], int]) -> None:
         """`deadline_ns` returns the deadline of a new batch."""
-        self._deadline_ns = deadline_ns
+        self.deadline_ns = deadline_ns
         self._batches: deque[PendingBatch] = deque()
         #: Those of them that come from this node's own clients.
         self._own: deque[PendingBatch] = deque()
         #: Total size of the others.
         self.forwarded_bytes = 0
+        #: Batches of this node's clients, oldest first, including some answered ones.
+        self._counted_batches: deque[PendingBatch] = deque()
+        #: Total memory of their requests. Answered batches count until the next batch begins.
+        self.memory_bytes = 0
         #: Number of additions since the start.
         self.added_count = 0
         #: The client whose turn has ended, until `rotate` moves it to the back.
@@ -355,9 +361,11 @@ class WriteQueue:
             or batch.size_bytes + size_bytes > BATCH_BYTES_MAX
             or batch.count + count > BATCH_COMMANDS_MAX
         ):
-            batch = PendingBatch(self._deadline_ns())
+            batch = PendingBatch(self.deadline_ns())
             self._batches.append(batch)
             self._own.append(batch)
+            self._forget_answered()
+            self._counted_batches.append(batch)
         waiters = batch.waiters
         if waiters and (sub_batch := batch.sub_batches[-1]).context == context:
             sub_batch.commands.extend(commands)
@@ -370,8 +378,22 @@ class WriteQueue:
         batch.count += count
         batch.size_bytes += size_bytes
         batch.memory_bytes += memory_bytes
+        self.memory_bytes += memory_bytes
         self.added_count += 1
         return batch
+
+    def maybe_make_room(self, bytes_max: int) -> bool:
+        """Stop counting answered batches. Return True if `memory_bytes` is then below `bytes_max`."""
+        if self.memory_bytes >= bytes_max:  # batches may be answered out of order
+            batches = sorted(self._counted_batches, key=attrgetter("is_answered"), reverse=True)
+            self._counted_batches = deque(batches)
+            self._forget_answered()
+        return self.memory_bytes < bytes_max or not self._counted_batches
+
+    def _forget_answered(self) -> None:
+        batches = self._counted_batches
+        while batches and batches[0].is_answered:
+            self.memory_bytes -= batches.popleft().memory_bytes
 
     def add_forwarded(self, term: int, origin: Origin, batch: ForwardedBatch, *, size_bytes: int) -> None:
         """Queue a batch that another node forwarded in `term`, and drop the commands that it cancels."""
@@ -387,7 +409,7 @@ class WriteQueue:
 
     def add_left(self, client_ids: Set[int]) -> None:
         """Queue a batch that tells the leader that these clients have left."""
-        batch = PendingBatch(self._deadline_ns(), left_ids=sorted(client_ids), is_open=False)
+        batch = PendingBatch(self.deadline_ns(), left_ids=sorted(client_ids), is_open=False)
         self._batches.append(batch)
         self._own.append(batch)
 
@@ -396,15 +418,14 @@ class WriteQueue:
         if done.waiters:
             self.served = done.source, done.client_ids()[-1]
 
-    def rotate(self) -> list[PendingBatch]:
-        """Move the commands of the `served` client to the back. Return the batches that this has created."""
+    def rotate(self) -> None:
+        """Move the commands of the `served` client to the back."""
         assert self.served is not None, "no turn has ended"
         source, client_id = self.served
         self.served = None
         client_ids = {client_id}
         front: list[PendingBatch] = []
         back: list[PendingBatch] = []
-        created: list[PendingBatch] = []
         for batch in self._batches:
             part = batch.take_clients(client_ids) if batch.source == source else None
             if part is not batch:
@@ -413,10 +434,10 @@ class WriteQueue:
                 back.append(part)
                 if part is not batch:
                     batch.move_memory_to(part)
-                    created.append(part)
+                    if source is None:
+                        self._counted_batches.append(part)
         if front and back:
             self._replace(front + back)
-        return created
 
     def drop_clients(self, source: Source, client_ids: Set[int]) -> list[PendingBatch]:
         """Take out all commands of these clients, and return them."""

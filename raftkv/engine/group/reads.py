@@ -3,7 +3,7 @@
 Reads are queued until the end of the turn in which they came. If the leader holds its
 lease then, they run at once. On followers, and without a lease, all reads of a turn share one ReadIndex
 request (thesis §6.4), and run when its read index is applied. Requests and answers can get lost, so the
-request is repeated until any answer comes.
+request is repeated until any answer comes. A follower learns in the same way that it has caught up.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 
 from raftkv.engine.group.clock import DeadlineClock
 from raftkv.raft.core import RaftCore
-from raftkv.raft.types import LEADER, NotLeader, ReadState
+from raftkv.raft.types import LEADER, NOBODY, NotLeader, ReadState
 
 #: No log gets this long.
 _NO_INDEX: Final = 1 << 62
@@ -72,6 +72,12 @@ class Reads:
         #: Context of the newest request, and the time at which to repeat it.
         self._context = self._retry_at_ns = 0
         self._must_ask = False
+        #: True if this node has applied everything that was committed when it began to follow its leader.
+        #: Writes are forwarded only then, because this node replies to them when it applies them. If it
+        #: lacked much of the log, or waited for a snapshot, the writes could only time out.
+        self.keeps_up = False
+        #: True while `check_lag` waits for its answer.
+        self._is_asking = False
 
     @property
     def is_empty(self) -> bool:
@@ -212,6 +218,23 @@ class Reads:
             if wait.callback is not None:
                 wait.callback()
         return reads
+
+    # -- whether a follower keeps up with its leader ----------------------------------------
+
+    def check_lag(self) -> None:
+        """As a follower that does not keep up, find out when it does."""
+        is_following = self._core.role is not LEADER and self._core.leader_id != NOBODY
+        if is_following and not (self.keeps_up or self._is_asking):
+            self._is_asking = True
+            self.when_caught_up(self._note_caught_up)
+
+    def _note_caught_up(self) -> None:
+        self.keeps_up = True
+        self._is_asking = False
+
+    def mark_behind(self) -> None:
+        """Make a follower show again that it keeps up, for example after a request has timed out."""
+        self.keeps_up = False
 
 
 def _reject_at_follower(wait: _Wait) -> None:

@@ -117,7 +117,7 @@ class StateMachine(Protocol):
 class GroupCallbacks:
     """Connects a group to its clients. The defaults suit an application that submits no `Read`.
 
-    A `sink` is the `WriteSink` that the application has passed to `Proposals.submit`.
+    A `sink` is the `WriteSink` that the application has passed to `Writes.submit`.
     """
 
     #: Reads that continue in later turns.

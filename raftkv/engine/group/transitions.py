@@ -25,6 +25,8 @@ class Transitions:
         self._election_timeout_ms = config.election_timeout_ms
         #: The current leader, or the last one while there is none. NOBODY if none was ever known.
         self.last_leader_id = core.leader_id
+        #: Number of times that this node has learned of a new leader.
+        self.leaders_count = 0
         #: By node id: the time of its last Raft message. Followers only hear each other in elections.
         self.heard_ns: dict[int, int] = {}
 
@@ -41,6 +43,7 @@ class Transitions:
         core = self._core
         level = logging.INFO
         self.last_leader_id = core.leader_id or self.last_leader_id
+        self.leaders_count += core.leader_id not in (NOBODY, former_leader_id)
         was_following = former_role is FOLLOWER and former_leader_id != NOBODY
         fields: dict[str, object] = {"event": "election"}
         if core.leader_id != NOBODY:

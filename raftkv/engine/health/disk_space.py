@@ -121,7 +121,7 @@ class DiskSpaceMonitor:
     def on_tick(self) -> None:
         """Check the space once a second, after many writes, a report from another node, or an election."""
         space = self.space
-        proposals = self._group.proposals
+        writes = self._group.writes
         is_regular = self._second.maybe_advance()
         written_bytes = self._group.written_bytes + self._log.appended_bytes
         if is_regular or written_bytes - self._bytes_at_check > min(_BYTES_PER_CHECK, space.unseen_bytes_max):
@@ -129,9 +129,9 @@ class DiskSpaceMonitor:
             core = self._group.core
             is_still_refused = self._refused_at == (core.current_term, core.last_index)
             space.sample(self._refused_bytes if is_still_refused else 0)
-        elif self._reports_count == proposals.reports_count and self._leader_id == self._group.leader_id:
+        elif self._reports_count == writes.reports_count and self._leader_id == self._group.leader_id:
             return
-        self._reports_count = proposals.reports_count
+        self._reports_count = writes.reports_count
         if space.disk_pressure is not self._logged or self._leader_id != self._group.leader_id:
             self._changed_ns = self._group.clock.now_ns()
         self._log_own_pressure()
@@ -154,9 +154,9 @@ class DiskSpaceMonitor:
     def _decide(self, *, is_regular: bool) -> None:
         """Tell the proposals what to refuse, and the other nodes what they need to know."""
         group = self._group
-        proposals = self._group.proposals
+        writes = self._group.writes
         now_ns = group.clock.now_ns()
-        received = proposals.reports_since(now_ns - _REPORT_NS)
+        received = writes.reports_since(now_ns - _REPORT_NS)
         reports = {each.sender: DiskPressure(min(each.degree, DiskPressure.FULL)) for each in received}
         write_bytes_max = self.space.write_bytes_max
         write_kb_max = 0
@@ -187,13 +187,13 @@ class DiskSpaceMonitor:
         if report != self._reported or (any(report) and (is_regular or is_new_leader)):
             self._reported = report
             for node_id in receivers:
-                proposals.report_pressure(node_id, reported, write_kb_max)
-        if pressure is not proposals.disk_pressure:
+                writes.report_pressure(node_id, reported, write_kb_max)
+        if pressure is not writes.disk_pressure:
             event = "writes_refused" if pressure else "writes_accepted"
             log.log(logging.WARNING if pressure else logging.INFO, _REFUSED[pressure], extra={"event": event})
         holds_writes = self.space.is_full and pressure is not DiskPressure.FULL
         queue_bytes_max = 0 if holds_writes else self.space.unseen_bytes_max
-        proposals.limit_to_space(pressure, queue_bytes_max=queue_bytes_max, write_bytes_max=write_bytes_max)
+        writes.limit_to_space(pressure, queue_bytes_max=queue_bytes_max, write_bytes_max=write_bytes_max)
 
     def _group_write_bytes_max(self, peers: list[PeerStatus], reports: list[DiskPressureReport]) -> int:
         """Return the size of the largest write that fits on this leader and on a majority of the voters."""
@@ -223,7 +223,7 @@ class DiskSpaceMonitor:
             for peer in peers
         )
         if may_wait and has_successor:
-            own = min(own, group.proposals.disk_pressure)  # refusals that have begun go on
+            own = min(own, group.writes.disk_pressure)  # refusals that have begun go on
         return max(own, of_majority)
 
     def _offer_snapshots(self, peers: list[PeerStatus], reports: dict[int, DiskPressure]) -> None:

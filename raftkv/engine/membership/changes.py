@@ -141,7 +141,7 @@ def _transfer_outcome(group: Group, own_id: int, wanted_id: int) -> Outcome | No
 def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
     """Set the log time back to the majority's time. The result is its former lead in milliseconds.
 
-    Writes wait meanwhile, for at most half of their timeout; see `Group.maybe_reset_clock`.
+    Writes wait meanwhile, for at most half of their timeout; see `Proposer.maybe_reset_clock`.
     """
     lead_ms = group.log_clock.lead_ms()
     deadline_ns = group.deadline_clock.now_ns + request_timeout_ms * 1_000_000 // 2
@@ -158,8 +158,8 @@ def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
             return _LEAD_WAS_LOST
         if group.deadline_clock.now_ns >= deadline_ns:
             return Failed(_STILL_REMOVING.reason, is_temporary=True)
-        entry_id = group.maybe_reset_clock()
-        group.proposals.pause(deadline_ns if entry_id is None else 0)
+        entry_id = group.proposer.maybe_reset_clock()
+        group.proposer.pause(deadline_ns if entry_id is None else 0)
         return _STILL_REMOVING if entry_id is None else None
 
     return poll

@@ -80,7 +80,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
         if word == b"state":
             return json.encode(_state_of(probe, session))
         if word == b"mark":
-            entry_id = engine.group.maybe_log_time()
+            entry_id = engine.group.proposer.maybe_log_time()
             return try_again("this node can't log an entry now") if entry_id is None else entry_id.index
         return _read_log(engine, args) if word == b"log" else _hold(engine, args)
     try:

@@ -225,7 +225,7 @@ METRICS: Final = {
         Metric(
             "raftkv_server_leader_changes_seen_total", "counter",
             "Times that this node has learned of a new leader, including the first one.",
-            lambda s: s.probe.engine.group.proposals.leaders_count,
+            lambda s: s.probe.engine.group.transitions.leaders_count,
         ),
         Metric(
             "raftkv_commit_stalled", "gauge",

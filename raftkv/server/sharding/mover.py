@@ -135,7 +135,7 @@ class Mover:
         if self._is_waiting or is_pausing or target is None or target_id is None:
             return
         progress.logged_bytes += grown_bytes
-        if group.proposals.disk_pressure is DiskPressure.FULL and not outgoing.is_released:
+        if group.writes.disk_pressure is DiskPressure.FULL and not outgoing.is_released:
             # It can neither release nor cancel. Without pieces, the target soon takes other moves again.
             progress.obstacle = f"the disks of shard {table.shard} are full"
             return

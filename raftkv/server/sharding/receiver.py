@@ -80,7 +80,7 @@ class Receiver:
             return RequestFailed("it lacks the newest users and cluster settings; it must reach shard 1")
         if self._executor.keyspace.is_importing:
             return RequestRefused("it takes part in an import")
-        if self._group.proposals.disk_pressure:
+        if self._group.writes.disk_pressure:
             return RequestRefused("it is short of disk space")
         if self._settings.config.maxmemory:
             size_bytes = growth_bytes(self._executor.keyspace, transfer.piece)

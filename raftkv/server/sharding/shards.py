@@ -267,11 +267,7 @@ class Shards:
 
         group = self._group
         self._has_strays = self._has_strays and read_relocation(self._executor.keyspace) is not None
-        if (
-            self._has_strays
-            and group.is_serving
-            and not (self._is_relocating or group.proposals.disk_pressure)
-        ):
+        if self._has_strays and group.is_serving and not (self._is_relocating or group.writes.disk_pressure):
             self._is_relocating = True
             self._writer.submit(Relocate(), on_reply)
 

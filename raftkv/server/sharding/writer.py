@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.engine.group.group import Group
-from raftkv.engine.group.proposals import NoSpace
+from raftkv.engine.group.writes import NoSpace
 from raftkv.engine.storage.threads import Loop
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.core.resp.replies import NO_SPACE, Reply, try_again, unknown_outcome
@@ -69,7 +69,7 @@ class StepWriter:
             return
         sink = _Sink(self._session, reply_soon)
         try:
-            group.proposals.submit(sink, 0, context, [command], sum(map(len, command)) + 16)
+            group.writes.submit(sink, 0, context, [command], sum(map(len, command)) + 16)
         except NoSpace:
             reply_soon(NO_SPACE)
         except ProposalDropped:

@@ -13,7 +13,8 @@ from raftkv.engine.group.batch import Changes, Payload, encode_payload
 from raftkv.engine.group.batching import Batcher
 from raftkv.engine.group.forwarding import ForwardOutbox
 from raftkv.engine.group.pending import PendingEntries, WriteQueue
-from raftkv.engine.group.proposals import Proposals
+from raftkv.engine.group.proposer import Proposer
+from raftkv.engine.group.writes import Writes
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.raft.core import RaftCore
@@ -50,7 +51,7 @@ def _after(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, then: Callab
 
 def _run_before_serving(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RaftCore, "is_serving", property(lambda self: self.role is LEADER))
-    monkeypatch.setattr(Proposals, "may_make_entry", lambda self: self._core.takes_entries)
+    monkeypatch.setattr(Proposer, "may_make_entry", lambda self: self._core.takes_entries)
 
 
 def _put_own_batches_first(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,7 +77,7 @@ def _ignore_the_time_of_entries(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _forget_the_progress(monkeypatch: pytest.MonkeyPatch) -> None:
-    _after(monkeypatch, Proposals, "apply", lambda self, _: setattr(self, "_progress_ns", 0))
+    _after(monkeypatch, Writes, "apply", lambda self, _: setattr(self, "_progress_ns", 0))
 
 
 def _forget_the_indexes_of_records(monkeypatch: pytest.MonkeyPatch) -> None:

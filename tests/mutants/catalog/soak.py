@@ -54,12 +54,11 @@ def _drop_next_writes(
     return drop_clients(queue, source, client_ids)
 
 
-def _rotate_one_batch(queue: WriteQueue) -> list[PendingBatch]:
+def _rotate_one_batch(queue: WriteQueue) -> None:
     """Move only the next batch to the back, so that later writes of its clients overtake it."""
     queue.served = None
     batches = list(queue._batches)
     queue._replace(batches[1:] + batches[:1])
-    return []
 
 
 def _open_as_complete(open_store: Callable[..., None], store: KvStore, path: Path, *, create: bool) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.engine.group import group
 from raftkv.engine.group.clock import LogClock
-from raftkv.engine.group.proposals import Proposals
+from raftkv.engine.group.proposer import Proposer
 from raftkv.engine.group.removal import RemovalBudget
 from raftkv.engine.group.ticker import NEVER_NS, Ticker
 from raftkv.raft import liveness
@@ -52,7 +52,7 @@ MUTANTS = (
     ),
     Mutant(
         "new_leader_proposes_before_it_has_applied_a_reset",
-        replaced(Proposals, "may_make_entry", lambda self: self._core.takes_entries),
+        replaced(Proposer, "may_make_entry", lambda self: self._core.takes_entries),
         killed_by=f"{_CLOCK}::test_reset_lasts_although_the_next_leader_has_not_applied_it",
         failure="AssertionError: assert .* == ",
     ),

@@ -76,7 +76,7 @@ MUTANTS = [
     ),
     Mutant(
         "forwarded_write_inside_a_snapshot_is_reported_as_not_done",
-        edited(Group._install, "self.proposals.on_snapshot(snapshot)", "pass"),
+        edited(Group._install, "self.writes.on_snapshot(snapshot)", "pass"),
         killed_by=(
             "unit/server/core/clients/test_standalone.py"
             "::test_a_follower_passes_writes_on_again_after_a_snapshot"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group import batching, proposals
+from raftkv.engine.group import batching, proposer
 from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.splices import WrongBase
@@ -85,7 +85,7 @@ def test_a_long_script_is_answered_before_the_next_one_runs() -> None:
 
 def test_a_long_queue_is_no_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     cut_entries(monkeypatch)
-    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes(request_timeout_ms=300)
     cluster[1].disk.is_slow = True
     for _ in range(20):
@@ -193,7 +193,7 @@ def test_another_leaders_entry_answers_no_lost_write() -> None:
 
 
 def test_a_write_without_changes_sees_all_finished_writes() -> None:
-    """See `raftkv.engine.group.proposals`."""
+    """See `raftkv.engine.group.proposer`."""
     cluster = three_nodes()
     old = cluster[1]
     cluster.cut |= {(2, 1), (3, 1)}
@@ -223,7 +223,7 @@ def test_writes_during_a_stall_see_the_committed_ones() -> None:
 
 def test_a_cut_batch_runs_once_through_an_election(monkeypatch: pytest.MonkeyPatch) -> None:
     cut_entries(monkeypatch)
-    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     applied_index = cluster[2].core.last_applied

@@ -199,7 +199,7 @@ class Client:
         """Start no more requests, and drop the writes that have not begun."""
         self.session.close()
         if self.replies.pending or self._task.is_writing:
-            self._context.group.proposals.drop_writes(self.client_id)
+            self._context.group.writes.drop_writes(self.client_id)
 
     def end(self) -> None:
         """Drop all pending requests, because the connection is closed."""
@@ -682,7 +682,7 @@ class Client:
         The follower must not lag far behind, and the client must not be waiting for the cluster already.
         """
         context = self._context
-        is_following = context.group.proposals.keeps_up and context.other_leader() is not None
+        is_following = context.group.reads.keeps_up and context.other_leader() is not None
         return is_following and self._timer.since_ns is None
 
     def _depends_on_users(self, spec: CommandSpec, args: list[bytes]) -> bool:

@@ -326,7 +326,7 @@ class ServerContext:
     def takes_writes(self, *, forwards: bool) -> bool:
         """True if this node can propose writes as the leader, or, with `forwards`, forward them to it."""
         group = self.group
-        return group.is_serving or (forwards and group.proposals.keeps_up and self.other_leader() is not None)
+        return group.is_serving or (forwards and group.reads.keeps_up and self.other_leader() is not None)
 
     def on_removed(self) -> None:
         """Become unavailable at the next tick. A node that was removed would wait for a leader in vain."""
@@ -350,7 +350,7 @@ class ServerContext:
         """Return the reason why this node neither proposes nor forwards a write now."""
         group = self.group
         leader = self.other_leader()
-        if leader is not None and not group.proposals.keeps_up:
+        if leader is not None and not group.reads.keeps_up:
             return errors.BEHIND
         return errors.NO_LEADER if leader is None and not group.is_leader else errors.NOT_TAKEN
 

@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import Final, Protocol
 
 from raftkv.engine.group.batch import memory_of
-from raftkv.engine.group.proposals import NoSpace
+from raftkv.engine.group.writes import NoSpace
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.context import ServerContext
@@ -57,7 +57,7 @@ class ClusterTimer:
 
     def must_wait_for_queue(self) -> bool:
         """True if the node's write queue is full, and the client's time limit for waiting has not passed."""
-        is_full = not self._context.group.proposals.maybe_make_room()
+        is_full = not self._context.group.writes.maybe_make_room()
         return is_full and not self.has_waited(2 * self._context.config.busy_ms_max)
 
 
@@ -86,7 +86,7 @@ class Router:
         self._calls = context.calls
         self._timer = timer
         self._replies = replies
-        self._proposals = context.group.proposals
+        self._writes = context.group.writes
         #: The sequence number of the client's newest request in the write queue, or -1.
         self.queued_seq = -1
         #: The sequence number of the client's newest PUBLISH in the write queue, or -1.
@@ -147,9 +147,9 @@ class Router:
     def _maybe_make_room(self, size_bytes: int) -> bool:
         """Return True if reads or a PUBLISH of this size can join the write queue now."""
         context = self._context
-        has_room = size_bytes <= context.long_bytes and self._proposals.maybe_make_room(for_pipeline=True)
+        has_room = size_bytes <= context.long_bytes and self._writes.maybe_make_room(for_pipeline=True)
         has_leader = context.takes_writes(forwards=self._session.is_standalone)
-        return has_room and has_leader and not self._proposals.disk_pressure
+        return has_room and has_leader and not self._writes.disk_pressure
 
     def refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> Started:
         """Answer reads that this node can't serve with the error `reason`.
@@ -200,19 +200,19 @@ class Router:
         return self._submit(specs, requests, size_bytes)
 
     def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
-        proposals = self._proposals
-        if proposals.memory_bytes >= proposals.pipelines_bytes_max and not self._maybe_make_pipeline_room():
+        writes = self._writes
+        if writes.queue.memory_bytes >= writes.pipelines_bytes_max and not self._maybe_make_pipeline_room():
             self._timer.start()
             return 0, Wait(NODE, self._maybe_make_pipeline_room)
         count = len(requests)
         seq = self._replies.reserve(count)
         try:
-            proposals.submit(self._client, seq, self._session.context, requests, size_bytes)
+            writes.submit(self._client, seq, self._session.context, requests, size_bytes)
         except NoSpace:
             self._replies.release(count)
             # A batch may mix deletions with other writes. Handle only the leading requests
             # that are all refused, or all accepted.
-            is_refused, alike = next(groupby(requests, self._proposals.lacks_space_for))
+            is_refused, alike = next(groupby(requests, self._writes.lacks_space_for))
             requests = list(alike)
             if is_refused:
                 return self._answer_all(requests, NO_SPACE)
@@ -239,7 +239,7 @@ class Router:
         The last part of the queue is reserved for clients without pending replies, so that pipelines can't
         starve them.
         """
-        return not self._replies.pending or self._proposals.maybe_make_room(for_pipeline=True)
+        return not self._replies.pending or self._writes.maybe_make_room(for_pipeline=True)
 
     # -- requests that this node can't serve ------------------------------------------------
 

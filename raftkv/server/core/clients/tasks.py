@@ -28,7 +28,7 @@ from contextlib import closing
 from typing import Any, Final, TypeVar
 
 from raftkv.engine.group.batch import memory_of
-from raftkv.engine.group.proposals import NoSpace
+from raftkv.engine.group.writes import NoSpace
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.core.acl.users import RIGHTS_CHANGED
 from raftkv.server.core.clients import errors
@@ -258,7 +258,7 @@ class Task:
         if not context.takes_writes(forwards=True):
             return context.refusal()
         try:
-            batch = context.group.proposals.submit(self, 0, self.session.context, [command], size_bytes)
+            batch = context.group.writes.submit(self, 0, self.session.context, [command], size_bytes)
         except NoSpace:
             return NO_SPACE
         except ProposalDropped:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group import proposals
+from raftkv.engine.group import proposer
 from raftkv.raft.types import EntryId
 from tests.support.driven.cluster import Client, Cluster, cut_entries, single_node, three_nodes
 from tests.support.wire import error_prefix
@@ -50,13 +50,13 @@ def test_a_stall_in_the_middle_repeats_nothing(stall_ms: int, later_replies: lis
 
 def test_a_snapshot_in_the_middle_tells_the_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two commands are in the log, and the others in the queue."""
-    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 2)
     node = single_node(batch_wait_ms=0.0)
     node.disk.is_slow = True
     client = node.connect()
     assert client.ask(*["INCR k"] * 5, "GET k") == []
     node.group.applier.on_snapshot()
-    node.group.proposals.on_snapshot(EntryId(node.core.current_term, node.core.commit_index))
+    node.group.writes.on_snapshot(EntryId(node.core.current_term, node.core.commit_index))
     assert [error_prefix(reply) for reply in client.replies()] == ["UNKNOWN"] * 2 + ["TRYAGAIN"] * 4
 
 

@@ -7,7 +7,7 @@ from itertools import permutations
 
 import pytest
 
-from raftkv.engine.group import proposals
+from raftkv.engine.group import proposer
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS
 from raftkv.engine.group.batching import LONE_BATCHES_MIN
 from raftkv.engine.storage import overlay
@@ -122,7 +122,7 @@ def test_a_batch_waits_for_more_commands_no_longer_than_a_millisecond() -> None:
 
 def test_no_more_batches_than_the_limit_are_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     """Further writes are gathered."""
-    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 3)
     node = single_node(batch_wait_ms=0.0)
     node.disk.is_slow = True
     last_index = node.core.last_index

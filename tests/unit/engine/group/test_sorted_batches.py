@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.group.proposals import SORTED_COUNT_MIN
+from raftkv.engine.group.pending import SORTED_COUNT_MIN
 from raftkv.server.core.executor import runner
 from tests.support.driven.cluster import Client, Node, cut_entries, single_node, three_nodes
 from tests.unit.engine.group.queues import Sink, add, new_queue

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.group import proposals
+from raftkv.engine.group import proposer
 from raftkv.engine.group.turns import STEP_COMMANDS
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from tests.support.driven.cluster import Client, Cluster, cut_entries, three_nodes
@@ -97,7 +97,7 @@ def test_a_pipeline_of_long_values_leaves_room_in_the_queue(node_id: int) -> Non
 @at_any_node
 def test_a_pipeline_that_advances_has_no_deadline(node_id: int, monkeypatch: pytest.MonkeyPatch) -> None:
     cut_entries(monkeypatch)
-    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes(request_timeout_ms=300, busy_ms_max=1000, script_ms_max=500)
     cluster[1].disk.is_slow = True
     client = cluster[node_id].connect_standalone()
@@ -161,9 +161,9 @@ def test_a_lost_batch_of_a_load_delays_the_writes_of_its_follower_only_once() ->
 
 def assert_nothing_is_left(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
-        writes = node.group.proposals
-        writes._forget_answered()
-        assert (writes.is_empty, writes.memory_bytes, writes._queue.forwarded_bytes) == (True, 0, 0)
+        writes = node.group.writes
+        writes.queue._forget_answered()
+        assert (writes.is_empty, writes.queue.memory_bytes, writes.queue.forwarded_bytes) == (True, 0, 0)
 
 
 @pytest.mark.sampled
@@ -211,7 +211,7 @@ def test_the_writes_of_each_client_run_once_and_in_order(seed: int, monkeypatch:
         cluster.isolate(1)
         cluster.run_until(lambda: cluster.leader not in (None, cluster[1]))
     cluster.heal()
-    cluster.run_until(lambda: all(node.group.proposals.is_empty for node in cluster.nodes.values()), 3000)
+    cluster.run_until(lambda: all(node.group.writes.is_empty for node in cluster.nodes.values()), 3000)
     for number, client in enumerate(clients):
         replies = client.replies()
         (done,) = cluster[2].connect_standalone().ask(f"LRANGE l{number} 0 -1")
@@ -231,7 +231,7 @@ def begin_pushes(cluster: Cluster, *, padding_bytes: int = 1) -> Client:
     client = cluster[2].connect_standalone()
     script = "EVAL return(redis.call('RPUSH','l',ARGV[1])) 0"
     client.send(*[f"{script} {number} {'x' * padding_bytes}" for number in range(PUSHES_COUNT)])
-    step_until(cluster, lambda: cluster[1].group.proposals._queue.forwarded_bytes)
+    step_until(cluster, lambda: cluster[1].group.writes.queue.forwarded_bytes)
     return client
 
 
@@ -250,7 +250,7 @@ def count_pushes(cluster: Cluster) -> int:
 
 
 def count_parked_sources(cluster: Cluster) -> int:
-    return sum(bool(each.parked) for each in cluster[1].group.proposals._inbox._senders.values())
+    return sum(bool(each.parked) for each in cluster[1].group.proposer._inbox._senders.values())
 
 
 @pytest.mark.sampled
@@ -269,7 +269,7 @@ def test_writes_end_with_their_follower(how: str, script_ms: int) -> None:
         step_for(cluster, 300)
     assert count_pushes(cluster) <= (14 if script_ms == 80 else 5)
     cluster.run_until(lambda: cluster[1].group.ticker.is_resting)
-    assert cluster[1].group.proposals.is_empty
+    assert cluster[1].group.writes.is_empty
 
 
 @pytest.mark.slow

@@ -151,7 +151,7 @@ def test_a_long_comparison_is_repeated_rarely_until_something_is_written(
     written_index = leader.core.last_index
     cluster.run_until(lambda: check._compared_index > written_index)
     if has_backup:
-        leader.group.maybe_log_time()
+        leader.group.proposer.maybe_log_time()
     cluster.run(300)
     assert leader.core.last_index == check._compared_index + has_backup
     leader.ask("SET k w")

@@ -189,7 +189,7 @@ def test_a_source_with_a_full_disk_does_not_keep_other_moves_from_its_target(
     shards.start_move("t", 1, 2)
     room = shards[1][1].room
     shards[1][1].room = Room(free_bytes=1 << 20, disk_bytes=200 << 30)
-    shards.run_until(lambda: shards[1][1].group.proposals.disk_pressure)
+    shards.run_until(lambda: shards[1][1].group.writes.disk_pressure)
     gate.let_pass()
     assert shards.table(2).incoming is not None
     shards.move("u", 3, 2)

@@ -172,7 +172,7 @@ def test_the_work_pauses_while_the_disk_is_nearly_full() -> None:
     leader = twins.shards.leader(1)
     room = leader.room
     leader.room = Room(free_bytes=1 << 20, disk_bytes=200 << 30)
-    twins.shards.run_until(lambda: leader.group.proposals.disk_pressure)
+    twins.shards.run_until(lambda: leader.group.writes.disk_pressure)
     before = twins.state
     twins.shards.run(500)
     assert twins.state == before is not None

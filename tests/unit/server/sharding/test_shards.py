@@ -135,7 +135,7 @@ def test_a_release_redirects_blocked_clients_and_invalidates_cached_keys() -> No
 
 def fill_disk(shards: Shards) -> None:
     shards[2][1].room = Room(free_bytes=1 << 20, disk_bytes=200 << 30)
-    shards.run_until(lambda: shards[2][1].group.proposals.disk_pressure)
+    shards.run_until(lambda: shards[2][1].group.writes.disk_pressure)
 
 
 def set_clock(shards: Shards) -> None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.engine.group import proposals
+from raftkv.engine.group import proposer
 from raftkv.server.core.executor.waiting_read import WaitingRead
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 from tests.support.wire import request_bytes
@@ -148,7 +148,7 @@ def test_a_deposed_leader_forwards_its_lost_writes_in_order() -> None:
     client = cluster[1].connect()
     cluster.isolate(1)
     client.ask("RPUSH list first")
-    cluster[1].group.proposals.make_entry(run_queued=True)  # like one with only forwarded writes
+    cluster[1].group.proposer.make_entry(run_queued=True)  # like one with only forwarded writes
     client.ask("RPUSH list second")
     cluster.run(1500)
     cluster.heal()
@@ -386,7 +386,7 @@ def test_what_was_gathered_and_never_proposed_is_refused_when_leadership_is_lost
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """leader_wait_ms, if it is shorter than request_timeout_ms."""
-    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes(leader_wait_ms=1000)
     cluster.cut |= {(1, 2), (1, 3), (2, 1), (3, 1)}
     proposed, gathered = talk(cluster[1], "SET a 1"), talk(cluster[1], "SET b 1", "GET b")
@@ -401,7 +401,7 @@ def test_what_was_gathered_goes_to_the_next_leader_when_there_is_one_soon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The client does not notice the change."""
-    monkeypatch.setattr(proposals, "_ENTRIES_IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes()
     cluster[1].disk.is_slow = True
     cluster.is_held = True

@@ -116,7 +116,7 @@ def test_a_connection_is_closed_if_its_next_request_fails(monkeypatch: pytest.Mo
     client.socket.is_stuck = True
     client.send("GET a", "GETDEL a")
     node.cluster.settle()
-    monkeypatch.setattr(type(node.group.proposals), "submit", Mock(side_effect=RowStoreFailure))
+    monkeypatch.setattr(type(node.group.writes), "submit", Mock(side_effect=RowStoreFailure))
     with pytest.raises(RowStoreFailure):
         client.socket.read_all()
     assert client.is_closed

@@ -331,7 +331,7 @@ def test_answered_writes_and_the_reads_behind_them_are_freed() -> None:
     client = node.connect()
     for _ in range(3):
         client.ask("SET a 1", [b"GET", *_LONG])
-    assert [batch.sub_batches for batch in node.group.proposals._counted_batches] == [[]]
+    assert [batch.sub_batches for batch in node.group.writes.queue._counted_batches] == [[]]
 
 
 @pytest.mark.sampled

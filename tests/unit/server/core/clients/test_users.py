@@ -320,12 +320,12 @@ def test_a_login_is_in_doubt_until_the_node_has_applied_what_was_committed_then(
     cluster, admin = with_app()
     cluster.run(100)
     follower = cluster[2]
-    follower.group.proposals.keeps_up = False
+    follower.group.reads.keeps_up = False
     cluster.cut.add((1, 2))
     if is_early:
         ask(admin, "ACL SETUSER app off")
     client = app_at(follower)
-    follower.group.proposals.keeps_up = True
+    follower.group.reads.keeps_up = True
     cluster.heal()
     cluster.run_until(lambda: follower.group.reads.is_empty)
     ask(admin, "ACL SETUSER app off resetpass")

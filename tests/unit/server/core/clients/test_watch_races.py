@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.engine.group.pending import PendingBatch
-from raftkv.engine.group.proposals import Proposals
+from raftkv.engine.group.writes import Writes
 from raftkv.server.core.keyspace import layout
 from tests.support.driven.cluster import single_node, three_nodes
 
@@ -43,15 +43,15 @@ def test_a_missing_key_that_comes_and_goes_ahead_of_exec(
     """EXEC succeeded although another client had held the watched lock, whose updates it then overwrote."""
     cluster = three_nodes()
     node = cluster[2]
-    client, submit = node.connect_standalone(), Proposals.submit
+    client, submit = node.connect_standalone(), Writes.submit
 
     def submit_late(*args: Any) -> PendingBatch:
-        monkeypatch.setattr(Proposals, "submit", submit)
+        monkeypatch.setattr(Writes, "submit", submit)
         cluster[1].connect_standalone().send(*between.split(", "))
         return submit(*args)
 
     client.ask("WATCH a", "MULTI", body)
-    monkeypatch.setattr(Proposals, "submit", submit_late)  # it runs after the node's check
+    monkeypatch.setattr(Writes, "submit", submit_late)  # it runs after the node's check
     client.send("EXEC")
     cluster.run(100)
     assert client.replies() == [reply]
@@ -73,10 +73,10 @@ def test_a_missing_key_that_comes_and_goes_over_several_entries(
         cluster.cut |= {(1, 2), (2, 1)}
         return submit(*args)
 
-    submit = Proposals.submit
-    monkeypatch.setattr(Proposals, "submit", hold_back)
+    submit = Writes.submit
+    monkeypatch.setattr(Writes, "submit", hold_back)
     assert client.ask("EXEC") == []
-    monkeypatch.setattr(Proposals, "submit", submit)
+    monkeypatch.setattr(Writes, "submit", submit)
     for line in between.split(", "):
         cluster[1].ask(line)
         cluster.run(10)

@@ -1,0 +1,98 @@
+"""Decides when a follower sends its writes to the leader. `forwarding` describes the protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.batching import Batcher
+from raftkv.engine.group.clock import Clock, DeadlineClock
+from raftkv.engine.group.forwarding import ForwardOutbox
+from raftkv.engine.group.pending import SORTED_COUNT_MIN, PendingBatch, WriteQueue
+from raftkv.engine.group.state_machine import GroupCallbacks
+from raftkv.engine.group.ticker import NEVER_NS
+from raftkv.raft.core import RaftCore
+from raftkv.raft.types import LEADER, NOBODY, Message
+
+
+class Forwarder:
+    """Sends this node's write queue to the leader while this node follows."""
+
+    def __init__(
+        self,
+        *,
+        settings: RuntimeSettings,
+        core: RaftCore,
+        clock: Clock,
+        deadline_clock: DeadlineClock,
+        callbacks: GroupCallbacks,
+        queue: WriteQueue,
+        batcher: Batcher,
+        incarnation: int,
+        send: Callable[[Message], None],
+        wake: Callable[[], None],
+    ) -> None:
+        """`incarnation` identifies this run of the node's process. `wake` schedules another turn."""
+        self._settings = settings
+        self._core = core
+        self._clock = clock
+        self._deadline_clock = deadline_clock
+        self._callbacks = callbacks
+        self._queue = queue
+        self._batcher = batcher
+        self._send = send
+        self._wake = wake
+        self.outbox = ForwardOutbox(settings.config.node_id, incarnation)
+        #: A lost batch that was forwarded before this time may have hung the leader. It is set only while the
+        #: leader sends nothing except `Busy`.
+        self._suspect_until_ns = -NEVER_NS
+
+    def forward_queued(self, leader_id: int) -> None:
+        """As a follower, send the queued batches to the leader. The newest may wait for more commands."""
+        queue = self._queue
+        term = self._core.current_term
+        wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
+        while len(queue):
+            now_ns = self._clock.now_ns()
+            if len(queue) == 1 and self._batcher.expects_more(queue.added_count, now_ns, wait_ns_max):
+                self._wake()
+                return
+            self._batcher.end_wait(queue.added_count)
+            batch = queue.pop()
+            if batch.count >= SORTED_COUNT_MIN:  # the leader can't: its replies must have this node's order
+                batch.sort(self._callbacks.sort_keys)
+            batch.on_forwarded(now_ns)
+            self._send(
+                self.outbox.forward(batch, term=term, to=leader_id, now_ns=self._deadline_clock.now_ns)
+            )
+
+    def on_tick(self) -> None:
+        """Forward again what may be lost, and tell the leader that clients still wait."""
+        core = self._core
+        now_ns = self._deadline_clock.now_ns
+        is_following = core.role is not LEADER and core.leader_id != NOBODY
+        if is_following and self.outbox.may_forward(core.current_term):
+            if core.leader_busy_ns > core.election_timeout_ns:
+                self._suspect_until_ns = core.leader_message_ns + core.election_timeout_ns
+            else:
+                self._suspect_until_ns = -NEVER_NS
+            for forward in self.outbox.repeat(term=core.current_term, to=core.leader_id, now_ns=now_ns):
+                self._send(forward)
+            if keepalive := self.outbox.keep_alive(to=core.leader_id, real_ns=self._clock.now_ns()):
+                self._send(keepalive)
+
+    def take_lost(self, applied_term: int) -> list[PendingBatch]:
+        """Like `ForwardOutbox.take_lost`. Batches that may have hung the leader are marked as suspect."""
+        lost = self.outbox.take_lost(applied_term)
+        for batch in lost:
+            if batch.proposed_ns <= self._suspect_until_ns:
+                batch.mark_suspect()
+        return lost
+
+    def give_up(self) -> list[PendingBatch]:
+        """Cancel the open batches. Return the unanswered ones, which the caller must answer."""
+        core = self._core
+        forwarded = self.outbox.give_up()
+        if forwarded and core.role is not LEADER and core.leader_id != NOBODY:
+            self._send(self.outbox.cancellation(core.leader_id))
+        return forwarded

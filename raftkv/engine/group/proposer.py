@@ -1,0 +1,370 @@
+"""Makes the leader's log entries: runs the queued writes of all nodes, and removes expired data.
+
+Invariants:
+* Only a serving leader runs commands. Otherwise a command could miss an older entry that is committed later.
+* Running commands and proposing their entry are one step. The core is asked first, and must then take the
+  entry. So the newest state always equals the store plus the leader's log.
+* Every command is answered through its own entry, even if it has changed nothing:
+
+  1. Leader A proposes entry 10, "put k", and is cut off. B is elected and commits it. Then B acknowledges
+     "delete k".
+  2. A client then sends "put k if it is absent" to A. A finds k, and changes nothing.
+  3. A learns that entry 10 is committed. If it replied now, the command would have missed a finished delete.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.batch import (
+    FULL_ENTRY_NS,
+    Answer,
+    CorruptEntry,
+    Origin,
+    Payload,
+    SubBatch,
+    encode_payload,
+)
+from raftkv.engine.group.batching import Batcher
+from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
+from raftkv.engine.group.forwarding import CANCELLATION, ForwardInbox
+from raftkv.engine.group.pending import SORTED_COUNT_MIN, PendingBatch, PendingEntries, Proposal, WriteQueue
+from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
+from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
+from raftkv.engine.group.turns import LONG_PIPELINE_COUNT, LongPipelines, ShortTurn
+from raftkv.raft.core import RaftCore
+from raftkv.raft.types import EntryId, Forward
+
+log = logging.getLogger(__name__)
+
+#: Maximum number of entries with commands that are proposed, and not applied yet.
+_ENTRIES_IN_FLIGHT_MAX: Final = 64
+#: While the next batch waits for its rows, those of so many queued commands are loaded too.
+_PREFETCHED_COMMANDS_MAX: Final = 256
+
+
+class Proposer:
+    """Turns one group's write queue into log entries while this node leads."""
+
+    def __init__(
+        self,
+        *,
+        settings: RuntimeSettings,
+        core: RaftCore,
+        clock: Clock,
+        log_clock: LogClock,
+        deadline_clock: DeadlineClock,
+        machine: StateMachine,
+        callbacks: GroupCallbacks,
+        queue: WriteQueue,
+        batcher: Batcher,
+        is_stalled: Callable[[], bool],
+        wake: Callable[[], None],
+        wake_in: Callable[[int], None],
+    ) -> None:
+        """`is_stalled` returns `Applier.is_stalled`. `wake` schedules another turn."""
+        self._settings = settings
+        self._core = core
+        self._clock = clock
+        self._log_clock = log_clock
+        self._deadline_clock = deadline_clock
+        self._machine = machine
+        self._callbacks = callbacks
+        self._queue = queue
+        self._batcher = batcher
+        self._is_stalled = is_stalled
+        self._wake = wake
+        self._wake_in = wake_in
+        self.pending = PendingEntries()
+        self._inbox = ForwardInbox()
+        self._pipelines = LongPipelines()
+        self._removal = RemovalBudget()
+        self._is_expiry_wanted = False
+        #: The newest entry that `request_expiry` has caused.
+        self._expiry = EntryId(0, 0)
+        #: Time for which commands have run in this turn.
+        self._turn_ns = 0
+        self._paused_until_ns = 0
+        #: The term of the last `take_lost`.
+        self.recovered_term = 0
+        self.limit_to_space(may_add=True, takes_forwards=True, write_bytes_max=sys.maxsize)
+
+    def limit_to_space(self, *, may_add: bool, takes_forwards: bool, write_bytes_max: int) -> None:
+        """Adapt to the free disk space. Unless `may_add`, commands that add data fail."""
+        self._may_add = may_add
+        self._takes_forwards = takes_forwards
+        self._write_bytes_max = write_bytes_max
+
+    def pause(self, until_ns: int) -> None:
+        """As the leader, keep writes in the queue until this time of the `DeadlineClock`. 0 ends a pause."""
+        self._paused_until_ns = until_ns
+
+    # -- events -----------------------------------------------------------------------------
+
+    def begin_turn(self) -> bool:
+        """Handle the beginning of a turn. Return True if the last entry has left commands in the queue."""
+        self._batcher.begin_turn()
+        self._turn_ns = 0
+        if self.pending:
+            self.note_progress()
+        if self._is_expiry_wanted:
+            self._expire()
+        return self._queue.served is not None
+
+    def note_progress(self) -> None:
+        """Record the time in the batches that have just reached this node's disk, or a majority."""
+        core = self._core
+        self.pending.note_progress(core.persisted_index, core.commit_index, self._clock.now_ns())
+
+    def take_forward(self, forward: Forward) -> None:
+        """Queue the writes that a follower has forwarded in this term.
+
+        A batch that doesn't fit into the queue is ignored; its origin sends it again.
+        """
+        is_full = self._queue.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
+        if (is_full or not self._takes_forwards) and forward.payload != CANCELLATION:
+            self._inbox.on_heard(forward, self._queue)
+            return
+        try:
+            batch = self._inbox.take(forward)
+        except CorruptEntry as error:
+            log.warning("ignored an invalid batch that node %d forwarded: %s", forward.sender, error)
+            return
+        self._inbox.on_heard(forward, self._queue)
+        if batch is not None:
+            origin = Origin(forward.sender, forward.incarnation, forward.number)
+            self._queue.add_forwarded(forward.term, origin, batch, size_bytes=len(forward.payload))
+
+    def on_leader_tick(self) -> None:
+        """Park the writes of silent followers, and drop them once no client can wait for them any more."""
+        config = self._settings.config
+        wait_ms_max = 2 * config.busy_ms_max + config.request_timeout_ms
+        inbox = self._inbox
+        inbox.park_silent(self._queue, self._clock.now_ns())
+        inbox.limit_parked(silence_ns_max=wait_ms_max * 1_000_000, bytes_max=config.uncommitted_bytes_max)
+
+    def on_new_term(self) -> None:
+        """Handle a change of the core's term."""
+        self._batcher.on_new_term()
+        self._inbox.enter_term(self._core.current_term)
+
+    def take_lost(self, applied_term: int) -> list[PendingBatch]:
+        """Drop the entries of terms before that of an applied entry. Return their unanswered batches."""
+        self.recovered_term = applied_term
+        return self.pending.pop_all() if self.pending.term < applied_term else []
+
+    # -- entries with commands --------------------------------------------------------------
+
+    def propose_queued(self) -> None:
+        """As the leader, turn the queue into entries, until the commands that are left should wait."""
+        if self._deadline_clock.now_ns < self._paused_until_ns:
+            return
+        queue = self._queue
+        batcher = self._batcher
+        while (first := queue.first(self._core.current_term)) and self.may_make_entry():
+            if self._turn_ns >= FULL_ENTRY_NS:  # messages and reads come first
+                self._wake()
+                return
+            if self._removal.comes_first:
+                self._remove_due()
+                continue
+            now_ns = self._clock.now_ns()
+            if batcher.in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
+                return
+            wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
+            wait_ns = batcher.wait_ns(now_ns, wait_ns_max)
+            if wait_ns > 0:
+                self._wake_in(wait_ns)
+                return
+            # If there is a second batch, the first one is full and need not wait for more commands.
+            if len(queue) <= 1 and batcher.expects_more(queue.added_count, now_ns, wait_ns_max):
+                self._wake()
+                return
+            if queue.served:  # only now, so that the writes that have arrived meanwhile come first too
+                queue.rotate()
+                continue
+            if self._maybe_wait_for_rows(first):
+                for batch in queue.oldest(_PREFETCHED_COMMANDS_MAX):
+                    self._maybe_wait_for_rows(batch)
+                return
+            entry_id = self.make_entry(run_queued=True)
+            batcher.on_proposed(entry_id.index, now_ns)
+            batcher.end_wait(queue.added_count)
+
+    def _maybe_wait_for_rows(self, batch: PendingBatch) -> bool:
+        """Have the rows of a queued batch prefetched, once. Return True until they are loaded.
+
+        Later batches wait too, whatever their rows are: they may have commands of the same clients.
+        """
+        if self._callbacks.is_prefetching and not batch.has_begun_prefetch:
+            on_done = partial(self._on_rows_loaded, batch)
+            batch.set_loading(is_loading=self._callbacks.maybe_prefetch_writes(batch.sub_batches, on_done))
+        return batch.is_loading
+
+    def _on_rows_loaded(self, batch: PendingBatch) -> None:
+        batch.set_loading(is_loading=False)
+        self._wake()
+
+    def may_make_entry(self) -> bool:
+        """True if this node may begin an entry now."""
+        core = self._core
+        if not (core.is_serving and core.takes_entries and self.recovered_term == core.current_term):
+            return False
+        self._batcher.on_applied(core.last_applied)
+        return not self._batcher.is_backed_up
+
+    def make_entry(self, *, run_queued: bool = False, due_count: int = 0) -> EntryId:
+        """Make an entry, propose it, and return its id. Ask `may_make_entry` first.
+
+        With `run_queued`, it runs the next commands until it is full, which may be inside a batch.
+        With `due_count`, it removes up to so many expired items. With neither, it only carries the log time.
+        """
+        core = self._core
+        machine = self._machine
+        queue = self._queue
+        begin_ns = self._clock.now_ns()
+        entry_id = EntryId(core.current_term, core.last_index + 1)
+        time_ms = self._log_clock.now_ms()
+
+        # Run the commands on the newest state. Only the answers for other nodes go into the log.
+        machine.begin_entry(entry_id.index, time_ms, may_add=self._may_add, room_bytes=self._write_bytes_max)
+        if due_count:
+            machine.remove_due(due_count)
+        own: list[tuple[PendingBatch, Answer]] = []
+        forwarded: list[Answer] = []
+        commands_count = 0
+        forwarded_count = 0
+        short_turn: ShortTurn | None = None
+        while run_queued and (batch := queue.first(entry_id.term)) and not self._maybe_wait_for_rows(batch):
+            if batch.count > LONG_PIPELINE_COUNT or self._pipelines.by_client:
+                its_turn = self._pipelines.begin_batch(batch, self._clock.now_ns())
+                short_turn = short_turn or its_turn
+            if batch.count >= SORTED_COUNT_MIN and batch.origin is None and batch.is_whole:
+                batch.sort(self._callbacks.sort_keys)
+            answer = self._run_batch(batch, short_turn)
+            count = len(answer.replies)
+            commands_count += count
+            if count >= batch.count:
+                done = queue.pop()
+            elif count:
+                done = batch.cut(count)
+            else:  # its first command has to begin an entry
+                break
+            if answer.origin is None:
+                own.append((done, answer))
+            else:
+                if not done.is_whole:
+                    answer.waiters = done.waiters
+                forwarded.append(answer)
+                forwarded_count += count
+            if short_turn and self._clock.now_ns() > short_turn.end_ns:
+                self._turn_ns = FULL_ENTRY_NS  # the event loop reads the others' writes before the next entry
+                break
+            if machine.is_entry_full:
+                break
+        has_backlog = queue.has_any
+        if has_backlog and commands_count:
+            queue.end_turn(done)
+        if run_queued and not own:  # an empty batch, to measure the entry
+            own.append((PendingBatch(queue.deadline_ns()), Answer(None)))
+        changes, size_bytes = machine.end_entry(entry_id, has_backlog=has_backlog)
+
+        # Propose the changes, and hold back the replies until `Writes.apply` gets the entry.
+        payload = Payload(time_ms, commands_count, changes, forwarded)
+        core.propose(encode_payload(payload))
+        self.pending.add(Proposal(entry_id, payload, own))
+        end_ns = self._clock.now_ns()
+        took_ns = end_ns - begin_ns
+        is_slow = took_ns > core.election_timeout_ns
+        for done, _ in own:
+            done.on_proposed(entry_id, end_ns, forwarded_count=forwarded_count, is_slow=is_slow)
+            forwarded_count = 0  # only the first batch reports them
+        self._batcher.on_made(entry_id.index, size_bytes, took_ns)
+        self._turn_ns += took_ns
+        if due_count:
+            self._removal.on_removed(due_count, len(changes.puts), took_ns, has_more=machine.has_due(time_ms))
+        else:
+            self._removal.on_written(len(changes.puts))
+        return entry_id
+
+    def _run_batch(self, batch: PendingBatch, short_turn: ShortTurn | None) -> Answer:
+        """Run commands from the start of a batch until the entry is full; see `StateMachine.execute`.
+
+        In a short turn, run them in small steps, and also stop when the turn ends.
+        """
+        machine = self._machine
+        answer = Answer(batch.origin)
+        end = 0
+        for sub_batch in batch.sub_batches:
+            first = end
+            end += len(sub_batch.commands)
+            rest = sub_batch
+            while (done_count := len(answer.replies)) < end:
+                if done_count and machine.is_entry_full:
+                    return answer
+                if short_turn:
+                    if done_count and self._clock.now_ns() > short_turn.end_ns:
+                        return answer
+                    pos = done_count - first
+                    step = sub_batch.commands[pos : pos + short_turn.step_commands]
+                    rest = SubBatch(sub_batch.context, step)
+                elif done_count > first:
+                    rest = SubBatch(sub_batch.context, sub_batch.commands[done_count - first :])
+                machine.execute(rest, answer)
+                if not answer.replies:
+                    return answer
+        return answer
+
+    # -- expired data and the log time ------------------------------------------------------
+
+    def request_expiry(self) -> None:
+        """Schedule a turn, which removes expired data if this node leads."""
+        self._is_expiry_wanted = True
+        self._wake()
+
+    def _expire(self) -> None:
+        """Carry out `request_expiry`. At most one such entry is in flight."""
+        self._is_expiry_wanted = False
+        core = self._core
+        is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
+        if is_under_way or not self.may_make_entry() or self._is_stalled():
+            return
+        if self._machine.has_due(self._log_clock.now_ms()):
+            self._expiry = self._remove_due()
+
+    def _remove_due(self) -> EntryId:
+        """Propose an entry that removes expired data, and return its id. Ask `may_make_entry` first."""
+        do_writes_wait = not self._may_add or self._deadline_clock.now_ns < self._paused_until_ns
+        return self.make_entry(due_count=DUE_COUNT_MAX if do_writes_wait else self._removal.due_count)
+
+    def maybe_log_time(self) -> EntryId | None:
+        """As the leader, propose an entry that only carries the log time. Return its id. None if refused."""
+        if self._is_stalled() or not self.may_make_entry():
+            return None
+        self._wake()
+        return self.make_entry()
+
+    def maybe_reset_clock(self) -> EntryId | None:
+        """As the leader, propose an entry that sets the log time back to the majority's time. Return its id.
+
+        Return None if that is not safe yet. A client may have seen that a key has expired, and the key would
+        come back if it were still stored. So all entries must be applied, and no stored key may have expired
+        by the time of the last entry.
+        """
+        core = self._core
+        machine = self._machine
+        if core.last_applied < core.last_index or not self.may_make_entry():
+            return None
+        if machine.has_due(machine.applied.log_time_ms):
+            return None
+        lead_ms = self._log_clock.reset()
+        log.warning(
+            "setting the cluster's time back by %.3f s", lead_ms / 1000, extra={"event": "clock_reset"}
+        )
+        self._wake()
+        return self.make_entry()

@@ -1,0 +1,340 @@
+"""Tracks the writes of this node's clients from their submission until they are applied, or fail.
+
+The way of a write: `submit` queues it. At the end of the turn, `advance` has the `Proposer` run it or the
+`Forwarder` send it to the leader. Once its entry is committed, `apply` returns the result, which the
+`Applier` delivers. A write outlasts changes of the node's role, so retries and deadlines are handled here.
+
+Invariants:
+* The writes of a client enter the log in the order in which they were submitted. While batches of an earlier
+  term are open, proposed or forwarded, no later write is sent. Those that the log has lost are sent first.
+* A batch that is rejected or times out takes all later ones with it. So the writes of a client that are
+  done have no gap, and the client can't find a later write without an earlier one. A write that is
+  refused for lack of space is like one that fails: later deletions still run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import takewhile
+from typing import Final
+
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.batch import ARG_MEMORY_BYTES, Payload, decode_payload
+from raftkv.engine.group.clock import Clock, DeadlineClock
+from raftkv.engine.group.forwarder import Forwarder
+from raftkv.engine.group.forwarding import BatchResult
+from raftkv.engine.group.pending import PendingBatch, WriteQueue, WriteSink
+from raftkv.engine.group.proposer import Proposer
+from raftkv.engine.group.reads import Reads
+from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
+from raftkv.engine.group.ticker import NEVER_NS
+from raftkv.engine.storage.space import DiskPressure
+from raftkv.raft.core import RaftCore
+from raftkv.raft.types import (
+    LEADER,
+    NOBODY,
+    TRANSFER_NS_PER_MB,
+    DiskPressureReport,
+    EntryId,
+    Message,
+    ProposalDropped,
+)
+
+#: Pipelines may fill a third of the queue. So those of two followers also leave room at the leader.
+_PIPELINES_DIVISOR: Final = 3
+
+
+class NoSpace(ProposalDropped):
+    """Writes were refused for lack of disk space."""
+
+
+class Writes:
+    """The writes of one group's clients on this node that are not applied yet."""
+
+    def __init__(
+        self,
+        *,
+        settings: RuntimeSettings,
+        core: RaftCore,
+        clock: Clock,
+        deadline_clock: DeadlineClock,
+        machine: StateMachine,
+        callbacks: GroupCallbacks,
+        queue: WriteQueue,
+        proposer: Proposer,
+        forwarder: Forwarder,
+        reads: Reads,
+        send: Callable[[Message], None],
+        wake: Callable[[], None],
+    ) -> None:
+        """`wake` schedules another turn."""
+        self._settings = settings
+        self._core = core
+        self._clock = clock
+        self._deadline_clock = deadline_clock
+        self._callbacks = callbacks
+        self._machine = machine
+        #: When the last entry with commands was applied, by `DeadlineClock`.
+        self._progress_ns = -NEVER_NS
+        #: The same for the last one that this node has made, or that has answered its clients.
+        self._answered_ns = -NEVER_NS
+        self._send = send
+        self._wake = wake
+        self.queue = queue
+        self._proposer = proposer
+        self._pending = proposer.pending
+        self._forwarder = forwarder
+        self._outbox = forwarder.outbox
+        self._reads = reads
+        #: The clients whose writes the next turn drops; see `drop_writes`.
+        self._left_ids: set[int] = set()
+        #: The term of the newest applied entry.
+        self._applied_term = 0
+        #: Time of the last `on_new_leader`, by `DeadlineClock`.
+        self._leader_since_ns = -NEVER_NS
+        #: Decides which writes are refused for lack of disk space; see `limit_to_space`.
+        self.disk_pressure = DiskPressure.NONE
+        self._queue_bytes_max = settings.config.uncommitted_bytes_max
+        #: From this `WriteQueue.memory_bytes` on, clients with unanswered writes leave the room to others.
+        self.pipelines_bytes_max = self._queue_bytes_max // _PIPELINES_DIVISOR
+        #: node id -> the disk pressure that it reported last, and when. And the number of reports.
+        self._reports: dict[int, tuple[DiskPressureReport, int]] = {}
+        self.reports_count = 0
+        #: Nodes whose clients wait for commands that were just applied here.
+        self._origins: set[int] = set()
+
+    @property
+    def has_unanswered(self) -> bool:
+        """True if a client may wait for the result of a write."""
+        return bool(len(self.queue) or self._pending.unanswered() or self._outbox.has_unanswered)
+
+    @property
+    def is_empty(self) -> bool:
+        """True if no write is queued, proposed or forwarded. Parked writes do not count."""
+        return not (self.queue.has_any or len(self._pending) or self._outbox.size_bytes)
+
+    # -- queue ------------------------------------------------------------------------------
+
+    def submit(
+        self, sink: WriteSink, first_seq: int, context: int, commands: list[list[bytes]], size_bytes: int
+    ) -> PendingBatch:
+        """Queue one client's consecutive commands, or none of them. Return the batch that they have joined.
+
+        `sink` gets the outcome of each command exactly once, numbered from `first_seq` on. For
+        `context`, see `SubBatch`. `size_bytes` is the size of the commands. Raises NoSpace, or
+        ProposalDropped if the queue is full.
+        """
+        if self.disk_pressure and any(map(self.lacks_space_for, commands)):
+            raise NoSpace
+        if self.queue.memory_bytes >= self._queue_bytes_max and not self.maybe_make_room():
+            raise ProposalDropped("the queue of proposals is full")
+        args_count = len(commands[0]) if len(commands) == 1 else sum(map(len, commands))
+        memory_bytes = size_bytes + ARG_MEMORY_BYTES * args_count
+        batch = self.queue.add(sink, first_seq, context, commands, size_bytes, memory_bytes)
+        if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
+            batch.on_first_write(self._clock.now_ns(), self._callbacks.describe_write)
+            self._wake()
+        return batch
+
+    def maybe_make_room(self, *, for_pipeline: bool = False) -> bool:
+        """Stop counting answered batches. Return True if the queue takes more commands, of any size."""
+        if not self._queue_bytes_max:
+            return False
+        bytes_max = self.pipelines_bytes_max if for_pipeline else self._queue_bytes_max
+        return self.queue.maybe_make_room(bytes_max)
+
+    def drop_writes(self, client_id: int) -> None:
+        """Reject the writes of a client that have not begun. The client must not submit any more."""
+        self._left_ids.add(client_id)
+        self._wake()
+
+    def _drop_left(self) -> None:
+        """Carry out `drop_writes`. One pass over the queue serves all clients that have left in this turn."""
+        client_ids = self._left_ids
+        self._left_ids = set()
+        if forwarded_ids := client_ids & self._outbox.client_ids():
+            self.queue.add_left(forwarded_ids)
+        for batch in self.queue.drop_clients(None, client_ids):
+            batch.reject()
+
+    def advance(self) -> None:
+        """Propose or forward the queued commands that need not wait any longer."""
+        queue = self.queue
+        if self._proposer.recovered_term != self._applied_term:
+            self._recover_lost()
+        if self._left_ids:
+            self._drop_left()
+        if not queue.has_any:
+            return
+        core = self._core
+        has_older_entries = self._pending.term != core.current_term and len(self._pending) > 0
+        if has_older_entries or not self._outbox.may_forward(core.current_term):
+            return
+        if core.role is not LEADER:
+            queue.drop_forwarded()  # their origin sends them again, to the new leader
+            if core.leader_id != NOBODY and self._reads.keeps_up:
+                self._forwarder.forward_queued(core.leader_id)
+        else:
+            self._proposer.propose_queued()
+
+    # -- applied entries --------------------------------------------------------------------
+
+    def apply(self, entry_id: EntryId, data: bytes) -> tuple[Payload, list[BatchResult]]:
+        """Apply a COMMAND entry. Return its payload, and the results for the clients of this node."""
+        machine = self._machine
+        now_ns = self._deadline_clock.now_ns
+        proposal = self._pending.pop(entry_id)
+        payload = decode_payload(data) if proposal is None else proposal.payload
+        machine.apply(entry_id, payload)
+        if payload.commands_count:
+            self._progress_ns = now_ns
+        if proposal is not None:
+            self._origins.update([answer.origin.node_id for answer in payload.answers if answer.origin])
+            results = [
+                BatchResult(batch, machine.replies_in(each), each.side_effects)
+                for batch, each in proposal.own
+            ]
+        else:
+            results = self._outbox.on_applied(entry_id.term, payload.answers, machine.replies_in, now_ns)
+            for done in results:
+                done.batch.on_found(entry_id)
+        if results:
+            self._answered_ns = now_ns
+        return payload, results
+
+    def on_entry_applied(self, entry_id: EntryId) -> None:
+        """Handle the end of an entry of any kind."""
+        self._applied_term = entry_id.term
+
+    def announce(self) -> None:
+        """Tell the origins of applied commands that these are committed."""
+        if self._origins:
+            self._core.announce_commit(self._origins)
+            self._origins.clear()
+
+    # -- lost entries, and deadlines --------------------------------------------------------
+
+    def _recover_lost(self) -> None:
+        """Queue the open batches of earlier terms again, because an entry of a later term was applied.
+
+        A batch that may have stopped its leader is rejected instead, or it would stop the next one too.
+        So are all batches behind it. The writes of clients that have left are rejected as well: these
+        clients may have repeated them at the new leader, and written newer values since.
+        """
+        proposed = self._proposer.take_lost(self._applied_term)
+        forwarded = self._forwarder.take_lost(self._applied_term)
+        lost = proposed + forwarded  # one of the two is empty
+        repeated = list(takewhile(lambda batch: not batch.is_suspect, lost))
+        rejected = lost[len(repeated) :]
+        for batch in forwarded:
+            batch.mark_suspect()
+        queued = self.queue.pop_all()
+        if rejected:
+            rejected += queued
+        else:
+            repeated += queued
+
+        for batch in repeated:
+            batch.take_back()
+        # Empty batches only measure entries; see `Proposer.make_entry`.
+        self.queue.put_back([batch for batch in repeated if batch.count or batch.left_ids])
+        sinks = [waiter[0] for batch in repeated for waiter in batch.waiters]
+        left_ids = {sink.client_id for sink in sinks if self._callbacks.has_left(sink)}
+        rejected += self.queue.drop_clients(None, left_ids)
+        for batch in rejected:
+            batch.reject()
+
+    def on_snapshot(self, last: EntryId) -> None:
+        """Give up the writes that were sent: a snapshot does not tell which of them it includes."""
+        self._applied_term = last.term
+        self._give_up()
+        self._pending.pop_all()
+
+    def on_tick(self, *, is_busy: bool) -> None:
+        """Answer the clients whose deadline has passed, and forward again what may be lost.
+
+        A long queue is no fault: while writes of this node are answered, the others wait for their turn.
+        While only those of other nodes are applied, they wait for up to twice `busy_ms_max`. While the
+        applier `is_busy`, no outcome is reported as unknown. Large writes also get the time that their own
+        transfer may take, if there is a leader: one without a majority steps down.
+        """
+        core = self._core
+        now_ns = self._deadline_clock.now_ns
+        config = self._settings.config
+        until_ns = now_ns
+        if now_ns - self._answered_ns < config.request_timeout_ms * 1_000_000:
+            until_ns = -NEVER_NS
+        elif now_ns - self._progress_ns < config.request_timeout_ms * 1_000_000:  # the queue moves
+            until_ns -= max(0, 2 * config.busy_ms_max - config.request_timeout_ms) * 1_000_000
+        shortening_ns = self._shortening_ns()
+        if self.queue.is_overdue(until_ns if shortening_ns is None else now_ns + shortening_ns):
+            for batch in self.queue.pop_all():
+                batch.reject()
+        size_bytes = core.uncommitted_bytes + self._outbox.size_bytes if core.leader_id != NOBODY else 0
+        until_ns -= (size_bytes >> 20) * TRANSFER_NS_PER_MB
+        if not is_busy and (self._pending.is_overdue(until_ns) or self._outbox.is_overdue(until_ns)):
+            self._reads.mark_behind()
+            self._give_up()
+        self._forwarder.on_tick()
+
+    def _shortening_ns(self) -> int | None:
+        """Return by how much the deadlines of queued writes are earlier now. None if they can go on.
+
+        Writes that can't be proposed or forwarded wait for `leader_wait_ms` only, anew for each leader.
+        """
+        core = self._core
+        config = self._settings.config
+        is_leader_new = (
+            self._deadline_clock.now_ns - self._leader_since_ns < config.leader_wait_ms * 1_000_000
+        )
+        if core.leader_id != NOBODY and (core.role is LEADER or self._reads.keeps_up or is_leader_new):
+            return None
+        return max(0, config.request_timeout_ms - config.leader_wait_ms) * 1_000_000
+
+    def _give_up(self) -> None:
+        """Time out the writes that were proposed or forwarded, and reject those behind them."""
+        sent = self._pending.unanswered() + self._forwarder.give_up()
+        queued = self.queue.pop_all() if sent else []  # first, because clients may submit more at once
+        for batch in sent:
+            batch.time_out()
+        for batch in queued:
+            batch.reject()
+
+    def on_new_leader(self) -> None:
+        """Handle a change of the leader, also to none."""
+        self._leader_since_ns = self._deadline_clock.now_ns
+
+    # -- disk space -------------------------------------------------------------------------
+
+    def limit_to_space(self, pressure: DiskPressure, *, queue_bytes_max: int, write_bytes_max: int) -> None:
+        """Adapt to the free space; see `health.disk_space`. The disks must have room for a full queue.
+
+        While `queue_bytes_max` is 0, the queue counts as full, so new writes wait with their senders.
+        """
+        self.disk_pressure = pressure
+        takes_forwards = pressure is not DiskPressure.FULL and queue_bytes_max != 0
+        self._proposer.limit_to_space(
+            may_add=not pressure, takes_forwards=takes_forwards, write_bytes_max=write_bytes_max
+        )
+        self._queue_bytes_max = min(queue_bytes_max, self._settings.config.uncommitted_bytes_max)
+        self.pipelines_bytes_max = self._queue_bytes_max // _PIPELINES_DIVISOR
+
+    def lacks_space_for(self, command: list[bytes]) -> bool:
+        """True if `submit` refuses this command for lack of disk space."""
+        return self.disk_pressure is DiskPressure.FULL or (
+            self.disk_pressure is DiskPressure.SHORT and self._callbacks.adds_data(command)
+        )
+
+    def report_pressure(self, to: int, pressure: DiskPressure, write_kb_max: int) -> None:
+        """Tell the node `to` about the disk pressure on this node."""
+        node_id = self._settings.config.node_id
+        self._send(DiskPressureReport(self._core.current_term, node_id, to, pressure, write_kb_max))
+
+    def on_report(self, report: DiskPressureReport) -> None:
+        """Note the disk pressure on another node."""
+        self._reports[report.sender] = report, self._clock.now_ns()
+        self.reports_count += 1
+
+    def reports_since(self, since_ns: int) -> list[DiskPressureReport]:
+        """Return the last report of each node that has sent one since then."""
+        return [report for report, said_ns in self._reports.values() if said_ns >= since_ns]
