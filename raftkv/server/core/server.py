@@ -26,6 +26,7 @@ from raftkv.server.core.executor.callbacks import ServerCallbacks
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.executor.interfaces import NO_SCRIPTING, NodeHooks, Scripting
 from raftkv.server.core.executor.prefetch import Prefetcher
+from raftkv.server.core.executor.used_keys import UsedKeysReport
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.keyspace import UNSHARDED, Keyspace, ShardStorage
 from raftkv.server.core.session.auth import default_user
@@ -115,7 +116,7 @@ class CoreServer:
         group = self._group = self.engine.group
         assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
         self.callbacks = group.callbacks
-        pubsub.add_used_keys_listener(self.callbacks.used_keys.on_report)
+        pubsub.add_frame_handler(UsedKeysReport, self.callbacks.used_keys.on_report)
         # Made here, because the sessions of clients refer to this object.
         context = ServerContext(
             config=config,

@@ -16,9 +16,10 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, reduce
 from itertools import chain, repeat
-from typing import Annotated, Final
+from operator import or_
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -30,7 +31,6 @@ from raftkv.server.core.clients.peer_subscribers import PeerSubscribers, Subscri
 from raftkv.server.core.clients.reply_queue import ReplyQueue
 from raftkv.server.core.command_table import LateReply
 from raftkv.server.core.commands.connection.pubsub import on_unsubscribe
-from raftkv.server.core.executor.used_keys import UsedKeysReport
 from raftkv.server.core.resp.replies import RESP3, Reply, encode
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.session.subscriptions import (
@@ -89,11 +89,6 @@ class PeerReceipt(msgspec.Struct, array_like=True, tag=2):
 
     seq: int
     tallies: list[Tally]
-
-
-_DECODER: Final = msgspec.msgpack.Decoder(
-    Broadcast | PeerReceipt | UsedKeysReport | SubscribersReport | SubscribersReceipt
-)
 
 
 @dataclass(slots=True)
@@ -231,11 +226,13 @@ class PubSub:
         "_awaited",
         "_clock",
         "_costs",
+        "_decoder",
         "_delivered_count",
         "_deliveries",
         "_deliveries_bytes",
         "_events",
         "_events_bytes",
+        "_handlers",
         "_incoming",
         "_incoming_bytes",
         "_is_scheduled",
@@ -253,7 +250,6 @@ class PubSub:
         "_seq",
         "_ticks",
         "_unflushed",
-        "_used_keys_listeners",
         "_used_ns",
         "dropped_count",
         "peers",
@@ -283,7 +279,6 @@ class PubSub:
         #: Messages that were not sent to a peer, or not delivered here, as far as this node knows.
         self.dropped_count = 0
         self._publish_listeners: list[Callable[[Iterable[list[bytes]]], None]] = []
-        self._used_keys_listeners: list[Callable[[UsedKeysReport], None]] = []
         self._is_scheduled = False
         self._unflushed: deque[PushBuffer] = deque()
         self._deliveries: deque[_Delivery] = deque()
@@ -316,17 +311,20 @@ class PubSub:
         #: none.
         self._seq = clock.wall_us()
         self._awaited: defaultdict[int, _AwaitedReceipts] = defaultdict(_AwaitedReceipts)
+        self._handlers: dict[type, Callable[[int, Any], None]] = {}
+        self.add_frame_handler(PeerReceipt, self._on_receipt)
+        self.add_frame_handler(SubscribersReport, self.peers.on_report)
+        self.add_frame_handler(SubscribersReceipt, self.peers.on_receipt)
 
     def add_publish_listener(self, listener: Callable[[Iterable[list[bytes]]], None]) -> None:
         """Register a function that gets each batch of published [channel, message] pairs for other shards."""
         self._publish_listeners.append(listener)
 
-    def add_used_keys_listener(self, listener: Callable[[UsedKeysReport], None]) -> None:
-        """Register a function that gets the peers' reports of recently used keys, which guide eviction.
-
-        The reports arrive here because they travel in pub/sub frames.
-        """
-        self._used_keys_listeners.append(listener)
+    def add_frame_handler(self, frame_type: type, handler: Callable[[int, Any], None]) -> None:
+        """Call `handler` with the sender and each peer frame of this type, a Struct with a unique tag."""
+        self._handlers[frame_type] = handler
+        frame_types: Any = reduce(or_, self._handlers, Broadcast)
+        self._decoder = msgspec.msgpack.Decoder(frame_types)
 
     # -- clients ----------------------------------------------------------------------------
 
@@ -662,18 +660,11 @@ class PubSub:
     def on_frame(self, sender: int, body: bytes) -> None:
         """Handle a peer's broadcast, report or receipt. Raises ProtocolError."""
         try:
-            frame = _DECODER.decode(body)
+            frame = self._decoder.decode(body)
         except (msgspec.DecodeError, RecursionError) as error:
             raise ProtocolError(f"invalid pub/sub frame: {error}") from None
-        if isinstance(frame, PeerReceipt):
-            self._on_receipt(sender, frame)
-        elif isinstance(frame, SubscribersReport):
-            self.peers.on_report(sender, frame)
-        elif isinstance(frame, SubscribersReceipt):
-            self.peers.on_receipt(sender, frame)
-        elif isinstance(frame, UsedKeysReport):
-            for listener in self._used_keys_listeners:
-                listener(frame)
+        if not isinstance(frame, Broadcast):
+            self._handlers[type(frame)](sender, frame)
         elif any(v is Verb.PUBLISH and (len(args) != 2 or k is PATTERN) for v, k, args in frame.requests):
             raise ProtocolError("a published message needs a channel and a text")
         else:

@@ -83,7 +83,7 @@ class UsedKeys:
                 self._keys.clear()
                 self._due_ns = now_ns + _INTERVAL_NS
 
-    def on_report(self, report: UsedKeysReport) -> None:
+    def on_report(self, _sender: int, report: UsedKeysReport) -> None:
         """Mark the keys that a peer has read as recently used, so that LRU eviction spares them."""
         clock_ms = self._group.now_ms()
         for db, key in report.keys:
