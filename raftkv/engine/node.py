@@ -30,8 +30,9 @@ from raftkv.engine.membership.bootstrap import become_member, open_identity
 from raftkv.engine.membership.repair import Rejoining, may_repair, repairs_after
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.manager import SnapshotManager
-from raftkv.engine.storage.directory import DataDir, Identity, locked_for_repair, read_salvage
+from raftkv.engine.storage.directory import DataDir, Identity, lock_for_writing, read_salvage
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, RestartNeeded, StorageFailure
+from raftkv.engine.storage.handle import DirectoryHandle
 from raftkv.engine.storage.healing import open_state
 from raftkv.engine.storage.rocks import is_damage
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_node
@@ -51,6 +52,8 @@ TICK_SECONDS: Final = TICK_NS / 1e9
 _HANDOVER_SECONDS: Final = 2.0
 #: Maximum seconds to wait for pending writes when a node stops.
 _DRAIN_SECONDS: Final = 1.0
+#: Seconds between two checks that `data_dir` still leads to the locked directory.
+_PATH_CHECK_SECONDS: Final = 1.0
 #: Maximum size of a message: the largest entry, and space for the headers.
 MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + (1 << 10)
 
@@ -83,6 +86,8 @@ class Application:
 class Node:
     """Owns the files, peer connections, threads and timers of one node. An object runs only once."""
 
+    #: Open and locked for the node's whole lifetime.
+    _handle: DirectoryHandle
     #: Set by `start`.
     engine: Engine
     _transport: Transport
@@ -97,13 +102,12 @@ class Node:
         self._application = application
         self._stack = AsyncExitStack()
         self.loop = environment.make_loop(lambda error: application.on_failure(self._note_failure(error)))
-        self._path = Path(config.data_dir)
         self._marking = threading.Lock()
         self._tick_timer: asyncio.TimerHandle | None = None
         #: True while files of a former id wait for their deletion.
         self._has_replaced_files = False
-        #: The open data directory with its databases, or only its lock while it waits for a repair.
-        self._files = self._stack.enter_context(ExitStack())
+        #: The open databases. Empty while the node waits for a repair.
+        self._files = ExitStack()
         #: Why the node needs a new id. Empty once its files are open.
         self._damage = ""
 
@@ -114,20 +118,30 @@ class Node:
         """
         async with self._stack as stack:
             stack.callback(asyncio.create_task(self._secrets.watch()).cancel)
+            self._handle = stack.enter_context(closing(DirectoryHandle(Path(self.config.data_dir))))
+            stack.callback(self._handle.check_path)  # a restart must not continue in another directory
+            stack.callback(asyncio.create_task(self._watch_path()).cancel)
+            stack.enter_context(self._files)
             try:
                 self._open_files()
             except (DataDirRefused, StorageFailure) as failure:
-                if not (is_damage(failure) and may_repair(self.config, read_salvage(self._path))):
+                if not (is_damage(failure) and may_repair(self.config, read_salvage(self._handle.path))):
                     raise
                 self._damage = failure.reason if isinstance(failure, DataDirRefused) else str(failure)
                 self._files.close()
-                self._files.enter_context(locked_for_repair(self._path))
+                lock_for_writing(self._handle)  # an unreadable FORMAT is refused before the lock is taken
             self._stack = stack.pop_all()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop the threads, and close the connections and files. Raises StorageFailure."""
+        """Stop the threads, and close the connections and files. Raises DataDirRefused, StorageFailure."""
+        self.loop.run(self._handle.check_path)  # on macOS, the process must exit before the databases close
         await self._stack.aclose()
+
+    async def _watch_path(self) -> None:
+        while True:
+            self.loop.run(self._handle.check_path)
+            await asyncio.sleep(_PATH_CHECK_SECONDS)
 
     async def start(self) -> None:
         """Become a member of the cluster, build the engine, and start to replicate.
@@ -164,7 +178,7 @@ class Node:
         config = self.config
         environment = self._environment
         files = self._files
-        data_dir = self._data_dir = files.enter_context(closing(DataDir.open(self._path, None)))
+        data_dir = self._data_dir = DataDir(self._handle, None)
         if data_dir.diverged:
             raise DataDirRefused(data_dir.path, data_dir.diverged)
         identity = open_identity(data_dir, config, nonce=environment.random.randbytes(16))
@@ -194,10 +208,15 @@ class Node:
 
         If a restart can repair a damaged log, mark the directory for that, and return RestartNeeded.
         """
+        if isinstance(error, StorageFailure | RestartNeeded):
+            try:
+                self._handle.check_path()
+            except DataDirRefused as refusal:
+                return refusal
         if not isinstance(error, LogCorrupted):
             return error
         try:
-            if not may_repair(self.config, read_salvage(self._path)):
+            if not may_repair(self.config, read_salvage(self._handle.path)):
                 return error
             with self._marking:
                 self._data_dir.mark_lost(str(error))
@@ -229,8 +248,10 @@ class Node:
 
     async def _repair(self, on_waiting: Callable[[str], None]) -> None:
         """Wait for a new id, and open empty files for it. Raises DataDirRefused, StorageFailure."""
-        salvage = read_salvage(self._path)
-        repairs_ms = repairs_after(self._damage, self._path, salvage, self._environment.clock.wall_ms())
+        salvage = read_salvage(self._handle.path)
+        repairs_ms = repairs_after(
+            self._damage, self._handle.path, salvage, self._environment.clock.wall_ms()
+        )
         log.error(
             "this node can't trust its data, and asks the others to replace it; check its disk: %s",
             self._damage,
@@ -242,7 +263,12 @@ class Node:
 
         report("asking the other nodes for a new id")
         rejoining = Rejoining(
-            self.config, salvage, self._transport, random=self._environment.random, on_waiting=report
+            self.config,
+            self._handle.path,
+            salvage,
+            self._transport,
+            random=self._environment.random,
+            on_waiting=report,
         )
         await rejoining.run(repairs_ms)
         self._files.close()
@@ -251,9 +277,14 @@ class Node:
 
     def _rejoin(self, invitation: bytes) -> bytes:
         """Accept the invitation of this removed node, and restart it once it has a new id."""
-        salvage = read_salvage(self._path)
+        salvage = read_salvage(self._handle.path)
         rejoining = Rejoining(
-            self.config, salvage, self._transport, random=self._environment.random, on_waiting=lambda _: None
+            self.config,
+            self._handle.path,
+            salvage,
+            self._transport,
+            random=self._environment.random,
+            on_waiting=lambda _: None,
         )
 
         def on_done(task: asyncio.Task[None]) -> None:

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import resource
 import signal
 import socket
@@ -178,6 +179,25 @@ _OPEN_MAX: Final = 10240
 def open_descriptors() -> list[int]:
     """Return the file descriptors of this process. They include that of the listing, which is closed."""
     return [int(name) for name in os.listdir("/proc/self/fd" if IS_LINUX else "/dev/fd")]
+
+
+def real_paths(text: object) -> str:
+    """Return a text for the operator: each /proc/self/fd/N in it is replaced by the path of the open file."""
+
+    def target_of(link: re.Match[str]) -> str:
+        try:
+            return os.readlink(link[0]).removesuffix(" (deleted)")
+        except OSError:  # the descriptor is closed
+            return link[0]
+
+    return re.sub(r"/proc/self/fd/\d+", target_of, str(text))
+
+
+def has_open_files_below(directory: Path) -> bool:
+    """True if this process has a file open below `directory`. Always False on macOS. Raises OSError."""
+    prefix = os.path.join(real_paths(directory), "")
+    paths = (real_paths(f"/proc/self/fd/{descriptor}") for descriptor in open_descriptors())
+    return any(path.startswith(prefix) for path in paths)
 
 
 def open_files_count() -> int | None:

@@ -24,7 +24,7 @@ from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.group.writes import NoSpace
 from raftkv.engine.node import Application, Node
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
-from raftkv.engine.storage.errors import RestartNeeded
+from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded
 from raftkv.engine.storage.log.memory import MemoryLog
 from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage
 from raftkv.engine.storage.log.sqlite import SqliteLog
@@ -188,16 +188,19 @@ class ClusterMember(ABC):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Hand leadership over, and close everything."""
+        """Hand leadership over, and close everything. Raises Stopped if the directory was just replaced."""
         assert self._task is not None, "the replica was not started"
         if os.getpid() != self._pid:
             return
+        was_running = self._end is None
         try:
-            if self._is_started and self._end is None:
+            if self._is_started and was_running:
                 await self._node.prepare_to_stop()
         finally:
             self._stop("the replica has stopped")
             await asyncio.shield(self._task)
+        if was_running and isinstance(self._cause, DataDirRefused):
+            raise Stopped(str(self._cause)) from self._cause
 
     async def _run(self) -> None:
         """Run the engine until the replica stops. Start it again whenever it has found its data damaged."""
@@ -265,8 +268,8 @@ class ClusterMember(ABC):
         reason = str(error) or type(error).__name__
         if self._is_listening.is_set():  # otherwise `async with` raises it
             log.critical("the replica stops: %s", reason, exc_info=None if type(error) is Stopped else error)
-        if self._end is None:
-            self._cause = error
+        if self._end is None or isinstance(error, DataDirRefused):
+            self._cause = self._cause or error
         self._stop(reason)
 
     def _start_again(self, damage: RestartNeeded) -> None:

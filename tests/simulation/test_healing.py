@@ -51,7 +51,7 @@ Cluster = SimulatedCluster[Replica[Book]]
 
 
 def state_of(replica: Any) -> Path:
-    return Path(replica._engine.disks.data_dir.state_path)
+    return Path(replica._config.data_dir, replica._engine.disks.data_dir.state_path.name)
 
 
 async def drop_logs(cluster: SimulatedCluster[Any]) -> None:

@@ -10,6 +10,7 @@ import json
 import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, TextIO
 
@@ -37,10 +38,11 @@ _LINE_SECONDS: Final = 10.0
 
 def run_check(path: Path, *, is_json: bool) -> int:
     """Check a directory, print the report, and return the exit code. Raises DataDirRefused, OSError."""
-    with locked_for_reading(path), progress_bar() as on_progress:
-        report = check_fully(path, on_progress, check_rows)
+    with locked_for_reading(path) as handle, progress_bar() as on_progress:
+        report = check_fully(handle.path, on_progress, check_rows)
         if report.is_intact and report.applied is not None:
-            report.notes.extend(shard_notes(path / report.pointer.directory))
+            report.notes.extend(shard_notes(handle.path / report.pointer.directory))
+    report = replace(report, path=path)
     if is_json:
         sys.stdout.write(json.dumps(report_as_json(report), indent=2) + "\n")
     else:
@@ -170,7 +172,8 @@ def run_log(
         output.write("".join(f"{line}\n" for line in ([json.dumps(facts)] if is_json else lines)))
 
     is_intact = True
-    with locked_for_reading(path):
+    with locked_for_reading(path) as handle:
+        path = handle.path
         # The path may also be a copy of the log/ directory alone.
         log_path = path if (path / "CURRENT").exists() else path / "log"
         with closed_log(log_path) as log:

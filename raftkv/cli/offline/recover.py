@@ -14,7 +14,6 @@ from raftkv.cli.options import ask_for_confirmation
 from raftkv.engine.offline.check import check_quickly, locked_for_reading
 from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
 from raftkv.engine.offline.state_check import closed_state
-from raftkv.engine.storage.state.installs import read_pointer
 from raftkv.server.core.keyspace.layout import SLOT_TABLE_ROW
 
 _CONFIRMATION = "yes, lose them"
@@ -25,16 +24,19 @@ def run_recover(path: Path, *, is_confirmed: bool) -> int:
 
     Raises DataDirRefused, StorageFailure, OSError.
     """
-    with locked_for_reading(path), progress_bar() as on_progress:
-        recovery = plan_recovery(check_quickly(path, on_progress))
-        with closed_state(path / read_pointer(path).directory) as state:
+    with locked_for_reading(path) as handle:
+        with progress_bar() as on_progress:
+            recovery = plan_recovery(check_quickly(handle.path, on_progress))
+        with closed_state(handle.path / recovery.report.pointer.directory) as state:
             is_shard = state.get(SLOT_TABLE_ROW) is not None
-    sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))
-    sys.stdout.flush()
-    if not is_confirmed and not ask_for_confirmation(_CONFIRMATION):
-        sys.stderr.write("raftkv: cancelled, nothing was changed\n")
-        return 1
-    cluster_id = force_new_cluster(recovery)
+        sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))
+        sys.stdout.flush()
+        if not is_confirmed and not ask_for_confirmation(_CONFIRMATION):
+            sys.stderr.write("raftkv: cancelled, nothing was changed\n")
+            return 1
+        handle.check_path()
+        handle.unlock()  # the recovery takes an exclusive lock, through the same descriptor
+        cluster_id = force_new_cluster(recovery)
     sys.stdout.write(
         f"\nNode {recovery.node_id} is the only voter of cluster {cluster_id.hex()}.\n"
         "Start it as before. Start all other nodes with empty data directories: they join it.\n"

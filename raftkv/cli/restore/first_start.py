@@ -91,7 +91,7 @@ class _FirstStart:
         path = Path(config.data_dir)
         with (
             as_owner_of_data(path, create=True),
-            closing(DataDir.begin_restore(path, empty.node_id)) as data_dir,
+            closing(DataDir.open(path, empty.node_id, is_restore=True)) as data_dir,
         ):
             data_dir.save_identity(replace(empty, heard_of=survey.heard_of))
             data_dir.end_restore()

@@ -84,6 +84,7 @@ class Rejoining:
     def __init__(
         self,
         config: EngineConfig,
+        path: Path,
         salvage: Salvage,
         transport: Transport,
         *,
@@ -91,7 +92,7 @@ class Rejoining:
         on_waiting: Callable[[str], None],
     ) -> None:
         """Make `transport` answer as a newcomer. `on_waiting` gets the reason whenever the node waits."""
-        self._path = Path(config.data_dir)
+        self._path = path
         #: Empty if the identity is unreadable. The old files are never deleted then.
         self._cluster_id = (salvage.identity and salvage.identity.cluster_id) or b""
         self._contacts = _contacts_of(config, salvage)

@@ -5,10 +5,8 @@ Checks the directory's own files, runs `log_check` and `state_check`, and compar
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -16,9 +14,10 @@ from raftkv.engine.offline.findings import Finding, Findings, OnProgress
 from raftkv.engine.offline.log_check import LogSummary, check_log
 from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.offline.state_check import RowsCheck, check_applied, check_tables
-from raftkv.engine.storage.directory import Identity, check_format_is_known, lock_file, read_identity
+from raftkv.engine.storage.directory import Identity, check_format_is_known, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
 from raftkv.engine.storage.format_file import refuse_development_format
+from raftkv.engine.storage.handle import DirectoryHandle
 from raftkv.engine.storage.replacement import NEXT_IDENTITY
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.incoming import files_in, manifest_in
@@ -31,6 +30,7 @@ from raftkv.engine.storage.state.installs import (
     unfinished_install,
 )
 from raftkv.engine.storage.state.recovery import lost_rows_text, recover_log
+from raftkv.engine.system import real_paths
 
 
 @dataclass(slots=True)
@@ -56,26 +56,27 @@ class Report:
 
 
 @contextmanager
-def locked_for_reading(path: Path) -> Iterator[None]:
+def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
     """Lock a directory against nodes, without changing it. A copy without a LOCK file is not locked.
 
-    Root has the rights of the directory's owner meanwhile. Raises DataDirRefused if a node uses the directory
-    or a development build made it, and what `as_owner_of_data` raises.
+    Root has the rights of the directory's owner meanwhile. Raises DataDirRefused if a node uses the
+    directory, a development build made it, or the path leads elsewhere at the end. Also raises what
+    `as_owner_of_data` raises.
     """
     with as_owner_of_data(path):
         if not path.is_dir():
             raise DataDirRefused(path, "there is no such directory")
-        refuse_development_format(path)
-        try:
-            descriptor = os.open(path / "LOCK", os.O_RDONLY | os.O_CLOEXEC)
-        except FileNotFoundError:
-            yield
-            return
-        try:
-            lock_file(path, descriptor, fcntl.LOCK_SH, "; stop the node first")
-            yield
-        finally:
-            os.close(descriptor)
+        with closing(DirectoryHandle(path)) as handle:
+            try:
+                refuse_development_format(handle.path)
+                with suppress(FileNotFoundError):
+                    handle.lock(is_shared=True)
+                yield handle
+            except OSError as error:
+                if error.filename:
+                    error.filename = real_paths(error.filename)
+                raise
+            handle.check_path()
 
 
 def check_quickly(path: Path, on_progress: OnProgress) -> Report:

@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from raftkv.engine.system import real_paths
+
 #: For each part, further findings are only counted: one flipped byte can damage 10,000 rows.
 FINDINGS_MAX = 20
 
@@ -33,7 +35,7 @@ class Findings:
         """Record a problem. `part` is as in `Finding`."""
         self._counts[part] += 1
         if self._counts[part] <= FINDINGS_MAX:
-            self._kept.append(Finding(part, text))
+            self._kept.append(Finding(part, real_paths(text)))
 
     def has(self, part: str) -> bool:
         """True if a problem was found in this part."""

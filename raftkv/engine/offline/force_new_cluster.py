@@ -14,7 +14,6 @@ from contextlib import closing
 from dataclasses import dataclass
 
 from raftkv.engine.offline.check import Report
-from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, disk_failures
 from raftkv.engine.storage.files import remove_tree
@@ -81,14 +80,13 @@ def plan_recovery(report: Report) -> Recovery:
 
 
 def force_new_cluster(recovery: Recovery) -> bytes:
-    """Carry out the recovery durably. Return the id of the new cluster.
+    """Carry out the recovery durably. Return the id of the new cluster. Root must act as the owner.
 
     After a crash during this call the node can't become leader until the recovery is repeated. Raises
     DataDirRefused if the directory is in use or has changed since the check, StorageFailure.
     """
     path = recovery.report.path
     with (
-        as_owner_of_data(path),
         closing(DataDir.open(path, recovery.node_id)) as data_dir,
         closing(LogStore(data_dir.log_path, create=False)) as log_store,
         closing(KvStore(data_dir.state_path, create=False)) as kv_store,

@@ -39,9 +39,12 @@ def restoring(
     Raises DataDirRefused, StorageFailure, UnknownClusterVersion. After any exception no node can use the
     directory; repeat the call to start again.
     """
-    with as_owner_of_data(path, create=True), closing(DataDir.begin_restore(path, node_id)) as data_dir:
+    with (
+        as_owner_of_data(path, create=True),
+        closing(DataDir.open(path, node_id, is_restore=True)) as data_dir,
+    ):
         yield data_dir.state_path
-        with closed_state(data_dir.state_path, scratch=path) as state:
+        with closed_state(data_dir.state_path, scratch=data_dir.path) as state:
             applied = applied_of(state.get(APPLIED_KEY))
             cluster_version = state.get(CLUSTER_VERSION_ROW)
         assert not applied.membership, "the state has the members of the old cluster"

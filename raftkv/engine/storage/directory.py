@@ -1,6 +1,6 @@
 """Opens, locks and checks a node's data directory, and stores the identity of the node in it.
 
-    LOCK        locked by the process that uses the directory; holds its process id
+    LOCK        locked by the process that uses the directory; holds its process id (`handle`)
     FORMAT      which releases can use the directory (`format_file`)
     IDENTITY    JSON: the node, its cluster and the members when the cluster was bootstrapped
     log/        the Raft log (`log.store`)
@@ -27,13 +27,11 @@ Invariants:
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import shutil
 import stat
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -42,12 +40,12 @@ from raftkv.engine.storage.errors import DataDirRefused, disk_failures
 from raftkv.engine.storage.files import (
     decode_fields,
     encode_fields,
-    make_directory,
     remove_tree,
     replace_file,
     sync_directory,
 )
 from raftkv.engine.storage.format_file import read_format, refuse_development_format, write_format
+from raftkv.engine.storage.handle import MODE, DirectoryHandle
 from raftkv.engine.storage.replacement import NEXT_IDENTITY, remove_replaced, replaced_in, set_aside
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
@@ -61,14 +59,12 @@ from raftkv.engine.storage.state.installs import (
     remove_old_states,
     state_number,
 )
-from raftkv.engine.system import allocate
+from raftkv.engine.system import allocate, real_paths
 from raftkv.engine.version import FIRST_CLUSTER_VERSION, decode_cluster_version
 from raftkv.raft.types import EntryId
 
 log = logging.getLogger(__name__)
 
-#: Only the owner may enter: the data is as secret as the clients' passwords.
-_MODE = 0o700
 #: Stands for the node id while a node joins a cluster that has not given it an id yet.
 NO_ID = 0
 #: Files that a directory without FORMAT may hold. A crash of a first start or restore leaves the first three.
@@ -144,9 +140,11 @@ class Salvage:
 class DataDir:
     """An open, locked data directory."""
 
-    def __init__(self, path: Path, node_id: int | None, *, is_restore: bool) -> None:
-        """Lock the directory; see `open` and `begin_restore`."""
-        self.path = path
+    def __init__(self, handle: DirectoryHandle, node_id: int | None, *, is_restore: bool = False) -> None:
+        """Lock and read the directory; see `open`. After an exception the caller must close `handle`."""
+        self.handle = handle
+        #: This path and the following ones are valid only while `handle` is open.
+        self.path = path = handle.path
         #: The Raft log, which is made after an identity was saved.
         self.log_path = path / "log"
         #: Snapshots that this process makes. The next `open` removes them.
@@ -156,63 +154,54 @@ class DataDir:
         self._node_id = node_id
         check = _check_may_be_restored_into if is_restore else check_format_is_known
         with disk_failures(f"{'restoring into' if is_restore else 'opening'} the data directory {path}"):
-            if not path.is_dir():
-                if path.exists():
-                    raise DataDirRefused(path, "it is not a directory")
-                make_directory(path, _MODE)
+            handle.check_path()
             check(path)
-            self._lock = os.open(path / "LOCK", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-            try:
-                _lock(path, self._lock)
-                if is_restore:
-                    check(path)  # again: it may have changed until it was locked
-                    _empty_for_restore(path)
-                next_identity = read_identity(path, NEXT_IDENTITY)
-                #: True from the admission under a new id until `end_replacement`.
-                self.is_being_replaced = next_identity is not None
-                if next_identity is not None:
-                    _set_old_files_aside(path, next_identity)
-                #: The identity that was saved last, None in a new directory.
-                self.identity = next_identity or _open_locked(path, node_id)
-                #: The cluster version that FORMAT names.
-                self._cluster_version = read_format(path)
-                self._pointer = read_pointer(path)
-                #: What `note_committed`, `mark_lost` and `mark_diverged` stored before this start.
-                self.committed = _read_committed(path)
-                self.lost = _read_mark(path / _LOST)
-                self.diverged = _read_mark(path / _DIVERGED)
-                #: What `save_members` and `save_login_rows` have stored. The members are None if the file
-                #: is missing or damaged.
-                self.members, self.login_rows = _read_members(path)
-                clean_up(path, self._pointer)
-                if (path / REPAIRS).exists():  # `end_replacement` may have been killed before its sync
-                    sync_directory(path)
-                _keep_others_out(path)
-            except BaseException:
-                self.close()
-                raise
+            lock_for_writing(handle)
+            if is_restore:
+                check(path)  # again: it may have changed until it was locked
+                _empty_for_restore(path)
+            next_identity = read_identity(path, NEXT_IDENTITY)
+            #: True from the admission under a new id until `end_replacement`.
+            self.is_being_replaced = next_identity is not None
+            if next_identity is not None:
+                _set_old_files_aside(path, next_identity)
+            #: The identity that was saved last, None in a new directory.
+            self.identity = next_identity or _open_locked(path, node_id)
+            #: The cluster version that FORMAT names.
+            self._cluster_version = read_format(path)
+            self._pointer = read_pointer(path)
+            #: What `note_committed`, `mark_lost` and `mark_diverged` stored before this start.
+            self.committed = _read_committed(path)
+            self.lost = _read_mark(path / _LOST)
+            self.diverged = _read_mark(path / _DIVERGED)
+            #: What `save_members` and `save_login_rows` have stored. The members are None if the file
+            #: is missing or damaged.
+            self.members, self.login_rows = _read_members(path)
+            clean_up(path, self._pointer)
+            if (path / REPAIRS).exists():  # `end_replacement` may have been killed before its sync
+                sync_directory(path)
+            _keep_others_out(path)
 
     @classmethod
-    def open(cls, path: Path, node_id: int | None) -> DataDir:
+    def open(cls, path: Path, node_id: int | None, *, is_restore: bool = False) -> DataDir:
         """Lock a node's directory and remove what a crash left in it. Make the directory if it doesn't exist.
 
-        `node_id` None accepts the directory of any node, also of one that has no id yet.
+        `node_id` None accepts the directory of any node, also of one that has no id yet. For a restore, the
+        directory must be empty or hold an interrupted restore, and nodes refuse it until `end_restore`.
 
         Raises DataDirRefused if the directory is in use, damaged, of another node or another format, or not
         made by raftkv; StorageFailure if it can't be read or written.
         """
-        return cls(path, node_id, is_restore=False)
-
-    @classmethod
-    def begin_restore(cls, path: Path, node_id: int) -> DataDir:
-        """Lock and empty a directory for a restore. It must be empty or hold an interrupted restore.
-
-        `open` refuses the directory until `end_restore`. Raises DataDirRefused, StorageFailure.
-        """
-        return cls(path, node_id, is_restore=True)
+        handle = DirectoryHandle(path)
+        try:
+            return cls(handle, node_id, is_restore=is_restore)
+        except BaseException:
+            handle.close()
+            raise
 
     def end_restore(self) -> None:
-        """Durably allow nodes to use the directory. Raises StorageFailure."""
+        """Durably allow nodes to use the directory. Raises DataDirRefused, StorageFailure."""
+        self.handle.check_path()
         with disk_failures(f"restoring into the data directory {self.path}"):
             (self.path / RESTORING).unlink()
             sync_directory(self.path)
@@ -261,7 +250,7 @@ class DataDir:
     def _save(self, identity: Identity) -> None:
         with disk_failures(f"saving {self.path / 'IDENTITY'}"):
             if self.identity is None:  # the process that made the directory may have died before this sync
-                sync_directory(self.path.parent)
+                sync_directory(self.path / "..")
             replace_file(self.path / "IDENTITY", _encode_identity(identity))
         self.identity = identity
 
@@ -383,7 +372,7 @@ class DataDir:
                 with open(file, "ab") as reserve:
                     allocate(reserve.fileno(), size_bytes)
             except OSError as error:
-                log.warning("can't reserve disk space in %s: %s", self.path, error)
+                log.warning("can't reserve disk space in %s: %s", real_paths(self.path), real_paths(error))
                 file.unlink(missing_ok=True)
 
     def draw_on_reserve(self, needed_bytes: int) -> None:
@@ -395,19 +384,8 @@ class DataDir:
                 os.truncate(file, size_bytes - lacking_bytes)
 
     def close(self) -> None:
-        """Unlock the directory."""
-        os.close(self._lock)
-
-
-@contextmanager
-def locked_for_repair(path: Path) -> Iterator[None]:
-    """Lock a directory that is too damaged to be opened. Raises DataDirRefused, OSError."""
-    descriptor = os.open(path / "LOCK", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    try:
-        _lock(path, descriptor)
-        yield
-    finally:
-        os.close(descriptor)
+        """Unlock and close the directory."""
+        self.handle.close()
 
 
 def read_salvage(path: Path) -> Salvage:
@@ -487,7 +465,7 @@ def _read_mark(file: Path) -> str:
     """Return the reason in a file like LOST, empty if it does not exist. Raises OSError."""
     if not file.exists():
         return ""
-    return file.read_text(errors="replace").strip() or f"{file} exists"
+    return file.read_text(errors="replace").strip() or f"{real_paths(file)} exists"
 
 
 def _keep_others_out(path: Path) -> None:
@@ -495,12 +473,13 @@ def _keep_others_out(path: Path) -> None:
     mode = stat.S_IMODE(path.stat().st_mode)
     if not mode & 0o077:
         return
+    shown = real_paths(path)
     try:
-        path.chmod(_MODE)
+        path.chmod(MODE)
     except PermissionError:
-        log.warning("%s is accessible to other users (mode %o): run chmod 700 as its owner", path, mode)
+        log.warning("%s is accessible to other users (mode %o): run chmod 700 as its owner", shown, mode)
     else:
-        log.warning("%s was accessible to other users (mode %o): its mode is %o now", path, mode, _MODE)
+        log.warning("%s was accessible to other users (mode %o): its mode is %o now", shown, mode, MODE)
 
 
 def check_format_is_known(path: Path) -> None:
@@ -542,21 +521,12 @@ def _empty_for_restore(path: Path) -> None:
             remove_tree(path / name)
 
 
-def lock_file(path: Path, descriptor: int, operation: int, advice: str = "") -> None:
-    """Lock the open file LOCK of a directory until it is closed. Raises OSError, DataDirRefused."""
-    try:
-        fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
-    except BlockingIOError:
-        holder = os.pread(descriptor, 20, 0).decode(errors="replace").strip() or "unknown"
-        raise DataDirRefused(path, f"it is in use by process {holder}{advice}") from None
-
-
-def _lock(path: Path, descriptor: int) -> None:
-    """Lock the open file LOCK and write this process's id to it. Delete RESERVE if the disk is full."""
-    lock_file(path, descriptor, fcntl.LOCK_EX)
-    reserve = path / _RESERVE
-    if reserve.exists() and shutil.disk_usage(path).free < reserve.stat().st_size:
-        log.warning("the disk is full: deleting %s, so that the node can start", reserve)
+def lock_for_writing(handle: DirectoryHandle) -> None:
+    """Lock a directory and write this process's id to LOCK. Delete RESERVE if the disk is full."""
+    descriptor = handle.lock()
+    reserve = handle.path / _RESERVE
+    if reserve.exists() and shutil.disk_usage(handle.path).free < reserve.stat().st_size:
+        log.warning("the disk is full: deleting %s, so that the node can start", real_paths(reserve))
         reserve.unlink()
     os.ftruncate(descriptor, 0)
     os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)

@@ -9,6 +9,7 @@ from pathlib import Path
 from rocksdict import DbClosedError
 
 from raftkv.engine.storage.row_store import RowStoreFailure
+from raftkv.engine.system import real_paths
 
 _STALL_TEXT = "Result incomplete: Write stall"
 
@@ -17,7 +18,7 @@ class StorageFailure(RowStoreFailure):
     """A disk or a database failed. What reached the disk is unknown, so the node stops without a retry."""
 
     def __init__(self, action: str, cause: BaseException | str) -> None:
-        super().__init__(f"{action} failed: {cause}")
+        super().__init__(real_paths(f"{action} failed: {cause}"))
         self.cause = cause
 
 
@@ -26,6 +27,7 @@ class LogCorrupted(StorageFailure):
 
     def __init__(self, index: int | None, detail: str) -> None:
         """`index`: the first entry known to be damaged or missing, None if that is not known."""
+        detail = real_paths(detail)
         where = "" if index is None else f" at entry {index}"
         super().__init__(
             "reading the Raft log",
@@ -50,7 +52,7 @@ class StateDamaged(StorageFailure, RestartNeeded):
 
     def __init__(self, reason: str) -> None:
         super().__init__("reading the state", reason)
-        self.reason = reason
+        self.reason = real_paths(reason)
 
     def __str__(self) -> str:
         return f"the state is damaged: {self.reason}"
@@ -86,9 +88,9 @@ class DataDirRefused(Exception):
 
     def __init__(self, path: Path, reason: str, *, is_damage: bool = False) -> None:
         """`is_damage`: the directory has lost data or files that only a backup or a copy can bring back."""
-        super().__init__(f"data directory {path}: {reason}")
-        self.path = path
-        self.reason = reason
+        super().__init__(real_paths(f"data directory {path}: {reason}"))
+        self.path = Path(real_paths(path))
+        self.reason = real_paths(reason)
         self.is_damage = is_damage
 
 
@@ -96,8 +98,8 @@ class SnapshotRefused(Exception):
     """A snapshot can't be used: the disk has no room for it, it is damaged, or it is not needed."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"the snapshot can't be used: {reason}")
-        self.reason = reason
+        super().__init__(f"the snapshot can't be used: {real_paths(reason)}")
+        self.reason = real_paths(reason)
 
 
 class SnapshotDamaged(SnapshotRefused):

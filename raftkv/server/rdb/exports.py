@@ -73,7 +73,10 @@ class Exports:
             # The child finds its modules where this process does, whatever the working directory has.
             environ = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
             command = (sys.executable, "-P", "-m", "raftkv.server.rdb.export_process", self._checkpoint, form)
-            self._child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=write_end, env=environ)
+            inherited = [self._disks.data_dir.handle.descriptor]  # the checkpoint's path refers to it
+            self._child = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=write_end, env=environ, pass_fds=inherited
+            )
         except (StorageFailure, OSError) as failure:
             log.warning("export: %s", failure)
             with contextlib.suppress(OSError):  # the client has left

@@ -220,7 +220,7 @@ def test_a_second_install_replaces_the_first(node: Path, leader: Path) -> None:
     send(snapshot, incoming)
     assert incoming.finish() == []
     data_dir.install_state(incoming)
-    assert data_dir.state_path == node / "state-2"
+    assert data_dir.state_path.resolve() == node / "state-2"
     assert {"state-1", "state-2"} <= set(names_in(node))
     data_dir.remove_old_states()
     assert "state-1" not in names_in(node)
@@ -243,7 +243,7 @@ def test_a_lost_state_is_not_replaced_by_an_older_one(node: Path, leader: Path) 
     live(node, leader)
     (node / "state-1").rename(node / "state")
     data_dir = DataDir.open(node, 1)
-    assert data_dir.state_path == node / "state-1"
+    assert data_dir.state_path.resolve() == node / "state-1"
     assert "state" in names_in(node)
     data_dir.close()
 

@@ -62,7 +62,7 @@ def test_startup_finishes_an_interrupted_snapshot_install(tmp_path: Path) -> Non
 
     asyncio.run(open_and_close(path))
 
-    with closing(LogStore(data_dir.log_path, create=False)) as store:
+    with closing(LogStore(path / "log", create=False)) as store:
         assert (store.log().boundary, store.log().last_index) == (NEW, NEW.index)
 
 

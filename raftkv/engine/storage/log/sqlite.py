@@ -4,6 +4,9 @@ SQLite takes a damaged or missing write-ahead log for a crash, and silently goes
 the writes are counted, in the database and, after each commit, in the file `<path>-synced`. That file is not
 synced. It can lag after a loss of power, but it is ahead only if the database has lost a synced write.
 If it is missing, the write-ahead log may have gone with it.
+
+SQLite resolves symbolic links, which defeats `storage.handle`. It uses the resolved path only to open its
+files, and to delete the write-ahead log at the end. Both steps check that path first.
 """
 
 from __future__ import annotations
@@ -45,14 +48,15 @@ class SqliteLog:
                 raise StorageFailure("opening the Raft log", f"there is no database at {path}")
             elif not Path(f"{path}-synced").exists():
                 raise LogCorrupted(None, f"{path}-synced, which says how far it was synced, is missing")
-            self._writer = stack.enter_context(closing(self._connect()))
+            self._resolved = path.parent.resolve() / path.name
+            self._writer = stack.enter_context(closing(self._connect("rwc")))
             self._writer.execute("PRAGMA synchronous = FULL")
             self._writer.execute("PRAGMA fullfsync = ON")  # macOS
             self._writer.execute("PRAGMA secure_delete = OFF")  # else dropped entries are written once more
             if create and not self._writer.execute("SELECT 1 FROM sqlite_master").fetchall():
                 self._create()
             # With a connection of their own, reads don't wait for the fsync of a write.
-            self._reader = stack.enter_context(closing(self._connect()))
+            self._reader = stack.enter_context(closing(self._connect("ro")))
             self._mark = os.open(f"{path}-synced", os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
             stack.callback(os.close, self._mark)
             self._writes_count, stored = self._read_summary()
@@ -102,10 +106,19 @@ class SqliteLog:
     def close(self) -> None:
         """Close the database and the file with the count of writes. Raises StorageFailure."""
         with self._failures("closing"):
+            if self._is_moved():
+                self._writer.close()  # the last connection deletes files, unless it is read-only
             self._opened.close()
 
-    def _connect(self) -> sqlite3.Connection:
-        return sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
+    def _is_moved(self) -> bool:
+        directory = self._resolved.parent
+        return not (os.path.exists(directory) and directory.samefile(self._path.parent))
+
+    def _connect(self, mode: str) -> sqlite3.Connection:
+        if self._is_moved():
+            raise StorageFailure("opening the Raft log", f"{self._resolved} is in another directory now")
+        uri = f"{self._resolved.as_uri()}?mode={mode}"
+        return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
 
     def _create(self) -> None:
         run = self._writer.execute

@@ -15,6 +15,7 @@ from raftkv.engine.storage.files import replace_file
 from raftkv.engine.storage.log.integrity import DAMAGED_FILE, SYNCED_FILE
 from raftkv.engine.storage.log.rows import COUNT_KEY, count_of, count_row
 from raftkv.engine.storage.rocks import is_data_lost
+from raftkv.engine.system import real_paths
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +113,7 @@ class LogWrites:
         try:
             replace_file(self._path / DAMAGED_FILE, f"{damage.summary}\n".encode())
         except OSError as error:
-            log.warning("can't note the damage in %s: %s", self._path, error)
+            log.warning("can't note the damage: %s", real_paths(error))
 
     def _raise_failure(self) -> None:
         if self.failure is not None:

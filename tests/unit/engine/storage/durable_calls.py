@@ -15,6 +15,7 @@ from pathlib import Path
 
 from raftkv.engine.storage.log.writes import LogWrites
 from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.system import real_paths
 
 
 def path_of(descriptor: int) -> str:
@@ -30,7 +31,7 @@ def recorded(folder: Path) -> Iterator[list[str]]:
     calls: list[str] = []
 
     def shown(path: object) -> str:
-        return os.path.relpath(str(path), folder)
+        return os.path.relpath(real_paths(path), folder)
 
     def recording(owner: object, name: str, text_of: Callable[..., str]) -> Callable[[], None]:
         real = getattr(owner, name)

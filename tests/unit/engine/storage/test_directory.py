@@ -48,7 +48,7 @@ def test_a_new_directory_has_no_identity_and_a_format(tmp_path: Path) -> None:
     directory = DataDir.open(path, 1)
     assert directory.identity is None
     assert read_format(path) == 1
-    assert (directory.log_path, directory.state_path) == (path / "log", path / "state")
+    assert (directory.log_path.resolve(), directory.state_path.resolve()) == (path / "log", path / "state")
     directory.close()
 
 
@@ -171,7 +171,7 @@ def test_node_that_failed_before_it_had_an_identity_leaves_room_for_a_restore(
         directory.save_identity(NEW)
     monkeypatch.undo()
     directory.close()
-    DataDir.begin_restore(tmp_path, 1).close()
+    DataDir.open(tmp_path, 1, is_restore=True).close()
 
 
 @pytest.mark.parametrize("leftovers", [["LOCK"], ["LOCK", "FORMAT.new"], ["LOCK", "RESTORING.new"]])

@@ -1,0 +1,96 @@
+"""Binds a process to the directory that it has opened and locked, whatever happens to the path later.
+
+A mount, a rename or a changed symbolic link can make the path of a running node lead to another directory.
+RocksDB works with paths, so it would overwrite and delete the tables there. Therefore the directory is opened
+once, and all files are reached through that descriptor, as /proc/self/fd/N/NAME. Never resolve such a path,
+take the parent of its root, or use it after `close`. `real_paths` translates it for messages.
+
+macOS has no such paths, so `check_path` is the only protection there.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from pathlib import Path
+from typing import Final
+
+from raftkv.engine.storage.errors import DataDirRefused, disk_failures
+from raftkv.engine.storage.files import make_directory
+from raftkv.engine.system import IS_LINUX, has_open_files_below
+
+#: Only the owner may enter: the data is as secret as the clients' passwords.
+MODE: Final = 0o700
+
+
+class DirectoryHandle:
+    """An open directory, and the lock on its file LOCK."""
+
+    def __init__(self, path: Path) -> None:
+        """Open the directory, and create it if it is missing. Raises DataDirRefused, StorageFailure."""
+        with disk_failures(f"opening the data directory {path}"):
+            if not path.exists():
+                make_directory(path, MODE)
+            if not path.is_dir():
+                raise DataDirRefused(path, "it is not a directory")
+            self._configured_path = path.absolute()
+            #: A child process that inherits it can use `path` too.
+            self.descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        #: The path for all file access.
+        self.path = Path(f"/proc/self/fd/{self.descriptor}") if IS_LINUX else self._configured_path
+        self._lock: int | None = None
+
+    def lock(self, *, is_shared: bool = False) -> int:
+        """Lock the directory, unless this handle has a lock already. Return the descriptor of LOCK.
+
+        A shared lock does not create that file. Raises DataDirRefused if the directory is in use, OSError.
+        """
+        if self._lock is None:
+            lock = os.open(self.path / "LOCK", os.O_RDONLY if is_shared else os.O_RDWR | os.O_CREAT, 0o644)
+            try:
+                fcntl.flock(lock, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+                self._lock = os.dup(lock)
+            except BlockingIOError:
+                holder = os.pread(lock, 20, 0).decode(errors="replace").strip() or "unknown"
+                advice = "; stop the node first" if is_shared else ""
+                raise DataDirRefused(self.path, f"it is in use by process {holder}{advice}") from None
+            finally:
+                os.close(lock)
+        return self._lock
+
+    def unlock(self) -> None:
+        """Release the lock, if this handle has one."""
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
+
+    def check_path(self) -> None:
+        """Raise DataDirRefused if the configured path no longer leads to this directory and its lock."""
+        path = self._configured_path
+        if _is_replaced(path, self.descriptor) or (self._lock and _is_replaced(path / "LOCK", self._lock)):
+            raise DataDirRefused(
+                path,
+                "the path no longer leads to the directory that this process locked: a volume was mounted or"
+                " unmounted, or the directory or its LOCK file was moved or deleted. Make sure that the right"
+                " directory is at this path, and start again",
+            )
+
+    def close(self) -> None:
+        """Unlock and close the directory."""
+        was_locked = self._lock is not None
+        self.unlock()
+        if was_locked and has_open_files_below(self.path):
+            # A database outlives its `close` while an iterator exists, for example in a traceback. It deletes
+            # files when it is freed, so the descriptor's number must never stand for another directory.
+            with open(os.devnull, "rb") as nothing:
+                os.dup2(nothing.fileno(), self.descriptor, inheritable=False)
+        else:
+            os.close(self.descriptor)
+
+
+def _is_replaced(path: Path, descriptor: int) -> bool:
+    """True if `path` is missing, or is not the open file. Other errors may be transient, so prove nothing."""
+    try:
+        return not os.path.samestat(path.stat(), os.fstat(descriptor))
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
