@@ -41,7 +41,7 @@ from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import Disks
-from raftkv.engine.storage.state.damage import DAMAGED_FILE
+from raftkv.engine.storage.state.damage import DAMAGED_FILE, DROPPED_TEXT
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import FIRST_CLUSTER_VERSION, encode_cluster_version, own_cluster_version
@@ -151,7 +151,6 @@ class Engine:
                 disks.kv_store.damage,
                 extra={"event": "state_damaged"},
             )
-        if disks.kv_store.is_dropped or disks.kv_store.damage:
             group.applier.stall()
         snapshots.attach(group)
         self.address_book = AddressBook(config, lambda: core.membership)
@@ -198,7 +197,7 @@ class Engine:
         """Return False if the message must be dropped, because this node can't store its entries."""
         if type(message) is not AppendEntries or not message.entries:
             return True
-        return not self.disks.kv_store.is_dropped and self._disk_space.maybe_admit(message.entries)
+        return self.disks.kv_store.damage != DROPPED_TEXT and self._disk_space.maybe_admit(message.entries)
 
     def on_tick(self) -> None:
         """Run the timers of all components. The `Ticker` calls it. Raises ClockBroken, StorageFailure."""

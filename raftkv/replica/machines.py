@@ -75,7 +75,7 @@ class LibraryMachine(GroupCallbacks):
     is_observed = has_passwords = False
     changes_count = 0
     #: The user's code may look at the local state at any time.
-    droppable_rows = None
+    may_drop_state = False
 
     def __init__(self, store: RowStore) -> None:
         self._store = store

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raftkv.engine.storage.state import incoming
-from raftkv.engine.storage.state.damage import read_damage
+from raftkv.engine.storage.state.damage import DROPPED_TEXT, read_damage
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Table, command
 from raftkv.replica.testing import SimulatedCluster, Simulation
 from tests.unit.engine.storage.states import flip_bit, largest_table
@@ -248,6 +248,25 @@ async def test_damaged_states_are_kept_until_a_sound_replica_returns(simulation:
     for victim in victims:
         await healed(cluster, victim)
     assert not any(table.exists() for table in tables)
+
+
+async def test_a_dropped_state_is_deleted_and_its_log_does_not_grow(simulation: Simulation) -> None:
+    """New entries would use up the room for the snapshot, and could get the replica elected."""
+    cluster, (leader, victim, _) = await filled(simulation)
+    last_index = cluster[victim]._engine.group.core.last_index
+    cluster[victim]._engine.disks.kv_store.recorder.mark(DROPPED_TEXT)
+    await cluster.restart(victim)
+    engine = cluster[victim]._engine
+    received: list[incoming.IncomingSnapshot] = []
+    engine.snapshots._receiver._on_complete = received.append
+    await cluster[leader].apply(Book.add)
+    await until(lambda: received)
+    assert engine.group.core.last_index == last_index, "the log has grown"
+    assert engine.disks.space.is_full
+    assert not any(state_of(cluster[victim]).glob("*.sst"))
+    await cluster.restart(victim)
+    await healed(cluster, victim)
+    assert await cluster[victim].read(Book.checked_count) == 1
 
 
 @pytest.mark.slow

@@ -393,13 +393,6 @@ class Group:
         self.wake()
         return is_news
 
-    def on_rows_dropped(self) -> None:
-        """Stop using the state until a snapshot replaces it; see `SnapshotManager._make_room`."""
-        self.applier.stall()
-        self.reads.mark_behind()
-        self.machine.reload()
-        self.callbacks.on_snapshot()
-
     def on_snapshot_sent(self, node_id: int, index: int) -> None:
         """Record that a follower has a snapshot that covers `index`; 0 means that sending failed."""
         self.core.snapshot_ended(node_id, index)

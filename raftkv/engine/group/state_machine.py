@@ -29,10 +29,8 @@ class StateMachine(Protocol):
     #: The digest of the rows after the newest EMPTY entry. None after a start or a snapshot, and always if
     #: the rows of replicas can't be compared.
     digest_to_compare: PendingDigest | None
-
-    @property
-    def droppable_rows(self) -> tuple[bytes, bytes] | None:
-        """The rows [first, end) that a follower may delete to make room for a snapshot, if there are any."""
+    #: True if a follower may delete its state to make room for a snapshot.
+    may_drop_state: bool
 
     @property
     def cluster_version(self) -> int:

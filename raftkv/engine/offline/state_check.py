@@ -17,13 +17,7 @@ from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.rocks import opened_to_read, table_names
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.damage import DAMAGED_FILE, read_damage
-from raftkv.engine.storage.state.store import (
-    APPLIED_KEY,
-    DROPPED_KEY,
-    DROPPED_TEXT,
-    applied_of,
-    state_options,
-)
+from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
 from raftkv.engine.storage.state.verify import verify_table
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import ProtocolError
@@ -51,8 +45,6 @@ def check_applied(path: Path, findings: Findings) -> AppliedState | None:
             findings.add(PART, f"the node has marked it as damaged, in {path.name}/{DAMAGED_FILE}: {reason}")
         with closed_state(path) as database:
             applied = applied_of(database.get(APPLIED_KEY))
-            if database.get(DROPPED_KEY) is not None:
-                findings.add(PART, DROPPED_TEXT)
         if applied.membership:
             decode_membership(applied.membership)
     except StorageFailure as failure:

@@ -34,14 +34,15 @@ from raftkv.engine.snapshots.sender import SnapshotSender
 from raftkv.engine.status import TransferStatus
 from raftkv.engine.storage.errors import (
     NoRoomForSnapshot,
+    RestartNeeded,
     SnapshotDamaged,
     SnapshotRefused,
     StorageFailure,
-    WriteStalled,
 )
 from raftkv.engine.storage.log.protocols import AnyGroupLog
-from raftkv.engine.storage.rocks import directory_bytes
+from raftkv.engine.storage.rocks import SLACK_BYTES, directory_bytes
 from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.state.damage import DROPPED_TEXT
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
@@ -332,7 +333,7 @@ class SnapshotManager:
         self._incoming.submit(self._disks.data_dir.remove_replaced_files)
 
     def _make_room(self, offered: EntryId, lacking_bytes: int) -> None:
-        """Drop this node's data, if the next snapshot will fit then.
+        """Mark the state as dropped and raise RestartNeeded, if the next snapshot will fit without it.
 
         `offered` is the last entry of the snapshot that did not fit.
 
@@ -345,32 +346,28 @@ class SnapshotManager:
            is needed as a leader, as long as its log does not grow.
         3. Its log does not grow, because it takes no entries (see `Engine`). It reports a full disk, which
            makes any leader offer snapshots, even one that still has the entries (`health.disk_space`).
-        4. Nothing is applied or read, because the store is stopped until a snapshot is installed.
+        4. Nothing is applied or read, because the node runs on a placeholder (`storage.healing`).
 
-        The rows and the mark that they are missing are one write. After a crash the node finds its whole old
-        state, or the mark. Its log is the same in both cases.
+        The next start deletes the tables. So after a crash the node finds its whole old state, or the marker.
 
         The price: until it has a snapshot, this node helps no leader to commit. A new leader that has no
         newer snapshot to offer can't commit until another node returns.
         """
         group = self._group
         kv_store = self._disks.kv_store
-        rows = group.machine.droppable_rows
         is_outdated = offered.index > group.commit_index and not group.core.has_entry(offered)
         is_idle = group.is_caught_up and not group.is_leader and self._made_from is None
-        if rows is None or not (is_outdated and is_idle) or lacking_bytes > kv_store.table_bytes():
+        would_fit = lacking_bytes <= kv_store.table_bytes()
+        if not (group.machine.may_drop_state and is_outdated and is_idle and would_fit):
             return
-        try:
-            kv_store.drop_rows(*rows)
-        except WriteStalled:
-            return  # the next offer tries again
-        self._disks.space.sample()
-        group.on_rows_dropped()
+        self._disks.data_dir.draw_on_reserve(SLACK_BYTES)
+        kv_store.recorder.mark(DROPPED_TEXT)
         log.warning(
             "dropped the outdated data of this node, %d MB, to make room for a snapshot",
             kv_store.table_bytes() >> 20,
             extra={"event": "state_dropped"},
         )
+        raise RestartNeeded(DROPPED_TEXT)
 
     def _on_complete(self, received: IncomingSnapshot) -> None:
         manifest = received.manifest

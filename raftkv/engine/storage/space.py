@@ -34,6 +34,7 @@ from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import StateDamaged, disk_failures
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.rocks import SLACK_BYTES
+from raftkv.engine.storage.state.damage import DROPPED_TEXT, read_damage
 from raftkv.engine.storage.state.store import KvStore
 
 #: The floor is at most the disk's size divided by this.
@@ -91,12 +92,12 @@ def room_for_node(data_dir: DataDir, log_store: AnyLogStore, kv_store: KvStore) 
     room.unflushed_bytes = kv_store.unflushed_bytes()
     room.compaction_bytes = max(0, kv_store.compaction_bytes() + room.unflushed_bytes - returning_bytes)
     room.log_bytes = log_store.size_bytes()
-    room.is_dropped = kv_store.is_dropped
+    room.is_dropped = kv_store.damage == DROPPED_TEXT
     return room
 
 
 def clear_leftovers(data_dir: DataDir) -> None:
-    """On a nearly full disk, delete what an interrupted compaction of the state has left.
+    """Delete a dropped state and, on a nearly full disk, what an interrupted compaction has left.
 
     That can be as much as the state itself. RocksDB deletes it when it opens the state, but the log is opened
     first and needs space. RESERVE helps only once, because there may be no room for a new one before the next
@@ -105,6 +106,8 @@ def clear_leftovers(data_dir: DataDir) -> None:
     Raises StorageFailure.
     """
     state_path = data_dir.state_path
+    if read_damage(state_path) == DROPPED_TEXT:
+        data_dir.remove_damaged_tables()
     if room_of(data_dir.path).free_bytes >= _START_BYTES or not (state_path / "CURRENT").exists():
         return
     with disk_failures("deleting diagnostic logs"):
@@ -141,7 +144,7 @@ class DiskSpace:
 
     @property
     def is_full(self) -> bool:
-        """True if the disk pressure is FULL, as it also is after `KvStore.drop_rows`."""
+        """True if the disk pressure is FULL, as it also is while the state is dropped."""
         return self.disk_pressure is DiskPressure.FULL
 
     @property

@@ -21,11 +21,7 @@ from raftkv.engine.offline.state_check import PART, closed_state
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.rocks import rows_between
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW
-from raftkv.engine.storage.state.store import (
-    APPLIED_KEY,
-    DROPPED_KEY,
-    applied_of,
-)
+from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
 from raftkv.server.check.btree import TreeCheck
 from raftkv.server.core.acl.users import decode_user
 from raftkv.server.core.keyspace import layout
@@ -139,7 +135,7 @@ class _StateCheck:
     def run(self, on_progress: Callable[[int], None]) -> None:
         single = APPLIED_KEY, CLUSTER_VERSION_ROW, layout.VERSION_OFFSET_ROW, layout.LAST_ID_ROW
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
-            if row_key not in single and row_key != DROPPED_KEY:
+            if row_key not in single:
                 check = self._checks.get(row_key[0]) if row_key else None
                 fault = "its kind is unknown" if check is None else check(row_key, row)
                 if fault:

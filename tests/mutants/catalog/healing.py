@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.engine.engine import Engine
 from raftkv.engine.storage.state import incoming, snapshots
 from raftkv.raft import snapshot
 from tests.mutants.mutant import Mutant, combined, edited, returning
@@ -9,6 +10,12 @@ from tests.mutants.mutant import Mutant, combined, edited, returning
 _TESTS = "simulation/test_healing.py"
 
 MUTANTS = (
+    Mutant(
+        "dropped_state_takes_entries",
+        edited(Engine._maybe_admit, "self.disks.kv_store.damage != DROPPED_TEXT and ", ""),
+        killed_by=f"{_TESTS}::test_a_dropped_state_is_deleted_and_its_log_does_not_grow",
+        failure="the log has grown",
+    ),
     Mutant(
         "snapshot_tables_are_not_verified",
         combined(returning(snapshots, "verify_tables", None), returning(incoming, "verify_tables", None)),

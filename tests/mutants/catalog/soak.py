@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Set
 from dataclasses import replace
-from pathlib import Path
 
 from raftkv.cli.archive.history import Period, Position
 from raftkv.cli.backup.copier import Copier
 from raftkv.cli.restore import replay
 from raftkv.engine.group.pending import PendingBatch, Source, WriteQueue
 from raftkv.engine.storage.log.writes import LogWrites
-from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.storage.state.verify import verify_table
 from raftkv.raft import election, read_index
 from raftkv.raft.state import RaftState
@@ -59,11 +57,6 @@ def _rotate_one_batch(queue: WriteQueue) -> None:
     queue.served = None
     batches = list(queue._batches)
     queue._replace(batches[1:] + batches[:1])
-
-
-def _open_as_complete(open_store: Callable[..., None], store: KvStore, path: Path, *, create: bool) -> None:
-    open_store(store, path, create=create)
-    store.is_dropped = False
 
 
 _WRITE_ORDER = "unit/engine/group/test_turns.py::test_the_writes_of_each_client_run_once_and_in_order"
@@ -156,17 +149,6 @@ MUTANTS = [
         damage=(
             "robustness/damage/test_damage.py::test_corrupt_table_reaches_no_snapshot_or_backup",
             "a second node is damaged|an accepted backup does not restore",
-        ),
-    ),
-    *_with_soak_tests(
-        Mutant(
-            "restart_forgets_dropped_data",
-            wrapped(KvStore, "_open", _open_as_complete),
-            killed_by="unit/engine/storage/state/test_store.py::test_dropped_rows_stop_the_store_also_after_a_restart",
-        ),
-        full_disks=(
-            "robustness/chaos/test_full_disks.py::test_nodes_on_full_disks_stay_up_and_recover[crash]",
-            "has 640 keys instead of 2400",
         ),
     ),
     *_with_soak_tests(

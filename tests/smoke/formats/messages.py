@@ -42,7 +42,8 @@ _CONSTANTS = {
     "raft.types": "EntryKind Handicap",
     "engine.storage.row_store": "CLUSTER_VERSION_ROW",
     "engine.storage.space": "DiskPressure",
-    "engine.storage.state.store": "APPLIED_KEY DROPPED_KEY",
+    "engine.storage.state.store": "APPLIED_KEY",
+    "engine.storage.state.damage": "DROPPED_TEXT",
     "engine.storage.log.rows": "HARD_STATE_KEY ENTRIES_FIRST BOUNDARY_KEY COUNT_KEY",
     "engine.transport.frames": "HELLO WELCOME REFUSAL QUESTION MESSAGES CHALLENGE ANSWER",
     "engine.transport.handshake": """

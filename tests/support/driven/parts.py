@@ -157,7 +157,6 @@ class StallingRows(MemoryRows):
         self.will_stall = False
         self.on_write: Callable[[], object] = lambda: None
         self.durable_index = 0
-        self.is_dropped = False
         self.damage = ""
         self.recorder = Recorder()
         self._flushed: tuple[dict[bytes, bytes], AppliedState] = {}, self.applied

@@ -17,6 +17,8 @@ from raftkv.engine.storage.files import make_directory, replace_file
 from raftkv.engine.storage.rocks import is_data_lost
 
 DAMAGED_FILE: Final = "DAMAGED"
+#: The reason in the marker of a state that the node gave up itself; see `SnapshotManager._make_room`.
+DROPPED_TEXT: Final = "the node dropped its outdated data to make room for a snapshot"
 
 
 def read_damage(state_path: Path) -> str:

@@ -11,8 +11,6 @@ The tables 0x01 and up belong to the state machine. The store's own table has th
 
     00 | "applied"   ->   index 8 | term 8 | log_time_ms 8 | membership
 
-It has a second one, 0x00 "dropped", if the state is incomplete; see `drop_rows`.
-
 Invariants:
 * `durable_index` <= the applied index that would survive a crash now.
 * A write that raises has changed nothing. The store keeps none of its rows, so the caller must.
@@ -103,9 +101,6 @@ _OWN_TABLE = b"\x00"
 _OWN_TABLE_END = b"\x01"
 #: Key of the store's own row.
 APPLIED_KEY = _OWN_TABLE + b"applied"
-#: Key of the row that marks a state as incomplete.
-DROPPED_KEY = _OWN_TABLE + b"dropped"
-DROPPED_TEXT = "the node has dropped its outdated data, and waits for a snapshot"
 _APPLIED = struct.Struct(">QQQ")
 
 
@@ -181,8 +176,6 @@ class KvStore:
         self.durable_index = self.applied.index
         #: The applied index of the newest write that has deleted a range.
         self._range_index = 0
-        #: True if rows are missing; see `drop_rows`.
-        self.is_dropped = self.get(DROPPED_KEY) is not None
         #: RocksDB's sequence numbers of the newest write that a flush, and that `compact`, has covered.
         self._flushed_sequence = self._database.latest_sequence_number()
         self._compacted_sequence = -1
@@ -329,22 +322,13 @@ class KvStore:
         self._recent = {}
         self._recent_bytes = 0
 
-    def drop_rows(self, first: bytes, end: bytes) -> None:
-        """Delete the rows of [first, end) on this node only, and mark the state as incomplete, atomically.
-
-        Writes are stopped from then on, also after a restart, until `switch_to` brings another state.
-        Raises WriteStalled, StorageFailure.
-        """
-        self.write({DROPPED_KEY: b""}, [(first, end)], self.applied)
-        self.is_dropped = True
-
     def become_placeholder(self, damage: str) -> None:
         """Let this new store stand in for a damaged state, until `switch_to`; see `healing`."""
         self.damage = damage
 
     def is_write_stopped(self) -> bool:
         """True if nothing may be written now. If not, the next write may still raise WriteStalled."""
-        if self.is_dropped or self.damage:
+        if self.damage:
             return True
         return bool(self._database.property_int_value("rocksdb.is-write-stopped"))
 
@@ -466,8 +450,6 @@ class KvStore:
             with self._flushing:
                 Checkpoint(self._database).create_checkpoint(str(path))
             _verify_table_list(path, durable_index)
-        if self.get(DROPPED_KEY) is not None:
-            raise StorageFailure(f"making a checkpoint at {path}", DROPPED_TEXT)
 
     def suspect(self) -> None:
         """Ask for a check of all files soon, because a copy of them was unusable. Thread-safe."""

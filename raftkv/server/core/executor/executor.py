@@ -86,9 +86,7 @@ _EXEC: Final = CommandSpec(
 class Executor:
     """The state machine of one Raft group. `StateMachine` documents the methods that the group calls."""
 
-    #: The range of rows that a node may discard and get back from a snapshot: the keys with their values. The
-    #: users must stay, because a node checks logins without the leader.
-    droppable_rows = (layout.DATA_FIRST, layout.SCRIPTS_FIRST)
+    may_drop_state = True
 
     def __init__(
         self,

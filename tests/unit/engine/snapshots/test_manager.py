@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,10 +15,11 @@ import pytest
 from raftkv.engine.snapshots.manager import CatchUps, SnapshotManager
 from raftkv.engine.snapshots.messages import Decline, Offer, decode, encode
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import StateDamaged
+from raftkv.engine.storage.errors import RestartNeeded, StateDamaged
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state import snapshots
+from raftkv.engine.storage.state.damage import DROPPED_TEXT, read_damage
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.driver import Driver
@@ -62,8 +63,7 @@ class Side:
             is_leader=is_leader,
             commit_index=index,
             is_caught_up=True,
-            machine=SimpleNamespace(droppable_rows=(b"\x01", b"\xff")),
-            on_rows_dropped=lambda: None,
+            machine=SimpleNamespace(may_drop_state=True),
             core=SimpleNamespace(
                 peers=frozenset({2}),
                 current_term=TERM,
@@ -203,7 +203,7 @@ def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
         pauses.append(pause)
     assert pauses == [1, 2, 4, 8, 8]
     assert leader.sent_to == [(2, 0)] * 5
-    assert not follower.kv_store.is_dropped, "that would not have made enough room"
+    assert not read_damage(follower.data_dir.state_path), "that would not have made enough room"
     follower.space.floor_bytes = 0
     fill(leader.kv_store, 21, term=TERM)
     leader.manager.send_to(2)
@@ -225,8 +225,9 @@ def test_follower_drops_its_data_only_if_it_lacks_a_committed_entry(
         free=leader.manager.progress()[2].bytes_total - 1
     )
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    exchange_all(leader, follower)
-    assert follower.kv_store.is_dropped is is_dropped
+    with pytest.raises(RestartNeeded) if is_dropped else nullcontext():
+        exchange_all(leader, follower)
+    assert read_damage(follower.data_dir.state_path) == (DROPPED_TEXT if is_dropped else "")
     assert (follower.log.hard_state, follower.log.last_index) == (HardState(TERM, 1), last_index)
 
 

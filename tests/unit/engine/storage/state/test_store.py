@@ -414,19 +414,6 @@ def test_compaction_frees_deleted_rows_in_steps_and_only_if_the_rest_has_room(
     store.close()
 
 
-def test_dropped_rows_stop_the_store_also_after_a_restart(path: Path) -> None:
-    store = KvStore(path, create=True)
-    put_and_flush(store, {b"\x01a": b"1", b"\x0auser": b"2"})
-    store.drop_rows(b"\x01", b"\x05")
-    store.close()
-    store = KvStore(path, create=False)
-    assert (store.is_dropped, store.is_write_stopped(), store.applied.index) == (True, True, 1)
-    assert list(store.scan(b"", None)) == [(b"\x0auser", b"2")]
-    with pytest.raises(StorageFailure, match="has dropped its outdated data"):
-        store.checkpoint(path.with_name("copy"))
-    store.close()
-
-
 def test_flush_waits_until_the_disk_has_room_for_it(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed flush stops the node. SAVE, from any client, stopped nodes whose disk was nearly full."""
     monkeypatch.setattr(kv_store, "_ROOM_SECONDS", 0)
