@@ -2,7 +2,7 @@
 
 Start with `transport.Transport`, which the rest of the engine uses to send messages and to ask questions. It
 owns a `link` for each outgoing connection and a `listener` for the incoming ones. `rpc` connects programs
-that are not members.
+that are not members. `duplicates` allows only one process per member.
 
 The protocol has no I/O: `frames` is the byte format, `send_queue` packs messages into frames, and `handshake`
 authenticates a connection. Below it, `network` defines byte streams and implements them with TCP.

@@ -51,7 +51,9 @@ QUESTION: Final = 4
 MESSAGES: Final = 5
 CHALLENGE: Final = 6
 ANSWER: Final = 7
-_KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, QUESTION, MESSAGES, CHALLENGE, ANSWER))
+#: Has no body. A listener may send it after its WELCOME, and the dialer sends it back.
+PING: Final = 8
+_KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, QUESTION, MESSAGES, CHALLENGE, ANSWER, PING))
 #: Set in the kind if more pieces of this body follow.
 MORE: Final = 0x80
 

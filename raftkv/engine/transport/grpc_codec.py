@@ -19,9 +19,11 @@ from raftkv.engine.transport.frames import (
     CHALLENGE,
     CHUNK_BYTES_MAX,
     HELLO,
+    PING,
     WELCOME,
     Frame,
     FrameReader,
+    encode_frame,
     split_messages,
 )
 from raftkv.engine.transport.handshake import BULK, URGENT, SignedMessage, decode_hello, decode_struct
@@ -124,7 +126,10 @@ class Translator:
             data = rest
         if self._sends_messages:
             for frame in self._reader.feed(data):
-                yield from self._pack_messages(frame)
+                if frame.kind == PING:
+                    yield _Envelope(data=encode_frame(PING, b"")).SerializeToString()
+                else:
+                    yield from self._pack_messages(frame)
         elif data:
             yield _Envelope(data=data).SerializeToString()
 

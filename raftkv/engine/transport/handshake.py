@@ -121,6 +121,10 @@ class RefusalCode(IntEnum):
     REMOVED = 2
     #: The node that asks has reached its own process. Only sent in reply to a QUESTION.
     ITSELF = 3
+    #: Another process with the dialer's id is answering (`duplicates`).
+    DUPLICATE = 4
+    #: No other process with the dialer's id is answering. Only sent in reply to a probe.
+    VACANT = 5
 
     @classmethod
     def _missing_(cls, value: object) -> RefusalCode | None:
@@ -169,6 +173,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     moves: tuple[HostMove, ...] = ()
     #: The address that was dialed. An outdated name can lead to a node with another one.
     dialed: Address | None = None
+    #: True if the dialer was rejected as a duplicate, and only asks whether it still is one.
+    is_probe: bool = False
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):
@@ -181,6 +187,8 @@ class Question(msgspec.Struct, frozen=True, array_like=True):
     versions: tuple[_U16, _U16] = VERSIONS
     #: As in `Hello`.
     has_tried_tls: bool = False
+    #: None unless a member of a cluster asks.
+    sender: Endpoint | None = None
 
 
 class PeerRefusal(msgspec.Struct, frozen=True, array_like=True):

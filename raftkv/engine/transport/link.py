@@ -16,15 +16,18 @@ from typing import cast
 from msgspec.structs import replace
 
 from raftkv.engine.config.addresses import join_address
+from raftkv.engine.transport.duplicates import DuplicateDetector
 from raftkv.engine.transport.frames import (
     ANSWER,
     CHALLENGE,
     HELLO,
+    PING,
     PREAMBLE,
     QUESTION,
     REFUSAL,
     WELCOME,
     FrameReader,
+    encode_frame,
 )
 from raftkv.engine.transport.handshake import (
     SNAPSHOT,
@@ -211,7 +214,12 @@ class OutgoingConnection(asyncio.Protocol):
         if self._transport is None:
             return
         if self.answer.done():
-            raise ProtocolError("the listener sent a frame after its answer")
+            if kind != PING:
+                raise ProtocolError("the listener sent a frame after its answer")
+            # Never write between the pieces of a body. The other channels answer too.
+            if not (self._is_paused or self.send_queue.queued_bytes or self._transport.is_closing()):
+                self._transport.write(encode_frame(PING, b""))
+            return
         if self._authenticator is None:
             if kind != CHALLENGE:
                 raise ProtocolError(f"frame kind {kind} instead of a challenge")
@@ -246,6 +254,7 @@ class Link:
         *,
         ip: str = "",
         urgent: Link | None = None,
+        duplicates: DuplicateDetector | None = None,
     ) -> None:
         """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons.
 
@@ -278,6 +287,8 @@ class Link:
         self._connection: OutgoingConnection | None = None
         self._wake = asyncio.Event()
         self._urgent = urgent
+        #: None in the watchdog, which only dials processes that its node has accepted.
+        self._duplicates = duplicates
         #: Set while there is a `_connection`.
         self._connected = asyncio.Event()
         self._has_attempt_timed_out = False
@@ -382,13 +393,19 @@ class Link:
     async def _stay_connected(self) -> bool:
         """Connect, and return when the connection has ended. Return False if the peer didn't accept it."""
         resolver = self._context.network.resolver
-        hello = replace(self._hello, moves=() if resolver is None else resolver.recent_moves())
+        duplicates = self._duplicates
+        moves = () if resolver is None else resolver.recent_moves()
+        hello = replace(self._hello, moves=moves, is_probe=bool(duplicates and duplicates.rejected_by))
         connection = OutgoingConnection(hello, self._context)
         try:
             listener = decode_struct(Endpoint, await connection.handshake(self._address, self._fixed_ip))
             reason = reason_to_disconnect(listener, hello)
             if reason is not None:
                 raise Refused(reason)
+            if duplicates is not None:
+                if refusal := duplicates.check(listener, connection.ip):
+                    raise Refused(refusal.reason)
+                duplicates.on_reached(listener)
             self._connection = connection
             self.listener = listener
             self._connected.set()

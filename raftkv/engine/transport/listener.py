@@ -9,7 +9,8 @@ The question CALL is an exception: after its answer, the connection stays open a
 the application.
 
 Invariant: there is one connection per peer and channel. A new one replaces the old one, because a peer only
-dials again after giving up its old connection.
+dials again after giving up its old connection. All come from the same process or its watchdog; see
+`duplicates`.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import cast
 
+from raftkv.engine.transport.duplicates import DuplicateDetector
 from raftkv.engine.transport.frames import (
     ANSWER,
     CHALLENGE,
     HELLO,
     MESSAGES,
+    PING,
     PREAMBLE,
     QUESTION,
     REFUSAL,
@@ -35,6 +38,7 @@ from raftkv.engine.transport.frames import (
     split_messages,
 )
 from raftkv.engine.transport.handshake import (
+    BUSY,
     CALL,
     PUBSUB,
     SNAPSHOT,
@@ -92,10 +96,17 @@ NO_CALLERS = "this node does not accept callers"
 class Listener:
     """Owns the open port and all accepted connections."""
 
-    def __init__(self, run_id: bytes, context: Context, on_hello: Callable[[Hello, str], None]) -> None:
+    def __init__(
+        self,
+        run_id: bytes,
+        context: Context,
+        on_hello: Callable[[Hello, str], None],
+        keep_only: Callable[[int, bytes], None],
+    ) -> None:
         """`on_hello` is called after a peer was accepted, with the IP address that it comes from."""
         self.context = context
         self.limits = context.limits
+        self.duplicates = DuplicateDetector(context, self._maybe_ping, keep_only)
         #: Answers by kind of question. Other kinds are refused.
         self.answers: dict[int, OnQuestion] = {}
         #: This node. None until the cluster is formed: hellos are refused before that.
@@ -144,6 +155,19 @@ class Listener:
         connection = self._identified.get((node_id, channel))
         return 0 if connection is None else connection.incomplete_bytes
 
+    def _maybe_ping(self, node_id: int) -> bool:
+        """Ping a peer on all channels. Return False if it is not connected, or only its watchdog is left."""
+        channels = [channel for channel in Channel if (node_id, channel) in self._identified]
+        for channel in channels:
+            self._identified[node_id, channel].ping()
+        return any(channel is not BUSY for channel in channels)
+
+    def keep_only(self, node_id: int, run_id: bytes) -> None:
+        """Close a peer's connections, except those from the process with this run id."""
+        for (peer_id, _), connection in list(self._identified.items()):
+            if peer_id == node_id and connection.hello and connection.hello.sender.run_id != run_id:
+                connection.end()
+
     def on_accepted(self, connection: IncomingConnection) -> None:
         """Register a new connection and start its timeout."""
         if len(self._half_open) >= self.limits.half_open_max:
@@ -170,9 +194,13 @@ class Listener:
         if self.own is None:
             self.on_early_hello(hello)
             return PeerRefusal("this node has not joined or formed a cluster yet")
-        refusal = self._tls_refusal(connection, hello)
-        if refusal is None:
-            refusal = reason_to_refuse(hello, self.own, self.started.check_peer)
+        refusal = (
+            self._tls_refusal(connection, hello)
+            or reason_to_refuse(hello, self.own, self.started.check_peer)
+            or self.duplicates.check(hello.sender, connection.host)
+        )
+        if refusal is None and hello.is_probe:
+            refusal = PeerRefusal("the dialer was rejected as a duplicate earlier", RefusalCode.VACANT)
         if refusal is not None:
             self.log_problem(connection, f"refused: {refusal.reason}")
             return refusal
@@ -194,6 +222,10 @@ class Listener:
             return refusal
         if question.run_id == self._run_id:
             return PeerRefusal("the node asked itself", RefusalCode.ITSELF)
+        sender = question.sender
+        is_same_cluster = sender and self.own and sender.cluster_id == self.own.cluster_id
+        if sender and is_same_cluster and (refusal := self.duplicates.check(sender, connection.host)):
+            return refusal
         if question.kind == CALL:
             return self._on_call(connection, question)
         answer = self.answers.get(question.kind)
@@ -228,7 +260,7 @@ class Listener:
     def close_unauthorized(self) -> None:
         """Close connections whose node, secret or use of TLS is no longer accepted."""
         for (node_id, _), connection in list(self._identified.items()):
-            refusal = self.started.check_peer(node_id)
+            refusal = self.duplicates.isolation or self.started.check_peer(node_id)
             if refusal is not None:  # the node gets the reason if it dials again
                 self.reject(connection, refusal.reason)
             elif connection.hello is not None:
@@ -325,7 +357,7 @@ class IncomingConnection(asyncio.Protocol):
                 self._listener.reject(self, str(error))
 
     def pause_writing(self) -> None:
-        """Tell a caller's protocol to stop writing. Peers are only sent the handshake."""
+        """Tell a caller's protocol to stop writing. Peers are only sent the handshake and pings."""
         if self.application is not None:
             self.application.pause_writing()
 
@@ -349,6 +381,17 @@ class IncomingConnection(asyncio.Protocol):
             transport.abort()
             self._listener.on_ended(self)
 
+    def ping(self) -> None:
+        """Ask the dialer for a sign of life. If its machine has rebooted, that resets the connection."""
+        transport = self._transport
+        if transport is not None and not transport.is_closing() and not transport.get_write_buffer_size():
+            transport.write(encode_frame(PING, b""))
+
+    def _receive_pong(self, sender: int, frame: Frame) -> None:
+        if frame.kind != PING or frame.body:
+            raise ProtocolError(f"frame kind {frame.kind} instead of messages")
+        self._listener.duplicates.on_pong(sender)
+
     def _receive(self, hello: Hello, frames: Iterable[Frame]) -> None:
         """Pass on messages. Frames of a snapshot transfer and of pub/sub are not decoded."""
         sender = hello.sender.node_id
@@ -359,7 +402,7 @@ class IncomingConnection(asyncio.Protocol):
         on_body = callbacks.on_pubsub if hello.channel is PUBSUB else callbacks.on_snapshot
         for frame in frames:
             if frame.kind != MESSAGES:
-                raise ProtocolError(f"frame kind {frame.kind} instead of messages")
+                self._receive_pong(sender, frame)
             for body in split_messages(frame.body):
                 if self._transport is not None:
                     on_body(sender, bytes(body))
@@ -370,7 +413,7 @@ class IncomingConnection(asyncio.Protocol):
         try:
             for frame in frames:
                 if frame.kind != MESSAGES:
-                    raise ProtocolError(f"frame kind {frame.kind} instead of messages")
+                    self._receive_pong(sender, frame)
                 for encoded in split_messages(frame.body):
                     message = decode(encoded)
                     if message.sender != sender or message.to != to:

@@ -147,7 +147,8 @@ class Transport:
         self._run_id = random.randbytes(RUN_ID_BYTES)
         limited_log = RateLimitedLog(log, interval_ms=limits.log_interval_ms, clock_ns=clock_ns)
         self._context = Context(network or TcpNetwork(), limits, limited_log, random)
-        self._listener = Listener(self._run_id, self._context, self._on_hello)
+        self._listener = Listener(self._run_id, self._context, self._on_hello, self._keep_only)
+        self._duplicates = self._listener.duplicates
         self._announced: Address | None = None
         #: The connections to `_peers`, by node id. Empty before `start`.
         self._linked: dict[int, Peer] = {}
@@ -232,9 +233,10 @@ class Transport:
                     Hello(channel, own, node_id, self._announced, dialed=address) for channel in _OWN_CHANNELS
                 ]
                 on_refusal = partial(self._on_refusal, node_id)
-                urgent = Link(hellos[0], address, self._context, on_refusal)
+                urgent = Link(hellos[0], address, self._context, on_refusal, duplicates=self._duplicates)
                 others = [
-                    Link(each, address, self._context, on_refusal, urgent=urgent) for each in hellos[1:]
+                    Link(each, address, self._context, on_refusal, urgent=urgent, duplicates=self._duplicates)
+                    for each in hellos[1:]
                 ]
                 self._linked[node_id] = Peer(address, [urgent, *others])
         self._listener.close_unauthorized()
@@ -376,7 +378,10 @@ class Transport:
 
         Raises OSError (including TimeoutError) or Refused.
         """
-        connection = OutgoingConnection(Question(kind, question, self._run_id), self._context)
+        if isolation := self._duplicates.isolation:
+            raise Refused(isolation.reason)
+        request = Question(kind, question, self._run_id, sender=self._listener.own)
+        connection = OutgoingConnection(request, self._context)
         try:
             return await connection.handshake(address)
         finally:
@@ -405,13 +410,23 @@ class Transport:
         if address is not None and self._peers.get(sender.node_id) != address:
             self._listener.started.on_peer_address(sender.node_id, address)
         peer = self._linked.get(sender.node_id)
-        if peer is None:
-            return
-        if ip and (resolver := self._context.network.resolver) is not None:
+        if peer and ip and (resolver := self._context.network.resolver) is not None:
             resolver.adopt_moves(hello.moves)
             resolver.suggest(peer.address[0], ip)
-        for link in peer.links:
-            link.on_peer_hello(sender.run_id)
+        if hello.channel is not BUSY:  # a watchdog can outlive its node
+            self._keep_only(sender.node_id, sender.run_id)
+
+    def _keep_only(self, node_id: int, run_id: bytes) -> None:
+        """Disconnect a peer's processes that have another run id, and dial it now where links are down."""
+        self._listener.keep_only(node_id, run_id)
+        for link in self._linked[node_id].links if node_id in self._linked else ():
+            link.on_peer_hello(run_id)
 
     def _on_refusal(self, node_id: int, refusal: PeerRefusal) -> None:
+        self._duplicates.on_refusal(node_id, refusal)
+        if isolation := self._duplicates.isolation:
+            self._listener.close_unauthorized()
+            for peer in self._linked.values():
+                for link in peer.links:
+                    link.redial(isolation.reason)
         self._listener.started.on_refused(node_id, refusal.code, refusal.reason)

@@ -77,9 +77,10 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     ports = b"\x87\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
     ports += b"\xa4http\0\xa5https\0"
     assert (
-        encode_struct(HELLO_OF_2) == b"\x98\x02\x98" + endpoint + ports + b"\0\xa0" + hello + b"\xc2\x90\xc0"
+        encode_struct(HELLO_OF_2)
+        == b"\x99\x02\x98" + endpoint + ports + b"\0\xa0" + hello + b"\xc2\x90\xc0\xc2"
     )
-    assert encode_struct(Question(1, b"?", b"22222222")) == b"\x95" + question + b"\xc2"
+    assert encode_struct(Question(1, b"?", b"22222222")) == b"\x96" + question + b"\xc2\xc0"
     assert encode_struct(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
     challenge = new_challenge()
     assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x07\x07")
@@ -92,11 +93,14 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
 def test_fields_that_a_later_release_adds_are_ignored() -> None:
     """In all frames, so that each of them can be extended."""
     sender = [*msgspec.to_builtins(DIALER, builtin_types=(bytes,)), "more", 5]
-    longer = [2, sender, 1, None, [3, 9], False, [], None, {"more": 1}]
+    longer = [2, sender, 1, None, [3, 9], False, [], None, False, {"more": 1}]
     hello = decode_hello(encode_struct(longer))
     assert hello == replace(HELLO_OF_2, versions=(3, 9))
     assert decode_struct(Endpoint, encode_struct(sender)) == DIALER
-    assert decode_struct(Question, encode_struct([1, b"?", b"22222222", [3, 3], False, "more"])).body == b"?"
+    assert (
+        decode_struct(Question, encode_struct([1, b"?", b"22222222", [3, 3], False, None, "more"])).body
+        == b"?"
+    )
     assert decode_refusal(encode_struct(["no", 2, "more"])) == PeerRefusal("no", RefusalCode.REMOVED)
     assert decode_struct(Challenge, encode_struct([bytes(32), [3, 9], "more"])).versions == (3, 9)
 

@@ -260,19 +260,16 @@ def test_only_one_channel_dials_a_peer_that_is_too_slow_for_its_handshakes(with_
     with_net(body)
 
 
-def test_a_restarted_peer_ends_what_led_to_its_older_process(with_any_net: WithNet) -> None:
-    """After a power loss no packet ends the older connection, but the new HELLO does."""
-
+def test_a_second_process_is_rejected_until_the_first_has_stopped(with_any_net: WithNet) -> None:
     async def body(net: Net) -> None:
-        first, second = await net.pair()
-        oks = first.transport.status(2).conn_oks
-        # Another process of node 2, on another port, dials node 1 while the older connection exists.
-        net.addresses[2] = (HOST, 1)
+        first, original = await net.pair(handshake_timeout_ms=60_000)
         await net.listen(2)
-        newer = net.start(2)
-        await eventually(lambda: newer.transport.is_connected(1))
-        await eventually(lambda: first.transport.status(2).conn_oks > oks)
-        await second.transport.close()
+        clone = net.start(2)
+        await eventually(lambda: "node 2 is already running" in clone.transport.status(1).last_error)
+        assert original.transport.is_connected(1)
+        assert not first.told
+        await original.transport.close()
+        await eventually(lambda: clone.transport.is_connected(1))
 
     with_any_net(body)
 

@@ -1,0 +1,109 @@
+"""Rejects a second process with a member's identity, such as one that runs on a cloned disk.
+
+A peer's id belongs to the process that this node last reached by dialing it. Another run id means a restart
+or a duplicate. Open connections don't tell which, because a power loss leaves them half-open. Neither does
+silence, because followers send each other nothing. So this node pings the owner, and refuses the new process
+until the owner's connections end or a ping times out. The watchdog answers pings for a busy owner.
+
+A peer that has just restarted, or is partitioned from the owner, would accept the duplicate, and the two
+could form a second quorum. So a rejected process also isolates itself from all peers. It only sends probes,
+until every peer that has rejected it reports that the id is vacant.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.engine.transport.handshake import Endpoint, PeerRefusal, RefusalCode
+from raftkv.engine.transport.network import Context
+from raftkv.engine.transport.timeouts import PeerTimer
+from raftkv.raft.membership import MEMBERS_MAX
+
+#: A process that was accepted this long ago does not isolate itself: one peer must not take out a member.
+_PROBATION_SECONDS: Final = 10
+
+
+class DuplicateDetector:
+    """Tracks which process owns each peer's id, and whether this process is a duplicate itself."""
+
+    def __init__(
+        self, context: Context, ping: Callable[[int], bool], keep_only: Callable[[int, bytes], None]
+    ) -> None:
+        """`ping` returns False if a peer is gone. `keep_only` disconnects its processes but for one."""
+        self._context = context
+        self._ping = ping
+        self._keep_only = keep_only
+        #: node id -> run id.
+        self._owners: dict[int, bytes] = {}
+        #: node id -> the run id that has caused the unanswered ping, and the timeout.
+        self._pings: dict[int, tuple[bytes, PeerTimer]] = {}
+        #: Run ids of the latest processes that are proven to have run at the same time as an owner.
+        self._duplicates: deque[bytes] = deque(maxlen=MEMBERS_MAX)
+        self._probation_end_s = math.inf
+        #: The peers that have rejected this process. It is isolated while there are any.
+        self.rejected_by: set[int] = set()
+
+    @property
+    def isolation(self) -> PeerRefusal | None:
+        """Why this process refuses all peers. None if it does not."""
+        return PeerRefusal("this process was rejected as a duplicate") if self.rejected_by else None
+
+    def check(self, process: Endpoint, host: str) -> PeerRefusal | None:
+        """Return why this node must not talk to a peer's process at `host`, or None. May ping the owner."""
+        node_id = process.node_id
+        if self.rejected_by:
+            return self.isolation
+        if self._owners.get(node_id, process.run_id) == process.run_id:
+            return None
+        if not self._ping(node_id):
+            self._release(node_id, process.run_id)
+            return None
+        if node_id not in self._pings:
+            timeout_s = self._context.limits.handshake_timeout_ms / 1000
+            timer = PeerTimer(timeout_s, lambda: self._release(node_id, process.run_id))
+            self._pings[node_id] = process.run_id, timer
+        if process.run_id not in self._duplicates:
+            return PeerRefusal(f"checking whether the previous process of node {node_id} still answers")
+        reason = f"node {node_id} is already running"
+        self._report(f"rejected a duplicate process at {host}: {reason}")
+        return PeerRefusal(reason, RefusalCode.DUPLICATE)
+
+    def on_reached(self, process: Endpoint) -> None:
+        """Make a process that this node has dialed, and that has passed `check`, the owner of its id."""
+        now_s = asyncio.get_running_loop().time()
+        self._probation_end_s = min(self._probation_end_s, now_s + _PROBATION_SECONDS)
+        if process.node_id not in self._owners:
+            self._owners[process.node_id] = process.run_id
+            self._keep_only(process.node_id, process.run_id)
+
+    def on_pong(self, node_id: int) -> None:
+        """Handle the owner's answer to a ping, which proves that both processes are running."""
+        if node_id in self._pings:
+            run_id, timer = self._pings.pop(node_id)
+            timer.cancel()
+            self._duplicates.append(run_id)
+
+    def on_refusal(self, node_id: int, refusal: PeerRefusal) -> None:
+        """Begin or end the isolation of this process, if a peer's refusal calls for that."""
+        if refusal.code is RefusalCode.VACANT:
+            self.rejected_by.discard(node_id)
+        elif refusal.code is RefusalCode.DUPLICATE:
+            self._report(f"node {node_id} has rejected this process as a duplicate: {refusal.reason}")
+            if asyncio.get_running_loop().time() < self._probation_end_s:
+                self._probation_end_s = math.inf
+                self.rejected_by.add(node_id)
+
+    def _release(self, node_id: int, new_run_id: bytes) -> None:
+        del self._owners[node_id]
+        if node_id in self._pings:
+            self._pings.pop(node_id)[1].cancel()
+        self._keep_only(node_id, new_run_id)
+
+    def _report(self, text: str) -> None:
+        text += ". Stop the process on the copied data directory; a new node needs an empty one"
+        self._context.limited_log.warn(text, text, logging.ERROR, extra={"event": "duplicate_node"})
