@@ -1,0 +1,235 @@
+"""The simulated network: TCP connections between processes, with delays, partitions and a name server."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import os
+import socket
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable
+from random import Random
+from typing import Any, Final
+
+from raftkv.engine.transport.handshake import Address
+from raftkv.engine.transport.network import MakeProtocol, TcpNetwork
+from raftkv.engine.transport.streams import BufferedStream
+from tests.simulation.nodes.kernel import EventLoop, Host, Kernel, current
+
+#: Bytes in flight in one direction. Further ones stay in the sender's buffer.
+_WINDOW_BYTES: Final = 256 << 10
+#: The interval at which a connection attempt is retransmitted during a partition.
+_RETRANSMIT_SECONDS: Final = 0.2
+_LOOPBACK: Final = "127.0.0.1"
+
+
+class Network:
+    """Connects all hosts of a simulation."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        #: The range of the one-way latency. A test may change it at any time.
+        self.delay_seconds = (0.0002, 0.002)
+        #: The name server: host name -> IP address. A test may change it at any time.
+        self.names: dict[str, str] = {}
+        #: A checksum of the time and the sender of all packets so far.
+        self.trace = 0
+        self._kernel = kernel
+        self._random = Random(kernel.random.random())
+        self._ips = (f"10.0.0.{number}" for number in itertools.count(1))
+        self._source_ports = itertools.cycle(range(32768, 65536))
+        self._listeners: dict[Address, _Listener] = {}
+        #: The blocked directions, as (sender, receiver).
+        self._cuts: set[tuple[Host, Host]] = set()
+        self._sockets: dict[_Socket, None] = {}
+
+    def cut(self, senders: Iterable[Host], receivers: Iterable[Host], *, is_one_way: bool = False) -> None:
+        """Stall data and new connections between two sets of hosts until `heal`. Neither side is told."""
+        for sender, receiver in itertools.product(senders, receivers):
+            if sender is not receiver:
+                self._cuts.add((sender, receiver))
+                if not is_one_way:
+                    self._cuts.add((receiver, sender))
+
+    def heal(self) -> None:
+        """End all partitions. Stalled data arrives."""
+        self._cuts.clear()
+        for each in self._sockets:
+            each.notify()
+
+    def reset(self, host: Host) -> None:
+        """Break all connections of a host. Data in flight is lost."""
+        for each in self._sockets:
+            if host in (each.host, each.peer.host):
+                each.reset()
+
+    def register(self, name: str) -> str:
+        """Give a name a new IP address, and return it."""
+        self.names[name] = next(self._ips)
+        return self.names[name]
+
+    def look_up(self, host: str) -> str:
+        """Return the IP address for a name or an address. Raises socket.gaierror."""
+        if host[0].isdigit():
+            return host
+        if host not in self.names:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return self.names[host]
+
+    async def connect(self, make_protocol: MakeProtocol, host: str, port: int) -> tuple[Any, Any]:
+        """Connect the current process, as `loop.create_connection` does. Raises OSError."""
+        loop: Any = asyncio.get_running_loop()
+        own = loop.process.host
+        ip = self.look_up(host)
+        address = (own.ip if ip == _LOOPBACK else ip, port)
+        await asyncio.sleep(2 * self._random.uniform(*self.delay_seconds))
+        while any({sender.ip, receiver.ip} == {own.ip, ip} for sender, receiver in self._cuts):
+            await asyncio.sleep(_RETRANSMIT_SECONDS)
+        if (listener := self._listeners.get(address)) is None:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
+        dialer = _Socket(self, loop, (ip if ip == _LOOPBACK else own.ip, next(self._source_ports)))
+        accepted = _Socket(self, listener.loop, (ip, port))
+        dialer.peer = accepted
+        accepted.peer = dialer
+        accepted.call_soon(listener.accept, accepted)
+        protocol = make_protocol()
+        dialer.attach(protocol)
+        return dialer.stream, protocol
+
+
+class PeerNetwork(TcpNetwork):
+    """A node's `Environment.network`. It resolves names and connects with the real code."""
+
+    supports_tls = False
+
+    async def listen(self, address: Address, make_protocol: MakeProtocol, _context: object) -> _Listener:
+        return _Listener(address[1], make_protocol)
+
+
+class ClientPort:
+    """Replaces `BoundPort`. `bind` is a node's `Environment.bind_port`."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+
+    @classmethod
+    async def bind(cls, _host: str, port: int, _settings: str) -> ClientPort:
+        return cls(port)
+
+    def listen(self, make_protocol: MakeProtocol, *_tls_and_limits: object, **_options: object) -> _Listener:
+        return _Listener(self._port, make_protocol)
+
+    def close(self) -> None:
+        """Do nothing, because only a listener occupies the port."""
+
+
+class _Listener:
+    def __init__(self, port: int, make_protocol: MakeProtocol) -> None:
+        process = current().process
+        listeners = process.host.network._listeners
+        address = (process.host.ip, port)
+        if address in listeners:
+            raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
+        self.port = port
+        self.loop: Any = asyncio.get_running_loop()
+        self._make_protocol = make_protocol
+        self._resources = process.resources
+        listeners[address] = self
+        process.resources[self] = lambda: listeners.pop(address)
+
+    def accept(self, accepted: _Socket) -> None:
+        if self in self._resources:
+            accepted.attach(self._make_protocol())
+        else:
+            accepted.release()
+
+    async def close(self) -> None:
+        if release := self._resources.pop(self, None):
+            release()
+
+
+class _Socket:
+    """One end of a connection, with the data that is in flight to it."""
+
+    peer: _Socket
+    stream: BufferedStream
+
+    def __init__(self, network: Network, loop: EventLoop, address: Address) -> None:
+        self.host = loop.process.host
+        self._network = network
+        self._kernel = network._kernel
+        self._loop = loop
+        self._address = address
+        self._is_open = True
+        #: (time of arrival, data), in the order of sending. Empty data is the end of the stream.
+        self._incoming: deque[tuple[float, bytes]] = deque()
+        self._incoming_bytes = 0
+        #: True if data has arrived while the protocol was not reading.
+        self._has_unread = False
+        network._sockets[self] = None
+        loop.process.resources[self] = self.release
+
+    def attach(self, protocol: asyncio.Protocol) -> None:
+        self.stream = BufferedStream(protocol, self.peer._address, self._on_change)
+        self.stream._extra["sockname"] = self._address
+        self.stream.start()
+
+    def call_soon(self, callback: Callable[..., object], *args: object) -> None:
+        if self._is_open and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(callback, *args)
+
+    def notify(self) -> None:
+        self.call_soon(self._receive)
+
+    def reset(self) -> None:
+        error = ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
+        self.call_soon(lambda: self._is_open and self.stream.end(error))
+
+    def release(self) -> None:
+        self._is_open = False
+        self._loop.process.resources.pop(self, None)
+        del self._network._sockets[self]
+        self._send(b"")
+
+    def _on_change(self) -> None:
+        if not self._is_open:
+            return
+        stream = self.stream
+        if stream.has_ended:
+            self.release()
+            return
+        if data := stream.take(_WINDOW_BYTES - self.peer._incoming_bytes):
+            self._send(data)
+        if stream.is_closing() and not stream.get_write_buffer_size():
+            stream.end()
+        elif self._has_unread:
+            self._has_unread = False
+            self.notify()
+
+    def _send(self, data: bytes) -> None:
+        network = self._network
+        now = self._kernel.now
+        network.trace = zlib.crc32(b"%d %d" % (now * 1e6, self._address[1]), network.trace)
+        seconds = network._random.uniform(*network.delay_seconds)
+        self.peer._incoming.append((now + seconds, data))
+        self.peer._incoming_bytes += len(data)
+        self._kernel.call_later(seconds, self.peer.notify)
+
+    def _receive(self) -> None:
+        if not self._is_open or (self.peer.host, self.host) in self._network._cuts:
+            return
+        stream = self.stream
+        if not (stream.is_reading() or stream.is_closing()):
+            self._has_unread = True
+            return
+        pieces = []
+        while self._incoming and self._incoming[0][0] <= self._kernel.now:
+            pieces.append(self._incoming.popleft()[1])
+        if data := b"".join(pieces):
+            if self._incoming_bytes == _WINDOW_BYTES:
+                self.peer.call_soon(self.peer._on_change)
+            self._incoming_bytes -= len(data)
+            stream.receive(data)
+        if pieces and not pieces[-1]:
+            stream.end()
