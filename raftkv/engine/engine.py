@@ -20,7 +20,6 @@ from raftkv.engine.group.flushes import Flushes
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.ticker import NOW_NS
-from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Reference
 from raftkv.engine.health.clock_skew import ClockSkewDetector
 from raftkv.engine.health.corruption_check import CorruptionCheck
@@ -158,7 +157,6 @@ class Engine:
             settings, resources.identity, group=group, address_book=self.address_book, links=links
         )
         group.add_members_listener(self.admission.on_members)
-        self.drain = Drain(self.admission, self.address_book, resources.random)
         clock_drift = ClockDriftDetector(
             clock, drift_percent=config.clock_drift_percent, references=resources.references
         )
@@ -166,13 +164,14 @@ class Engine:
         self._disk_space = disk_space
         self.admission.on_members()
         self.health = HealthMonitor(group, disk_stalls, disk_space, clock_drift, disks.kv_store, links)
+        self.leadership = self.health.leadership
+        self.drain = Drain(self.admission, self.address_book, self.leadership, resources.random)
         self.skew = ClockSkewDetector(group)
         self.lost_state = LostStateDetector(group, disks.data_dir, config)
         self.corruption_check = CorruptionCheck(
             group=group, address_book=self.address_book, disks=disks, links=links
         )
         self._scrubber = Scrubber(disks, clock, loop)
-        self._starvation = StarvationDetector(group)
         self._quorum_loss = QuorumLossDetector(group, config)
         #: By member: for how many seconds it has been unreachable while this node had a leader.
         self._missing_seconds: dict[int, int] = {}
@@ -210,7 +209,6 @@ class Engine:
         self.compactor.on_tick()
         self.corruption_check.on_tick()
         self._scrubber.on_tick()
-        self._starvation.on_tick()
 
     def on_second(self) -> None:
         """Check membership, draining, quorum loss, the cluster version and unreachable members."""
@@ -343,7 +341,7 @@ class Engine:
 
     def transfer_leadership(self, node_id: int) -> Operation:
         """Transfer leadership to a voter (NOBODY: the best one). The result is the new leader's id."""
-        return changes.transfer_leadership(self.group, self.settings.config.node_id, node_id)
+        return changes.transfer_leadership(self.group, self.leadership, self.settings.config.node_id, node_id)
 
     def reset_clock(self) -> Operation:
         """Set the cluster's time back to the majority's. The result is its former lead in milliseconds."""

@@ -162,8 +162,8 @@ class Node:
     async def prepare_to_stop(self) -> None:
         """Wait up to 2 s for a leadership transfer, then up to 1 s for pending writes."""
         group = self.engine.group
-        if group.is_leader and group.has_peers:
-            successor = group.hand_over(moved=self._transport.moved_peers())
+        self.engine.health.on_stopping()
+        if successor := self.engine.leadership.hand_over():
             log.info("stopping, transferring leadership to node %s", successor)
             await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
         await _until(lambda: not group.has_pending, _DRAIN_SECONDS)

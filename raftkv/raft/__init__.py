@@ -5,7 +5,7 @@ takes out `Ready` values: what to write, send and apply. `types` defines these i
 carries out a Ready in the order that safety needs, and `codec` converts messages to bytes and back.
 
 The rules are functions over `state.RaftState`: `election`, `replication`, `read_index`, `reconfiguration`,
-`snapshot` and `transfer` follow the paper and the thesis. `liveness`, `lost_state` and the handicaps in
+`snapshot` and `transfer` follow the paper and the thesis. `liveness`, `lost_state` and the priorities in
 `transfer` go beyond them. They build on `log`, `progress`, `quorum` and `membership`.
 
 In comments, "Raft" is the extended version of Ongaro and Ousterhout's paper, and "thesis" is Ongaro's

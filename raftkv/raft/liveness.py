@@ -108,21 +108,10 @@ def excuse_followers(state: RaftState, stalled_ns: int) -> None:
         progress.excused_ns = min(silent_since_ns(leader, progress) + stalled_ns, state.now_ns)
 
 
-def is_active(state: RaftState, progress: Progress) -> bool:
+def is_responsive(state: RaftState, progress: Progress) -> bool:
     """True if the follower was heard within an election timeout."""
     heard_ns = progress.heard_ns
     return heard_ns is not None and state.now_ns - heard_ns < state.election_timeout_ns
-
-
-def majority_sync_ms(state: RaftState) -> int:
-    """Leader: return the fsync time that a majority does not exceed. Silent voters count as the slowest."""
-    times_ms = {state.node_id: state.sync_ms}
-    for node_id, progress in state.leading().progresses.items():
-        if progress.handicap is not None and is_active(state, progress):
-            times_ms[node_id] = progress.sync_ms
-    slowest_ms = max(state.majority_sync_ms, *times_ms.values())
-    negated = {voter: -times_ms.get(voter, slowest_ms) for voter in state.membership.voter_ids}
-    return -joint_value(negated, state.halves)
 
 
 def silent_since_ns(leader: LeaderState, progress: Progress) -> int:

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftkv.raft.liveness import is_active
+from raftkv.raft.liveness import is_responsive
 from raftkv.raft.log import RaftLog
 from raftkv.raft.membership import (
     ChangeDeferred,
@@ -36,7 +36,7 @@ from raftkv.raft.membership import (
 )
 from raftkv.raft.progress import REPLICATE, Progress
 from raftkv.raft.state import LeaderState, MembershipAt, RaftState, new_progress
-from raftkv.raft.transfer import active_voters, hand_over
+from raftkv.raft.transfer import choose_successor, transfer_leadership
 from raftkv.raft.types import LEADER, MEMBERSHIP, Entry, EntryId, NotLeader, ProposalDropped
 
 #: Ends the reason why a learner can't be promoted yet.
@@ -152,7 +152,7 @@ def on_committed(state: RaftState) -> None:
     if state.memberships[-1].index > state.log.commit_index:
         return
     if state.node_id not in state.membership.voters:
-        hand_over(state, active_voters(state))
+        _hand_over(state, leader)
     elif state.membership.is_joint:
         _append(state, leader, leave_joint(state.membership))
 
@@ -166,9 +166,17 @@ def on_leader_tick(state: RaftState) -> None:
     if state.memberships[-1].index > state.log.commit_index:
         return
     if state.node_id not in state.membership.voters:
-        hand_over(state, active_voters(state))
+        _hand_over(state, leader)
     elif state.membership.staged:
         _maybe_promote(state, leader)
+
+
+def _hand_over(state: RaftState, leader: LeaderState) -> None:
+    """Transfer leadership to a remaining voter. Clients are served in the pause between two attempts."""
+    is_due = leader.transfer is None and state.now_ns >= leader.next_successor_ns
+    if is_due and (successor := choose_successor(state, state.membership.voters)):
+        leader.next_successor_ns = state.now_ns + 2 * state.election_timeout_ns
+        transfer_leadership(state, successor)
 
 
 def _may_start_change(state: RaftState, leader: LeaderState) -> bool:
@@ -205,7 +213,9 @@ def _check_majority_is_active(state: RaftState, leader: LeaderState, membership:
     """
     voters = membership.voters
     silent = [
-        voter for voter in voters if voter != state.node_id and not is_active(state, leader.progresses[voter])
+        voter
+        for voter in voters
+        if voter != state.node_id and not is_responsive(state, leader.progresses[voter])
     ]
     if 2 * (len(voters) - len(silent)) <= len(voters):
         raise ChangeRefused(
@@ -224,7 +234,7 @@ def has_caught_up(state: RaftState, progress: Progress) -> bool:
     return (
         progress.state is REPLICATE
         and lag <= state.config.promotion_lag_entries_max
-        and is_active(state, progress)
+        and is_responsive(state, progress)
     )
 
 

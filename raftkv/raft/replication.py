@@ -24,7 +24,6 @@ from raftkv.raft.types import (
     EntryId,
     EntryKind,
     EntryTooLarge,
-    Handicap,
     Heartbeat,
     HeartbeatReply,
     Message,
@@ -100,7 +99,6 @@ def on_leader_tick(state: RaftState) -> None:
     leader = state.leading()
     if state.now_ns - leader.heartbeat_sent_ns >= liveness.heartbeat_interval_ns(state):
         leader.heartbeat_sent_ns = state.now_ns
-        state.majority_sync_ms = liveness.majority_sync_ms(state)
         read_index.begin_round(state)
         send_heartbeats(state)
         return
@@ -152,8 +150,8 @@ def on_heartbeat_reply(state: RaftState, msg: HeartbeatReply) -> None:
         return  # a late reply from a removed member
     progress.heard_ns = state.now_ns
     read_index.on_round_ack(state, progress, msg)
-    progress.handicap = msg.handicap
-    progress.sync_ms = msg.sync_ms
+    progress.priority = msg.priority
+    progress.health = msg.health
     progress.is_storing = msg.is_storing
     if msg.is_storing:  # a second copy would only delay the entries behind it
         progress.waiting_since_ns = state.now_ns
@@ -217,8 +215,7 @@ def _send_heartbeat(state: RaftState, leader: LeaderState, progress: Progress) -
             leader_commit,
             leader.round,
             start_index,
-            majority_sync_ms=state.majority_sync_ms,
-            is_commit_stalled=state.is_commit_stalled,
+            health=state.group_health,
         )
     )
 
@@ -296,9 +293,7 @@ def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
     on_leader_time(state, msg.sender)
     lost_state.check_heartbeat(state, msg)
     state.log.commit_to(msg.leader_commit)
-    state.majority_sync_ms = msg.majority_sync_ms
-    state.is_commit_stalled = msg.is_commit_stalled
-    handicap = state.handicap if state.may_lead else Handicap.BARRED
+    state.group_health = msg.health
     reply = HeartbeatReply(
         state.current_term,
         state.node_id,
@@ -306,9 +301,9 @@ def on_heartbeat(state: RaftState, msg: Heartbeat) -> None:
         msg.round,
         election_timeout_ms=state.config.election_timeout_ms,
         clock_drift_percent=state.config.clock_drift_percent,
-        handicap=handicap,
-        sync_ms=state.sync_ms,
         is_storing=state.is_storing,
+        priority=state.priority,
+        health=state.health,
     )
     _round_ack_outbox(state).append(reply)
 

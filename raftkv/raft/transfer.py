@@ -6,26 +6,17 @@ new leader after an election timeout, the old one continues.
 
 After its first TimeoutNow the leader never uses a lease again in its term: the message may arrive late.
 
-Each follower reports its `Handicap`. A leader with a handicap hands over to a follower with a smaller one, as
-soon as that follower has caught up. Handicaps are totally ordered, so nodes with equal or different faults
-never take turns.
-
-A handicap below FULL_DISK is *mild*: the leader still serves, so it tries to hand over only rarely. From
-NO_PROGRESS on, a handicap is *severe*: the node campaigns only if no other node wins. It must still campaign,
-because it may be the only one with the newest entries. It then leads just long enough to pass them on.
+`choose_successor` picks the target, whatever the reason for a transfer. The driver decides when to start one.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Container, Sequence
 
-from raftkv.raft.liveness import is_active
-from raftkv.raft.progress import REPLICATE, Progress
+from raftkv.raft.liveness import is_responsive
+from raftkv.raft.progress import REPLICATE, SNAPSHOT, Progress
 from raftkv.raft.state import RaftState, Transfer
-from raftkv.raft.types import LEADER, NOBODY, Handicap, NotLeader, TimeoutNow, TransferRequest
-
-#: Election timeouts between two attempts of a leader that still serves. Each attempt makes writes wait.
-_MILD_PAUSE_TIMEOUTS: Final = 20
+from raftkv.raft.types import LEADER, NOBODY, NotLeader, TimeoutNow, TransferRequest
 
 
 def transfer_leadership(state: RaftState, to: int) -> None:
@@ -35,6 +26,7 @@ def transfer_leadership(state: RaftState, to: int) -> None:
     if to == state.node_id or to not in state.membership.voters:
         raise ValueError(f"leadership can only be transferred to another voter, not to node {to}")
     leader = state.leading()
+    leader.progresses[to].transfers_count += 1
     leader.transfer = Transfer(to, deadline_ns=state.now_ns + state.election_timeout_ns)
     maybe_send_timeout_now(state)
 
@@ -68,58 +60,44 @@ def maybe_send_timeout_now(state: RaftState) -> None:
 
 
 def on_leader_tick(state: RaftState) -> None:
-    """Abandon a transfer that is overdue or refused. Start one if a follower would be a better leader."""
+    """Abandon a transfer that is overdue or refused."""
     leader = state.leading()
     if (transfer := leader.transfer) is not None:
         is_refused = leader.progresses[transfer.to].refuses_transfer
         if is_refused or state.now_ns >= transfer.deadline_ns:
             leader.transfer = None
-    is_paused = state.handicap < Handicap.FULL_DISK and state.now_ns < state.next_mild_transfer_ns
-    if not state.handicap or is_paused:
-        return
-    hand_over(state, [each for each in active_voters(state) if _is_better(state, each)])
-    if leader.transfer is not None:
-        state.next_mild_transfer_ns = state.now_ns + _MILD_PAUSE_TIMEOUTS * state.election_timeout_ns
 
 
-def active_voters(state: RaftState) -> list[Progress]:
-    """Leader: return the followers that respond, and that vote in the newest membership."""
-    return [
-        progress
-        for progress in state.leading().progresses.values()
-        if progress.node_id in state.membership.voters and is_active(state, progress)
-    ]
-
-
-def _is_better(state: RaftState, progress: Progress) -> bool:
-    """True if the follower is known to have a smaller handicap than its leader, and has caught up.
+def keeps_up(state: RaftState, progress: Progress) -> bool:
+    """True if the follower could take over without a noticeable delay.
 
     Under load a distant follower never has all committed entries, so entries in flight count too.
     """
-    if progress.handicap is None or progress.handicap >= state.handicap:
-        return False
-    if state.handicap < Handicap.FULL_DISK and progress.node_id in state.membership.granted_ids:
-        return False  # it is about to stop
     sent_index = progress.next_index - 1 if progress.state is REPLICATE else progress.match_index
     return progress.match_index >= state.leading().term_start_index and sent_index >= state.log.commit_index
 
 
-def hand_over(state: RaftState, candidates: list[Progress]) -> None:
-    """Transfer leadership to the best of these followers, unless the last attempt is too recent.
+def choose_successor(state: RaftState, candidates: Container[int], avoid: Sequence[int] = ()) -> int:
+    """Leader: return the best of the candidates that can take over, or NOBODY.
 
-    A node that didn't take over may be unable to, so the next attempt asks another one. Clients are served in
-    the pause between attempts.
+    Among equally good followers, those in `avoid` come last, in that order.
     """
-    leader = state.leading()
-    if not candidates or leader.transfer is not None or state.now_ns < leader.next_successor_ns:
-        return
-    asked = leader.successors_asked
-    if all(progress.node_id in asked for progress in candidates):
-        asked.clear()
-    chosen = min(
-        candidates,
-        key=lambda each: (each.node_id in asked, each.handicap or 0, -each.match_index, each.node_id),
-    )
-    asked.add(chosen.node_id)
-    leader.next_successor_ns = state.now_ns + 2 * state.election_timeout_ns
-    transfer_leadership(state, chosen.node_id)
+
+    def rank(progress: Progress) -> tuple[int, ...]:
+        node_id = progress.node_id
+        return (
+            node_id not in state.membership.granted_ids,  # a drained node is about to stop
+            -progress.transfers_count,  # a node that did not take over may be unable to
+            progress.priority,
+            keeps_up(state, progress),
+            -avoid.index(node_id) if node_id in avoid else 1,
+            progress.match_index,
+        )
+
+    able = [
+        progress
+        for progress in state.leading().progresses.values()
+        if progress.node_id in candidates and progress.node_id in state.membership.voters
+        if is_responsive(state, progress) and progress.state is not SNAPSHOT and not progress.refuses_transfer
+    ]
+    return max(able, key=rank).node_id if able else NOBODY

@@ -66,6 +66,13 @@ class VirtualClock(Clock):
         """Return the virtual time since the loop was created."""
         return round(self._time() * 1e9)
 
+    def cpu_ns(self) -> int:
+        """Return the virtual time, because a simulated member never waits for a CPU."""
+        return self.now_ns()
+
+    def spin(self, cpu_ns: int) -> None:
+        """Do nothing, because work takes no virtual time."""
+
     def wall_ms(self) -> int:
         """Return the simulated time of day, in milliseconds of the Unix epoch."""
         return self.wall_us() // 1000

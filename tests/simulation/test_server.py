@@ -214,7 +214,7 @@ class Scenario:
     def transfer(self) -> None:
         leader = self.cluster.leader
         if leader is not None and len(self.cluster.nodes) > 1:
-            leader.group.hand_over()
+            leader.engine.leadership.hand_over()
 
     def restart(self) -> None:
         node = self._any_node()

@@ -29,12 +29,22 @@ class DrivenClock:
         self.reference_ns = 0
         #: Difference between the time of day and this clock.
         self.wall_offset_ms = START_MS
+        #: The time in which the process has not run, and how much of it a `spin` adds.
+        self.waited_ns = 0
+        self.spin_wait_ms = 0
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._scheduled_count = 0
 
     def now_ns(self) -> int:
         self.ns += self.step_ns
         return self.ns
+
+    def cpu_ns(self) -> int:
+        return self.ns - self.waited_ns
+
+    def spin(self, _cpu_ns: int) -> None:
+        self.waited_ns += self.spin_wait_ms * MILLISECOND
+        self.advance(self.spin_wait_ms)
 
     def wall_ms(self) -> int:
         return self.ns // MILLISECOND + self.wall_offset_ms

@@ -14,6 +14,7 @@ from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.system import CLOCK_ID
 from raftkv.raft.membership import Membership
 from raftkv.raft.quorum import joint_value
+from raftkv.raft.types import AppendEntriesReply, HeartbeatReply
 
 #: The log time runs slower by 1 / this while it is ahead of the majority's time.
 _SLEW_DIVISOR: Final = 100
@@ -31,6 +32,16 @@ class Clock:
     #: Nanoseconds since boot, including sleep; never goes back. It is a `partial` and not a method, because
     #: it is called several times per request and a Python frame would triple the cost.
     now_ns = staticmethod(partial(time.clock_gettime_ns, CLOCK_ID))
+
+    def cpu_ns(self) -> int:
+        """Return the CPU time that the calling thread has used."""
+        return time.thread_time_ns()
+
+    def spin(self, cpu_ns: int) -> None:
+        """Use this much CPU time."""
+        end_ns = time.thread_time_ns() + cpu_ns
+        while time.thread_time_ns() < end_ns:
+            pass
 
     def wall_ms(self) -> int:
         """Return milliseconds since the epoch. They may jump forwards or backwards."""
@@ -100,8 +111,8 @@ class LogClock:
         self._clock = clock
         self._node_id = node_id
         self._membership = membership
-        #: By node: the offset of its time of day, and when that was heard.
-        self._readings: dict[int, tuple[int, int]] = {}
+        #: By node: the offset of its time of day, when that was heard, and in which reply.
+        self._readings: dict[int, tuple[int, int, AppendEntriesReply | HeartbeatReply]] = {}
         #: The offset of the leader's log time. None if no leader has sent it.
         self._leader_offset_ns: int | None = None
         self._adopted_ms = log_time_ms
@@ -125,25 +136,33 @@ class LogClock:
 
     # -- at the leader ----------------------------------------------------------------------
 
-    def on_follower_clock(self, node_id: int, clock_us: int, now_ns: int) -> None:
+    def on_follower_clock(self, reply: AppendEntriesReply | HeartbeatReply, now_ns: int) -> None:
         """Store a follower's time of day, which has arrived at `now_ns`."""
-        is_known = self._has_reading(node_id, now_ns)
-        self._readings[node_id] = clock_us * 1000 - now_ns, now_ns
+        is_known = self._has_reading(reply.sender, now_ns)
+        self._readings[reply.sender] = reply.clock_us * 1000 - now_ns, now_ns, reply
         if not is_known:
             self._steer(now_ns)
 
     def lead_ms(self) -> int:
         """Return by how much the log time is ahead of the clocks of a majority; 0 if it is not."""
-        _, not_passed_ns = self._majority_offsets(self._clock.now_ns())
+        _, not_passed_ns = self._majority_offsets(self._clock_offsets(self._clock.now_ns()))
         return max(0, self._offset_ns - not_passed_ns) // 1_000_000
 
-    def clock_errors_ms(self) -> dict[int, int]:
-        """Return by how much the clock of each node that answers is ahead of the majority's time."""
-        now_ns = self._clock.now_ns()
-        reached_ns, not_passed_ns = self._majority_offsets(now_ns)
+    def skew_ms(self, after_round: tuple[int, int]) -> tuple[dict[int, int], int] | None:
+        """Return by how much each node's clock is ahead of the majority's time, and the log time's lead.
+
+        Only replies to later rounds than this `RaftCore.contact_round` count. None if they are no majority.
+        """
+        offsets = self._clock_offsets(self._clock.now_ns())
+        for node_id, (_, _, reply) in self._readings.items():
+            if (reply.term, reply.round) <= after_round:
+                offsets.pop(node_id, None)
+        reached_ns, not_passed_ns = self._majority_offsets(offsets)
+        if not_passed_ns == _UNKNOWN_NS:
+            return None
         majority_ns = max(reached_ns, min(self._offset_ns, not_passed_ns))
-        offsets = self._clock_offsets(now_ns)
-        return {node_id: round((offsets[node_id] - majority_ns) / 1e6) for node_id in sorted(offsets)}
+        errors_ms = {node_id: round((offsets[node_id] - majority_ns) / 1e6) for node_id in sorted(offsets)}
+        return errors_ms, max(0, self._offset_ns - not_passed_ns) // 1_000_000
 
     def raise_to(self, time_ms: int) -> None:
         """Give later entries at least this time, even if the clocks of the majority have not reached it."""
@@ -159,20 +178,19 @@ class LogClock:
         return lead_ms
 
     def _steer(self, now_ns: int) -> None:
-        reached_ns, not_passed_ns = self._majority_offsets(now_ns)
+        reached_ns, not_passed_ns = self._majority_offsets(self._clock_offsets(now_ns))
         slowed_ns = self._offset_ns - max(0, now_ns - self._steered_ns) // _SLEW_DIVISOR
         latest_ns = max(self._offset_ns, self._leader_offset_ns or -_UNKNOWN_NS)
         self._offset_ns = max(reached_ns, slowed_ns, min(latest_ns, not_passed_ns))
         self._steered_ns = now_ns
         self._steer_at_ns = now_ns + _STEER_NS
 
-    def _majority_offsets(self, now_ns: int) -> tuple[int, int]:
+    def _majority_offsets(self, offsets: dict[int, int]) -> tuple[int, int]:
         """Return the offsets of the time that a majority has reached, and of that which it has not passed."""
         membership = self._membership()
         halves = [voters for voters in (membership.voters, membership.outgoing) if voters]
         if not halves:  # a node that joins
             return -_UNKNOWN_NS, _UNKNOWN_NS
-        offsets = self._clock_offsets(now_ns)
         voter_ids = membership.voter_ids
         reached = {voter: offsets.get(voter, -_UNKNOWN_NS) for voter in voter_ids}
         not_passed = {voter: -offsets.get(voter, _UNKNOWN_NS) for voter in voter_ids}
@@ -181,7 +199,7 @@ class LogClock:
     def _clock_offsets(self, now_ns: int) -> dict[int, int]:
         offsets = {
             node_id: offset_ns
-            for node_id, (offset_ns, _) in self._readings.items()
+            for node_id, (offset_ns, _, _) in self._readings.items()
             if self._has_reading(node_id, now_ns)
         }
         # In this order, a pause between the two readings makes the clock seem late, which does no harm.

@@ -11,8 +11,7 @@ ensures it).
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Container, Sequence
-from typing import Final
+from collections.abc import Callable
 
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.applier import Applier
@@ -38,14 +37,12 @@ from raftkv.raft.types import (
     FOLLOWER,
     LEADER,
     AppendEntriesReply,
-    DiskPressureReport,
     EntryId,
     EntryKind,
     Heartbeat,
     HeartbeatReply,
     Message,
     NotLeader,
-    PeerStatus,
     ProposalDropped,
     ReadIndexReply,
     Ready,
@@ -53,9 +50,6 @@ from raftkv.raft.types import (
 )
 
 log = logging.getLogger(__name__)
-
-#: A follower that lacks at most this many committed entries can take over without a noticeable delay.
-_SUCCESSOR_LAG_MAX: Final = 16
 
 
 class Group:
@@ -194,7 +188,6 @@ class Group:
             proposer=self.proposer,
             forwarder=forwarder,
             reads=self.reads,
-            send=lambda message: links.send(message.to, [message]),
             wake=self.wake,
         )
         self.applier: Applier = Applier(
@@ -321,35 +314,6 @@ class Group:
         """True if there is another voter."""
         return any(voter != self._settings.config.node_id for voter in self.core.membership.voters)
 
-    def hand_over(self, avoid: Container[int] = (), *, moved: Sequence[int] = ()) -> int:
-        """As the leader, start to transfer leadership to the most up-to-date follower that responds.
-
-        Return its id. Nodes in `avoid` are skipped. At least one other voter must remain.
-        `moved` has the nodes with a new IP address, the newest last. Clients may not find them yet, so they
-        are a last choice among the followers that keep up.
-        """
-        now_ns = self.clock.now_ns()
-        voters = self.core.membership.voters
-        peers = [
-            peer
-            for peer in self.core.status(now_ns).peers
-            if peer.node_id in voters and peer.node_id not in avoid
-        ]
-        timeout_ms = self._settings.config.election_timeout_ms
-
-        def rank(peer: PeerStatus) -> tuple[int, ...]:
-            is_responding = peer.heard_ms_ago is not None and peer.heard_ms_ago < timeout_ms
-            is_able = is_responding and peer.state != "snapshot"
-            keeps_up = peer.match_index >= self.commit_index - _SUCCESSOR_LAG_MAX
-            newness = moved.index(peer.node_id) if peer.node_id in moved else -1
-            stays = peer.node_id not in self.core.membership.granted_ids
-            return is_able, stays, -peer.handicap, keeps_up, -newness, peer.match_index
-
-        successor = max(peers, key=rank)
-        self.core.transfer_leadership(successor.node_id, now_ns)
-        self.wake()
-        return successor.node_id
-
     def transfer_to(self, node_id: int) -> None:
         """As the leader, start to transfer leadership to this voter. Raises NotLeader, ValueError."""
         self.core.transfer_leadership(node_id, self.clock.now_ns())
@@ -406,7 +370,7 @@ class Group:
         self.transitions.on_heard(messages[0].sender, now_ns)
         for message in messages:
             if type(message) is AppendEntriesReply or type(message) is HeartbeatReply:
-                self.log_clock.on_follower_clock(message.sender, message.clock_us, now_ns)
+                self.log_clock.on_follower_clock(message, now_ns)
             elif not self.ticker.is_resting:
                 self.wake()
             if type(message) is ReadIndexReply:
@@ -611,12 +575,8 @@ class Group:
             self._send_snapshot(node_id)
         if ready.read_states:
             self.reads.on_read_states(ready.read_states)
-        if ready.forwards:
-            for forward in ready.forwards:
-                if isinstance(forward, DiskPressureReport):
-                    self.writes.on_report(forward)
-                else:
-                    self.proposer.take_forward(forward)
+        for forward in ready.forwards:
+            self.proposer.take_forward(forward)
         self.applier.take(ready.committed_entries)
 
     def _send(self, messages: list[Message]) -> None:

@@ -34,9 +34,7 @@ from raftkv.raft.types import (
     LEADER,
     NOBODY,
     TRANSFER_NS_PER_MB,
-    DiskPressureReport,
     EntryId,
-    Message,
     ProposalDropped,
 )
 
@@ -64,7 +62,6 @@ class Writes:
         proposer: Proposer,
         forwarder: Forwarder,
         reads: Reads,
-        send: Callable[[Message], None],
         wake: Callable[[], None],
     ) -> None:
         """`wake` schedules another turn."""
@@ -78,7 +75,6 @@ class Writes:
         self._progress_ns = -NEVER_NS
         #: The same for the last one that this node has made, or that has answered its clients.
         self._answered_ns = -NEVER_NS
-        self._send = send
         self._wake = wake
         self.queue = queue
         self._proposer = proposer
@@ -97,9 +93,6 @@ class Writes:
         self._queue_bytes_max = settings.config.uncommitted_bytes_max
         #: From this `WriteQueue.memory_bytes` on, clients with unanswered writes leave the room to others.
         self.pipelines_bytes_max = self._queue_bytes_max // _PIPELINES_DIVISOR
-        #: node id -> the disk pressure that it reported last, and when. And the number of reports.
-        self._reports: dict[int, tuple[DiskPressureReport, int]] = {}
-        self.reports_count = 0
         #: Nodes whose clients wait for commands that were just applied here.
         self._origins: set[int] = set()
 
@@ -324,17 +317,3 @@ class Writes:
         return self.disk_pressure is DiskPressure.FULL or (
             self.disk_pressure is DiskPressure.SHORT and self._callbacks.adds_data(command)
         )
-
-    def report_pressure(self, to: int, pressure: DiskPressure, write_kb_max: int) -> None:
-        """Tell the node `to` about the disk pressure on this node."""
-        node_id = self._settings.config.node_id
-        self._send(DiskPressureReport(self._core.current_term, node_id, to, pressure, write_kb_max))
-
-    def on_report(self, report: DiskPressureReport) -> None:
-        """Note the disk pressure on another node."""
-        self._reports[report.sender] = report, self._clock.now_ns()
-        self.reports_count += 1
-
-    def reports_since(self, since_ns: int) -> list[DiskPressureReport]:
-        """Return the last report of each node that has sent one since then."""
-        return [report for report, said_ns in self._reports.values() if said_ns >= since_ns]

@@ -1,18 +1,14 @@
-"""Sends `Busy` from the watchdog process, and replaces a leader that is slow instead of busy."""
+"""Sends `Busy` from the watchdog process, while long work keeps the node from answering."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
-from time import thread_time_ns
-from typing import Final
 
 from raftkv.engine.config.settings import ConfigError, EngineConfig
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.group.group import Group
 from raftkv.engine.transport.certificates import Certificates, load_certificates
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.link import Link
@@ -20,15 +16,9 @@ from raftkv.engine.transport.network import Context, TcpNetwork
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.transport import BusyTarget
 from raftkv.raft.codec import encode
-from raftkv.raft.liveness import stalled_ns_of
 from raftkv.raft.types import Busy
 
 log = logging.getLogger(__name__)
-
-#: A leader hands over once it was starved for this much longer than it was not.
-_STARVED_NS_MAX: Final = 30_000_000_000
-#: One late tick counts at most this long, because the process may have been stopped.
-_GAP_NS_MAX: Final = 5_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,41 +80,3 @@ def _read_certificates(config: EngineConfig) -> Certificates | None:
     except ConfigError as refusal:
         log.warning("watchdog: keeping the current certificates: %s", refusal)
         return None
-
-
-class StarvationDetector:
-    """Transfers leadership away from a node that hardly gets a processor, or waits long for each read.
-
-    The watchdog reports such a node as busy, and each of its rare ticks renews `busy_ms_max`. So it would
-    lead forever, although any other node could serve better.
-    """
-
-    def __init__(self, group: Group, processor_ns: Callable[[], int] = thread_time_ns) -> None:
-        self._group = group
-        self._processor_ns = processor_ns
-        self._ticked_ns = group.clock.now_ns()
-        self._used_ns = processor_ns()
-        #: Time in late ticks with less than a tenth of a processor, minus all other time. Never negative.
-        self._starved_ns = 0
-
-    def on_tick(self) -> None:
-        """Measure the time since the last tick. Transfer leadership after 30 s of starvation."""
-        group = self._group
-        now_ns = group.clock.now_ns()
-        used_ns = self._processor_ns()
-        gap_ns = now_ns - self._ticked_ns
-        awake_ns = gap_ns - group.ticker.rested_ns
-        was_starved = stalled_ns_of(awake_ns) and used_ns - self._used_ns < awake_ns // 10
-        if was_starved and group.is_leader:
-            self._starved_ns += min(awake_ns, _GAP_NS_MAX)
-        else:
-            self._starved_ns = max(0, self._starved_ns - gap_ns)
-        self._ticked_ns = now_ns
-        self._used_ns = used_ns
-        if self._starved_ns > _STARVED_NS_MAX and group.has_peers:
-            self._starved_ns = 0
-            log.warning(
-                "the event loop mostly waits for a processor or the disk: transferring leadership to node %d",
-                group.hand_over(),
-                extra={"event": "starved"},
-            )

@@ -1,7 +1,8 @@
 """Finds clocks whose time of day differs from the majority's, and a log time that is ahead of it.
 
 Only the leader has the readings for that; see `LogClock`. A reply that was delayed looks like a clock that
-is behind. So a difference counts only as far as all of the last five samples have it.
+is behind. So only replies to recent contact rounds count, whose delay must be below the warning threshold.
+Clocks are not all corrected at once, so a difference counts only as far as the last five samples all have it.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from raftkv.engine.status import SKEW_MS_MAX
 log = logging.getLogger(__name__)
 
 _SAMPLE_NS: Final = 200_000_000
+_ROUND_TRIP_NS_MAX: Final = SKEW_MS_MAX * 1_000_000 * 3 // 4
 _SAMPLES_COUNT: Final = 5
 
 
@@ -25,6 +27,8 @@ class ClockSkewDetector:
     def __init__(self, group: Group) -> None:
         self._group = group
         self._sampled_ns = group.clock.now_ns()
+        #: The times of the last attempts to take a sample, each with the contact round of that time.
+        self._rounds: deque[tuple[int, tuple[int, int]]] = deque()
         #: The recent values of the next two fields.
         self._samples: deque[tuple[dict[int, int], int]] = deque(maxlen=_SAMPLES_COUNT)
         #: By node that answers: how far its clock is ahead of the majority's time. Empty at a follower.
@@ -44,9 +48,11 @@ class ClockSkewDetector:
             self.errors_ms = {}
             self.lead_ms = 0
             return
-        if elapsed_ns > SKEW_MS_MAX * 1_000_000 // 2:  # replies have waited for this node's own long work
-            return
-        self._samples.append((group.log_clock.clock_errors_ms(), group.log_clock.lead_ms()))
+        self._rounds.append((self._sampled_ns, group.core.contact_round))
+        while self._sampled_ns - self._rounds[0][0] > _ROUND_TRIP_NS_MAX:
+            self._rounds.popleft()
+        if sample := group.log_clock.skew_ms(after_round=self._rounds[0][1]):
+            self._samples.append(sample)
         if len(self._samples) < _SAMPLES_COUNT:
             return
         self._note_errors(

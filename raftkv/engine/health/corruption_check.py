@@ -191,7 +191,7 @@ class CorruptionCheck:
         voters = self._group.core.membership.voter_ids
         votes = Counter(digest for node_id, digest in found.items() if node_id in voters)
         digest = max(found.values(), key=votes.__getitem__)
-        has_majority = 2 * votes[digest] > len(voters)
+        has_majority = self._group.core.is_majority([each for each in found if found[each] == digest])
         differing = {node_id for node_id, other in found.items() if other != digest}
         if has_majority:
             self._report_wrong(members & differing)

@@ -1,19 +1,6 @@
-"""Decides whether this node may lead, accept writes and trust leases, given its disk, backlog and clock.
+"""Runs the detectors, and reports their results to the other nodes and to `leadership`.
 
-**The disk hangs** (`stalls`). A leader's heartbeats don't need its disk, so the others would follow it as
-long as the disk hangs, while every write waits. So the leader steps down and names the most up-to-date
-follower as its successor. It doesn't campaign or accept leadership until the disk has worked for a while. If
-the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
-
-With any other fault, this node may still be the best leader there is. So it only gets a `Handicap`, and
-`raft.transfer` hands over if a follower has a smaller one. From the worst to the mildest:
-
-* **Its state is dropped or damaged, or it has a backlog** of committed entries after winning an election. It
-  can't serve, so it leads just long enough to pass its log on.
-* **It has led without committing** (`progress`), **or its store takes no rows.** In the first case no
-  follower may be able to catch up, so the leader steps down without waiting for one.
-* **Its disk is full, or short of space** (`disk_space`).
-* **Its disk is slow** (`progress`).
+If the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
 
 **The clock can't be trusted** (`clock_drift`). Reads use ReadIndex instead of the lease until the clock was
 right for ten seconds, and the node keeps its promise to a leader for twice as long. After a jump it doesn't
@@ -25,26 +12,26 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+import msgspec
+
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Fault
-from raftkv.engine.health.disk_space import DiskSpaceMonitor
-from raftkv.engine.health.progress import CommitStallDetector, SlowDiskDetector
+from raftkv.engine.health.disk_space import PRIORITIES, DiskSpaceMonitor
+from raftkv.engine.health.leadership import Leadership
+from raftkv.engine.health.progress import CommitStallDetector, SlowDiskDetector, StarvationDetector
+from raftkv.engine.health.reports import GroupHealth, PeerHealth, Priority, decode_report
 from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.status import HealthStatus
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.transport.transport import Transport
-from raftkv.raft.types import Handicap
 
 log = logging.getLogger(__name__)
 
-#: How long a new leader may take to apply its backlog before it hands over.
+#: How long a new leader may take to apply its backlog.
 _BACKLOG_NS: Final = 2_000_000_000
-#: How long the store may refuse rows. Followers report earlier, so a stall on all nodes changes no leader.
-_LEADER_WRITE_STALL_NS: Final = 3_000_000_000
-_FOLLOWER_WRITE_STALL_NS: Final = 1_000_000_000
-#: How long a leader that has stepped down without progress keeps its handicap.
-_STEPPED_DOWN_NS: Final = 60_000_000_000
+#: How long the store may refuse rows.
+_WRITE_STALL_NS: Final = 1_000_000_000
 
 
 class HealthMonitor:
@@ -66,50 +53,78 @@ class HealthMonitor:
         self._clock_drift = clock_drift
         self._slow_disk = SlowDiskDetector(group, disk)
         self._commits = CommitStallDetector(group, disk, links)
-        #: How often this node has stepped down without progress, and when that is forgotten.
-        self._step_downs_count = 0
-        self._stepped_down_until_ns = 0
+        self._starvation = StarvationDetector(group)
+        self.leadership = Leadership(group, links, disk, self._commits)
+        self._is_stopping = False
         #: When the store last took rows.
         self._took_rows_ns = group.clock.now_ns()
-        self._was_stalled = False
         self._was_trusted = True
         #: Since when this node has been a leader with a backlog.
         self._backlog_since_ns = group.clock.now_ns()
         #: After a backlog was found: the index that ends it. Else 0.
         self._awaited_index = 0
-        group.core.set_handicap(self._handicap(group.clock.now_ns()))
+        self._report(self._faults(group.clock.now_ns()))
 
     def on_tick(self) -> None:
         """Check everything. Called before the group's tick, which relies on the clock. Raises ClockBroken."""
         self.check_clock()
-        now_ns = self._group.clock.now_ns()
-        self._disk.on_tick(now_ns)
-        if self._disk.is_stalled is not self._was_stalled:
-            self._was_stalled = self._disk.is_stalled
-            self._on_stall_changed()
-        self._check_backlog(now_ns)
-        self._check_progress(now_ns)
-        self._space_monitor.on_tick()
-        self._group.core.set_handicap(self._handicap(now_ns))
-
-    def _handicap(self, now_ns: int) -> Handicap:
-        """Return the worst reason why this node should not lead."""
         group = self._group
+        now_ns = group.clock.now_ns()
+        report = decode_report(GroupHealth, group.core.group_health)
+        self._disk.on_tick(now_ns)
+        self._slow_disk.on_tick(now_ns, report)
+        self._commits.on_tick(now_ns, is_leader=group.is_leader)
+        self._space_monitor.on_tick(report)
+        self._starvation.on_tick(now_ns, report)
+        self._check_backlog(now_ns)
+        faults = self._faults(now_ns)
+        self._report(faults)
+        self.leadership.on_tick(now_ns, faults if group.is_leader else [])
+
+    def on_stopping(self) -> None:
+        """Give this node the lowest priority for good."""
+        self._is_stopping = True
+
+    def _faults(self, now_ns: int) -> list[Priority]:
+        """Return the reasons why this node should not lead, the worst first."""
+        group = self._group
+        faults = []
+        if self._is_stopping:
+            faults.append(Priority.STOPPING)
+        if self._disk.is_stalled:
+            faults.append(Priority.STALLED_DISK)
         if group.applier.awaits_snapshot or group.core.last_applied < self._awaited_index:
-            return Handicap.NOT_APPLYING
-        stall_ns_max = _LEADER_WRITE_STALL_NS if group.is_leader else _FOLLOWER_WRITE_STALL_NS
-        if self._step_downs_count or now_ns - self._took_rows_ns > stall_ns_max:
-            return Handicap.NO_PROGRESS
-        if self._space_monitor.handicap:
-            return self._space_monitor.handicap
-        return Handicap.SLOW_DISK if self._slow_disk.is_slow else Handicap.NONE
+            faults.append(Priority.NOT_APPLYING)
+        if self.leadership.step_downs_count or now_ns - self._took_rows_ns > _WRITE_STALL_NS:
+            faults.append(Priority.NO_PROGRESS)
+        if pressure := self._space_monitor.space.disk_pressure:
+            faults.append(PRIORITIES[pressure])
+        if self._starvation.starved_ns:
+            faults.append(Priority.STARVED)
+        if self._slow_disk.is_slow:
+            faults.append(Priority.SLOW_DISK)
+        return faults
+
+    def _report(self, faults: list[Priority]) -> None:
+        core = self._group.core
+        space = self._space_monitor.space
+        priority = faults[0] if faults else Priority.HEALTHY
+        has_backlog = core.last_applied < core.commit_index
+        own = PeerHealth(self._slow_disk.sync_ms, has_backlog, space.disk_pressure, space.write_bytes_max)
+        core.set_health(priority, msgspec.msgpack.encode(own), is_storing=self._commits.is_storing)
+        if self._group.is_leader:
+            pressure = self._group.writes.disk_pressure
+            report = GroupHealth(
+                priority, self._slow_disk.majority_sync_ms, self._commits.is_stalled, pressure
+            )
+            core.set_group_health(msgspec.msgpack.encode(report))
 
     @property
     def tick_due_ns(self) -> int:
         """When the next tick is needed. Regular ticks time an fsync, and the recovery from a fault."""
         if self._disk.is_syncing or self._disk.is_stalled or not self._clock_drift.is_trusted:
             return NOW_NS
-        return self._clock_drift.check_due_ns
+        return NOW_NS if self.leadership.evidence else self._clock_drift.check_due_ns
 
     def status(self) -> HealthStatus:
         """Return the current status. The free space is up to a second old."""
@@ -123,7 +138,7 @@ class HealthMonitor:
             disk_stalls_count=self._disk.stalls_count,
             damage=self._store.damage,
             is_disk_slow=self._slow_disk.is_slow,
-            is_commit_stalled=self._group.core.is_commit_stalled,
+            is_commit_stalled=decode_report(GroupHealth, self._group.core.group_health).is_commit_stalled,
             is_clock_trusted=self._clock_drift.is_trusted,
             clock_faults_count=self._clock_drift.faults_count,
         )
@@ -152,59 +167,18 @@ class HealthMonitor:
             core.trust_clock()
             log.info("the clock is reliable again: reads use the lease", extra={"event": "clock_ok"})
 
-    # -- a disk that hangs ------------------------------------------------------------------
-
-    def _on_stall_changed(self) -> None:
-        group = self._group
-        if not self._disk.is_stalled:
-            log.info("the disk responds again: this node can become leader", extra={"event": "disk_ok"})
-            group.core.allow_leadership()
-            return
-        log.warning(
-            "an fsync of the Raft log hangs: this node can't lead until the disk responds",
-            extra={"event": "disk_stalled"},
-        )
-        if group.has_peers:
-            group.core.step_down(group.clock.now_ns())
-            group.wake()
-
-    # -- progress ---------------------------------------------------------------------------
-
-    def _check_progress(self, now_ns: int) -> None:
-        group = self._group
-        core = group.core
-        commits = self._commits
-        self._slow_disk.on_tick(now_ns)
-        commits.on_tick(now_ns, is_leader=group.is_leader)
-        core.report_progress(
-            sync_ms=self._slow_disk.sync_ms,
-            is_storing=commits.is_storing,
-            is_commit_stalled=commits.is_stalled,
-        )
-        if not group.applier.is_stalled:
-            self._took_rows_ns = now_ns
-        if now_ns >= self._stepped_down_until_ns:
-            self._step_downs_count = 0
-        # If the role keeps coming back, the fault is not this node's. So it waits twice as long each time.
-        is_overdue = commits.waited_ns >= commits.limit_ns << self._step_downs_count
-        if is_overdue and commits.could_others_commit(now_ns):
-            log.warning("stepping down, so that another node can commit", extra={"event": "commit_stalled"})
-            self._step_downs_count += 1
-            self._stepped_down_until_ns = now_ns + _STEPPED_DOWN_NS
-            core.step_down(now_ns)
-            core.allow_leadership()  # the handicap delays its campaigns
-            group.wake()
-
     # -- a backlog --------------------------------------------------------------------------
 
     def _check_backlog(self, now_ns: int) -> None:
         group = self._group
         core = self._group.core
+        if not group.applier.is_stalled:
+            self._took_rows_ns = now_ns
         if not core.is_leader_with_backlog or core.last_applied < self._awaited_index:
             self._backlog_since_ns = now_ns
         elif now_ns - self._backlog_since_ns > _BACKLOG_NS and group.has_peers:
             log.warning(
-                "handing over leadership: %d committed entries are not applied yet",
+                "this leader can't serve: %d committed entries are not applied yet",
                 core.commit_index - core.last_applied,
                 extra={"event": "backlog"},
             )

@@ -1,8 +1,6 @@
-"""Detects nodes that answer heartbeats but hold the group back: slow disks, and leaders that commit nothing.
+"""Detects nodes that answer heartbeats but hold the group back: slow disks, CPU starvation, stalled commits.
 
-Both detectors compare this node with the others, because a change of leader only helps if another node would
-do better. Followers report in each HeartbeatReply, and the leader sends its conclusions in each Heartbeat.
-`monitor` acts on the results.
+The detectors only report. `leadership` decides whether another node would do better.
 """
 
 from __future__ import annotations
@@ -12,9 +10,12 @@ from statistics import median_high
 from typing import Final
 
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import Interval
+from raftkv.engine.health.reports import GroupHealth, PeerHealth, Priority, decode_report
 from raftkv.engine.health.stalls import TICK_NS_MAX, DiskStallDetector
 from raftkv.engine.transport.transport import Transport
-from raftkv.raft.types import NOBODY, Handicap, PeerStatus
+from raftkv.raft.liveness import stalled_ns_of
+from raftkv.raft.types import LEADER, NOBODY
 
 log = logging.getLogger(__name__)
 
@@ -25,6 +26,11 @@ _SLOW_MARGIN_MS: Final = 50
 _SLOW_NS: Final = 5_000_000_000
 #: Without a new fsync for this long, the disk no longer counts as slow.
 _FORGET_NS: Final = 60_000_000_000
+
+#: Starvation is forgotten after at most this time.
+_STARVED_NS_MAX: Final = 5_000_000_000
+#: The CPU time that a follower uses once a second to find out whether it is starved.
+_PROBE_NS: Final = 25_000_000
 
 #: Commits are stalled after this time without progress, or after this many election timeouts if that is
 #: longer. With the default settings, the next leader serves before `request_timeout_ms` is over.
@@ -46,15 +52,22 @@ class SlowDiskDetector:
         self._since_ns: int | None = None
         #: The median of this node's last fsyncs.
         self.sync_ms = 0
+        self.majority_sync_ms = 0
+        self._comparisons = Interval(group.clock, 0.1)
         self.is_slow = False
 
-    def on_tick(self, now_ns: int) -> None:
+    def on_tick(self, now_ns: int, report: GroupHealth) -> None:
         """Update `sync_ms` and `is_slow`. Only further fsyncs prove that a disk stays slow, not idle time."""
         disk = self._disk
         self.sync_ms = median_high(disk.recent_syncs_ms)
+        if self._core.role is not LEADER:
+            if self._core.group_health:
+                self.majority_sync_ms = report.majority_sync_ms
+        elif self._comparisons.maybe_advance():
+            self.majority_sync_ms = self._majority_sync_ms()
         is_slower = (
             self.sync_ms >= _SLOW_MARGIN_MS
-            and self.sync_ms >= _SLOW_MARGIN_MS + _SLOW_FACTOR * self._core.majority_sync_ms
+            and self.sync_ms >= _SLOW_MARGIN_MS + _SLOW_FACTOR * self.majority_sync_ms
             and now_ns - disk.synced_ns < _FORGET_NS
             and disk.is_enabled
         )
@@ -68,11 +81,61 @@ class SlowDiskDetector:
             log.warning(
                 "an fsync takes about %d ms, and less than %d ms on a majority: this node avoids leading",
                 self.sync_ms,
-                self._core.majority_sync_ms + 20,  # the error of counting ticks
+                self.majority_sync_ms + 20,  # the error of counting ticks
                 extra={"event": "disk_slow"},
             )
         elif was_slow and not self.is_slow:
             log.info("the disk no longer counts as slow", extra={"event": "disk_ok"})
+
+    def _majority_sync_ms(self) -> int:
+        """Return the fsync time that a majority does not exceed. Silent voters count as the slowest."""
+        negated = {self._core.leader_id: -self.sync_ms}
+        for peer in self._core.responsive_voters():
+            if peer.health:
+                negated[peer.node_id] = -decode_report(PeerHealth, peer.health).sync_ms
+        return (
+            -self._core.majority_value(negated) if self._core.is_majority(negated) else self.majority_sync_ms
+        )
+
+
+class StarvationDetector:
+    """Detects an event loop that mostly waits: for a CPU, for reads, or for an application's other threads.
+
+    The watchdog reports such a node as busy, and each of its rare ticks renews `busy_ms_max`. So no election
+    would replace it.
+
+    A leader is starved if it spends most of its time in late ticks with less than a tenth of a CPU. A
+    follower has less work, and must be clearly better. So one late tick with less than a quarter is enough.
+    """
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._ticked_ns = group.clock.now_ns()
+        self._used_ns = group.clock.cpu_ns()
+        self._probes = Interval(group.clock, 1)
+        #: Time in starved ticks, minus all other time. The node is starved unless it is 0.
+        self.starved_ns = 0
+
+    def on_tick(self, now_ns: int, report: GroupHealth) -> None:
+        """Measure the share of a CPU that the event loop has had since the last tick."""
+        group = self._group
+        used_ns = group.clock.cpu_ns()
+        gap_ns = now_ns - self._ticked_ns
+        awake_ns = gap_ns - group.ticker.rested_ns
+        if not stalled_ns_of(awake_ns) or used_ns - self._used_ns >= awake_ns // (
+            10 if group.is_leader else 4
+        ):
+            self.starved_ns = max(0, self.starved_ns - max(0, gap_ns))
+        elif group.is_leader:
+            self.starved_ns = min(self.starved_ns + awake_ns, _STARVED_NS_MAX)
+        else:
+            self.starved_ns = _STARVED_NS_MAX
+        self._ticked_ns = now_ns
+        self._used_ns = used_ns
+        # An idle follower stays below any CPU quota, so only work shows whether it would do better.
+        is_compared = Priority.STARVED <= report.leader_priority < Priority.HEALTHY and not group.is_leader
+        if is_compared and not self.starved_ns and self._probes.maybe_advance():
+            group.clock.spin(_PROBE_NS)
 
 
 class CommitStallDetector:
@@ -128,7 +191,7 @@ class CommitStallDetector:
                     extra={"event": "commit_stalled"},
                 )
 
-    def could_others_commit(self, now_ns: int) -> bool:
+    def could_others_commit(self) -> bool:
         """True if another leader might commit where this one can't.
 
         The followers that respond and have usable disks must be a majority without this node. And one of
@@ -136,8 +199,8 @@ class CommitStallDetector:
 
         Otherwise another leader could do no better, and would not even serve reads (Raft §8).
         """
-        unable = (Handicap.FULL_DISK, Handicap.BARRED)
-        peers = [peer for peer in self._responding(now_ns) if peer.handicap not in unable]
+        unable = (Priority.FULL_DISK, Priority.STALLED_DISK, Priority.STOPPING)
+        peers = [peer for peer in self._core.responsive_voters() if peer.priority not in unable]
         lacking = [peer for peer in peers if peer.match_index < self._core.next_commit_index]
         is_unexplained = any(peer.state != "snapshot" and not peer.is_storing for peer in lacking)
         return is_unexplained and self._core.is_majority({peer.node_id for peer in peers})
@@ -147,7 +210,7 @@ class CommitStallDetector:
         core = self._core
         index = core.next_commit_index
         node_ids = {core.leader_id} if core.persisted_index >= index or self.is_storing else set()
-        for peer in self._responding(now_ns):
+        for peer in self._core.responsive_voters():
             # A follower's acknowledgement waits behind a large write that it forwards.
             is_sending = self._sample_arrival(peer.node_id, now_ns)
             has_advanced = peer.match_index > self._match_indexes.get(peer.node_id, 0)
@@ -155,14 +218,6 @@ class CommitStallDetector:
             if peer.match_index >= index or has_advanced or peer.is_storing or is_sending:
                 node_ids.add(peer.node_id)
         return node_ids
-
-    def _responding(self, now_ns: int) -> list[PeerStatus]:
-        timeout_ms = self._core.election_timeout_ns // 1_000_000
-        return [
-            peer
-            for peer in self._core.status(now_ns).peers
-            if peer.is_voter and peer.heard_ms_ago is not None and peer.heard_ms_ago < timeout_ms
-        ]
 
     def _sample_arrival(self, node_id: int, now_ns: int) -> bool:
         """Return True if a message from this node is incomplete, and has recently grown."""

@@ -8,6 +8,7 @@ slept during an fsync, the disk did not hang.
 
 from __future__ import annotations
 
+import logging
 import select
 from collections import deque
 from collections.abc import Callable
@@ -16,6 +17,8 @@ from typing import Final
 from raftkv.engine.config.runtime import RuntimeSettings
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.ticker import TICK_NS
+
+log = logging.getLogger(__name__)
 
 #: A longer time between two ticks counts as this long.
 TICK_NS_MAX: Final = 50_000_000
@@ -48,6 +51,8 @@ class DiskStallDetector:
         self._running_ns = 0
         #: Time since the last hang. It pauses while an fsync has run for over a quarter of the limit.
         self._recovered_ns = 0
+        #: True while an fsync is overdue. `is_stalled` lasts until the disk has worked for a while.
+        self.is_hanging = False
         self.is_stalled = False
         #: Number of hangs since the start.
         self.stalls_count = 0
@@ -114,11 +119,16 @@ class DiskStallDetector:
         self._seen_count = begun_count
         limit_ms = self._settings.config.disk_stall_ms
         limit_ns = max(limit_ms, _STALL_MS_MIN) * 1_000_000 if limit_ms else 0
-        if 0 < limit_ns <= self._running_ns - (self._size_bytes >> 20) * _NS_PER_MB:
+        self.is_hanging = 0 < limit_ns <= self._running_ns - (self._size_bytes >> 20) * _NS_PER_MB
+        if self.is_hanging:
             self._recovered_ns = 0
-            self.stalls_count += not self.is_stalled
+            if not self.is_stalled:
+                self.stalls_count += 1
+                log.warning("an fsync of the Raft log hangs: check the disk", extra={"event": "disk_stalled"})
             self.is_stalled = True
         elif self.is_stalled and self._running_ns <= limit_ns // 4:
             # Wait for a while, because a slow fsync is often followed by another one.
             self._recovered_ns += elapsed_ns
             self.is_stalled = self._recovered_ns < limit_ns
+            if not self.is_stalled:
+                log.info("the disk responds again", extra={"event": "disk_ok"})

@@ -14,6 +14,7 @@ import msgspec
 
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.group.group import Group
+from raftkv.engine.health.leadership import Leadership
 from raftkv.engine.membership.address_book import id_of
 from raftkv.engine.membership.admission import Admission, AlreadyMember, Invite, InviteAccepted, Rejected
 from raftkv.engine.status import NO_NEWCOMER, Failed, Operation, Outcome, Succeeded, Waiting
@@ -107,8 +108,8 @@ def promote_member(group: Group, node_id: int) -> Operation:
     return _Change(group, change, node_id, lambda target: node_id in target.voters).poll
 
 
-def transfer_leadership(group: Group, own_id: int, node_id: int) -> Operation:
-    """Start a leadership transfer to `node_id`, or to the most up-to-date voter if it is NOBODY.
+def transfer_leadership(group: Group, leadership: Leadership, own_id: int, node_id: int) -> Operation:
+    """Start a leadership transfer to `node_id`, or to the best voter if it is NOBODY.
 
     The operation succeeds with the id of the new leader. It has no timeout of its own (thesis §3.10).
     """
@@ -117,9 +118,9 @@ def transfer_leadership(group: Group, own_id: int, node_id: int) -> Operation:
     try:
         if node_id != NOBODY:
             group.transfer_to(node_id)
-        elif set(group.core.membership.voters) - {own_id}:
-            group.hand_over()
-        else:
+        elif not group.is_leader:
+            return lambda: _LEAD_WAS_LOST
+        elif leadership.hand_over() == NOBODY:
             raise ValueError("there is no other voter to transfer leadership to")
     except ValueError as refusal:
         failed = Failed(str(refusal))

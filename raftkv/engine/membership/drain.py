@@ -28,11 +28,13 @@ from typing import Annotated, Final
 import msgspec
 
 from raftkv.engine.config.addresses import name_nodes
+from raftkv.engine.health.leadership import Leadership
+from raftkv.engine.health.reports import Priority
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.transport.handshake import DRAIN, decode_struct, printable_reason
 from raftkv.raft.membership import NO_GRANT, TOKEN_MAX, ChangeRefused, SetGrants
-from raftkv.raft.types import NOBODY, Handicap, NotLeader, ProposalDropped, ProtocolError
+from raftkv.raft.types import NOBODY, NotLeader, ProposalDropped, ProtocolError
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +91,10 @@ class _Attempt:
 class Drain:
     """Gets and ends the grants of one node. While that node leads, it also decides on those of the others."""
 
-    def __init__(self, admission: Admission, address_book: AddressBook, random: Random) -> None:
+    def __init__(
+        self, admission: Admission, address_book: AddressBook, leadership: Leadership, random: Random
+    ) -> None:
+        self._leadership = leadership
         self._admission = admission
         self._address_book = address_book
         self._random = random
@@ -173,12 +178,8 @@ class Drain:
     def _hand_over(self, now_ns: int) -> None:
         """If this node leads, transfer leadership to a voter that stays, if one can take it."""
         core = self._group.core
-        if not self._group.is_leader or now_ns < self._transfer_end_ns:
-            return
-        voters = set(core.membership.voters)
-        successors = voters & self._responding_ids(Handicap.NO_PROGRESS) - core.membership.granted_ids
-        if successors:
-            self._group.hand_over(voters - successors, moved=self._links.moved_peers())
+        staying = core.peers - core.membership.granted_ids
+        if now_ns >= self._transfer_end_ns and self._leadership.hand_over(staying):
             self._transfer_end_ns = now_ns + 2 * core.election_timeout_ns
 
     def _ask_leader(self, old_token: int, new_token: int) -> None:
@@ -260,9 +261,13 @@ class Drain:
         membership = core.membership
         # A voter with a fault still counts if the draining member's fault is as bad. Otherwise, when all
         # disks are full, no node could stop to get a larger one.
-        handicaps = {peer.node_id: peer.handicap for peer in core.status(self._group.clock.now_ns()).peers}
-        responding = self._responding_ids(max(handicaps.get(node_id, core.handicap), Handicap.SLOW_DISK))
-        available = {self._node_id, *filter(core.has_caught_up, responding)}
+        peers = core.status(self._group.clock.now_ns()).peers
+        priorities = {peer.node_id: peer.priority for peer in peers}
+        priority_min = min(priorities.get(node_id, core.priority), Priority.STARVED)
+        healthy = [
+            each for each in priorities if priorities[each] >= priority_min and core.has_caught_up(each)
+        ]
+        available = {self._node_id, *filter(self._links.is_connected, healthy)}
         others = membership.voter_ids - {node_id}
         granted = others & membership.granted_ids
         missing = others - granted - available
@@ -276,16 +281,6 @@ class Drain:
         if missing:
             reasons.append(f"down, behind or unhealthy: {name_nodes(missing)}")
         return "; ".join(reasons)
-
-    def _responding_ids(self, handicap_max: int) -> set[int]:
-        """Return the connected followers that were heard lately, and have at most this handicap."""
-        core = self._group.core
-        return {
-            peer.node_id
-            for peer in core.status(self._group.clock.now_ns()).peers
-            if peer.heard_ms_ago is not None and peer.heard_ms_ago * 1_000_000 < core.election_timeout_ns
-            if peer.handicap <= handicap_max and self._links.is_connected(peer.node_id)
-        }
 
     def _running_ids(self) -> set[int]:
         """Return this node and the connected voters. A busy node is silent, but stays connected."""

@@ -41,7 +41,6 @@ from raftkv.raft.codec import encode
 from raftkv.raft.types import (
     AppendEntries,
     AppendEntriesReply,
-    DiskPressureReport,
     Forward,
     Message,
     ProtocolError,
@@ -50,7 +49,7 @@ from raftkv.raft.types import (
 log = logging.getLogger(__name__)
 
 #: All other messages use the urgent channel.
-_BULK_MESSAGES = (AppendEntries, AppendEntriesReply, Forward, DiskPressureReport)
+_BULK_MESSAGES = (AppendEntries, AppendEntriesReply, Forward)
 _OWN_CHANNELS = tuple(channel for channel in Channel if channel is not BUSY)
 
 

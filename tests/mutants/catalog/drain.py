@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from raftkv.engine.group.group import Group
 from raftkv.engine.membership.drain import Drain
-from raftkv.raft import membership, reconfiguration
+from raftkv.raft import membership, reconfiguration, transfer
 from raftkv.raft.core import RaftCore
 from tests.mutants.mutant import Mutant, edited, returning
 
@@ -38,7 +37,7 @@ MUTANTS = (
     ),
     Mutant(
         "node_with_a_full_disk_counts_as_available",
-        edited(Drain._responding_ids, "peer.handicap <= handicap_max and ", ""),
+        edited(Drain._why_it_is_needed, "priorities[each] >= priority_min and ", ""),
         killed_by=f"{_TESTS}::test_a_drain_waits_for_a_full_disk_unless_its_own_is_full_too",
         failure=_FAILURE,
     ),
@@ -50,7 +49,7 @@ MUTANTS = (
     ),
     Mutant(
         "leadership_goes_to_a_drained_node",
-        edited(Group.hand_over, "is_able, stays,", "is_able,"),
+        edited(transfer.choose_successor, "node_id not in state.membership.granted_ids", "True"),
         killed_by=f"{_TESTS}::test_a_grant_survives_a_leadership_transfer",
         failure=_FAILURE,
     ),

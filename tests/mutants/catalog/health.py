@@ -6,14 +6,17 @@ from dataclasses import replace
 
 import pytest
 
+from raftkv.engine.group.clock import LogClock
+from raftkv.engine.health.disk_space import DiskSpaceMonitor
+from raftkv.engine.health.leadership import Leadership
 from raftkv.engine.health.lost_state import LostStateDetector
-from raftkv.engine.health.progress import CommitStallDetector
+from raftkv.engine.health.progress import CommitStallDetector, SlowDiskDetector, StarvationDetector
 from raftkv.raft import lost_state
-from raftkv.raft.core import RaftCore
-from tests.mutants.mutant import Mutant, replaced, returning
+from tests.mutants.mutant import Mutant, edited, replaced, returning
 from tests.support.driven.links import Directory, Links
 
 _PROGRESS = "unit/engine/health/test_progress.py"
+_LEADERSHIP = "unit/engine/health/test_leadership.py"
 _LOST_STATE = "unit/engine/health/test_lost_state.py"
 
 
@@ -33,8 +36,56 @@ def _compare_only_the_previous_entry(monkeypatch: pytest.MonkeyPatch) -> None:
 
 MUTANTS = (
     Mutant(
+        "leader_with_a_stalled_disk_steps_down_regardless",
+        edited(
+            Leadership.on_tick,
+            "confirmed = []",
+            "confirmed = []; fault is Priority.STALLED_DISK and core.step_down(now_ns)",
+        ),
+        killed_by=f"{_LEADERSHIP}::test_a_shared_fault_changes_no_leader[stalled_disk-working-5000]",
+    ),
+    Mutant(
+        "starved_leader_transfers_regardless",
+        edited(
+            Leadership._better_peers,
+            "peer.priority > fault",
+            "(peer.priority > fault or fault is Priority.STARVED)",
+        ),
+        killed_by=f"{_LEADERSHIP}::test_a_starved_leader_yields_only_to_a_follower_that_is_not[all]",
+    ),
+    Mutant(
+        "idle_follower_counts_as_syncing",
+        edited(Leadership._observe, "peer.match_index <= evidence.last_index", "False"),
+        killed_by=f"{_LEADERSHIP}::test_a_shared_fault_changes_no_leader[stalled_disk-idle-5000]",
+    ),
+    Mutant(
+        "one_observation_is_enough",
+        edited(Leadership._observe, ">= needed_ns", ">= 0"),
+        killed_by=f"{_LEADERSHIP}::test_a_shared_fault_changes_no_leader[stalled_disk-idle-2100]",
+    ),
+    Mutant(
+        "idle_follower_does_not_probe_its_cpu",
+        edited(StarvationDetector.on_tick, "if is_compared", "if False"),
+        killed_by=f"{_LEADERSHIP}::test_a_cpu_quota_that_idle_followers_do_not_reach_changes_no_leader",
+    ),
+    Mutant(
+        "follower_notices_a_full_disk_late",
+        edited(DiskSpaceMonitor.on_tick, "report.leader_priority < self._report.leader_priority", "False"),
+        killed_by=f"{_LEADERSHIP}::test_a_full_disk_that_the_leader_notices_first_changes_no_leader",
+    ),
+    Mutant(
+        "successor_needs_no_quorum",
+        edited(Leadership._may_transfer, "not core.is_majority(voters)", "False"),
+        killed_by=f"{_LEADERSHIP}::test_a_stalled_leader_keeps_serving_reads_if_no_quorum_could_vote",
+    ),
+    Mutant(
+        "late_replies_count_as_skew",
+        edited(LogClock.skew_ms, "(reply.term, reply.round) <= after_round", "False"),
+        killed_by=f"{_PROGRESS}::test_late_replies_are_no_clock_skew",
+    ),
+    Mutant(
         "disk_latency_is_not_compared_with_the_majority",
-        replaced(RaftCore, "majority_sync_ms", 0),
+        returning(SlowDiskDetector, "_majority_sync_ms", 0),
         killed_by=f"{_PROGRESS}::test_equally_slow_disks_change_no_leader",
     ),
     Mutant(

@@ -95,6 +95,9 @@ class HostClock(Clock):
     def wall_ms(self) -> int:
         return self.wall_us() // 1000
 
+    def spin(self, cpu_ns: int) -> None:
+        current().block(cpu_ns / 1e9)
+
     def wall_us(self) -> int:
         return _EPOCH_SECONDS * 1_000_000 + round((self._kernel.now + self.error_seconds) * 1e6)
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.raft.core import RaftCore
 from raftkv.raft.membership import AddMember, MoveMembers, PromoteLearner, RemoveMember
-from raftkv.raft.types import LEADER, NOBODY, Busy, Handicap
+from raftkv.raft.types import LEADER, NEVER_CAMPAIGNS, NOBODY, PRIORITY_MAX, REFUSES_TRANSFER, Busy
 from tests.simulation.raft.process import STOP_POINTS, Call, Change, Compact, Transfer
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class Faults:
                 node.go_on()
             if node.process is not None:
                 node.process.is_apply_stalled = False
-                node.process.core.allow_leadership()
+                _stand_again(node.process.core, 0)
                 node.process.core.trust_clock()
             node.disarm_stop_point()
 
@@ -215,17 +215,15 @@ class Faults:
         node.receive(Call(self._rng.choice((RaftCore.campaign, _ask_to_lead))))
 
     def _step_down(self, node: Node) -> None:
-        """Make a node believe for some time that its disk does not respond."""
-        node.receive(Call(RaftCore.step_down))
+        """Make a node step down, and not campaign for some time."""
+        node.receive(Call(_step_down))
         self._cluster.timeline.after(self._draw_ns(20, 400), lambda: node.receive(Call(_stand_again)))
 
-    def _handicap(self, node: Node) -> None:
-        """Give a node any handicap. The mild ones outlast `end`, because the group must serve with them."""
-        handicap = Handicap(self._rng.randrange(Handicap.BARRED))
-        node.receive(Call(lambda core, _: core.set_handicap(handicap)))
-        if handicap is Handicap.NOT_APPLYING:
-            recover = Call(lambda core, _: core.set_handicap(Handicap.NONE))
-            self._cluster.timeline.after(self._draw_ns(100, 1000), lambda: node.receive(recover))
+    def _priority(self, node: Node) -> None:
+        """Give a node any priority. The higher ones outlast `end`, because the group must serve with them."""
+        priority = self._rng.randint(1, PRIORITY_MAX)
+        node.receive(Call(lambda core, _: core.set_health(priority)))
+        self._cluster.timeline.after(self._draw_ns(100, 1000), lambda: node.receive(Call(_stand_again)))
 
     def _change_timing(self, node: Node) -> None:
         """Restart a node with a shorter or longer election timeout, which it keeps after `end`."""
@@ -298,8 +296,14 @@ def _ask_to_lead(core: RaftCore, now_ns: int) -> None:
         core.request_leadership(now_ns)
 
 
+def _step_down(core: RaftCore, now_ns: int) -> None:
+    core.step_down(now_ns, core.choose_successor(core.peers) if core.role is LEADER else NOBODY)
+    core.set_health(NEVER_CAMPAIGNS)
+
+
 def _stand_again(core: RaftCore, _: int) -> None:
-    core.allow_leadership()
+    if core.priority <= REFUSES_TRANSFER:
+        core.set_health(PRIORITY_MAX)
 
 
 def _distrust_clock_rate(core: RaftCore, _: int) -> None:

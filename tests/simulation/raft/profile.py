@@ -33,7 +33,7 @@ FAULT_WEIGHTS: tuple[tuple[str, int], ...] = (
     ("transfer", 6),
     ("campaign", 3),
     ("step_down", 3),
-    ("handicap", 4),
+    ("priority", 4),
     ("change_timing", 6),
     ("drift", 2),
     ("distrust_clock", 2),

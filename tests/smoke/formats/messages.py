@@ -39,7 +39,8 @@ _NOT_FORMATS = """
 """
 #: The constants and enums whose values are stored or sent, by module.
 _CONSTANTS = {
-    "raft.types": "EntryKind Handicap",
+    "raft.types": "EntryKind",
+    "engine.health.reports": "Priority",
     "engine.storage.row_store": "CLUSTER_VERSION_ROW",
     "engine.storage.space": "DiskPressure",
     "engine.storage.state.store": "APPLIED_KEY",

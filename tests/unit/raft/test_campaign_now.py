@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.raft.types import FOLLOWER, LEADER, PRE_CANDIDATE, Heartbeat, RequestVote
+from raftkv.raft.types import (
+    FOLLOWER,
+    LEADER,
+    NEVER_CAMPAIGNS,
+    PRE_CANDIDATE,
+    Heartbeat,
+    RequestVote,
+)
 from tests.unit.raft.nodes import TIMEOUT_MS, Node, follower, leader
 
 
@@ -43,7 +50,7 @@ def test_a_leader_that_was_heard_lately_is_left_alone(wait_ms: int) -> None:
 def test_who_may_not_lead_does_not_campaign() -> None:
     """A node that stepped down, a learner, and a leader."""
     node = followed()
-    node.core.step_down(node.now_ns)
+    node.core.set_health(NEVER_CAMPAIGNS)
     node.wait(TIMEOUT_MS)
     assert campaign(node) == []
     leading = leader()

@@ -13,7 +13,6 @@ from raftkv.raft.types import (
     AppendEntries,
     AppendEntriesReply,
     Busy,
-    DiskPressureReport,
     Entry,
     EntryKind,
     Forward,
@@ -40,13 +39,12 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(RequestVoteReply, *ENVELOPE, FLAG, FLAG),
     APPENDS,
     st.builds(AppendEntriesReply, *ENVELOPE, U64, FLAG, U64, U64, U64),
-    st.builds(Heartbeat, *ENVELOPE, U64, U64, U64, U64),
-    st.builds(HeartbeatReply, *ENVELOPE, U64),
+    st.builds(Heartbeat, *ENVELOPE, U64, U64, U64, U64, st.binary(max_size=40)),
+    st.builds(HeartbeatReply, *ENVELOPE, U64, priority=st.integers(0, 255), health=st.binary(max_size=40)),
     st.builds(Busy, *ENVELOPE),
     st.builds(TimeoutNow, *ENVELOPE),
     st.builds(TransferRequest, *ENVELOPE),
     st.builds(Forward, *ENVELOPE, U64, U64.filter(bool), st.binary()),
-    st.builds(DiskPressureReport, *ENVELOPE, U32, U32),
     st.builds(ReadIndexRequest, *ENVELOPE, U64),
     st.builds(ReadIndexReply, *ENVELOPE, U64, U64, U64),
 )
@@ -136,8 +134,3 @@ def test_an_entry_of_a_later_kind_is_refused() -> None:
     data[16] = 4
     with pytest.raises(ProtocolError, match="unknown kind 4"):
         decode_entry(bytes(data))
-
-
-def test_a_disk_pressure_report_has_the_bytes_of_a_forward_without_a_number() -> None:
-    """Other releases send and expect these bytes."""
-    assert encode(DiskPressureReport(7, 2, 1, 77)) == encode(Forward(7, 2, 1, 77, 0, b""))

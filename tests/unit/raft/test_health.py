@@ -6,7 +6,9 @@ from raftkv.raft.types import (
     CANDIDATE,
     FOLLOWER,
     LEADER,
+    NEVER_CAMPAIGNS,
     NOBODY,
+    PRIORITY_MAX,
     Ready,
     RequestVote,
     TimeoutNow,
@@ -24,15 +26,13 @@ def test_a_leader_that_steps_down_names_the_follower_that_has_most() -> None:
     node.settle()
     node.step(append_reply(node, 3, node.core.last_index))
     node.settle()
-    node.core.step_down(node.now_ns)
+    node.core.step_down(node.now_ns, node.core.choose_successor({2, 3}))
     assert (node.core.role, node.core.leader_id) == (FOLLOWER, NOBODY)
     assert node.take() == Ready(messages=[TimeoutNow(1, 1, 3)])
 
 
-def test_a_leader_that_hears_nobody_steps_down_without_naming_one() -> None:
-    """A TimeoutNow that arrives much later would only disturb."""
+def test_a_leader_may_step_down_without_a_successor() -> None:
     node = leader()
-    node.wait(TIMEOUT_MS)
     node.core.step_down(node.now_ns)
     assert node.core.role is FOLLOWER
     assert not node.take().messages
@@ -46,15 +46,16 @@ def test_who_stepped_down_serves_no_lease_read() -> None:
     assert not node.lease_is_valid()
 
 
-def test_who_stepped_down_does_not_campaign_until_it_stands_again() -> None:
+def test_a_node_with_the_lowest_priority_does_not_campaign() -> None:
     """Its election timer keeps running, but starts no election."""
     node = leader()
     node.core.step_down(node.now_ns)
+    node.core.set_health(NEVER_CAMPAIGNS)
     node.settle()
     for _ in range(20):
         node.tick_after(TIMEOUT_MS)
         assert node.settle() == []
-    node.core.allow_leadership()
+    node.core.set_health(PRIORITY_MAX)
     node.tick_after(TIMEOUT_MS)
     assert {type(message) for message in node.settled_messages()} == {RequestVote}
 
@@ -62,7 +63,7 @@ def test_who_stepped_down_does_not_campaign_until_it_stands_again() -> None:
 def test_a_follower_that_may_not_lead_forgets_a_leader_that_is_silent() -> None:
     """Its clients then learn that there is no leader, as on other nodes."""
     node = follower([1])
-    node.core.step_down(node.now_ns)
+    node.core.set_health(NEVER_CAMPAIGNS)
     assert node.core.leader_id == 2
     node.tick_after(TIMEOUT_MS)
     assert (node.core.role, node.core.leader_id) == (FOLLOWER, NOBODY)
@@ -79,11 +80,11 @@ def test_a_candidate_that_may_not_lead_gives_up() -> None:
 def test_who_may_not_lead_takes_no_leadership_over_and_asks_for_none() -> None:
     """Thesis §3.10: the leader gives up the transfer after an election timeout."""
     node = follower([1])
-    node.core.step_down(node.now_ns)
+    node.core.set_health(NEVER_CAMPAIGNS)
     node.step(TimeoutNow(1, 2, 1))
     node.core.request_leadership(node.now_ns)
     assert not node.core.has_ready()
-    node.core.allow_leadership()
+    node.core.set_health(PRIORITY_MAX)
     node.core.request_leadership(node.now_ns)
     assert node.take() == Ready(messages=[TransferRequest(1, 1, 2)])
 
@@ -91,7 +92,7 @@ def test_who_may_not_lead_takes_no_leadership_over_and_asks_for_none() -> None:
 def test_who_may_not_lead_votes_as_before() -> None:
     """Otherwise one hanging disk among three nodes could prevent any election."""
     node = follower([1])
-    node.core.step_down(node.now_ns)
+    node.core.set_health(NEVER_CAMPAIGNS)
     node.tick_after(TIMEOUT_MS)
     node.step(vote(2, 3, (1, 1)))
     (reply,) = node.take().messages_after_persist

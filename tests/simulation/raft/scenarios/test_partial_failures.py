@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.raft.types import Message
+from raftkv.raft.types import NEVER_CAMPAIGNS, PRIORITY_MAX, Message
 from tests.simulation.raft.node import Node
 from tests.simulation.raft.operations import WRITE, Outcome
 from tests.simulation.raft.recovery import require_recovery
@@ -151,7 +151,7 @@ def test_a_paused_follower_does_not_delay_commits() -> None:
 
 
 def test_a_leader_with_a_stalled_disk_is_replaced_quickly() -> None:
-    """The leader's disk does not respond, so its driver makes it step down.
+    """The leader's disk does not respond, so its driver transfers leadership.
 
     Another leader follows quickly.
     """
@@ -162,7 +162,8 @@ def test_a_leader_with_a_stalled_disk_is_replaced_quickly() -> None:
     stage.ask(leader, WRITE)
     stage.run_ms(100)
     assert leader.core is not None, "it runs"
-    leader.core.step_down(leader.clock.now_ns())
+    leader.core.set_health(NEVER_CAMPAIGNS)
+    leader.core.transfer_leadership(leader.core.choose_successor(leader.core.peers), leader.clock.now_ns())
     assert stage.run_until(lambda: _leads_another(stage, leader), within_ms=50), "its successor leads soon"
     successor = stage.leader()
     assert successor is not None, "it leads"
@@ -174,7 +175,7 @@ def test_a_leader_with_a_stalled_disk_is_replaced_quickly() -> None:
     is_elected = stage.run_until(lambda: stage.leader() is third, within_ms=_REPLACED_MS_MAX)
     assert is_elected, "the first leader votes, but does not campaign"
     assert leader.core is not None, "it runs"
-    leader.core.allow_leadership()
+    leader.core.set_health(PRIORITY_MAX)
     stage.network.heal()
     require_recovery(stage)
 

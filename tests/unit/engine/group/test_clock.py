@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.engine.group.clock import Clock, LogClock
 from raftkv.raft.membership import Membership
+from raftkv.raft.types import HeartbeatReply
 from tests.support.clock import START_MS, DrivenClock
 from tests.support.driven.cluster import Cluster, Node, single_node, three_nodes
 from tests.unit.engine.group.limits import remove_in_small_entries
@@ -35,7 +36,9 @@ def hear(clock: DrivenClock, log_clock: LogClock, errors_ms: list[int | None]) -
     clock.wall_offset_ms = START_MS + (errors_ms[0] or 0)
     for node_id, error_ms in enumerate(errors_ms[1:], 2):
         if error_ms is not None:
-            log_clock.on_follower_clock(node_id, (true_ms(clock) + error_ms) * 1000, clock.ns)
+            log_clock.on_follower_clock(
+                HeartbeatReply(1, node_id, 1, 1, (true_ms(clock) + error_ms) * 1000), clock.ns
+            )
 
 
 @pytest.mark.parametrize("error_ms", [DAY_MS, -DAY_MS])
@@ -52,7 +55,7 @@ def test_the_clocks_of_a_minority_have_no_effect(clocks: list[int | None], error
         hear(clock, log_clock, errors_ms)
         assert (log_clock.now_ms(), log_clock.lead_ms()) == (true_ms(clock), 0)
     wrong = {node_id: each for node_id, each in enumerate(errors_ms, 1) if each is not None}
-    assert log_clock.clock_errors_ms() == wrong
+    assert log_clock.skew_ms(after_round=(1, 0)) == (wrong, 0)
 
 
 def test_the_log_time_jumps_to_the_time_that_a_majority_has_reached() -> None:
@@ -176,7 +179,7 @@ def test_reset_revives_no_key(monkeypatch: pytest.MonkeyPatch) -> None:
             node.clock.wall_offset_ms = START_MS + error_ms
         for node_id in (2, 3):
             leader.group.log_clock.on_follower_clock(
-                node_id, cluster[node_id].clock.wall_us(), leader.clock.ns
+                HeartbeatReply(1, node_id, 1, 1, cluster[node_id].clock.wall_us()), leader.clock.ns
             )
         cluster.run(2)
         leader.ask("SET probe 1")

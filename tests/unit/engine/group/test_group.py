@@ -444,7 +444,7 @@ def test_leadership_is_handed_over_to_a_node_that_responds() -> None:
     cluster = three_nodes()
     cluster.isolate(2)
     cluster.run(2 * ELECTION_TIMEOUT_MS)
-    assert cluster[1].group.hand_over() == 3
+    assert cluster[1].engine.leadership.hand_over() == 3
     cluster.run(100)
     assert cluster.leader is cluster[3]
 
@@ -496,4 +496,6 @@ def test_state_is_flushed_after_so_many_deleted_ranges(monkeypatch: pytest.Monke
 
 @pytest.mark.parametrize(("moved", "successor"), [([2], 3), ([3], 2), ([3, 2], 3), ([2, 3], 2)])
 def test_leadership_goes_to_the_follower_whose_address_is_oldest(moved: list[int], successor: int) -> None:
-    assert three_nodes()[1].group.hand_over(moved=moved) == successor
+    leader = three_nodes()[1]
+    leader.links.moved_peers = lambda: moved
+    assert leader.engine.leadership.hand_over() == successor

@@ -16,8 +16,8 @@ from tests.unit.engine.health.disks import MB, fill
 # -- disks that hang -----------------------------------------------------------------------------
 
 
-def test_a_leader_whose_disk_hangs_gives_leadership_away_within_the_limit() -> None:
-    """disk_stall_ms. Its proposals are not lost."""
+def test_a_leader_whose_disk_hangs_gives_leadership_away_without_an_fsync() -> None:
+    """After disk_stall_ms, and half a second in which the followers sync. Its proposals are not lost."""
     cluster = three_nodes(disk_stall_ms=1_000)
     old = cluster[1]
     old.disk.is_slow = True
@@ -25,7 +25,7 @@ def test_a_leader_whose_disk_hangs_gives_leadership_away_within_the_limit() -> N
     client.send("SET a 1")
     cluster.run(900)
     assert cluster.leader is old
-    cluster.run(200)
+    cluster.run(700)
     assert cluster.leader in (cluster[2], cluster[3])
     assert cluster.leader.ask("GET a", "SET b 2") == [b"1", b"OK"]
     assert info(cluster, 1, "persistence")["disk_stalled"] == "1"
@@ -58,20 +58,6 @@ def test_a_node_whose_disk_is_well_again_may_lead() -> None:
     cluster.run(1_000)
     assert cluster.elect(1).ask("GET a") == [b"1"]
     assert info(cluster, 1, "persistence")["disk_stalls"] == "1"
-
-
-@pytest.mark.slow
-def test_a_cluster_whose_disks_all_hang_gets_a_leader_when_they_answer() -> None:
-    """For example if they share a disk. There is no leader meanwhile."""
-    cluster = three_nodes(disk_stall_ms=500)
-    for node in cluster.nodes.values():
-        node.disk.is_slow = True
-    cluster[1].connect().send("SET a 1")
-    cluster.run(3_000)
-    cluster.heal()
-    cluster.run_until(lambda: cluster.leader is not None)
-    assert cluster.leader is not None
-    assert cluster.leader.ask("SET b 1") == [b"OK"]
 
 
 def test_a_node_alone_leads_on() -> None:
@@ -207,7 +193,7 @@ def test_a_transfer_to_a_node_without_a_state_delays_writes_for_one_tick() -> No
     cluster[1].group.transfer_to(2)
     cluster.run(20)
     assert cluster[1].ask("SET a 1") == [b"OK"]
-    assert cluster[1].group.hand_over() == 3
+    assert cluster[1].engine.leadership.hand_over() == 3
 
 
 @pytest.mark.parametrize(("is_alone_with_entry", "term"), [(False, 2), (True, 3)])

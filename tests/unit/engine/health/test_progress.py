@@ -143,17 +143,6 @@ def test_nodes_with_different_faults_do_not_take_turns() -> None:
     assert (cluster.leader, cluster.term, cluster.slow_ids()) == (cluster[2], 2, [2])
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("stalled_ids", "term"), [((1,), 2), ((1, 2, 3), 1)])
-def test_a_leader_whose_store_alone_takes_no_rows_hands_over(stalled_ids: tuple[int, ...], term: int) -> None:
-    cluster = SlowCluster()
-    for node_id in stalled_ids:
-        cluster[node_id].rows.is_stalled = True
-    cluster[1].ask("SET a 1")
-    cluster.run(4000)
-    assert cluster.term == term
-
-
 # -- commits that stall --------------------------------------------------------------------------
 
 
@@ -261,6 +250,17 @@ def test_long_commands_change_no_leader(busy_ids: tuple[int, ...]) -> None:
     cluster.heal()
     cluster.run(500)
     assert (cluster.term, client.replies()) == (1, [b"OK"])
+
+
+@pytest.mark.slow
+def test_late_replies_are_no_clock_skew(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = SlowCluster()
+    while cluster.delay_ms < 1200:  # gradually, so that no node misses a heartbeat
+        cluster.delay_ms += 50
+        cluster.run(200)
+    cluster.run(3000)
+    assert cluster.leader is cluster[1]
+    assert "clock" not in caplog.text
 
 
 # -- a disk that is full at once -----------------------------------------------------------------

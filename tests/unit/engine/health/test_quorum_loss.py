@@ -92,6 +92,7 @@ def test_nobody_is_called_missing_if_no_node_may_lead(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     for node in cluster.nodes.values():
+        node.engine.health.on_stopping()
         node.core.step_down(node.clock.ns)
     cluster.run_seconds(8)
     expected = "WARNING no leader for 5 s; reads and writes are refused"

@@ -11,13 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.health.busy import StarvationDetector
 from raftkv.engine.health.watchdog import Stall
 from raftkv.engine.system import ThreadUsage
 from raftkv.server.core.config.settings import ServerConfig
 from tests.support.certificates import Authority
 from tests.support.clock import MILLISECOND, SECOND
-from tests.support.driven.cluster import three_nodes
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 PRELUDE = """
@@ -204,17 +202,3 @@ def test_work_is_recognized_on_a_kernel_without_schedstat_and_io(tmp_path: Path)
     while (after := look()).run_ns == before.run_ns:
         pass
     assert after.has_worked_since(before)
-
-
-@pytest.mark.parametrize(("used_ms", "hands_over"), [(10, True), (40, False)])
-def test_a_leader_that_hardly_gets_a_processor_hands_over(used_ms: int, hands_over: bool) -> None:
-    """Its ticks are 300 ms apart. With more than a tenth of a processor, it counts as busy."""
-    cluster, used = three_nodes(), []
-    leader = cluster[1]
-    watch = StarvationDetector(leader.group, lambda: len(used) * used_ms * MILLISECOND)
-    for _ in range(101):
-        assert leader.core.takes_entries
-        used.append(None)
-        leader.clock.advance(300)
-        watch.on_tick()
-    assert leader.core.takes_entries is not hands_over

@@ -30,7 +30,7 @@ FROZEN = {
     "Envelope": "data batch batch_part last_batch_part",
     "Batch": "messages",
     "Message": "request_vote request_vote_reply append_entries append_entries_reply heartbeat heartbeat_reply"
-    " timeout_now transfer_request forward disk_pressure_report read_index_request read_index_reply busy",
+    " timeout_now transfer_request forward read_index_request read_index_reply busy",
     "Entry": "term index kind payload",
     "RequestVote": "term sender to last_log_index last_log_term is_pre_vote is_transfer",
     "RequestVoteReply": "term sender to is_pre_vote is_granted",
@@ -38,14 +38,12 @@ FROZEN = {
     " prev_log_checksum",
     "AppendEntriesReply": "term sender to round is_success match_index conflict_index conflict_term clock_us"
     " election_timeout_ms clock_drift_percent",
-    "Heartbeat": "term sender to leader_commit round term_start_index time_ms"
-    " majority_sync_ms is_commit_stalled",
-    "HeartbeatReply": "term sender to round clock_us election_timeout_ms clock_drift_percent handicap"
-    " sync_ms is_storing",
+    "Heartbeat": "term sender to leader_commit round term_start_index time_ms health",
+    "HeartbeatReply": "term sender to round clock_us election_timeout_ms clock_drift_percent is_storing"
+    " priority health",
     "TimeoutNow": "term sender to",
     "TransferRequest": "term sender to",
     "Forward": "term sender to incarnation number payload",
-    "DiskPressureReport": "term sender to degree write_kb_max",
     "ReadIndexRequest": "term sender to context",
     "ReadIndexReply": "term sender to context read_index leader_commit time_ms",
     "Busy": "term sender to",

@@ -220,7 +220,7 @@ def test_a_read_that_is_refused_again_and_again_is_given_up() -> None:
     state = leader.core._state
     state.config = replace(state.config, pending_reads_max=1)
     cluster.is_held = True
-    leader.group.hand_over()
+    leader.engine.leadership.hand_over()
     cluster.turn()
     cluster.network.clear()  # TimeoutNow is lost: the leader continues, but without a lease
     cluster.heal()
@@ -420,7 +420,7 @@ def test_leadership_that_is_being_handed_over_holds_writes() -> None:
     """Raft thesis §3.10: the leader proposes nothing. It forwards them to its successor."""
     cluster = three_nodes()
     cluster.is_held = True
-    cluster[1].group.hand_over()
+    cluster[1].engine.leadership.hand_over()
     client = talk(cluster[1], "SET a 1")
     assert client.take() == b""
     cluster.heal()

@@ -1,0 +1,176 @@
+"""Decides when a leader gives up its role. The detectors only report faults, each as a `Priority`.
+
+Leadership goes only to a follower with a higher priority. All faults share that one order, so nodes with
+different faults never take turns. A fault that all nodes share must not cause a transfer either:
+
+* Nodes notice its start and its end at different times. So the follower must stay better for a while.
+* An idle follower may not notice it at all. So if the leader's storage stalls, only time in which the
+  follower syncs new entries counts, and the leader appends empty ones if there are no others. For other
+  faults, followers examine themselves when they learn the leader's priority; see `monitor`.
+
+A transfer needs no fsync at the leader, so it also works while the leader's disk hangs.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Container
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.group.ticker import Interval
+from raftkv.engine.health.progress import CommitStallDetector
+from raftkv.engine.health.reports import PeerHealth, Priority, decode_report
+from raftkv.engine.health.stalls import DiskStallDetector
+from raftkv.engine.transport.transport import Transport
+from raftkv.raft.types import EMPTY, NOBODY, PeerStatus
+
+log = logging.getLogger(__name__)
+
+#: By the leader's fault: how long a follower must be better. Other faults cause a transfer at once.
+CONFIRMATION_NS: Final = {
+    Priority.SLOW_DISK: 1_000_000_000,
+    Priority.STARVED: 30_000_000_000,
+    Priority.SHORT_DISK: 2_000_000_000,
+    Priority.FULL_DISK: 300_000_000,
+    Priority.NO_PROGRESS: 2_000_000_000,
+    Priority.STALLED_DISK: 500_000_000,
+}
+#: That time takes at least this many observations, because nothing is known about a long gap between two.
+_OBSERVATIONS_MIN: Final = 5
+#: Election timeouts between two attempts. Each one delays writes, so a leader that still serves waits longer.
+_RETRY_TIMEOUTS: Final = 2
+_SERVING_RETRY_TIMEOUTS: Final = 20
+#: How long a leader that has stepped down without progress keeps a low priority.
+_STEPPED_DOWN_NS: Final = 60_000_000_000
+
+
+@dataclass(slots=True)
+class _Evidence:
+    """For how long one follower was seen to be free of one of the leader's faults."""
+
+    #: The time of the last observation, and the leader's last index then.
+    observed_ns: int
+    last_index: int
+    better_ns: int = 0
+
+
+class Leadership:
+    """Transfers this node's leadership, on request or because of a fault."""
+
+    def __init__(
+        self, group: Group, links: Transport, disk: DiskStallDetector, commits: CommitStallDetector
+    ) -> None:
+        self._group = group
+        self._links = links
+        self._disk = disk
+        self._commits = commits
+        self._probes = Interval(group.clock, 0.05)
+        #: By fault and follower.
+        self.evidence: dict[tuple[Priority, int], _Evidence] = {}
+        self._attempted_ns: int | None = None
+        #: How often this node has lately stepped down without progress, and when that is forgotten.
+        self.step_downs_count = 0
+        self._stepped_down_until_ns = 0
+
+    def hand_over(self, candidates: Container[int] | None = None) -> int:
+        """Start a transfer to the best of these followers, by default of all, and return its id.
+
+        Return NOBODY if none of them can take over, or if this node does not lead.
+        """
+        group = self._group
+        if not group.is_leader:
+            return NOBODY
+        connected = filter(self._links.is_connected, group.core.peers)
+        node_ids = [each for each in connected if candidates is None or each in candidates]
+        # Clients may not find a node yet whose host name has a new IP address.
+        successor = group.core.choose_successor(node_ids, avoid=self._links.moved_peers())
+        if successor != NOBODY:
+            self._attempted_ns = group.clock.now_ns()
+            group.transfer_to(successor)
+        return successor
+
+    def on_tick(self, now_ns: int, faults: list[Priority]) -> None:
+        """Give up leadership if that helps. `faults` are this node's, the worst first."""
+        self._check_commits(now_ns)
+        previous = self.evidence
+        self.evidence = {}
+        core = self._group.core
+        for fault in faults:
+            confirmed = []
+            for peer in self._better_peers(fault):
+                key = fault, peer.node_id
+                self.evidence[key] = previous.get(key) or _Evidence(now_ns, core.last_index)
+                if self._observe(fault, peer, now_ns) and peer.keeps_up:
+                    confirmed.append(peer.node_id)
+            if confirmed and self._may_transfer(fault, now_ns) and (successor := self.hand_over(confirmed)):
+                log.warning(
+                    "transferring leadership to node %d, which does not share this node's fault: %s",
+                    successor,
+                    fault.name.lower().replace("_", " "),
+                    extra={"event": "starved"} if fault is Priority.STARVED else {"event": "transfer"},
+                )
+
+    def _better_peers(self, fault: Priority) -> list[PeerStatus]:
+        """Return the followers whose last report is better than this fault."""
+        group = self._group
+        peers = group.core.status(group.clock.now_ns()).peers
+        better = [peer for peer in peers if peer.is_voter and peer.health and peer.priority > fault]
+        if fault >= Priority.DRAINING:
+            return [peer for peer in better if peer.node_id not in group.core.membership.granted_ids]
+        if fault is Priority.NOT_APPLYING:
+            return [peer for peer in better if not decode_report(PeerHealth, peer.health).has_backlog]
+        return better
+
+    def _observe(self, fault: Priority, peer: PeerStatus, now_ns: int) -> bool:
+        """Add to the evidence that this follower is better. Return True if it is sufficient and current."""
+        core = self._group.core
+        evidence = self.evidence[fault, peer.node_id]
+        if fault is Priority.STALLED_DISK and not self._disk.is_hanging:
+            if core.persisted_index == core.last_index:  # the next stall is a separate one
+                del self.evidence[fault, peer.node_id]
+            return False
+        if not peer.is_responsive:
+            return False
+        if fault in (Priority.STALLED_DISK, Priority.NO_PROGRESS) and peer.match_index <= evidence.last_index:
+            is_idle = peer.match_index == core.last_index
+            if is_idle and self._may_transfer(fault, now_ns) and self._probes.maybe_advance():
+                self._group.maybe_propose(b"", EMPTY)
+            return False
+        needed_ns = CONFIRMATION_NS.get(fault, 0)
+        evidence.better_ns += min(now_ns - evidence.observed_ns, needed_ns // _OBSERVATIONS_MIN)
+        evidence.observed_ns = now_ns
+        evidence.last_index = core.last_index
+        return evidence.better_ns >= needed_ns
+
+    def _may_transfer(self, fault: Priority, now_ns: int) -> bool:
+        """True if a successor could be elected, and the last attempt is long enough ago."""
+        core = self._group.core
+        # Each vote needs an fsync. While this node's disk is stalled, a running one may be hanging too.
+        is_stalled = self._disk.is_stalled
+        voters = set() if is_stalled else {core.leader_id}
+        for peer in core.responsive_voters():
+            evidence = self.evidence.get((Priority.STALLED_DISK, peer.node_id))
+            may_hang = is_stalled and peer.is_storing and not (evidence and evidence.better_ns)
+            if peer.priority > Priority.STALLED_DISK and not may_hang:
+                voters.add(peer.node_id)
+        if not core.is_majority(voters):
+            return False
+        timeouts = _SERVING_RETRY_TIMEOUTS if fault > Priority.FULL_DISK else _RETRY_TIMEOUTS
+        pause_ns = timeouts * core.election_timeout_ns
+        return self._attempted_ns is None or now_ns - self._attempted_ns >= pause_ns
+
+    def _check_commits(self, now_ns: int) -> None:
+        """Step down if entries reach no majority. A transfer would wait for its target to catch up."""
+        core = self._group.core
+        commits = self._commits
+        if now_ns >= self._stepped_down_until_ns:
+            self.step_downs_count = 0
+        # If the role keeps coming back, the fault is not this node's. So it waits twice as long each time.
+        if commits.waited_ns >= commits.limit_ns << self.step_downs_count and commits.could_others_commit():
+            log.warning("stepping down, so that another node can commit", extra={"event": "commit_stalled"})
+            self.step_downs_count += 1
+            self._stepped_down_until_ns = now_ns + _STEPPED_DOWN_NS
+            core.step_down(now_ns, core.choose_successor(core.peers))
+            self._group.wake()

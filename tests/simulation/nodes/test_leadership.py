@@ -1,0 +1,48 @@
+"""Leadership moves if the leader alone is slow, and stays if all nodes are."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.world import World, scenario
+
+pytestmark = pytest.mark.slow
+
+#: Each fault, and the seconds in which it must move leadership away from one node.
+FAULTS = {
+    "stalled disk": (lambda machine: machine.disk.hang("sync"), 4),
+    "slow disk": (lambda machine: machine.disk.slow(0.3, "sync"), 12),
+    "starvation": (Machine.starve, 45),
+}
+
+
+async def keep_writing(machine: Machine, seconds: int) -> None:
+    wire = await machine.connect()
+    for _ in range(2 * seconds):
+        wire.send([("INCR", "counter")])
+        await asyncio.sleep(0.5)
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["leader", "all"])
+@pytest.mark.parametrize("fault", FAULTS)
+@scenario
+async def test_only_a_fault_of_the_leader_alone_moves_leadership(
+    world: World, fault: str, is_shared: bool
+) -> None:
+    leader, *_ = group = await world.form()
+    term = leader.engine.group.core.current_term
+    inject, seconds = FAULTS[fault]
+    for machine in group if is_shared else [leader]:
+        inject(machine)
+    await keep_writing(leader, seconds)
+    assert leader.is_leader is is_shared
+    for machine in reversed(group):
+        machine.resume()
+        machine.disk.heal()
+        await asyncio.sleep(0.15)
+    await world.until_healthy(group)
+    assert leader.engine.group.core.current_term == (term if is_shared else term + 1)
+    assert world.logged("clock_skew") + world.logged("time_ahead") + world.logged("clock_fault") == []
