@@ -28,12 +28,12 @@ async def choose_node(
     reports: dict[Address, NodeReport | None] = {}
     failures: dict[Address, NodeUnavailable] = {}
 
-    def flaws_of(address: Address) -> tuple[bool, bool, bool]:
+    def flaws_of(address: Address) -> tuple[bool, bool]:
         """Return the reasons against a node, with the worst first."""
         report = reports[address]
         if report is None:
-            return False, False, False
-        return report.is_removed, bool(report.damage), not report.is_current
+            return False, False
+        return bool(report.damage), not report.is_current
 
     async def ask(address: Address) -> None:
         try:

@@ -33,6 +33,9 @@ from raftkv.engine.membership import changes
 from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.membership.drain import Drain
+from raftkv.engine.membership.moves import Moves
+from raftkv.engine.membership.peers import Peers
+from raftkv.engine.membership.removal import RemovalDetector
 from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, Operation, Succeeded, suffrage_of
@@ -153,21 +156,28 @@ class Engine:
             group.applier.stall()
         snapshots.attach(group)
         self.address_book = AddressBook(config, lambda: core.membership)
-        self.admission = Admission(
-            settings, resources.identity, group=group, address_book=self.address_book, links=links
+        identity = resources.identity
+        book = self.address_book
+        peers = self.peers = Peers(config, identity, group, book, links)
+        removal = self._removal = RemovalDetector(group, disks.data_dir)
+        self.moves = Moves(
+            settings, identity, group=group, address_book=book, links=links, peers=peers, removal=removal
         )
-        group.add_members_listener(self.admission.on_members)
+        self.admission = Admission(
+            settings, identity, group=group, address_book=book, links=links, peers=peers, moves=self.moves
+        )
+        group.add_members_listener(peers.on_members)
         clock_drift = ClockDriftDetector(
             clock, drift_percent=config.clock_drift_percent, references=resources.references
         )
         disk_space = DiskSpaceMonitor(group, disks.space, group_log, send_snapshot=snapshots.maybe_send_to)
         self._disk_space = disk_space
-        self.admission.on_members()
+        peers.on_members()
         self.health = HealthMonitor(group, disk_stalls, disk_space, clock_drift, disks.kv_store, links)
         self.leadership = self.health.leadership
         self.drain = Drain(self.admission, self.address_book, self.leadership, resources.random)
         self.skew = ClockSkewDetector(group)
-        self.lost_state = LostStateDetector(group, disks.data_dir, config)
+        self.lost_state = LostStateDetector(group, disks.data_dir)
         self.corruption_check = CorruptionCheck(
             group=group, address_book=self.address_book, disks=disks, links=links
         )
@@ -178,7 +188,7 @@ class Engine:
         self._started_ms = clock.wall_ms()
 
     def on_messages(self, _sender: int, messages: list[Message]) -> None:
-        """Handle a peer's messages. Raises ProtocolError, HistoryDiverged, StorageFailure."""
+        """Handle a peer's messages. Raises ProtocolError, HistoryDiverged, RestartNeeded, StorageFailure."""
         ticker = self.group.ticker
         kinds = set(map(type, messages))
         if not kinds <= _HEARTBEATS:
@@ -205,6 +215,7 @@ class Engine:
         self.group.on_tick()
         self.skew.on_tick()
         self.lost_state.on_tick()
+        self._removal.on_tick()
         self.snapshots.on_tick()
         self.compactor.on_tick()
         self.corruption_check.on_tick()
@@ -212,10 +223,11 @@ class Engine:
 
     def on_second(self) -> None:
         """Check membership, draining, quorum loss, the cluster version and unreachable members."""
-        self.admission.on_tick()
+        self.peers.on_second()
+        self.admission.on_second()
+        self.moves.on_second()
         self.drain.on_second()
-        if not (self.admission.is_removed or self.group.core.has_lost_state):
-            self._quorum_loss.on_second()
+        self._quorum_loss.on_second()
         status = self.status()
         raise_cluster_version(self.group, status)
         # Members that stay unreachable are left out of the slot map, but only while there is a leader. After
@@ -251,11 +263,9 @@ class Engine:
     @property
     def summary(self) -> str:
         """What this node does or waits for, in a few words."""
-        if self.group.core.has_lost_state:
-            return "has lost its state: replace it"
         if self.disks.kv_store.damage:
             return "has a damaged state: waiting for a snapshot"
-        return "removed from the cluster" if self.admission.is_removed else self._quorum_loss.summary
+        return self._quorum_loss.summary
 
     def status(self) -> NodeStatus:
         """Return the state of this node, and what it knows about the other members."""
@@ -322,13 +332,13 @@ class Engine:
     # -- changes of the cluster, which only the leader can make ------------------------------
 
     def add_member(self, host: str, peer_port: int, *, replaces: int, is_learner: bool) -> Operation:
-        """Add the empty, removed or learner node at an address. The result is its id, once it is a member.
+        """Add the node at an address; see `changes.add_member`. The result is its id, once it is a member.
 
         `replaces` is the voter that is removed once the new node has caught up, or NOBODY.
         """
         own = self.settings.config.member
         return changes.add_member(
-            self.admission, own, host, peer_port, replaces=replaces, is_learner=is_learner
+            self.admission, self.moves, own, (host, peer_port), replaces=replaces, is_learner=is_learner
         )
 
     def remove_member(self, node_id: int) -> Operation:

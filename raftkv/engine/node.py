@@ -182,7 +182,7 @@ class Node:
         if data_dir.diverged:
             raise DataDirRefused(data_dir.path, data_dir.diverged)
         identity = open_identity(data_dir, config, nonce=environment.random.randbytes(16))
-        if data_dir.lost and config.auto_repair:
+        if data_dir.lost:
             raise DataDirRefused(data_dir.path, data_dir.lost, is_damage=True)
         # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
         is_new = data_dir.is_being_replaced or (identity.cluster_id is None and not identity.restored)
@@ -252,14 +252,16 @@ class Node:
         repairs_ms = repairs_after(
             self._damage, self._handle.path, salvage, self._environment.clock.wall_ms()
         )
-        log.error(
-            "this node can't trust its data, and asks the others to replace it; check its disk: %s",
-            self._damage,
-            extra={"event": "repair"},
-        )
+        cause = self._damage if salvage.is_removed else "its data is damaged or outdated"
+        if not salvage.is_removed:
+            log.error(
+                "this node can't trust its data, and asks the others to replace it; check its disk: %s",
+                self._damage,
+                extra={"event": "repair"},
+            )
 
         def report(reason: str) -> None:
-            on_waiting(f"its data is damaged or outdated; {reason}")
+            on_waiting(f"{cause}; {reason}")
 
         report("asking the other nodes for a new id")
         rejoining = Rejoining(
@@ -274,27 +276,6 @@ class Node:
         self._files.close()
         self._open_files()
         self._damage = ""
-
-    def _rejoin(self, invitation: bytes) -> bytes:
-        """Accept the invitation of this removed node, and restart it once it has a new id."""
-        salvage = read_salvage(self._handle.path)
-        rejoining = Rejoining(
-            self.config,
-            self._handle.path,
-            salvage,
-            self._transport,
-            random=self._environment.random,
-            on_waiting=lambda _: None,
-        )
-
-        def on_done(task: asyncio.Task[None]) -> None:
-            if not task.cancelled():
-                self.loop.fail(task.exception() or RestartNeeded("it was added to its cluster again"))
-
-        task = asyncio.create_task(rejoining.run(salvage.repairs_ms))
-        task.add_done_callback(on_done)
-        self._stack.callback(task.cancel)
-        return rejoining.joining.answer_invitation(invitation)
 
     def _make_resources(self, settings: RuntimeSettings) -> Resources:
         """Return what an `Engine` is built on. Raises StorageFailure."""
@@ -339,7 +320,6 @@ class Node:
         admission = engine.admission
         own = self.config.member
         self._stack.callback(engine.group.stop)
-        admission.set_rejoin(self._rejoin)
         log.info(
             "cluster %s, term %d, last index %d, applied index %d",
             admission.cluster_id.hex(),
@@ -348,14 +328,15 @@ class Node:
             core.last_applied,
         )
         callbacks = Callbacks(
-            check_peer=admission.check_peer,
+            check_peer=engine.peers.check_peer,
             on_messages=self._received(engine.on_messages),
             on_snapshot=self._received(_as_input(ticker, engine.snapshots.on_frame)),
             on_pubsub=self._received(_as_input(ticker, application.on_pubsub)),
-            on_peer_address=admission.on_peer_address,
-            on_refused=admission.on_refused,
+            on_peer_address=engine.peers.on_peer_address,
         )
-        self._transport.start(admission.cluster_id, (own.peer_host, own.peer_port), callbacks)
+        announced = (own.peer_host, own.peer_port)
+        has_moved = own.peer_address != self._identity.peer_address
+        self._transport.start(admission.cluster_id, announced, callbacks, has_moved=has_moved)
         ticker.start(
             partial(self._tick, Interval(self._environment.clock, 1)),
             next_due_ns=lambda: min(engine.tick_due_ns(), application.tick_due_ns()),
@@ -368,8 +349,6 @@ class Node:
         engine = self.engine
         application = self._application
         application.before_tick()
-        if engine.lost_state.explanation and self.config.auto_repair:
-            raise RestartNeeded("it has lost acknowledged writes")
         if self._has_replaced_files and _has_its_place(engine.group.core, self.config.node_id):
             self._has_replaced_files = False
             engine.snapshots.remove_replaced_files()

@@ -225,11 +225,6 @@ class NodeStatus:
         return self.raft.leader_id == self.node_id
 
     @property
-    def is_removed(self) -> bool:
-        """True if this node has been removed from the cluster, according to its own log."""
-        return self.node_id <= self.membership.newest_id and self.myself.suffrage is NON_MEMBER
-
-    @property
     def myself(self) -> MemberStatus:
         """This node's entry in `members`."""
         return next(member for member in self.members if member.node_id == self.node_id)

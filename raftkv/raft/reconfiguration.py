@@ -109,8 +109,6 @@ def may_campaign(state: RaftState) -> bool:
     3. So node 2 must be elected, with node 1's vote. It then transfers leadership to node 1.
     """
     node_id = state.node_id
-    if state.has_lost_state:
-        return False
     if node_id in state.membership.voter_ids:
         return True
     forget_superseded(state)

@@ -55,7 +55,7 @@ def restore(state: RaftState, snapshot: EntryId, membership: Membership) -> bool
     3. If the follower had dropped its log, the third node could be elected without entry 11.
     """
     log = state.log
-    if snapshot.term > state.current_term or state.role is LEADER or state.has_lost_state:
+    if snapshot.term > state.current_term or state.role is LEADER:
         return False
     is_news = snapshot.index > log.commit_index
     is_missing = is_news and not log.has_entry(index=snapshot.index, term=snapshot.term)

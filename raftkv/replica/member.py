@@ -48,7 +48,7 @@ from raftkv.replica.settings import address_of, make_config, members_of, network
 log = logging.getLogger(__name__)
 
 _NOT_TAKEN_TEXT = "the leader has changed, or is overloaded"
-DAMAGED_TEXT = "the state of this replica is damaged, and it waits for a snapshot"
+DAMAGED_TEXT = "this replica is damaged or was removed, and it waits for a snapshot"
 
 #: Events that a slow reader of `events` may have left. Older ones are dropped.
 _EVENTS_MAX: Final = 1000
@@ -281,7 +281,7 @@ class ClusterMember(ABC):
             self._node.loop.is_running = False
         self._is_started = False
         for future in self._writes.values():
-            _resolve(future, error_reply(OutcomeUnknown(DAMAGED_TEXT)))
+            _resolve(future, error_reply(OutcomeUnknown(f"the replica starts again: {damage}")))
         self._writes.clear()
         self._ended.set()
 
@@ -325,16 +325,11 @@ class ClusterMember(ABC):
         return NEVER_NS
 
     def _on_tick(self) -> None:
-        engine = self._engine
         if self._listeners:
             self._publish_events()
         for future, is_done in self._waits.items():
             if not future.done() and is_done():
                 future.set_result(True)
-        if engine.admission.is_removed:
-            self._stop("this replica was removed from the cluster")
-        elif engine.lost_state.explanation:
-            self._stop(engine.lost_state.explanation)
 
     async def _until(self, is_done: Callable[[], object], seconds: float | None = None) -> bool:
         """Wait for a condition, which each tick checks. Return False after `seconds`. Raises Stopped."""
@@ -360,7 +355,7 @@ class ClusterMember(ABC):
         await self._until(lambda: self._engine.group.is_current)
 
     async def serve_forever(self) -> None:
-        """Wait until this call is cancelled. Raises Stopped if the replica fails or is removed."""
+        """Wait until this call is cancelled. Raises Stopped if the replica fails."""
         await self._sleep(None)
 
     async def _sleep(self, seconds: float | None) -> None:
@@ -516,8 +511,8 @@ class ClusterMember(ABC):
     async def add(self, address: str, *, learner: bool = False, replaces: int = NOBODY) -> int:
         """Make the replica at `HOST:PORT` a voter once it has caught up. Return its id.
 
-        It must be empty or a learner. With `learner`, it gets no vote. `replaces` is the id of a voter that
-        is removed when the new one gets its vote.
+        It must be empty, removed, a learner, or a member that has moved there. With `learner`, it gets no
+        vote. `replaces` is the id of a voter that is removed when the new one gets its vote.
         """
         host, port = address_of(address)
         return await self._change(
@@ -525,7 +520,7 @@ class ClusterMember(ABC):
         )
 
     async def remove(self, member: int) -> None:
-        """Remove the member with this id. It stops, and its directory cannot be used again."""
+        """Remove the member with this id. It keeps its files, and serves nothing until it is added again."""
         await self._wait_for_leader()
         if member == self.leader:
             await self.transfer_leadership()

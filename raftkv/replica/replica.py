@@ -73,7 +73,7 @@ class Replica(ClusterMember, Commands[S]):
             directory: Where the data is kept. One process uses it at a time. Never copy it to make a member.
             address: `HOST:PORT` at which replicas and clients reach this one.
             members: The addresses of the replicas that should vote, the same on each. An empty replica forms
-                a cluster with them, or joins theirs. If `address` is not among them, it joins as a learner.
+                a cluster with them, or joins theirs. The leader must list it too, or `add` must name it.
             listen: `HOST:PORT` to listen on, if that differs from `address`, as behind NAT.
             storage: For the Raft log: `"rocksdb"` (the default), `"sqlite"`, `"memory"`, or a function that
                 opens a `LogStorage`.

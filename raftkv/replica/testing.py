@@ -356,9 +356,12 @@ class SimulatedCluster(Generic[_Member]):
             for task in tasks:
                 task.cancel()
         await self.heal()
-        while any(replica.id is None for replica in self):
+        while True:
+            leader = self[await self.leader()]
+            waiting = {each._config.member.peer_address for each in self if each.id is None}
+            if waiting.isdisjoint(each.address for each in leader.members):  # removed replicas wait for good
+                break
             await asyncio.sleep(TICK_SECONDS)
-        leader = self[await self.leader()]
         goal = leader._engine.group.commit_index
         member_ids = {each.id for each in leader.members}
         replicas = {number: each for number, each in self._replicas.items() if each.id in member_ids}

@@ -213,8 +213,6 @@ class Server(CoreServer):
             return "stopping"
         if self.settings.config.node_id not in self._group.core.membership.member_ids:
             return "not a member"
-        if self._group.core.has_lost_state:
-            return "state lost"
         health = self.engine.health.status()
         if health.damage:
             return "state damaged"

@@ -1,7 +1,7 @@
 """Tells `raftkv status` what a node waits for, while the node is not a member of a cluster.
 
-Such a node has no data and no users. It answers only RAFT INFO and RAFT DRAIN, and closes the connection at
-any other command, so that clients go on to another node.
+Such a node has no data and no users. It answers only RAFT INFO, MEMBERS and DRAIN, and closes the connection
+at any other command, so that clients go on to another node.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftkv.server.core.resp.parser import GuardedParser, RequestLimits
 _DELAY_SECONDS: Final = 2.0
 #: Beyond this number, the oldest connection is closed.
 _CONNECTIONS_MAX: Final = 16
-_ANSWERED: Final = ((b"RAFT", b"INFO"), (b"RAFT", b"DRAIN"))
+_ANSWERED: Final = ((b"RAFT", b"INFO"), (b"RAFT", b"MEMBERS"), (b"RAFT", b"DRAIN"))
 
 
 class WaitingPorts:

@@ -10,7 +10,7 @@ import threading
 from pathlib import Path
 
 from raftkv.engine.transport.frames import REFUSAL
-from raftkv.engine.transport.handshake import PeerRefusal, RefusalCode
+from raftkv.engine.transport.handshake import PeerRefusal
 from tests.integration.steps import NEW, OLD, write_secret
 from tests.robustness.consistency.faults import Steps
 from tests.robustness.consistency.recorder import Recorder
@@ -88,9 +88,7 @@ class _RemovedHandler(socketserver.BaseRequestHandler):
     def handle(self) -> None:
         assert isinstance(self.server, Impostor)
         self.server.calls += 1
-        self.request.sendall(
-            listened(REFUSAL, PeerRefusal("you were removed from the cluster", RefusalCode.REMOVED))
-        )
+        self.request.sendall(listened(REFUSAL, PeerRefusal("you were removed from the cluster")))
         while self.request.recv(4096):
             pass
 

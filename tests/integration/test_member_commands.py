@@ -11,9 +11,9 @@ from tests.support.cluster import Cluster, NodeProcess
 
 
 def waiting(cluster: Cluster, near: NodeProcess) -> NodeProcess:
-    """Start a node that is not listed, and wait until it is a learner."""
-    node = cluster.join(near, is_listed=False)
-    cluster.wait_for(lambda: "accepting clients" in node.log_text(), "a new learner")
+    """Start a node that is not listed, and wait until it is rejected."""
+    node = cluster.start_newcomer(near)
+    cluster.wait_for(lambda: "is not in `members`" in node.log_text(), "the rejection")
     return node
 
 

@@ -27,10 +27,10 @@ def test_a_cluster_grows_shrinks_and_grows_again_on_the_same_directories(tmp_pat
         leader = cluster.start_and_wait()
         assert leader.ask("SET", "key", "old") == b"OK"
         three = list(cluster.nodes)
-        fourth = cluster.join(leader, is_listed=False)
+        fourth = cluster.join(leader, is_learner=True)
         cluster.wait_until_whole()
         assert member("promote", [fourth]).stdout.endswith(f"node 4 at 127.0.0.1:{fourth.port} is a voter\n")
-        fifth = cluster.join(leader, is_listed=False)
+        fifth = cluster.start_newcomer(leader)
         five = [*three, fourth, fifth]
         assert voters_after_set(five) == [1, 2, 3, 4, 5]
 

@@ -161,7 +161,7 @@ def test_a_wiped_node_is_replaced_by_a_new_one(tmp_path: Path) -> None:
         lost = cluster.followers()[0]
         lost.kill()
         write(leader, 0, 3000)
-        newcomer = cluster.join(leader, is_listed=False)
+        newcomer = cluster.join(leader, is_learner=True)
         has_logged(cluster, newcomer, "accepting clients")
         address = ("127.0.0.1", newcomer.port, "PEERPORT", newcomer.peer_port)
         assert leader.ask("RAFT", "REPLACE", lost.node_id, *address) == 4
@@ -219,7 +219,9 @@ def test_a_member_on_another_port_is_reached_by_all_that_join_later(tmp_path: Pa
         for old, new in zip(old_ports, (second.port, second.peer_port), strict=True):
             text = text.replace(f"port = {old}\n", f"port = {new}\n")
         file.write_text(text)
-        second.start()
+        cluster.update_lists()
+        first.terminate()
+        cluster.start()
         third = cluster.join(first)
         has_logged(cluster, third, "the voters are nodes 1, 2 and 3 (term")
 
@@ -249,8 +251,8 @@ def test_addresses_of_ipv6_are_logged_in_brackets(tmp_path: Path) -> None:
         cluster.start_and_wait()
         second = cluster.nodes[1]
         second.terminate()
-        taken = cluster.join(
-            cluster.nodes[0], is_listed=False, bind="::1", announce_port=1, port=cluster.nodes[0].port
+        taken = cluster.start_newcomer(
+            cluster.nodes[0], bind="::1", announce_port=1, port=cluster.nodes[0].port
         )
         taken.expect_end()
         taken.wait_for_end()
@@ -264,7 +266,7 @@ def test_a_node_that_may_not_join_says_why(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_count=2, settings=SETTINGS) as cluster:
         cluster.start_and_wait()
         first, second = cluster.nodes
-        stranger = cluster.join(second, is_listed=False, announce_port=first.port)
+        stranger = cluster.start_newcomer(second, announce_port=first.port)
         has_logged(cluster, stranger, f"127.0.0.1:{first.port} is already the address of node 1")
 
 

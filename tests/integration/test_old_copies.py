@@ -38,29 +38,20 @@ def test_a_node_on_an_old_copy_stays_out_until_it_may_repair_itself(cluster: Clu
     cluster.wait_for_equal_digests()
     put_back(copy, old)
     old.start()
-    wait_until(lambda: old.raft().get("raft_state") == "lost", "the node to notice its loss")
-    wait_until(lambda: "Start it with auto_repair" in old.log_text(), "the advice")
-
-    def replicas_for_clients() -> int:
-        return len(cluster.wait_for_leader().ask("CLUSTER", "SLOTS")[0][3:])
-
-    wait_until(lambda: replicas_for_clients() == 1, "the node to be no replica for clients")
+    old.expect_end()
+    assert old.wait_for_end() == 1
+    assert "[state_lost]" in old.log_text()
+    assert "or set auto_repair" in old.log_text()
 
     # A new leader knows nothing of the loss.
-    for node in cluster.nodes:
+    for node in cluster.awake():
         node.kill()
     cluster.start()
+    old.expect_end()
+    assert old.wait_for_end() == 1
     leader = cluster.wait_for_leader()
     assert leader.ask("GET", "c") == b"100"
-    wait_until(lambda: all(node.raft() for node in cluster.nodes), "the nodes to start")
-    assert (old.raft()["raft_state"], old.raft()["raft_leader_id"]) == ("lost", "-1")
-    shown = " ".join(raftkv("status", "--port", str(leader.port), cwd=cluster.directory).stdout.split())
-    assert (
-        f"serves: 2 of 3 voters answer survives no more failures node {old.node_id} has lost acknowledged"
-        in shown
-    )
 
-    old.kill()
     config.write_text(defaults)
     old.start()
     wait_until(lambda: str(old.node_id) not in leader.raft()["raft_voters"], "the new node to take its place")

@@ -45,7 +45,7 @@ def test_a_node_with_a_damaged_log_waits_for_a_majority_and_replaces_itself(clus
 
 
 def test_removed_nodes_stay_out_until_they_are_added_again(cluster: Cluster) -> None:
-    """One is down at its removal. It can't learn of that later, because only one member is left to say so."""
+    """One is down at its removal. It learns of that from the only member that is left."""
     leader = cluster.wait_for_leader()
     unaware, aware = cluster.followers()
     assert leader.ask("SET", "k", "v") == b"OK"
@@ -57,10 +57,11 @@ def test_removed_nodes_stay_out_until_they_are_added_again(cluster: Cluster) -> 
     unaware.kill()
     addresses = [f"127.0.0.1:{node.port}@{node.peer_port}" for node in (leader, aware, unaware)]
     change("set", addresses[0])
-    cluster.wait_for(lambda: aware.raft().get("raft_state") == "removed", "the news of the removal")
+    cluster.wait_for(lambda: (aware.data_dir / "REMOVED").exists(), "the news of the removal")
     aware.kill()
     cluster.start()
-    cluster.wait_for(lambda: aware.raft() and unaware.raft(), "the starts")
+    for node in (aware, unaware):
+        cluster.wait_for(lambda node=node: "add it as a member again" in node.log_text(), "the rejection")
     assert leader.raft()["raft_num_nodes"] == "1"
 
     change("add", addresses[1])

@@ -168,7 +168,7 @@ def test_killed_node_stays_down_with_no_restart(tmp_path: Path) -> None:
             up.line_with(f"node {victim['id']} does not answer")
         gap = up.status()["nodes"][victim["id"] - 1]
         known = {"id": victim["id"], "address": victim["address"], "reachable": False}
-        known |= {"suffrage": "voter", "has_other_data": False, "has_lost_state": False}
+        known |= {"suffrage": "voter", "has_other_data": False}
         known |= {"state": "unreachable", "is_cut_off": False, "is_commit_stalled": False}
         del gap["clock_error_ms"]  # the leader keeps the last reading for a while
         assert gap == dict.fromkeys(gap) | known

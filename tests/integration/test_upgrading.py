@@ -197,7 +197,7 @@ def test_cluster_version_waits_for_a_node_that_is_away_and_for_older_newcomers(t
         assert run.cluster_versions() == {OLDER_VERSION}
         run.restart(newcomer, NEWER)
         run.wait_for_cluster_version(NEWER_VERSION)
-        late = cluster.join(others[0])
+        late = cluster.start_newcomer(others[0])
         cluster.wait_for(lambda: f"needs raftkv {NEWER_RELEASE}" in late.log_text(), "the refusal")
         late.kill()
         cluster.nodes.remove(late)

@@ -83,7 +83,6 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
         "raftkv_config_last_reload_successful": 1,
         BUILD % 1: 1,
         CHANGES: 1,
-        "raftkv_state_lost": 0,
         UNKNOWN: 0,
         TIME_LEAD: 0,
         EXPIRY: 90 * DAY_MINUTES * 60,
@@ -160,7 +159,6 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     ),
     "wrong clock": (lambda node_id, _: {CLOCK_ERROR: -2} if node_id == 1 else {}, {"ClockWrong": 1}),
     "time is ahead": (lambda node_id, _: {TIME_LEAD: 2} if node_id == 1 else {}, {"TimeAhead": 1}),
-    "old copy": (lambda node_id, _: {"raftkv_state_lost": node_id == 3}, {"StateLost": 0}),
     "lag grows": (
         lambda node_id, minutes: {LAG % 3: 1000 * (minutes + 1)} if node_id == 1 else {},
         {"FollowerBehind": 10},

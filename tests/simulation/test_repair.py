@@ -13,12 +13,10 @@ from typing import Any
 import pytest
 
 from raftkv.engine.membership import repair
-from raftkv.engine.membership.admission import Invite
 from raftkv.engine.snapshots import manager
 from raftkv.engine.storage import directory
 from raftkv.engine.storage.errors import LogCorrupted, NoRoomForSnapshot
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
-from raftkv.engine.transport.handshake import encode_struct
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Stopped, command
 from raftkv.replica.testing import SimulatedCluster, Simulation
 from tests.unit.replica.bank import until
@@ -394,24 +392,19 @@ async def test_a_repair_does_not_bring_back_a_removed_replica(simulation: Simula
     await repaired(cluster, victim, victim)
 
 
-def is_taken_out(cluster: Cluster, number: int, cluster_id: bytes) -> bool:
-    """Send an invitation that does not count a replica as a member. Return True if it believes that."""
-    admission = cluster[number]._engine.admission
-    admission.on_invited(encode_struct(Invite("stranger", 1, cluster_id=cluster_id, newest_id=9)))
-    return bool(admission.is_removed)
-
-
-async def test_an_invitation_does_not_remove_a_working_member(simulation: Simulation) -> None:
-    cluster, numbers = await started(simulation)
-    cluster_id = cluster[1]._engine.admission.cluster_id
-    assert not any(is_taken_out(cluster, each, cluster_id) for each in numbers), "a member leaves"
-
-
-async def test_an_invitation_from_another_cluster_removes_no_member(simulation: Simulation) -> None:
-    cluster, (_, victim, _) = await started(simulation)
-    cluster.cut(victim)
-    await asyncio.sleep(1)
-    assert not is_taken_out(cluster, victim, bytes(16)), "a member leaves"
+async def test_a_removed_replica_waits_outside_and_is_added_again_any_number_of_times(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(repair, "_REPAIRS_MAX", 0)
+    cluster, (leader, victim, _) = await started(simulation)
+    await cluster[victim].remove(victim)
+    await until(lambda: cluster[victim].id is None)
+    with pytest.raises(NotDone):
+        await cluster[victim].apply(Counter.add)
+    assert await cluster[leader].add(f"replica{victim}:1") == 4
+    await repaired(cluster, victim, victim)
+    await cluster[leader].remove(4)
+    await until(lambda: cluster[victim].id is None)
 
 
 @pytest.mark.slow

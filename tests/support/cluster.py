@@ -314,23 +314,50 @@ class Cluster:
         return self._first_id - 1 + len(self._made)
 
     def join(
-        self, target: NodeProcess, *, is_listed: bool = True, module: str = "", **settings: int | str
+        self, target: NodeProcess, *, is_learner: bool = False, module: str = "", **settings: int | str
     ) -> NodeProcess:
-        """Start another node, which joins through `target`. It gets the next id.
+        """Start another node as `start_newcomer` does, and add it. Return once it is a member."""
+        node = self.start_newcomer(target, module=module, **settings)
+        self.add(node, is_learner=is_learner)
+        return node
 
-        It becomes a voter if it `is_listed` in its own `members`. `settings` are added to its configuration.
+    def add(self, node: NodeProcess, *, is_learner: bool = False) -> None:
+        """Repeat RAFT ADD for a node that may still be starting, until it succeeds."""
+        words = [*["LEARNER"] * is_learner, node.host.announced, node.port, "PEERPORT", node.peer_port]
+
+        def is_added() -> bool:
+            leader = self.leader()
+            return leader is not None and isinstance(leader.ask("RAFT", "ADD", *words), int)
+
+        self.wait_for(is_added, f"node {node.node_id} is added")
+
+    def start_newcomer(self, target: NodeProcess, *, module: str = "", **settings: int | str) -> NodeProcess:
+        """Start an empty node that lists only `target`, and waits until it is added. It gets the next id.
+
+        `settings` are added to its configuration.
         """
         ports = free_ports(3)
         peer_port = self._relay_ports.get(target.node_id, target.peer_port)
         members = f"{join_address(target.host.announced, target.port)}@{peer_port}"
         if relay_port := int(settings.get("announce_peer_port", 0)):
             self._relay_ports[self.newest_id + 1] = relay_port
-        if is_listed:
-            members += f",{Host().announced}:{ports[0]}@{relay_port or ports[1]}"
         node = self._make(Host(), ports, {"members": members, **settings})
         node.module = module or node.module
         node.start()
         return node
+
+    def update_lists(self) -> None:
+        """List the current nodes in each node's `members`, for its next start."""
+        members = ",".join(
+            f"{node.node_id}={join_address(node.host.announced, node.port)}"
+            f"@{self._relay_ports.get(node.node_id, node.peer_port)}"
+            for node in self.nodes
+        )
+        for node in self.nodes:
+            file = node.directory / "node.toml"
+            lines = file.read_text().partition("[[members]]")[0].splitlines(keepends=True)
+            others = "".join(line for line in lines if not line.startswith("members = "))
+            file.write_text(f"{others}members = {members!r}\n")
 
     def _make(
         self, host: Host, ports: Sequence[int], settings: Mapping[str, int | str], members: str = ""

@@ -30,6 +30,7 @@ from raftkv.cli.client import (
 )
 from raftkv.cli.status.tables import shown
 from raftkv.engine.config.addresses import join_address, name_nodes
+from raftkv.engine.status import NO_NEWCOMER
 from raftkv.engine.transport.resolver import Resolver
 from raftkv.raft.reconfiguration import NOT_CAUGHT_UP
 from raftkv.server.core.clients.errors import ONLY_LEADER, WAS_REMOVED
@@ -38,6 +39,8 @@ from raftkv.server.core.clients.errors import ONLY_LEADER, WAS_REMOVED
 POLL_SECONDS = 0.2
 #: Longest wait for a reply to RAFT MEMBERS.
 _ANSWER_SECONDS = 2.0
+#: Longest wait for a node that is to be added. It may be starting, or restarting after its removal.
+_START_SECONDS = 10.0
 #: Prefixes of errors after which a request is repeated, because it had no effect.
 _RETRIED_ERRORS = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING")
 
@@ -276,10 +279,17 @@ async def add(
     """
     words = ["ADD"] if replaced_id is None else ["REPLACE", str(replaced_id)]
     words += ["LEARNER"] * is_learner + [address.host, str(address.port), "PEERPORT", str(peer_port)]
+    started_by_s = time.monotonic() + _START_SECONDS
     node_id = None
     while node_id is None:
         known = {row.id for row in await leader.members()}
-        reply = await leader.say("RAFT", *words)
+        try:
+            reply = await leader.say("RAFT", *words)
+        except CliFailure as refusal:
+            if not str(refusal).startswith(NO_NEWCOMER) or time.monotonic() >= started_by_s:
+                raise
+            await leader.pause(str(refusal))
+            continue
         if isinstance(reply, int):
             node_id = reply
             break

@@ -40,7 +40,7 @@ _Address = Annotated[
     str,
     typer.Argument(
         metavar="HOST:PORT[@PEER_PORT]",
-        help="Address of a running node: empty, a learner, or removed. PEER_PORT defaults to PORT + 10000.",
+        help="A running node: empty, a learner, moved or removed. PEER_PORT defaults to PORT + 10000.",
     ),
 ]
 

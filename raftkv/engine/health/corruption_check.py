@@ -158,7 +158,8 @@ class CorruptionCheck:
                 self._compare()
                 self._next_ns = now_ns + _PAUSE_NS
             else:
-                for node_id in missing:
+                # A clone of this cluster must not judge the original members, which refuse its connections.
+                for node_id in filter(self._links.is_connected, missing):
                     self._links.send_question(
                         addresses[node_id], DIGEST, b"", partial(self._on_answer, node_id)
                     )

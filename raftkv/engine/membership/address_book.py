@@ -17,7 +17,7 @@ import msgspec
 
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.config.settings import EngineConfig
-from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
+from raftkv.engine.transport.handshake import Address, PeerRefusal
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import NOBODY
 
@@ -148,6 +148,10 @@ class AddressBook:
         """Return a current or former member; None if it is unknown."""
         return self._known.get(node_id)
 
+    def recorded(self, node_id: int) -> Member | None:
+        """Return a member with the addresses that the log has for it; None if it has none."""
+        return decode_address(node_id, self._membership().address_of(node_id))
+
     def note_peer_address(self, node_id: int, address: Address) -> None:
         """Record the peer address that a node of this cluster announces."""
         self._heard[node_id] = address
@@ -191,10 +195,10 @@ class AddressBook:
 def refusal_of(node_id: int, committed: Membership, newest: Membership) -> PeerRefusal | None:
     """Return why a node of this cluster may not connect: it was removed. None if it may.
 
-    An id above all that this node knows is accepted: the node may have joined without this one knowing yet.
+    An id above all that this node knows passes: the node may have joined without this one knowing yet.
     """
     if node_id == NOBODY:
-        return PeerRefusal(f"node {node_id} is not a member", RefusalCode.NO_MEMBER)
+        return PeerRefusal(f"node {node_id} is not a member")
     if node_id in committed.member_ids or node_id in newest.member_ids or node_id > committed.newest_id:
         return None
-    return PeerRefusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)
+    return PeerRefusal(f"node {node_id} was removed from the cluster")

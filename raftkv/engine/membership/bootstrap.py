@@ -33,7 +33,7 @@ from raftkv.engine.membership.bootstrap_protocol import (
 from raftkv.engine.membership.join import Joining, WaitLog, admitted_identity
 from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused
-from raftkv.engine.transport.handshake import BOOTSTRAP, DIRECTORY, Address, Hello
+from raftkv.engine.transport.handshake import BOOTSTRAP, Address, Hello
 from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.listener import OnQuestion
 from raftkv.engine.transport.sockets import failure_text
@@ -96,35 +96,17 @@ async def become_member(
     """Bootstrap or join a cluster unless the directory has one, however long it takes. Return the identity.
 
     Call `open_identity` first. `transport` must listen, and answers as a member afterwards. `on_waiting` gets
-    the reason whenever the node waits for others. Raises StorageFailure, and DataDirRefused if the directory
-    is a copy of a running node's.
+    the reason whenever the node waits for others. Raises StorageFailure.
     """
     identity = data_dir.identity
     assert identity is not None, "the node has no identity"
     if identity.cluster_id is None:
         identity = await _EmptyNode(config, data_dir, transport, random, WaitLog(on_waiting)).run()
-    if identity.peer_address != config.member.peer_address:
-        if await _runs_at_former_address(identity, transport):
-            raise DataDirRefused(
-                data_dir.path,
-                f"it is a copy of the directory of node {identity.node_id}, which runs at"
-                f" {identity.peer_address}; a new node needs an empty directory",
-            )
-        members = dict(identity.members) | {identity.node_id: config.member.peer_address}
-        identity = replace(identity, members=tuple(sorted(members.items())))
-        data_dir.save_identity(identity)
-    transport.answer_questions(BOOTSTRAP, answers_of_formed(identity))
+    # The file keeps the address of the admission; see `Hello.has_moved`. Reports have the current one.
+    members = dict(identity.members) | {identity.node_id: config.member.peer_address}
+    report = replace(identity, members=tuple(sorted(members.items())))
+    transport.answer_questions(BOOTSTRAP, answers_of_formed(report))
     return identity
-
-
-async def _runs_at_former_address(identity: Identity, transport: Transport) -> bool:
-    """True if another process with this identity answers at the address of the directory's last start."""
-    try:
-        async with asyncio.timeout(_PATIENCE_SECONDS):
-            nonce = await transport.ask_address(split_address(identity.peer_address), b"", kind=DIRECTORY)
-    except (OSError, Refused, ProtocolError):
-        return False
-    return nonce == identity.nonce
 
 
 async def agree_on_restore(
@@ -273,7 +255,7 @@ class Survey:
         return {self._listed[at]: report for at, report in self._reports.items() if at in self._listed}
 
     def unlisted_reports(self) -> list[Identity]:
-        """Return the reports of other nodes, which have dialed or invited this one."""
+        """Return the reports of other nodes, which have invited this one."""
         return [report for at, report in self._reports.items() if at not in self._listed]
 
     def member_addresses(self) -> list[Address]:
@@ -291,11 +273,10 @@ class Survey:
             ask_now.set()
 
     def _on_hello(self, hello: Hello) -> None:
-        """Note that a cluster has a member at this node's address. The dialer need not be listed."""
-        if hello.dialed == self._own_address and hello.address is not None:
+        """Note that a cluster has a member at this node's address. That is no invitation to join it."""
+        if hello.dialed == self._own_address:
             self.heard_of = hello.sender.cluster_id
             self.has_news.set()
-            self.start_asking(hello.address)
 
     def _on_question(self, question: bytes) -> bytes:
         """Answer another empty node. Its question contains its own report."""

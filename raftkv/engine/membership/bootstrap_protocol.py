@@ -1,8 +1,9 @@
 """Decides whether an empty node bootstraps a cluster, joins one or waits, as a pure function of reports.
 
-`bootstrap` exchanges the reports. If one cluster answers, the node asks it for admission, and gets a new id.
-It never takes the id that `members` gives it, because a lost directory may have voted under that id. A node
-that has heard of a cluster never agrees to a bootstrap, even if that cluster no longer answers.
+`bootstrap` exchanges the reports. If one cluster answers at another listed address, or has invited the node,
+the node asks it for admission, and gets a new id. It never takes the id that `members` gives it, because a
+lost directory may have voted under that id. A node that has heard of a cluster never agrees to a bootstrap,
+even if that cluster no longer answers, or has only dialed it.
 
 If all listed nodes are empty, each takes three steps, and saves each one before it reports it:
 
@@ -130,7 +131,7 @@ def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Id
     """Return the next step of the directory `own`, which has no cluster yet.
 
     `reports` has the newest report of each listed node, by its id in `own.members`. `unlisted` has those of
-    other nodes that have dialed or invited this one.
+    other nodes that have invited this one.
     """
     assert own.cluster_id is None, "the cluster is already formed"
     peers = [node_id for node_id, _ in own.members if node_id != own.node_id]
@@ -141,7 +142,7 @@ def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Id
     if formed:
         return _decide_beside_formed(own, formed)
     if own.node_id == NO_ID:
-        return Wait("waiting for a cluster to join as a learner, because this node is not in `members`")
+        return Wait("waiting for a listed cluster or an invitation, because this node is not in `members`")
     if blocked := _obstacle(own, known):
         return blocked
     # The nonce of a node that still restores is not saved, so nobody may agree to it.
@@ -196,9 +197,10 @@ def _obstacle(own: Identity, peers: list[Identity]) -> Blocked | None:
     for report in [own, *peers]:
         if report.heard_of:
             return Blocked(
-                f"{report.peer_address} has heard of cluster {report.heard_of.hex()}, but no member answers;"
-                " start the members. If all have lost their data, stop all nodes, empty their directories,"
-                " and restore a backup or start them again"
+                f"{report.peer_address} has heard of cluster {report.heard_of.hex()}, but no listed member"
+                " answers; start the members, or list them. To form another cluster, remove this address from"
+                " that one if it still runs. Then stop all listed nodes, empty their directories, and restore"
+                " a backup or start them again"
             )
     for report in peers:
         if report.members != own.members:

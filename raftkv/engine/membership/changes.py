@@ -15,10 +15,11 @@ import msgspec
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.group.group import Group
 from raftkv.engine.health.leadership import Leadership
-from raftkv.engine.membership.address_book import id_of
-from raftkv.engine.membership.admission import Admission, AlreadyMember, Invite, InviteAccepted, Rejected
+from raftkv.engine.membership.address_book import decode_address, id_of
+from raftkv.engine.membership.admission import Admission, AlreadyMember, Invitation, Invite, InviteAccepted
+from raftkv.engine.membership.moves import Moves
 from raftkv.engine.status import NO_NEWCOMER, Failed, Operation, Outcome, Succeeded, Waiting
-from raftkv.engine.transport.handshake import INVITE, decode_struct
+from raftkv.engine.transport.handshake import INVITE, Address, decode_struct
 from raftkv.raft.membership import (
     ChangeDeferred,
     ChangeRefused,
@@ -37,30 +38,20 @@ _NOT_SERVING = Waiting("the leader does not accept writes at the moment")
 
 
 def add_member(
-    admission: Admission, own: Member, host: str, peer_port: int, *, replaces: int, is_learner: bool
+    admission: Admission, moves: Moves, own: Member, address: Address, *, replaces: int, is_learner: bool
 ) -> Operation:
-    """Invite the node at this address, which is empty or a learner. `Admission` decides on an empty one.
+    """Invite the node at this peer address: an empty or removed node, a learner, or a member that has moved.
 
     `own` is this member, which the node will ask. `replaces` is the id of a voter to remove when the node is
-    promoted, or NOBODY. The operation succeeds with the new node's id once it is committed as a learner.
+    promoted, or NOBODY. The operation succeeds with the node's id once it is committed at that address.
     """
     voters = admission.group.core.membership.voters
     if replaces != NOBODY and replaces not in voters:
         failed = Failed(f"node {replaces} is not a voter and can't be replaced")
         return lambda: failed
-    committed = admission.group.core.committed_membership
-    invite = Invite(
-        own.peer_host,
-        own.peer_port,
-        replaces,
-        is_learner,
-        cluster_id=admission.cluster_id,
-        member_ids=tuple(sorted(committed.member_ids)),
-        newest_id=committed.newest_id,
-    )
-    question = msgspec.msgpack.encode(invite)
-    addition = _Addition(admission)
-    admission.links.send_question((host, peer_port), INVITE, question, addition.on_answer)
+    question = msgspec.msgpack.encode(Invite(own.peer_host, own.peer_port))
+    addition = _Addition(admission, moves, Invitation(replaces, is_learner))
+    admission.links.send_question(address, INVITE, question, addition.on_answer)
     if is_learner:
         return addition.poll
     staging: Operation | None = None
@@ -212,40 +203,47 @@ class _Change:
 class _Addition:
     """An invited node, until it is a member."""
 
-    def __init__(self, admission: Admission) -> None:
+    def __init__(self, admission: Admission, moves: Moves, invitation: Invitation) -> None:
         self._admission = admission
-        self._nonce = b""
-        self._outcome: Succeeded | Failed | None = None
+        self._moves = moves
+        self._invitation = invitation
+        self._answer: InviteAccepted | AlreadyMember | Failed | None = None
 
     def on_answer(self, payload: bytes | str) -> None:
         """Handle the node's answer, or the reason why there is none."""
         if isinstance(payload, str):
-            self._outcome = Failed(f"{NO_NEWCOMER}: {payload}")
+            self._answer = Failed(f"{NO_NEWCOMER}: {payload}")
             return
         try:
             answer: InviteAccepted | AlreadyMember = decode_struct(InviteAccepted | AlreadyMember, payload)
         except ProtocolError as error:
-            self._outcome = Failed(str(error))
+            self._answer = Failed(str(error))
             return
         if isinstance(answer, InviteAccepted):
-            self._nonce = answer.nonce
-            self._admission.forget_answer(answer.nonce)
+            self._answer = answer
+            self._admission.expect(answer.nonce, self._invitation)
         elif answer.cluster_id != self._admission.cluster_id:
-            self._outcome = Failed("the node at this address is a member of another cluster")
+            self._answer = Failed("the node at this address is a member of another cluster")
         elif answer.node_id not in self._admission.group.core.membership.member_ids:
-            self._outcome = Failed(
+            self._answer = Failed(
                 f"the node at this address has not noticed its removal as node {answer.node_id} yet",
                 is_temporary=True,
             )
         else:
-            self._outcome = Succeeded(answer.node_id)
+            self._answer = answer
+            self._moves.approve(answer.node_id, answer.address)
 
     def poll(self) -> Outcome | None:
-        """Return the result, or None while the node is not a member yet."""
-        if self._outcome is not None or not self._nonce:
-            return self._outcome
-        node_id = id_of(self._nonce, self._admission.group.core.committed_membership)
+        """Return the result, or None while the node is not a member at its address yet."""
+        answer = self._answer
+        committed = self._admission.group.core.committed_membership
+        if isinstance(answer, AlreadyMember):
+            member = decode_address(answer.node_id, committed.address_of(answer.node_id))
+            is_recorded = member is not None and (member.peer_host, member.peer_port) == answer.address
+            return Succeeded(answer.node_id) if is_recorded else None
+        if not isinstance(answer, InviteAccepted):
+            return answer
+        node_id = id_of(answer.nonce, committed)
         if node_id != NOBODY:
             return Succeeded(node_id)
-        answer = self._admission.last_answer(self._nonce)
-        return Failed(answer.reason) if isinstance(answer, Rejected) else None
+        return Failed(self._invitation.rejection) if self._invitation.rejection else None

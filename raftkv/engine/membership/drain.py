@@ -162,7 +162,7 @@ class Drain:
     def _why_no_grant_is_needed(self, now_ns: int) -> str:
         """Return why waiting would protect no majority. Return "" if this node needs a grant."""
         core = self._group.core
-        if self._admission.is_removed or core.has_lost_state or self._node_id not in self._voting_ids():
+        if self._node_id not in self._voting_ids():
             return "it has no vote"
         if len(core.membership.voter_ids) < 3:
             return "a group of fewer than three voters can never spare one"

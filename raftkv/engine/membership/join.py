@@ -100,7 +100,6 @@ class Joining:
             port=own.port,
             peer_host=own.peer_host,
             peer_port=own.peer_port,
-            is_learner=config.listed is None,
             cluster_version=newest_cluster_version(),
             was_member=was_member,
             committed=committed,
@@ -110,16 +109,13 @@ class Joining:
         self._wait_log = wait_log
         self._on_invited = on_invited
         self._pause_seconds = _PAUSE_SECONDS[0]
-        transport.answer_questions(INVITE, self.answer_invitation)
+        transport.answer_questions(INVITE, self._answer_invitation)
         transport.answer_questions(DIRECTORY, lambda _question: nonce)
 
-    def answer_invitation(self, question: bytes) -> bytes:
-        """Accept an invitation, and ask for the role that it names from now on. Raises ProtocolError."""
+    def _answer_invitation(self, question: bytes) -> bytes:
+        """Accept an invitation, and ask the inviting member from now on. Raises ProtocolError."""
         invite = decode_struct(Invite, question)
         check_addresses((invite.host, invite.peer_port))
-        self._join.replaces = invite.replaces
-        self._join.is_learner = invite.is_learner
-        self._join.was_member = False
         self._on_invited((invite.host, invite.peer_port))
         return msgspec.msgpack.encode(InviteAccepted(self._join.nonce))
 
@@ -131,7 +127,7 @@ class Joining:
         entry `committed`.
         """
         self._join.cluster_id = cluster_id
-        reason = "no member is known; set `members`"
+        reason = "it asks no member until an operator adds it"
         level = logging.INFO
         for address in self._random.sample(contacts, len(contacts)):
             try:
@@ -147,7 +143,6 @@ class Joining:
                 if answer.diverged_from != NOBODY and self._join.committed is not None:
                     raise HistoryDiverged(answer.diverged_from, self._join.committed.index)
                 level = logging.WARNING
-                self._join.replaces = NOBODY  # the invitation has failed
             break
         self._wait_log.note(f"waiting for admission to cluster {cluster_id.hex()}: {reason}", level)
         await asyncio.sleep(self._pause_seconds * self._random.uniform(0.5, 1.0))

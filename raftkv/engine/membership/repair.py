@@ -2,8 +2,10 @@
 
 A node with a damaged log, or on an old copy of its directory, may have forgotten votes and entries. It must
 never vote under its old id again. So it asks the leader for a new one, as an empty node does
-(`admission`). A removed node does the same, but only when it is invited. The rules:
+(`admission`). A removed node does the same. The rules:
 
+* Unless an operator adds it, the node only replaces a silent member that has its address. So a removal holds,
+  and a node whose old volume returns takes the place of the id that ran without the volume.
 * The node changes no data until a leader has committed the admission. The other voters have then shown that
   they are a majority with all committed entries. Until then, this directory may be the best copy.
 * It joins only its own cluster, and does not answer the questions of a bootstrap.
@@ -44,7 +46,12 @@ _DAY_MS: Final = 24 * 3600 * 1000
 
 
 def may_repair(config: EngineConfig, salvage: Salvage) -> bool:
-    """True if `auto_repair` is set, and the node may have a cluster with other nodes to ask."""
+    """True if `auto_repair` is set, and the node may have a cluster with other nodes to ask.
+
+    Also True for a removed node, because an operator can add it again.
+    """
+    if salvage.is_removed:
+        return True
     has_no_cluster = salvage.identity is not None and salvage.identity.cluster_id is None
     return config.auto_repair and not has_no_cluster and bool(_contacts_of(config, salvage))
 
@@ -58,6 +65,8 @@ def repairs_after(damage: str, path: Path, salvage: Salvage, now_ms: int) -> lis
         raise DataDirRefused(path, salvage.diverged)
     # A clock that was ahead must not block repairs for years.
     recent_ms = [time_ms for time_ms in salvage.repairs_ms if abs(now_ms - time_ms) < _DAY_MS]
+    if salvage.is_removed:  # which says nothing about the disk
+        return recent_ms
     if len(recent_ms) >= _REPAIRS_MAX:
         raise DataDirRefused(
             path,
@@ -95,9 +104,9 @@ class Rejoining:
         self._path = path
         #: Empty if the identity is unreadable. The old files are never deleted then.
         self._cluster_id = (salvage.identity and salvage.identity.cluster_id) or b""
-        self._contacts = _contacts_of(config, salvage)
+        self._contacts = _contacts_of(config, salvage) if config.auto_repair else set()
         self._nonce = random.randbytes(NONCE_BYTES)
-        self.joining = Joining(
+        self._joining = Joining(
             config,
             transport,
             nonce=self._nonce,
@@ -117,7 +126,7 @@ class Rejoining:
         admitted = None
         try:
             while admitted is None:
-                admitted = await self.joining.attempt(self._cluster_id, sorted(self._contacts))
+                admitted = await self._joining.attempt(self._cluster_id, sorted(self._contacts))
         except HistoryDiverged as divergence:
             save_divergence(self._path, str(divergence))
             raise DataDirRefused(self._path, str(divergence)) from None

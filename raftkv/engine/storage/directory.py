@@ -13,6 +13,7 @@
     snapshots/  snapshots that this process made (`state.snapshots`)
     COMMITTED   JSON: an entry that is known to be committed; never synced
     LOST        exists once the node is known to have lost what it acknowledged; says why (`raft.lost_state`)
+    REMOVED     the same, once the node is known to have been removed from its cluster
     DIVERGED    the same, once the other nodes are known to have lost entries that this one has
     RESERVE     disk space that is reserved for a start or a flush on a full disk
     REPAIRS     JSON: when the node has lately repaired itself (`membership.repair`)
@@ -82,13 +83,14 @@ _RESERVE_DISK_SHARE = 8
 _COMMITTED = "COMMITTED"
 _MEMBERS = "MEMBERS"
 _LOST = "LOST"
+_REMOVED = "REMOVED"
 _DIVERGED = "DIVERGED"
 REPAIRS = "REPAIRS"
 TRAFFIC = "TRAFFIC"
 #: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
 _DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
 #: These and the state directories belong to one node id. They are set aside when the node gets another.
-_OF_ONE_ID = _DATA | {"IDENTITY", _COMMITTED, _MEMBERS, _LOST, _DIVERGED, TRAFFIC}
+_OF_ONE_ID = _DATA | {"IDENTITY", _COMMITTED, _MEMBERS, _LOST, _REMOVED, _DIVERGED, TRAFFIC}
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +100,7 @@ class Identity:
     #: Until there is a `cluster_id`: the id in `members`, or NO_ID if the node is not listed.
     node_id: int
     #: (node id, "host:peer port") of the initial members, by id, or of the members when this node joined.
-    #: This node's own address is that of its last start.
+    #: This node's own address stays the same when the node moves.
     members: tuple[tuple[int, str], ...]
     #: Random bytes, drawn when the directory was made. They change if it is emptied and made again.
     nonce: bytes
@@ -133,6 +135,7 @@ class Salvage:
     membership: bytes
     committed: EntryId | None
     diverged: str
+    is_removed: bool
     #: The times in REPAIRS, in milliseconds since 1970.
     repairs_ms: list[int]
 
@@ -170,9 +173,9 @@ class DataDir:
             #: The cluster version that FORMAT names.
             self._cluster_version = read_format(path)
             self._pointer = read_pointer(path)
-            #: What `note_committed`, `mark_lost` and `mark_diverged` stored before this start.
+            #: What `note_committed`, `mark_lost` or `mark_removed`, and `mark_diverged` have stored.
             self.committed = _read_committed(path)
-            self.lost = _read_mark(path / _LOST)
+            self.lost = _read_mark(path / _REMOVED) or _read_mark(path / _LOST)
             self.diverged = _read_mark(path / _DIVERGED)
             #: What `save_members` and `save_login_rows` have stored. The members are None if the file
             #: is missing or damaged.
@@ -266,6 +269,7 @@ class DataDir:
         self._save(replace(known, members=members, agreed=(), cluster_id=cluster_id))
         with disk_failures(f"removing the marks in {self.path}"):
             remove_tree(self.path / _LOST)
+            remove_tree(self.path / _REMOVED)
             remove_tree(self.path / _DIVERGED)
             sync_directory(self.path)
 
@@ -319,6 +323,10 @@ class DataDir:
     def mark_lost(self, reason: str) -> None:
         """Durably note that the node must never vote again. Raises StorageFailure."""
         _write_mark(self.path / _LOST, reason)
+
+    def mark_removed(self, reason: str) -> None:
+        """Durably note that the node's id is no longer a member. Raises StorageFailure."""
+        _write_mark(self.path / _REMOVED, reason)
 
     def mark_diverged(self, reason: str) -> None:
         """Durably note that the node must not start again in its cluster. Raises StorageFailure."""
@@ -403,6 +411,7 @@ def read_salvage(path: Path) -> Salvage:
             membership=b"" if members is None else members.membership,
             committed=_read_committed(path),
             diverged=_read_mark(path / _DIVERGED),
+            is_removed=bool(_read_mark(path / _REMOVED)),
             repairs_ms=repairs_ms,
         )
 

@@ -62,7 +62,7 @@ HOST_BYTES_MAX: Final = 255
 #: The kinds of questions. An empty node asks the listed nodes whether they have a cluster
 #: (`membership.bootstrap`).
 BOOTSTRAP: Final = 1
-#: A node asks to join, is invited, or reports its new address (`membership.admission`).
+#: A node asks to join, or is invited (`membership.admission`). A member reports its address (`moves`).
 ADMISSION: Final = 2
 INVITE: Final = 3
 MOVED: Final = 4
@@ -115,10 +115,6 @@ class RefusalCode(IntEnum):
 
     #: No further meaning. Unknown codes of later releases are read as this one.
     OTHER = 0
-    #: The listener doesn't know the dialer as a member, or not yet.
-    NO_MEMBER = 1
-    #: The dialer was removed from the cluster. Its id will never be accepted again.
-    REMOVED = 2
     #: The node that asks has reached its own process. Only sent in reply to a QUESTION.
     ITSELF = 3
     #: Another process with the dialer's id is answering (`duplicates`).
@@ -175,6 +171,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     dialed: Address | None = None
     #: True if the dialer was rejected as a duplicate, and only asks whether it still is one.
     is_probe: bool = False
+    #: True if the dialer became a member at another address. It may be a clone (`membership.peers`).
+    has_moved: bool = False
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):
@@ -199,7 +197,7 @@ class PeerRefusal(msgspec.Struct, frozen=True, array_like=True):
 
 
 #: Returns why a node of this cluster is refused, None if it is accepted.
-CheckPeer = Callable[[int], PeerRefusal | None]
+CheckPeer = Callable[[Hello], PeerRefusal | None]
 
 #: Encodes any of the classes above.
 encode_struct: Final = msgspec.msgpack.encode
@@ -377,7 +375,7 @@ def reason_to_refuse(hello: Hello, own: Endpoint, check_peer: CheckPeer) -> Peer
     elif sender.node_id == own.node_id:
         reason = f"another node with the id {own.node_id} is running"
     else:
-        return check_peer(sender.node_id)
+        return check_peer(hello)
     return PeerRefusal(reason)
 
 

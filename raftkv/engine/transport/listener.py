@@ -84,9 +84,6 @@ class Callbacks:
     #: (node id, address): an accepted node listens at an address that `peers` doesn't have. May call
     #: `set_peers`.
     on_peer_address: Callable[[int, Address], None]
-    #: (node id, code, reason): a peer has refused a connection from this node. The code REMOVED means that
-    #: this node was removed from the cluster. Without cluster_secret, any program can claim that.
-    on_refused: Callable[[int, RefusalCode, str], None]
 
 
 #: The reason for refusing a call before the application has asked for calls.
@@ -259,11 +256,12 @@ class Listener:
 
     def close_unauthorized(self) -> None:
         """Close connections whose node, secret or use of TLS is no longer accepted."""
-        for (node_id, _), connection in list(self._identified.items()):
-            refusal = self.duplicates.isolation or self.started.check_peer(node_id)
+        for connection in list(self._identified.values()):
+            assert connection.hello is not None, "an identified connection has a HELLO"
+            refusal = self.duplicates.isolation or self.started.check_peer(connection.hello)
             if refusal is not None:  # the node gets the reason if it dials again
                 self.reject(connection, refusal.reason)
-            elif connection.hello is not None:
+            else:
                 self._close_if_outdated(connection, connection.hello)
         for connection, question in list(self._callers.items()):
             self._close_if_outdated(connection, question)

@@ -149,6 +149,7 @@ class Transport:
         self._listener = Listener(self._run_id, self._context, self._on_hello, self._keep_only)
         self._duplicates = self._listener.duplicates
         self._announced: Address | None = None
+        self._has_moved = False
         #: The connections to `_peers`, by node id. Empty before `start`.
         self._linked: dict[int, Peer] = {}
         #: Links with messages that were sent since the last `flush`. No set: its order differs between runs.
@@ -186,11 +187,13 @@ class Transport:
         """Like `rpc.call`, with this node's secrets. The other node may belong to another cluster."""
         await call_within(self._context, address, protocol)
 
-    def start(self, cluster_id: bytes, announced: Address, callbacks: Callbacks) -> None:
+    def start(
+        self, cluster_id: bytes, announced: Address, callbacks: Callbacks, *, has_moved: bool = False
+    ) -> None:
         """Connect to the peers and accept their connections. Call this once, after `listen`.
 
         Only nodes with the same `cluster_id` are accepted. The peers are told to dial this node at
-        `announced`.
+        `announced`. See `Hello` for `has_moved`.
         """
         assert self._listener.own is None, "the transport was started twice"
         self._listener.own = Endpoint(
@@ -205,6 +208,7 @@ class Transport:
         )
         self._listener.callbacks = callbacks
         self._announced = announced
+        self._has_moved = has_moved
         self.set_peers(self._peers)
 
     def set_peers(self, peers: Mapping[int, Address]) -> None:
@@ -229,7 +233,8 @@ class Transport:
         for node_id, address in self._peers.items():
             if node_id not in self._linked:
                 hellos = [
-                    Hello(channel, own, node_id, self._announced, dialed=address) for channel in _OWN_CHANNELS
+                    Hello(channel, own, node_id, self._announced, dialed=address, has_moved=self._has_moved)
+                    for channel in _OWN_CHANNELS
                 ]
                 on_refusal = partial(self._on_refusal, node_id)
                 urgent = Link(hellos[0], address, self._context, on_refusal, duplicates=self._duplicates)
@@ -428,4 +433,3 @@ class Transport:
             for peer in self._linked.values():
                 for link in peer.links:
                     link.redial(isolation.reason)
-        self._listener.started.on_refused(node_id, refusal.code, refusal.reason)

@@ -161,8 +161,6 @@ class CoreServer:
         self.callbacks.used_keys.on_tick(self.engine.links)
         self._tick_features()
         self.clients.on_tick()
-        if self.engine.admission.is_removed:  # checked last, so that RAFT REMOVE has had its reply
-            self.clients.context.on_removed()
 
     def _tick_features(self) -> None:
         """Run the periodic work of the features, before waiting clients poll. `Server` overrides this."""

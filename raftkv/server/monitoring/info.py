@@ -329,10 +329,9 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_node_id", status.node_id
     if number := report.node.keyspace.shard_number:
         yield "raft_shard", number
-    state = "removed" if status.is_removed else "damaged" if health.damage else "up"
-    yield "raft_state", "lost" if raft.has_lost_state else state
+    yield "raft_state", "damaged" if health.damage else "up"
     yield "raft_role", role_name(raft.role)
-    yield "raft_is_voting", "yes" if status.myself.is_voter and not raft.has_lost_state else "no"
+    yield "raft_is_voting", "yes" if status.myself.is_voter else "no"
     yield "raft_leader_id", -1 if raft.leader_id == NOBODY else raft.leader_id
     yield "raft_current_term", raft.current_term
     yield "raft_num_nodes", len(status.members)

@@ -119,11 +119,6 @@ METRICS: Final = {
         Metric("raftkv_cluster_version", "gauge", "The current cluster version.",
                lambda s: s.status.cluster_version),
         Metric(
-            "raftkv_state_lost", "gauge",
-            "1 if this node has lost writes that it acknowledged, and must be replaced.",
-            lambda s: s.raft.has_lost_state,
-        ),
-        Metric(
             "raftkv_state_damaged", "gauge",
             "1 if the state of this node is damaged, until a snapshot has replaced it.",
             lambda s: bool(s.health.damage),

@@ -68,14 +68,11 @@ class NodeReport(Struct):
     quorums: list[tuple[int, ...]]
     #: The members that have a grant to stop.
     drained_ids: list[int]
-    is_removed: bool
     #: This field and the next two are copied from `NodeStatus`, which explains them.
     cluster_version: int
     cluster_version_held_back_by: str
     time_lead_ms: int
 
-    #: True if the node has lost log entries or votes, and therefore does not vote.
-    has_lost_state: bool
     #: Why the node's state is damaged, or "". This field and the next four come from `HealthStatus`.
     damage: str
     disk: str

@@ -37,7 +37,7 @@ _BACKUP_LAG_MS_MAX: Final = 60_000
 _REPEATED: Final = (
     *("role", "term", "commit_index", "applied_index", "last_index", "pid", "release", "is_open"),
     *("plain_links", "disk", "disk_free_bytes", "keys_count", "data_bytes", "memory_bytes", "clients_count"),
-    *("has_lost_state", "is_commit_stalled"),
+    "is_commit_stalled",
 )
 
 
@@ -76,7 +76,6 @@ class NodeSummary:
     commit_index: int | None = None
     applied_index: int | None = None
     last_index: int | None = None
-    has_lost_state: bool = False
     is_commit_stalled: bool = False
     disk: str | None = None
     disk_free_bytes: int | None = None
@@ -116,7 +115,7 @@ class GroupStatus:
     term: int | None = None
     leader: int | None = None
     voters: list[int] = field(default_factory=list)
-    #: Number of voters that answer, and have not lost their state.
+    #: Number of voters that answer.
     answering_count: int = 0
     cluster_version: int | None = None
     cluster_version_held_back_by: str = ""
@@ -150,7 +149,7 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     nodes = [_summary_of(members[each], reports.get(each), newest, refusals) for each in sorted(members)]
 
     voters = sorted({node_id for quorum in newest.quorums for node_id in quorum})
-    answering = {node.id for node in nodes if node.reachable and not node.has_lost_state}
+    answering = {node.id for node in nodes if node.reachable}
     answering_count = len(answering.intersection(voters))
     count = f"{answering_count} of {len(voters)} {'voter' if len(voters) == 1 else 'voters'}"
     count += " answers" if answering_count == 1 else " answer"
@@ -205,10 +204,9 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
 def _authority(report: NodeReport) -> tuple[int, ...]:
     """Return a sort key for choosing the node report with the most reliable view of the Raft group.
 
-    The leader of the newest term ranks highest. Removed nodes and nodes that lost their state rank lowest.
+    The leader of the newest term ranks highest.
     """
     return (
-        not (report.has_lost_state or (report.is_removed and report.role != "leader")),
         report.term,
         report.role == "leader",
         report.leader_id is not None,
@@ -222,7 +220,7 @@ def _authority(report: NodeReport) -> tuple[int, ...]:
 def _obstacle(newest: NodeReport, nodes: list[NodeSummary]) -> str:
     """Return why a group serves nothing although a majority of it runs. Return "" if it serves."""
     leader = next((node for node in nodes if node.id == newest.leader_id), None)
-    voting = [node for node in nodes if node.suffrage in ("voter", "outgoing") and not node.has_lost_state]
+    voting = [node for node in nodes if node.suffrage in ("voter", "outgoing")]
     if all(node.damage for node in voting if node.reachable):
         return "no voter with a sound state answers"
     if leader is None or leader.role not in ("leader", None):
@@ -253,7 +251,7 @@ def _survivable_failures(newest: NodeReport, nodes: list[NodeSummary]) -> int:
     storing = [
         node
         for node in nodes
-        if node.reachable and not (node.has_lost_state or node.is_cut_off or node.is_commit_stalled)
+        if node.reachable and not (node.is_cut_off or node.is_commit_stalled)
         if node.disk not in ("short", "stalled")
     ]
     sound_count = sum(
@@ -311,8 +309,6 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
         return [("removed", "is not a member")]
     if not node.reachable:
         return [("unreachable", "does not answer")]
-    if node.has_lost_state:
-        return [("STATE LOST", "has lost acknowledged writes, does not vote, and must be replaced")]
     faults = []
     if node.damage:
         text = f"is damaged, and serves nothing until a sound leader has healed it: {node.damage}"
@@ -352,7 +348,7 @@ def _list_notes(reports: Mapping[int, NodeReport], voters: list[int]) -> list[st
     lacking = {
         node_id: unlisted
         for node_id, report in reports.items()
-        if not report.is_removed and (unlisted := set(report.unlisted_voters).intersection(voters))
+        if (unlisted := set(report.unlisted_voters).intersection(voters))
     }
     if not lacking:
         return []

@@ -61,7 +61,7 @@ def test_dead_hanging_and_removed_nodes_are_skipped(
 
     output_of(f"member remove {removed.node_id} -u 127.0.0.1:{dead} -u 127.0.0.1:{leader.port}", tmp_path)
     cluster.wait_for(
-        lambda: "no longer serves clients" in removed.log_text(), "the node knows of its removal"
+        lambda: "add it as a member again" in removed.log_text(), "the node knows of its removal"
     )
     with socket.create_server(("127.0.0.1", 0)) as hanging:
         ports = dead, hanging.getsockname()[1], removed.port, leader.sentinel_port
@@ -69,9 +69,10 @@ def test_dead_hanging_and_removed_nodes_are_skipped(
         for line in ("export out.rdb", "backup archive"):
             output_of(line, tmp_path, RAFTKV_NODE=nodes)
     assert raftkv("drain", cwd=tmp_path, RAFTKV_NODE=nodes).returncode == 2
-    assert chosen(dead, removed.port) == removed.port
+    with pytest.raises(CliFailure, match="it was removed from the cluster"):
+        chosen(dead, removed.port)
     with pytest.raises(CliFailure, match="different shards or clusters"):
-        chosen(removed.port, mended.nodes[0].port, needs_one_group=True)
+        chosen(leader.port, mended.nodes[0].port, needs_one_group=True)
 
 
 def test_each_reason_is_given_if_no_node_answers() -> None:

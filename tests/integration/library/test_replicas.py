@@ -69,6 +69,7 @@ async def test_a_new_replica_gets_a_snapshot(tmp_path: Path, caplog: pytest.LogC
         while leader._engine.group.core._state.log.first_index < 10:
             total = await leader.apply(Bank.deposit, "ann", 1)
         newcomer = await cluster.start(4)
+        await leader.add(cluster.addresses[3])
         assert await anext(newcomer.watch(Bank.balance, "ann")) == total
     assert "snapshot" in caplog.text
 
@@ -88,8 +89,7 @@ async def test_members_change_at_any_replica(tmp_path: Path) -> None:
         with pytest.raises(Refusal, match="9 is not a member"):
             await follower.remove(9)
         await follower.remove(removed := leader.id)
-        with pytest.raises(Stopped, match="removed"):
-            await leader.lead(lambda _term: asyncio.Event().wait())
+        await until(lambda: leader.id is None)
         await cluster.stop(removed, 4)
         fourth = await cluster.start(4)
         assert (await fourth.read(Bank.balance, "ann"), fourth.id, len(fourth.members)) == (5, 4, 3)
@@ -104,6 +104,7 @@ async def test_a_replica_warns_if_its_list_lacks_a_voter(
         for members, is_told in [([], False), ([], True), ([first, second], False)]:
             caplog.clear()
             async with Replica(Bank, tmp_path / "1", address=first, members=members) as initial_member:
+                await initial_member.add(second)
                 async for event in initial_member.events(MembersChanged):
                     if [each.suffrage for each in event.members] == ["voter", "voter"]:
                         break
@@ -229,12 +230,15 @@ def test_threads_and_forked_workers_call_a_replica_in_its_own_process(tmp_path: 
 @on_a_loop
 async def test_a_client_leaves_a_frozen_replica_even_if_its_calls_are_cancelled(tmp_path: Path) -> None:
     async with three_replicas(tmp_path) as cluster:
-        await cluster.leader_first()
+        leader, *_ = await cluster.leader_first()
         path = tmp_path / "node.toml"
         first, _, _, fourth, _ = cluster.addresses
         path.write_text(f'directory = "{tmp_path}/4"\naddress = "{fourth}"\nmembers = ["{first}"]')
         with subprocess.Popen([*SERVE, path], cwd=ROOT) as process:
             try:
+                while len(leader.members) < 4:
+                    with suppress(Refusal):  # until the process listens
+                        await leader.add(fourth, learner=True)
                 async with Client(Bank, fourth, leader_wait_ms=60_000) as client:
                     await client.apply(Bank.deposit, "ann", 1)
                     client._addresses.insert(0, address_of(first))

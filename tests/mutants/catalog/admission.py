@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 
 import msgspec
@@ -10,11 +9,14 @@ import msgspec
 from raftkv.engine.membership import bootstrap, bootstrap_protocol
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.membership.bootstrap_protocol import Enter, Form
+from raftkv.engine.membership.moves import Moves
+from raftkv.engine.membership.peers import Peers
 from raftkv.engine.storage.directory import DataDir
-from tests.mutants.mutant import Mutant, replaced, returning, wrapped
+from tests.mutants.mutant import Mutant, edited, replaced, returning, wrapped
 
-_TESTS = "simulation/test_members.py"
+_TESTS = "simulation/nodes/test_admission.py"
 _FAILURE = "AssertionError: .*has entered a cluster"
+_CLONE = "AssertionError: a clone is accepted"
 
 MUTANTS = (
     Mutant(
@@ -43,7 +45,7 @@ MUTANTS = (
     ),
     Mutant(
         "member_that_answers_is_replaced",
-        returning(Admission, "_is_running", False),
+        returning(Peers, "is_running", False),
         killed_by=f"{_TESTS}::test_a_second_process_does_not_replace_a_running_member",
         failure=_FAILURE,
     ),
@@ -52,7 +54,9 @@ MUTANTS = (
         replaced(
             Admission,
             "_probe",
-            lambda admission, holder, _nonce: "which runs" if admission._is_running(holder.node_id) else "",
+            lambda admission, holder, _nonce: (
+                "which runs" if admission._peers.is_running(holder.node_id) else ""
+            ),
         ),
         killed_by=f"{_TESTS}::test_a_replacement_waits_until_its_name_resolves_to_it",
         failure=_FAILURE,
@@ -61,7 +65,7 @@ MUTANTS = (
         "answer_from_another_address_counts",
         returning(bootstrap, "_is_from_elsewhere", False),
         killed_by=f"{_TESTS}::test_stale_names_do_not_lead_a_node_into_another_cluster",
-        failure=_FAILURE,
+        failure="AssertionError: x has heard of the wrong cluster",
     ),
     Mutant(
         "dial_for_another_address_counts",
@@ -73,13 +77,55 @@ MUTANTS = (
             ),
         ),
         killed_by=f"{_TESTS}::test_stale_names_do_not_lead_a_node_into_another_cluster",
+        failure="AssertionError: x has heard of the wrong cluster",
+    ),
+    Mutant(
+        "peer_may_announce_any_address",
+        edited(Peers.check_peer, "hello.address is None", "True"),
+        killed_by=f"{_TESTS}::test_clones_do_not_replace_their_stopped_originals",
+        failure=_CLONE,
+    ),
+    Mutant(
+        "leader_records_any_address",
+        edited(Moves._accept, "not is_approved", "False"),
+        killed_by=f"{_TESTS}::test_a_member_moves_once_an_operator_adds_its_address",
+        failure=_CLONE,
+    ),
+    Mutant(
+        "clone_of_a_newer_member_is_accepted",
+        edited(Peers.check_peer, "not hello.has_moved", "True"),
+        killed_by=f"{_TESTS}::test_a_follower_that_missed_all_changes_accepts_the_new_members_but_no_clone",
+        failure=_CLONE,
+    ),
+    Mutant(
+        "unknown_member_is_accepted_beside_a_leader",
+        edited(Peers.check_peer, ">= _LEADERLESS_SECONDS", ">= 0"),
+        killed_by=f"{_TESTS}::test_a_node_that_clones_have_admitted_is_refused",
+        failure=_CLONE,
+    ),
+    Mutant(
+        "missed_move_is_not_learned",
+        returning(Peers, "note_members", None),
+        killed_by="unit/engine/membership/test_moves.py::test_a_follower_that_missed_the_move_of_its_leader_catches_up",
+        failure="AssertionError: the follower refuses its leader",
+    ),
+    Mutant(
+        "unlisted_node_is_admitted",
+        edited(Admission._answer, "each.peer_address != newcomer.peer_address", "False"),
+        killed_by=f"{_TESTS}::test_only_the_list_of_the_leader_admits_a_node",
         failure=_FAILURE,
     ),
     Mutant(
-        "copy_is_taken_for_a_move",
-        replaced(bootstrap, "_runs_at_former_address", lambda *_: asyncio.sleep(0, result=False)),
-        killed_by=f"{_TESTS}::test_a_copy_of_a_running_member_does_not_start",
+        "dial_counts_as_an_invitation",
+        edited(bootstrap.Survey._on_hello, "self.has_news.set()", "self.start_asking(hello.address)"),
+        killed_by=f"{_TESTS}::test_a_new_cluster_at_a_reused_address_waits",
         failure=_FAILURE,
+    ),
+    Mutant(
+        "lost_state_is_forgotten_at_a_restart",
+        returning(DataDir, "mark_lost", None),
+        killed_by=f"{_TESTS}::test_without_auto_repair_an_old_copy_exits_and_never_votes_again",
+        failure="AssertionError: the node on the old copy votes",
     ),
     Mutant(
         "one_of_two_clusters_is_joined",

@@ -13,7 +13,7 @@ from raftkv.engine.health.lost_state import LostStateDetector
 from raftkv.engine.health.progress import CommitStallDetector, SlowDiskDetector, StarvationDetector
 from raftkv.raft import lost_state
 from tests.mutants.mutant import Mutant, edited, replaced, returning
-from tests.support.driven.links import Directory, Links
+from tests.support.driven.links import Links
 
 _PROGRESS = "unit/engine/health/test_progress.py"
 _LEADERSHIP = "unit/engine/health/test_leadership.py"
@@ -102,12 +102,6 @@ MUTANTS = (
         "stalled_leader_always_steps_down",
         returning(CommitStallDetector, "could_others_commit", True),
         killed_by=f"{_PROGRESS}::test_a_stalled_leader_that_no_other_can_replace_serves_reads_and_reports_the_stall",
-    ),
-    Mutant(
-        "lost_state_is_forgotten_at_a_restart",
-        returning(Directory, "mark_lost", None),
-        killed_by=f"{_LOST_STATE}::test_old_copy_never_votes_again",
-        failure="AssertionError: the node on the old copy votes",
     ),
     Mutant(
         "old_copy_ignores_the_term_start",

@@ -97,18 +97,6 @@ MUTANTS = (
         failure="AssertionError: a removed replica is back",
     ),
     Mutant(
-        "invitation_removes_a_working_member",
-        edited(Admission.on_invited, "(hears_leader or ", "("),
-        killed_by=f"{_TESTS}::test_an_invitation_does_not_remove_a_working_member",
-        failure="AssertionError: a member leaves",
-    ),
-    Mutant(
-        "invitation_from_another_cluster_counts",
-        edited(Admission.on_invited, "invite.cluster_id", "self.cluster_id"),
-        killed_by=f"{_TESTS}::test_an_invitation_from_another_cluster_removes_no_member",
-        failure="AssertionError: a member leaves",
-    ),
-    Mutant(
         "fourth_repair_in_a_day_is_allowed",
         replaced(repair, "_REPAIRS_MAX", 4),
         killed_by=f"{_TESTS}::test_a_fourth_repair_in_a_day_is_refused",

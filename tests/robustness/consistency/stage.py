@@ -221,9 +221,7 @@ class _LocalFaults(Faults):
         self._begin(f"replace {role}", [victim])
         (port,) = await self._relay.open([self._cluster.newest_id + 1])
         target = self._source.choice([node for node in self._cluster.awake() if node is not victim])
-        newcomer = await asyncio.to_thread(
-            self._cluster.join, target, is_listed=False, announce_peer_port=port
-        )
+        newcomer = await asyncio.to_thread(self._cluster.start_newcomer, target, announce_peer_port=port)
         self._relay.targets[newcomer.node_id] = newcomer.peer_port
         command = ("RAFT", "REPLACE", old_id, "127.0.0.1", newcomer.port, "PEERPORT", port)
 
@@ -238,8 +236,11 @@ class _LocalFaults(Faults):
 
         await asyncio.to_thread(self._cluster.wait_for, is_accepted, "the leader accepts the replacement")
         await self._wait_until_taken_in(newcomer, int(old_id))
-        await self._terminate(victim)
+        await asyncio.to_thread(
+            victim.kill
+        )  # it restarts after its removal, so it may not handle SIGTERM yet
         self._cluster.nodes.remove(victim)
+        self._cluster.update_lists()
         await self._wait_until_all_vote()
         self._recorder.end_fault()
 

@@ -177,7 +177,7 @@ def record(folder: Path, scratch: Path) -> None:
                 copiers.callback(copier.send_signal, signal.SIGTERM)
             wait_for_objects("snapshots")
             # With a learner, the log gets memberships, and the replies to forwarded writes.
-            learner = cluster.join(node, is_listed=False)
+            learner = cluster.join(node, is_learner=True)
             cluster.wait_until_whole()
             reads += _write(learner, "log")
             learner.kill()

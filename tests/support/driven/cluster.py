@@ -8,7 +8,6 @@ encoded and decoded as on a real connection.
 from __future__ import annotations
 
 import itertools
-import operator
 import random
 from collections import deque
 from collections.abc import Callable
@@ -20,9 +19,12 @@ import pytest
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.engine import Resources
 from raftkv.engine.group.ticker import TICK_NS
+from raftkv.engine.membership.admission import Admitted
+from raftkv.engine.membership.join import admitted_identity
 from raftkv.engine.storage.directory import Identity
+from raftkv.engine.storage.errors import RestartNeeded
 from raftkv.engine.storage.space import Disks, DiskSpace, Room
-from raftkv.engine.transport.handshake import Address
+from raftkv.engine.transport.handshake import URGENT, Address, Endpoint, Hello
 from raftkv.engine.version import newest_cluster_version
 from raftkv.raft.codec import decode
 from raftkv.server.core.config.runtime import ServerSettings
@@ -157,6 +159,8 @@ class Node:
         self.writer.on_begun = self.engine.health._disk.begin
         #: True while the process is stopped (SIGSTOP).
         self.is_stopped = False
+        #: True once the node has lost its id. A real one restarts then, and waits outside the cluster.
+        self.has_left = False
         self.ticks_count = 0
         #: When the timer for the next tick expires.
         self._timer_ns = 0
@@ -164,7 +168,7 @@ class Node:
             self._on_tick,
             next_due_ns=lambda: min(self.engine.tick_due_ns(), self.server.tick_due_ns()),
             set_timer=self._set_timer,
-            run=operator.call,
+            run=self.run,
         )
 
     def _make_server(self, resources: Resources) -> Server:
@@ -174,6 +178,22 @@ class Node:
             backups=NoBackups(),
             shard_links=self.shard_links,
             request_stop=self._note_stop,
+        )
+
+    def run(self, callback: Callable[..., None], *args: object) -> None:
+        """Run a callback of the node. Stop the node for good if it leaves the cluster."""
+        try:
+            callback(*args)
+        except RestartNeeded:
+            if not self.disk.directory.lost:
+                raise
+            self.has_left = self.is_stopped = True
+
+    def accepts(self, sender: Node) -> bool:
+        """True if this node accepts connections from another one."""
+        endpoint = Endpoint(sender.node_id, self.cluster.cluster_id, bytes(8))
+        return (
+            self.engine.peers.check_peer(Hello(URGENT, endpoint, self.node_id, sender.peer_address)) is None
         )
 
     def _note_stop(self) -> None:
@@ -310,9 +330,10 @@ class Cluster:
         self.newcomers[newcomer.address] = newcomer
         return newcomer
 
-    def admit(self, newcomer: Newcomer, node_id: int) -> None:
+    def admit(self, newcomer: Newcomer, admitted: Admitted) -> None:
         """Replace an admitted newcomer by a real node with its new id."""
         del self.newcomers[newcomer.address]
+        node_id = admitted.node_id
         some = next(iter(self.nodes.values()))
         member = replace(newcomer.member, node_id=node_id)
         config = replace(
@@ -325,7 +346,7 @@ class Cluster:
             announce_port=0,
             announce_peer_port=0,
         )
-        identity = Identity(node_id, (), newcomer.nonce, cluster_id=self.cluster_id)
+        identity = admitted_identity(newcomer.nonce, admitted)
         node = self.nodes[node_id] = Node(self, config, identity, self._seed)
         node.clock.ns, node.clock.reference_ns = some.clock.ns, some.clock.reference_ns
 
@@ -381,15 +402,12 @@ class Cluster:
             for to in list(node.links.peers):
                 if node.is_stopped or not self.reaches(sender, to):
                     node.links.hello_said.discard(to)
-                elif to not in node.links.hello_said:
+                elif to not in node.links.hello_said and self.nodes[to].accepts(node):
                     node.links.hello_said.add(to)
                     listener = self.nodes[to]
                     listener.links.client_ports[sender] = node.settings.config.client_ports
-                    refusal = listener.admission.check_peer(sender)
-                    if refusal is not None:
-                        node.admission.on_refused(to, refusal.code, refusal.reason)
-                    elif listener.links.peers.get(sender) != node.peer_address:
-                        listener.admission.on_peer_address(sender, node.peer_address)
+                    if listener.links.peers.get(sender) != node.peer_address:
+                        listener.engine.peers.on_peer_address(sender, node.peer_address)
 
     def answer_at(
         self, address: Address, kind: int, question: bytes, *, sender: int | None = None
@@ -411,7 +429,7 @@ class Cluster:
     def _tell_addresses(self) -> bool:
         leader = self.leader
         if leader is not None:
-            leader.admission.on_tick()
+            leader.engine.moves.on_second()
         if leader is None or leader.admission._address_book.unrecorded():
             return False
         return all(node.core.committed_membership == leader.core.membership for node in self.nodes.values())
@@ -433,11 +451,9 @@ class Cluster:
         for sender, to, data in underway:
             if not self.reaches(sender, to):
                 continue
-            refusal = self.nodes[to].admission.check_peer(sender)
-            if refusal is None:
-                self.nodes[to].engine.on_messages(sender, [decode(data)])
-            else:
-                self.nodes[sender].admission.on_refused(to, refusal.code, refusal.reason)
+            node = self.nodes[to]
+            if node.accepts(self.nodes[sender]):
+                node.run(node.engine.on_messages, sender, [decode(data)])
         published, self.published = self.published, []
         for sender, to, data in published:
             if self.reaches(sender, to):
@@ -540,7 +556,7 @@ class Cluster:
         for node in self.nodes.values():
             node.disk.is_slow = node.loop.loads.is_held = False
             node.rows.is_stalled = node.rows.will_stall = False
-            node.is_stopped = False
+            node.is_stopped = node.has_left
 
 
 def single_node(**settings: Any) -> Node:

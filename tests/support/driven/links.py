@@ -218,6 +218,8 @@ class Directory:
     def mark_lost(self, reason: str) -> None:
         self.lost = reason
 
+    mark_removed = mark_lost
+
     def mark_diverged(self, reason: str) -> None:
         self.diverged = reason
 

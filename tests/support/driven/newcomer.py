@@ -32,7 +32,6 @@ class Newcomer:
         #: The last answer of a member.
         self.answered: Answer | None = None
         self._cluster = cluster
-        self._invite: Invite | None = None
         self._target: Address | None = None
 
     @property
@@ -46,14 +45,14 @@ class Newcomer:
             return self.nonce
         if kind != INVITE:
             return "this kind is not answered"
-        self._invite = invite = decode_struct(Invite, question)
+        invite = decode_struct(Invite, question)
         self._target = (invite.host, invite.peer_port)
         return msgspec.msgpack.encode(InviteAccepted(self.nonce))
 
     def tick(self) -> None:
         """After an invitation, ask a member to be admitted."""
-        invite, target = self._invite, self._target
-        if invite is None or target is None or isinstance(self.answered, Rejected):
+        target = self._target
+        if target is None or isinstance(self.answered, Rejected):
             return
         own = self.member
         join = Join(
@@ -62,8 +61,6 @@ class Newcomer:
             own.port,
             own.peer_host,
             own.peer_port,
-            invite.replaces,
-            invite.is_learner,
             newest_cluster_version(),
         )
         said = self._cluster.answer_at(target, ADMISSION, msgspec.msgpack.encode(join))
@@ -73,4 +70,4 @@ class Newcomer:
         if isinstance(self.answered, Redirect):
             self._target = (self.answered.host, self.answered.peer_port)
         elif isinstance(self.answered, Admitted):
-            self._cluster.admit(self, self.answered.node_id)
+            self._cluster.admit(self, self.answered)

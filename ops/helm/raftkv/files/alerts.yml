@@ -39,12 +39,6 @@ groups:
         annotations:
           summary: "The data of node {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} differs from the others."
 
-      - alert: RaftkvStateLost
-        expr: raftkv_state_lost == 1
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} has lost writes that it acknowledged, and must be replaced."
-
       - alert: RaftkvTimeAhead
         expr: max by (job, shard) (raftkv_time_lead_seconds) > 1
         for: 1m

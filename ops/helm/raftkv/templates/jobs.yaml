@@ -44,7 +44,7 @@ spec:
             {{- include "raftkv.settingsEnv" (list . 1) | trim | nindent 12 }}
 {{- if and .Values.replicas (not .Values.maintenance) }}
 ---
-# Not a hook: with --wait, a hook would wait for ready pods, and the pod of a removed member waits for this job.
+# Not a hook: with --wait, a hook would wait for ready pods, and a new pod waits until this job adds it.
 apiVersion: batch/v1
 kind: Job
 metadata:

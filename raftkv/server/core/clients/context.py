@@ -95,7 +95,6 @@ class ServerContext:
         "executor",
         "group",
         "input_bytes",
-        "is_removed",
         "is_unavailable",
         "long_bytes",
         "monitoring",
@@ -166,7 +165,6 @@ class ServerContext:
         self.stall_end_ns = 0
         #: True once this node has been unable to serve for `leader_wait_ms`, until it serves again.
         self.is_unavailable = False
-        self.is_removed = False
         #: When this node was last able to serve, by the group's `DeadlineClock`.
         self._served_ns = 0
         #: Running total of the memory of EXEC replies and parsed arguments, except those of short chunks.
@@ -328,10 +326,6 @@ class ServerContext:
         group = self.group
         return group.is_serving or (forwards and group.reads.keeps_up and self.other_leader() is not None)
 
-    def on_removed(self) -> None:
-        """Become unavailable at the next tick. A node that was removed would wait for a leader in vain."""
-        self.is_removed = True
-
     def maybe_change_availability(self) -> bool:
         """Check whether the node has been unable to serve for `leader_wait_ms`, and set `is_unavailable`.
 
@@ -342,8 +336,7 @@ class ServerContext:
         now_ns = group.deadline_clock.now_ns
         if group.leader_id != NOBODY and group.is_current and not group.applier.is_stalled:
             self._served_ns = now_ns
-        has_waited = now_ns - self._served_ns > self.config.leader_wait_ms * 1_000_000
-        self.is_unavailable = has_waited or self.is_removed
+        self.is_unavailable = now_ns - self._served_ns > self.config.leader_wait_ms * 1_000_000
         return self.is_unavailable is not was_unavailable
 
     def refusal(self) -> Error:

@@ -272,10 +272,6 @@ class Clients:
         now_ns = self.context.tick_ns
         buffers = ClientBuffers()
         for connection in list(self._connections.values()):
-            if self.context.is_removed and connection.session.sentinel is not None:
-                # Behind a load balancer, only a new connection can lead to a node that knows the leader.
-                connection.hang_up()
-                continue
             if connection.is_slow or self.context.config.idle_timeout_s:
                 connection.check(now_ns)
             state = connection.state

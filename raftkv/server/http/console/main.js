@@ -60,7 +60,7 @@ function showShards({ shard: own, shards = [], moves = [] }) {
 
 function showNodes(view) {
   const rows = view.nodes.map((node) => {
-    const isOut = !node.reachable || node.damage || node.has_lost_state || node.is_cut_off;
+    const isOut = !node.reachable || node.damage || node.is_cut_off;
     return row(
       ["", `${node.id} `, make("small", "", node.id === view.node_id ? "this one" : "")],
       [isOut ? "failed" : node.id === view.leader ? "leader" : "", node.state],

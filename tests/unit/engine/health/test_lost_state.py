@@ -22,25 +22,6 @@ def put_back(cluster: Cluster, node_id: int, disk: DrivenDisk) -> Node:
     return cluster.restart(node_id)
 
 
-def has_a_majority(cluster: Cluster, *, without: int) -> bool:
-    """True if the other two nodes elect a leader when this one is cut off."""
-    cluster.isolate(without)
-    cluster.run(5000)
-    return cluster.leader is not None
-
-
-def test_old_copy_never_votes_again() -> None:
-    cluster = three_nodes()
-    old = copy.deepcopy(cluster[2].disk)
-    count_up(cluster[1], "c", 3)
-    put_back(cluster, 2, old)
-    cluster.run(200)
-    cluster.elect(3)
-    cluster.restart(2)
-    cluster.run(200)
-    assert not has_a_majority(cluster, without=3), "the node on the old copy votes"
-
-
 def test_old_copy_with_a_longer_log_applies_none_of_it() -> None:
     """The copy has entries that were never committed, and that the leader has replaced since."""
     cluster = three_nodes(batch_wait_ms=0.0)
@@ -55,7 +36,7 @@ def test_old_copy_with_a_longer_log_applies_none_of_it() -> None:
     node = put_back(cluster, 1, old)
     cluster.run(300)
     assert node.executor.keyspace.counts_by_db() == {}, "uncommitted entries are applied"
-    assert b"raft_state:lost" in node.ask("INFO raft")[0]
+    assert node.has_left
 
 
 def lose_writes_of_node_1(new_count: int) -> Cluster:

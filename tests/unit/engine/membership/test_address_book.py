@@ -13,7 +13,6 @@ from raftkv.engine.membership.address_book import (
     nonce_in,
     refusal_of,
 )
-from raftkv.engine.transport.handshake import RefusalCode
 from raftkv.raft.membership import Membership, initial_membership
 from raftkv.server.core.config.settings import ServerConfig
 
@@ -160,4 +159,7 @@ def test_who_was_removed_is_told_so_and_who_is_to_come_is_welcome() -> None:
     removed, nobody = refusal_of(3, committed, newest), refusal_of(0, committed, newest)
     assert removed is not None
     assert nobody is not None
-    assert (removed.code, nobody.code) == (RefusalCode.REMOVED, RefusalCode.NO_MEMBER)
+    assert (removed.reason, nobody.reason) == (
+        "node 3 was removed from the cluster",
+        "node 0 is not a member",
+    )

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import msgspec
 import pytest
 
 from raftkv.engine.membership.admission import (
-    Admission,
     Admitted,
     AlreadyMember,
     Answer,
+    Invitation,
     Invite,
     InviteAccepted,
     Join,
@@ -19,10 +17,11 @@ from raftkv.engine.membership.admission import (
     Rejected,
     RetryLater,
 )
-from raftkv.engine.transport.handshake import Address, RefusalCode, decode_struct
+from raftkv.engine.membership.peers import unlisted_reason
+from raftkv.engine.transport.handshake import decode_struct
 from raftkv.engine.version import newest_cluster_version
 from raftkv.raft.membership import Staged
-from raftkv.raft.types import ProtocolError
+from raftkv.raft.types import NOBODY, ProtocolError
 from tests.support.driven.cluster import Cluster, three_nodes
 
 NONCE = b"of a newcomer..."
@@ -41,8 +40,14 @@ def join(**changes: object) -> Join:
     return Join(**{**fields, **changes})  # type: ignore[arg-type]  # some are to be wrong
 
 
-def answer_at(cluster: Cluster, node_id: int, question: Join) -> Admitted | Redirect | RetryLater | Rejected:
+def ask(cluster: Cluster, node_id: int, question: Join) -> Answer:
     return decode_struct(Answer, cluster[node_id].admission.on_join(msgspec.msgpack.encode(question)))
+
+
+def answer_at(cluster: Cluster, node_id: int, question: Join, *, replaces: int = NOBODY) -> Answer:
+    """Return a member's answer to a node that it has invited."""
+    cluster[node_id].admission.expect(question.nonce, Invitation(replaces, is_learner=False))
+    return ask(cluster, node_id, question)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +92,9 @@ def test_who_does_not_lead_says_who_does() -> None:
 def test_another_change_is_waited_for_and_a_wrong_one_is_refused_for_good() -> None:
     """`RetryLater`: the node asks again. `Rejected`: its process ends with the reason."""
     cluster = told_cluster()
-    assert answer_at(cluster, 1, join(replaces=9)) == Rejected("node 9 is not a voter and can't be replaced")
+    assert answer_at(cluster, 1, join(), replaces=9) == Rejected(
+        "node 9 is not a voter and can't be replaced"
+    )
     cluster.isolate(1)
     assert isinstance(answer_at(cluster, 1, join()), RetryLater)
     assert answer_at(cluster, 1, join(nonce=NONCE[::-1], port=7005, peer_port=17005)) == RetryLater(
@@ -104,7 +111,7 @@ def test_an_address_of_a_member_is_no_newcomers() -> None:
         f"127.0.0.1:7003 is already the address of node 3: {advice}"
     )
     assert cluster[1].core.membership.learners == ()
-    assert answer_at(cluster, 1, join(**at_third, replaces=3)) == RetryLater(
+    assert answer_at(cluster, 1, join(**at_third), replaces=3) == RetryLater(
         "the change is being written to the log"
     )
 
@@ -138,70 +145,22 @@ def test_nobody_is_taken_in_before_the_members_addresses_are_told() -> None:
     assert cluster[1].core.membership.learners == ()
 
 
-def test_answers_are_remembered_for_so_many_newcomers() -> None:
-    """Requests with many different nonces must not use more memory."""
+def test_the_number_of_invitations_is_limited() -> None:
     cluster = told_cluster()
     nonces = [number.to_bytes(len(NONCE), "big") for number in range(65)]
     for nonce in nonces:
-        answer_at(cluster, 2, join(nonce=nonce))
-    remembered = [nonce for nonce in nonces if cluster[2].admission.last_answer(nonce) is not None]
-    assert remembered == nonces[1:]
+        cluster[1].admission.expect(nonce, Invitation(NOBODY, is_learner=False))
+    assert isinstance(ask(cluster, 1, join(nonce=nonces[0])), Rejected)
+    assert isinstance(ask(cluster, 1, join(nonce=nonces[1])), RetryLater)
 
 
-class Peers:
-    """Implements the links that `Admission` uses, and records the peers that it wants to dial."""
-
-    def __init__(self) -> None:
-        self.connected: set[int] = set()
-        self.dialed: list[dict[int, Address]] = []
-
-    def set_peers(self, peers: dict[int, Address]) -> None:
-        self.dialed.append(peers)
-
-    def is_connected(self, node_id: int) -> bool:
-        return node_id in self.connected
-
-
-def refused_node(node_count: int) -> tuple[Admission, Peers]:
-    """Return node 1 of a cluster whose other nodes can refuse it."""
-    cluster = Cluster(node_count)
-    cluster.elect(2)
-    cluster.tell_addresses()
-    admission, peers = cluster[1].admission, Peers()
-    admission.links = peers
-    return admission, peers
-
-
-@pytest.mark.parametrize(("node_count", "voices"), [(2, None), (3, 2), (4, 2), (5, 3)])
-def test_a_node_believes_that_it_was_removed_when_a_majority_of_the_others_says_so(
-    node_count: int, voices: int | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    """One node is never enough, because a program may use the port of a node that is down."""
-    admission, peers = refused_node(node_count)
-    for count, node_id in enumerate(range(2, node_count + 1), start=1):
-        for _ in range(3):
-            admission.on_refused(node_id, RefusalCode.REMOVED, "node 1 was removed from the cluster")
-        assert admission.is_removed == (voices is not None and count >= voices)
-    assert peers.dialed == ([{}] if voices else [])
-    assert "delete" not in caplog.text
-
-
-def test_only_members_that_still_say_so_at_their_own_address_count() -> None:
-    """Node 3 accepts node 1 again. Then node 2's refusals come from another port than the one in the log."""
-    admission, peers = refused_node(3)
-    say_removed = partial(admission.on_refused, code=RefusalCode.REMOVED, reason="removed")
-    say_removed(3)
-    admission.on_refused(3, RefusalCode.NO_MEMBER, "node 1 is not a member")
-    say_removed(2)
-    assert not admission.is_removed
-    peers.connected = {3}
-    say_removed(3)
-    assert not admission.is_removed
-    peers.connected = set()
-    admission.on_peer_address(2, ("127.0.0.1", 9))
-    say_removed(3)
-    say_removed(9)
-    assert not admission.is_removed
+def test_an_invitation_does_not_undo_a_later_removal() -> None:
+    cluster = told_cluster()
+    answer_at(cluster, 1, join())
+    cluster.run(100)
+    cluster[1].ask("RAFT REMOVE 4")
+    cluster.run_until(lambda: not cluster[1].core.committed_membership.learners)
+    assert ask(cluster, 1, join()) == Rejected(unlisted_reason("h:17004", 1))
 
 
 def test_an_invited_member_says_whose_it_is() -> None:
@@ -211,7 +170,7 @@ def test_an_invited_member_says_whose_it_is() -> None:
     answer = decode_struct(
         InviteAccepted | AlreadyMember, admission.on_invited(msgspec.msgpack.encode(Invite("h", 17001)))
     )
-    assert answer == AlreadyMember(admission.cluster_id, 2)
+    assert answer == AlreadyMember(admission.cluster_id, 2, ("127.0.0.1", 17002))
     for garbage in (b"", b"\xc1", b"\x93\x01\x02\x03", b"\x91" * 2000):
         with pytest.raises(ProtocolError):
             admission.on_invited(garbage)
@@ -221,10 +180,10 @@ def test_a_newcomer_at_the_address_of_a_learner_inherits_the_voter_that_it_was_t
     """One entry does both, so that a new leader can't find the learner gone and its task forgotten."""
     cluster = told_cluster()
     address = {"host": "127.0.0.1", "port": 7004, "peer_host": "127.0.0.1", "peer_port": 17004}
-    answer_at(cluster, 1, join(**address, replaces=3))
+    answer_at(cluster, 1, join(**address), replaces=3)
     cluster.add_newcomer(7004, nonce=NONCE[::-1])
-    again = join(**address, nonce=NONCE[::-1], is_learner=True)
-    cluster.run_until(lambda: isinstance(answer_at(cluster, 1, again), Admitted))
+    again = join(**address, nonce=NONCE[::-1])
+    cluster.run_until(lambda: isinstance(ask(cluster, 1, again), Admitted))
     membership = cluster[1].core.membership
     assert (membership.learners, membership.staged) == ((5,), (Staged(5, replaces=3),))
 

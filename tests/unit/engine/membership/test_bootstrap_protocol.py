@@ -121,7 +121,7 @@ def test_a_single_member_needs_nobody() -> None:
     [
         ({}, ("formed", "formed before"), "stop the nodes of the wrong cluster"),
         ({"restored": bytes(16)}, ("formed", "formed"), "would drop the data that was restored"),
-        ({"heard_of": bytes(16)}, ("empty", "empty"), "but no member answers; start the members"),
+        ({"heard_of": bytes(16)}, ("empty", "empty"), "but no listed member answers; start the members"),
         ({"node_id": 0}, ("empty", "empty"), "this node is not in `members`"),
         ({"agreed": AGREED}, ("formed before", "empty"), "has agreed to form another one"),
     ],

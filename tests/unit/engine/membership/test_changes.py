@@ -178,10 +178,8 @@ def test_a_removed_node_counts_no_more_and_knows_it() -> None:
     assert cluster[1].core.committed_membership.voters == (1, 2)
     assert ask(cluster[1], "RAFT REMOVE 3") == "ERR node 3 was removed from the cluster"
     assert ask(cluster[1], "RAFT REMOVE 9") == "ERR node 9 is not a member and has never been one"
-    cluster.run(1000)
-    assert b"raft_state:removed" in cluster[3].ask("INFO raft")[0]
-    assert b"raft_is_voting:no" in cluster[3].ask("INFO raft")[0]
-    assert roles_at(cluster[3])[3] == b"stranger"
+    cluster.run_seconds(2)
+    assert cluster[3].has_left
 
 
 def test_the_leader_can_be_removed_too() -> None:

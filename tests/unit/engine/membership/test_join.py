@@ -13,7 +13,6 @@ from raftkv.engine.membership.admission import (
     Answer,
     Invite,
     InviteAccepted,
-    Join,
     Redirect,
     Rejected,
     RetryLater,
@@ -36,7 +35,6 @@ class ScriptedMembers:
 
     def __init__(self, *answers: Answer | Exception) -> None:
         self.asked: list[Address] = []
-        self.joins: list[Join] = []
         self.reasons: list[str] = []
         self._answers = list(answers)
         self._handlers: dict[int, OnQuestion] = {}
@@ -44,9 +42,8 @@ class ScriptedMembers:
     def answer_questions(self, kind: int, on_question: OnQuestion) -> None:
         self._handlers[kind] = on_question
 
-    async def ask_address(self, address: Address, question: bytes, **_: int) -> bytes:
+    async def ask_address(self, address: Address, _question: bytes, **_: int) -> bytes:
         self.asked.append(address)
-        self.joins.append(msgspec.msgpack.decode(question, type=Join))
         answer = self._answers.pop(0)
         if isinstance(answer, Exception):
             raise answer
@@ -122,8 +119,7 @@ def test_a_refused_node_waits_with_a_printable_reason(kind: type[RetryLater | Re
     assert members.reasons[0].endswith(": no leader?CRITICAL")
 
 
-def test_an_invited_node_asks_to_replace_a_voter_until_that_is_refused() -> None:
+def test_an_invited_node_asks_the_inviting_member() -> None:
     members = ScriptedMembers(RetryLater("wait"), Rejected("no voter"), ADMITTED)
-    members.run(invite=Invite(*SECOND, replaces=3))
+    members.run(invite=Invite(*SECOND))
     assert members.asked == [SECOND] * 3
-    assert [join.replaces for join in members.joins] == [3, 3, 0]

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.membership.address_book import decode_address, encode_address
-from raftkv.engine.membership.admission import Answer, Moved, Rejected, RetryLater
+from raftkv.engine.membership.moves import Moved, MovedReply
 from raftkv.engine.transport.handshake import decode_struct
 from raftkv.raft.types import ProtocolError
 from tests.support.driven.cluster import CLUSTER_ID, Cluster, three_nodes
@@ -18,6 +18,19 @@ def told_cluster() -> Cluster:
     cluster = three_nodes()
     cluster.tell_addresses()
     return cluster
+
+
+def listing(*ports: int) -> tuple[Member, ...]:
+    return tuple(Member(node_id, "127.0.0.1", port) for node_id, port in enumerate(ports, 1))
+
+
+def approve(cluster: Cluster, port: int) -> None:
+    """Add the new address of a member, as an operator does."""
+    assert cluster.leader is not None
+    client = cluster.leader.connect()
+    client.send(f"RAFT ADD 127.0.0.1 {port}")
+    cluster.run_seconds(2)
+    assert [cluster[node_id].settings.config.port for node_id in client.replies()] == [port]
 
 
 def ports_in_log(cluster: Cluster, node_id: int) -> dict[int, int]:
@@ -62,7 +75,7 @@ def test_a_moved_member_is_reached_by_all_whoever_leads(moved: int, leader: int)
     cluster = told_cluster()
     cluster.elect(2 if moved == 1 else 1)
     cluster.restart(moved, port=7009)
-    cluster.run_seconds(2)
+    approve(cluster, 7009)
     joined = join(cluster, 7004)
     cluster.run_seconds(2)
     cluster.elect(leader)
@@ -70,16 +83,19 @@ def test_a_moved_member_is_reached_by_all_whoever_leads(moved: int, leader: int)
 
 
 @pytest.mark.slow
-def test_a_node_that_joined_reaches_a_leader_whose_move_is_not_in_the_log_yet() -> None:
-    """The handshake has the leader's new address, while the log that the node replays has the old one."""
+def test_a_follower_that_missed_the_move_of_its_leader_catches_up() -> None:
+    """Only node 1 lists the new address. Node 3 learns it from there."""
     cluster = told_cluster()
+    cluster.isolate(3)
+    cluster.restart(1, members=listing(7001, 7009, 7003))
     cluster.restart(2, port=7009)
-    cluster.run(1000)
-    joined = join(cluster, 7004)
+    cluster.run_seconds(4)
     cluster.elect(2)
-    assert cluster[joined].core.commit_index == cluster[2].core.commit_index
-    assert ports_in_log(cluster, joined)[2] == 7002
-    check_whole(cluster, {1: 7001, 2: 7009, 3: 7003, joined: 7004})
+    assert not cluster[3].accepts(cluster[2])
+    cluster.heal()
+    cluster.run_seconds(2)
+    assert cluster[3].core.leader_id == 2, "the follower refuses its leader"
+    check_whole(cluster, {1: 7001, 2: 7009, 3: 7003})
 
 
 @pytest.mark.slow
@@ -91,6 +107,7 @@ def test_a_learner_can_move_before_it_has_heard_of_any_member() -> None:
     assert cluster[4].core.last_index == 0
     cluster.restart(4, port=7009, members=(Member(3, "127.0.0.1", 7003), Member(4, "127.0.0.1", 7009)))
     cluster.heal()
+    approve(cluster, 7009)
     check_whole(cluster, {1: 7001, 2: 7002, 3: 7003, 4: 7009})
 
 
@@ -108,10 +125,9 @@ def test_reports_of_an_address_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -
     assert len(delayed) == 2, "one for each peer"
     for question in delayed:
         deliver(*question)
-    cluster.run(10)
-    assert len(delayed) == 2, "the follower names the leader, which was asked already"
     monkeypatch.undo()
     cluster.heal()
+    approve(cluster, 7009)
     check_whole(cluster, {1: 7001, 2: 7009, 3: 7003})
 
 
@@ -150,6 +166,7 @@ def test_a_member_can_have_the_port_of_one_that_is_down() -> None:
     cluster.run_seconds(3)
     assert ports_in_log(cluster, 1) == {1: 7001, 2: 7003, 3: 7002}
     cluster.restart(3, port=7008)
+    approve(cluster, 7008)
     check_whole(cluster, {1: 7001, 2: 7003, 3: 7008})
 
 
@@ -165,9 +182,10 @@ def test_all_members_move_at_once() -> None:
 
 
 def test_members_that_moved_find_each_other_through_a_third() -> None:
-    """Neither has the other's new address in its log or settings. Both ask the third node for the leader."""
+    """Neither has the other's new address in its log or settings. The third node lists both."""
     cluster = told_cluster()
     cluster[1].is_stopped = cluster[2].is_stopped = True
+    cluster.restart(3, members=listing(8001, 8002, 7003))
     cluster.restart(1, port=8001)
     cluster.restart(2, port=8002)
     check_whole(cluster, {1: 8001, 2: 8002, 3: 7003})
@@ -178,10 +196,10 @@ def test_members_that_moved_find_each_other_through_a_third() -> None:
 
 def report(
     cluster: Cluster, to: int, member: Member, nonce: bytes = b"", cluster_id: bytes = CLUSTER_ID
-) -> object:
+) -> MovedReply:
     """Return a node's reply to a member that reports its address."""
     moved = Moved(cluster_id, member.node_id, encode_address(member, nonce))
-    return decode_struct(Answer, cluster[to].admission.on_moved(msgspec.msgpack.encode(moved)))
+    return decode_struct(MovedReply, cluster[to].engine.moves.on_moved(msgspec.msgpack.encode(moved)))
 
 
 def test_an_address_of_a_running_member_is_not_given_away() -> None:
@@ -190,8 +208,8 @@ def test_an_address_of_a_running_member_is_not_given_away() -> None:
     for holder in (1, 3):
         claimed = Member(2, "127.0.0.1", 7000 + holder)
         reason = f"127.0.0.1:1700{holder} is already the address of node {holder}"
-        assert report(cluster, 1, claimed) == Rejected(reason)
-    assert report(cluster, 1, Member(2, "127.0.0.1", 7002)) == RetryLater("the log already has this address")
+        assert report(cluster, 1, claimed).rejection == reason
+    assert report(cluster, 1, Member(2, "127.0.0.1", 7002)).rejection == ""
     assert ports_in_log(cluster, 1) == {1: 7001, 2: 7002, 3: 7003}
 
 
@@ -201,7 +219,7 @@ def test_a_node_that_announces_a_wrong_address_stays_connected() -> None:
     cluster.run(100)
     dialed = dict(cluster[1].links.peers)
     for _ in range(3):
-        assert isinstance(report(cluster, 1, Member(2, "127.0.0.1", 7003)), Rejected)
+        assert report(cluster, 1, Member(2, "127.0.0.1", 7003)).rejection
         assert cluster[1].links.peers == dialed
 
 
@@ -209,7 +227,7 @@ def test_a_report_that_no_member_makes_is_refused() -> None:
     cluster = told_cluster()
     joined = join(cluster, 7004)
     moved = Member(joined, "127.0.0.1", 7009)
-    assert report(cluster, 1, moved, b"another") == Rejected(
+    assert report(cluster, 1, moved, b"another").rejection == (
         f"the cluster knows node {joined} with another data directory"
     )
     for broken in (Member(2, "a\nb", 7009), Member(2, "h", 70000)):
@@ -219,4 +237,4 @@ def test_a_report_that_no_member_makes_is_refused() -> None:
         report(cluster, 1, moved, cluster_id=b"of another one..")
     assert cluster[1].ask(f"RAFT REMOVE {joined}") in ([], [joined], [b"OK"])
     cluster.run(500)
-    assert report(cluster, 1, moved) == RetryLater(f"node {joined} was removed from the cluster")
+    assert report(cluster, 1, moved).is_removed

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.engine.membership.admission import Admitted
 from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.raft.membership import AddMember
 from raftkv.raft.types import CLUSTER_VERSION
@@ -82,7 +83,7 @@ def test_only_the_serving_leader_raises_the_cluster_version() -> None:
 def test_a_node_that_joined_may_wait_for_its_first_entry() -> None:
     """Before that, its membership is empty."""
     cluster = cluster_at_version_1()
-    cluster.admit(cluster.add_newcomer(7104), 4)
+    cluster.admit(cluster.add_newcomer(7104), Admitted(4, cluster.cluster_id, []))
     look(cluster[4])
     assert cluster[4].executor.cluster_version == 1
 

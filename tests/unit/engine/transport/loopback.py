@@ -21,9 +21,10 @@ from raftkv.engine.transport.handshake import (
     NO_SECRET,
     Address,
     Authenticator,
+    CheckPeer,
+    Hello,
     Keyring,
     PeerRefusal,
-    RefusalCode,
     encode_struct,
     new_challenge,
 )
@@ -84,19 +85,18 @@ class Node:
     transport: Transport
     peers: dict[int, Address]
     #: Returns the refusal of a node. If it is None, only peers are accepted.
-    check_peer: Callable[[int], PeerRefusal | None] | None
+    check_peer: CheckPeer | None
     received: list[tuple[int, list[Message]]] = field(default_factory=list)
     #: (sender, body)
     snapshots: list[tuple[int, bytes]] = field(default_factory=list)
     published: list[tuple[int, bytes]] = field(default_factory=list)
     #: New addresses that nodes have announced.
     told: list[tuple[int, Address]] = field(default_factory=list)
-    #: Refusals that this node has received.
-    refusals: list[tuple[int, RefusalCode, str]] = field(default_factory=list)
 
-    def welcomes_peers(self, node_id: int) -> PeerRefusal | None:
+    def welcomes_peers(self, hello: Hello) -> PeerRefusal | None:
+        node_id = hello.sender.node_id
         is_peer = node_id in self.transport._peers
-        return None if is_peer else PeerRefusal(f"node {node_id} is not a member", RefusalCode.NO_MEMBER)
+        return None if is_peer else PeerRefusal(f"node {node_id} is not a member")
 
     @property
     def messages(self) -> list[Message]:
@@ -119,7 +119,7 @@ class Net:
         *,
         port: int = 0,
         cluster_version: int = 1,
-        check_peer: Callable[[int], PeerRefusal | None] | None = None,
+        check_peer: CheckPeer | None = None,
         **limits: int,
     ) -> Node:
         """Create a node that listens, but is not started."""
@@ -156,7 +156,6 @@ class Net:
                 on_snapshot=lambda *frame: node.snapshots.append(frame),
                 on_pubsub=lambda *frame: node.published.append(frame),
                 on_peer_address=lambda *news: node.told.append(news),
-                on_refused=lambda *refusal: node.refusals.append(refusal),
             ),
         )
         return node

@@ -7,7 +7,7 @@ import logging
 
 import pytest
 
-from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
+from raftkv.engine.transport.handshake import Address, Hello, PeerRefusal, RefusalCode
 from raftkv.engine.transport.link import Refused
 from raftkv.raft.types import Heartbeat
 from tests.unit.engine.transport.conftest import WithNet
@@ -23,7 +23,7 @@ def send(node: Node, to: int) -> None:
     node.transport.flush()
 
 
-def welcome_all(_node_id: int) -> PeerRefusal | None:
+def welcome_all(_hello: Hello) -> PeerRefusal | None:
     return None
 
 
@@ -166,9 +166,7 @@ def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
         # Now the opposite: nodes that announce a new address are removed.
         third = await net.listen(3)
         removed: set[int] = set()
-        owner.check_peer = lambda node_id: (
-            PeerRefusal("gone", RefusalCode.REMOVED) if node_id in removed else None
-        )
+        owner.check_peer = lambda hello: PeerRefusal("gone") if hello.sender.node_id in removed else None
 
         def remove(node_id: int, _at: Address) -> None:
             removed.add(node_id)
@@ -176,7 +174,7 @@ def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
 
         owner.on_peer_address = remove
         net.start(3, peers={1: net.addresses[1]})
-        await eventually(lambda: (1, RefusalCode.REMOVED, "gone") in third.refusals)
+        await eventually(lambda: third.transport.status(1).last_error == "refused: gone")
         assert {node_id for node_id, _ in first.transport._listener._identified} == {2}
 
     with_any_net(body)
@@ -185,13 +183,13 @@ def test_the_owner_may_take_the_news_in_at_once(with_any_net: WithNet) -> None:
 def test_a_removed_node_is_cut_off_and_learns_why(
     with_any_net: WithNet, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The refusal has a code that programs can use. An unknown node gets another one."""
     removed: set[int] = set()
 
-    def check_peer(node_id: int) -> PeerRefusal | None:
+    def check_peer(hello: Hello) -> PeerRefusal | None:
+        node_id = hello.sender.node_id
         if node_id in removed:
-            return PeerRefusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)
-        return None if node_id == 2 else PeerRefusal(f"node {node_id} is unknown", RefusalCode.NO_MEMBER)
+            return PeerRefusal(f"node {node_id} was removed from the cluster")
+        return None if node_id == 2 else PeerRefusal(f"node {node_id} is unknown")
 
     async def body(net: Net) -> None:
         removed.clear()
@@ -200,32 +198,15 @@ def test_a_removed_node_is_cut_off_and_learns_why(
         net.start(1)
         net.start(2)
         await eventually(lambda: second.transport.is_connected(1) and first.transport.is_connected(2))
-        assert second.refusals == []
         removed.add(2)
         first.transport.set_peers({})
-        await eventually(lambda: second.refusals)
-        assert set(second.refusals) == {(1, RefusalCode.REMOVED, "node 2 was removed from the cluster")}
         await eventually(lambda: "was removed" in second.transport.status(1).last_error)
         third = await net.listen(3)
         net.start(3, peers={1: net.addresses[1]})
-        await eventually(lambda: (1, RefusalCode.NO_MEMBER, "node 3 is unknown") in third.refusals)
+        await eventually(lambda: third.transport.status(1).last_error == "refused: node 3 is unknown")
 
     with_any_net(body)
     assert any("closed: node 2 was removed from the cluster" in text for text in caplog.messages)
-
-
-def test_a_node_of_another_cluster_never_hears_that_it_was_removed(with_any_net: WithNet) -> None:
-    """Otherwise it could consider its directory worthless by mistake."""
-
-    async def body(net: Net) -> None:
-        await net.listen(1, check_peer=lambda _node_id: PeerRefusal("removed", RefusalCode.REMOVED))
-        second = await net.listen(2)
-        net.start(1, cluster_id=b"x" * 16)
-        net.start(2)
-        await eventually(lambda: second.refusals)
-        assert {code for _, code, _ in second.refusals} == {RefusalCode.OTHER}
-
-    with_any_net(body)
 
 
 def test_any_address_may_be_asked_any_kind_of_question(with_net: WithNet) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from raftkv.engine.transport.handshake import MOVED, RefusalCode
+from raftkv.engine.transport.handshake import MOVED
 from raftkv.engine.transport.link import Link, Refused
 from raftkv.engine.transport.memory_network import MemoryNetwork
 from raftkv.replica.virtual_time import VirtualLoop
@@ -160,7 +160,7 @@ def test_one_peer_that_prefers_the_duplicate_does_not_isolate_the_original() -> 
         await asyncio.sleep(4)
         hosts.network.heal("3", "2")
         await asyncio.sleep(2)
-        assert hosts.nodes["2"].refusals[-1][:2] == (3, RefusalCode.DUPLICATE)
+        assert hosts.nodes["2"].transport.status(3).last_error == "refused: node 2 is already running"
         assert hosts.peers_of("2") == {1}
 
     run(body)

@@ -46,12 +46,9 @@ HELLO_OF_2 = Hello(BULK, DIALER, to=1)
 SECRET, OTHER_SECRET = b"0123456789abcdef", b"fedcba9876543210"
 
 
-def check_peer(node_id: int) -> PeerRefusal | None:
-    return (
-        None
-        if node_id in (2, 3)
-        else PeerRefusal(f"node {node_id} was removed from the cluster", RefusalCode.REMOVED)
-    )
+def check_peer(hello: Hello) -> PeerRefusal | None:
+    node_id = hello.sender.node_id
+    return None if node_id in (2, 3) else PeerRefusal(f"node {node_id} was removed from the cluster")
 
 
 def test_what_is_said_comes_back_as_it_was() -> None:
@@ -78,10 +75,10 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     ports += b"\xa4http\0\xa5https\0"
     assert (
         encode_struct(HELLO_OF_2)
-        == b"\x99\x02\x98" + endpoint + ports + b"\0\xa0" + hello + b"\xc2\x90\xc0\xc2"
+        == b"\x9a\x02\x98" + endpoint + ports + b"\0\xa0" + hello + b"\xc2\x90\xc0\xc2\xc2"
     )
     assert encode_struct(Question(1, b"?", b"22222222")) == b"\x96" + question + b"\xc2\xc0"
-    assert encode_struct(PeerRefusal("no", RefusalCode.REMOVED)) == b"\x92\xa2no\x02"
+    assert encode_struct(PeerRefusal("no", RefusalCode.ITSELF)) == b"\x92\xa2no\x03"
     challenge = new_challenge()
     assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x07\x07")
     signed = msgspec.msgpack.decode(
@@ -93,7 +90,7 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
 def test_fields_that_a_later_release_adds_are_ignored() -> None:
     """In all frames, so that each of them can be extended."""
     sender = [*msgspec.to_builtins(DIALER, builtin_types=(bytes,)), "more", 5]
-    longer = [2, sender, 1, None, [3, 9], False, [], None, False, {"more": 1}]
+    longer = [2, sender, 1, None, [3, 9], False, [], None, False, False, {"more": 1}]
     hello = decode_hello(encode_struct(longer))
     assert hello == replace(HELLO_OF_2, versions=(3, 9))
     assert decode_struct(Endpoint, encode_struct(sender)) == DIALER
@@ -101,7 +98,7 @@ def test_fields_that_a_later_release_adds_are_ignored() -> None:
         decode_struct(Question, encode_struct([1, b"?", b"22222222", [3, 3], False, None, "more"])).body
         == b"?"
     )
-    assert decode_refusal(encode_struct(["no", 2, "more"])) == PeerRefusal("no", RefusalCode.REMOVED)
+    assert decode_refusal(encode_struct(["no", 3, "more"])) == PeerRefusal("no", RefusalCode.ITSELF)
     assert decode_struct(Challenge, encode_struct([bytes(32), [3, 9], "more"])).versions == (3, 9)
 
 
@@ -170,7 +167,6 @@ def test_a_wrong_dialer_is_turned_away_with_the_reason(hello: Hello, reason: str
     refusal = reason_to_refuse(hello, LISTENER, check_peer)
     assert refusal is not None
     assert reason in refusal.reason
-    assert refusal.code is (RefusalCode.REMOVED if hello.sender.node_id == 4 else RefusalCode.OTHER)
     assert CLUSTER.hex() not in refusal.reason
 
 

@@ -25,7 +25,6 @@ from raftkv.engine.transport.handshake import (
     Hello,
     Keyring,
     PeerRefusal,
-    RefusalCode,
     encode_struct,
 )
 from raftkv.engine.transport.link import Refused
@@ -79,7 +78,6 @@ def test_nodes_without_a_common_secret_stay_apart(
         with pytest.raises(Refused, match="different cluster_secret"):
             await one.transport.ask_address(one.peers[2], b"?", kind=9)
         assert not one.transport.peer_endpoints()
-        assert one.refusals == two.refusals == []
 
     with_any_net(body)
     assert "refused: it has a different cluster_secret" in caplog.text
@@ -189,7 +187,7 @@ def test_a_refusal_without_a_proof_tells_nothing(with_net: WithNet) -> None:
         async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             nonlocal calls
             calls += 1
-            writer.write(listened(REFUSAL, PeerRefusal("delete your data", RefusalCode.REMOVED)))
+            writer.write(listened(REFUSAL, PeerRefusal("delete your data")))
             with contextlib.suppress(ConnectionError):
                 await reader.read(-1)
             writer.close()
@@ -200,7 +198,6 @@ def test_a_refusal_without_a_proof_tells_nothing(with_net: WithNet) -> None:
         net.addresses[2] = server.sockets[0].getsockname()[:2]
         net.start(1)
         await eventually(lambda: calls > 5)
-        assert node.refusals == []
         assert "delete" not in node.transport.status(2).last_error
         server.close()
 

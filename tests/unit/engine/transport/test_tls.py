@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.engine.transport.certificates import PeerTls
 from raftkv.engine.transport.frames import PREAMBLE, REFUSAL
-from raftkv.engine.transport.handshake import Address, PeerRefusal, RefusalCode
+from raftkv.engine.transport.handshake import Address, PeerRefusal
 from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.tls import TLS_FIRST_BYTE
 from raftkv.raft.types import Heartbeat
@@ -183,14 +183,13 @@ def test_a_refusal_with_a_certificate_but_without_the_secret_tells_nothing(
 ) -> None:
     async def body(net: Net) -> None:
         async def talk(dialer: Streams) -> None:
-            dialer[1].write(listened(REFUSAL, PeerRefusal("you were removed", RefusalCode.REMOVED)))
+            dialer[1].write(listened(REFUSAL, PeerRefusal("you were removed")))
             await dialer[0].read()
 
         await listen_pair(net, tls_of(ca, "yes"), None)
         server, address = await intercept(talk, tls_of(ca, "yes").listener)
         one = net.start(1, peers={2: address})
         await eventually(lambda: "different cluster_secret" in one.transport.status(2).last_error)
-        assert one.refusals == []
         server.close()
 
     with_net(body)

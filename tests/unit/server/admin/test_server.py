@@ -179,7 +179,6 @@ def test_raft_section_tells_who_is_no_voter() -> None:
     assert shown["raft_node5"].endswith(f",role=staged,lag={leader.core.commit_index}")
     assert "state=send_bulk" in fields(leader, "replication")["slave2"]
     leader.ask("RAFT REMOVE 2")
-    cluster.run_until(lambda: fields(cluster[2], "raft")["raft_state"] == "removed")
     assert fields(cluster[2], "raft")["raft_is_voting"] == "no"
 
 

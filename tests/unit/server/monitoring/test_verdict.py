@@ -142,12 +142,6 @@ def test_a_silent_leader_does_not_serve(healthy: list[NodeReport]) -> None:
     assert judge([*healthy[1:], replace(healthy[0], cluster_id="ff")], {}).verdict == verdict
 
 
-def test_a_node_that_lost_its_state_is_no_voter(healthy: list[NodeReport]) -> None:
-    status = judge(changed(healthy, {3: {"has_lost_state": True, "term": 9, "leader_id": None}}), {})
-    problems = ["node 3 has lost acknowledged writes, does not vote, and must be replaced"]
-    assert gist(status) == ("serves: 2 of 3 voters answer", "degraded", 0, problems)
-
-
 def test_the_leader_names_faults_that_the_nodes_do_not_report(healthy: list[NodeReport]) -> None:
     """A damaged node has no users, so it can't check a login."""
     leader = with_member(healthy[0], 2, has_other_data=True, clock_error_ms=-5000)

@@ -1,0 +1,208 @@
+"""Keeps the members' addresses in the log up to date.
+
+A member reports its address once a second while the log has another one, or it reaches no leader. The
+leader records a new address if it trusts it (`peers`), or if an operator has just added it. Every member
+replies with its committed membership. So the sender also learns of changes that it has missed, including its
+own removal.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from raftkv.engine.config.addresses import Member, join_address
+from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.group.group import Group
+from raftkv.engine.membership.address_book import (
+    AddressBook,
+    addresses_after_move,
+    addresses_of,
+    decode_address,
+    encode_address,
+    holders_of,
+    nonce_in,
+    refusal_of,
+)
+from raftkv.engine.membership.peers import Peers, unlisted_reason
+from raftkv.engine.membership.removal import RemovalDetector
+from raftkv.engine.storage.directory import Identity
+from raftkv.engine.transport.handshake import MOVED, Address, check_addresses, decode_struct, printable_reason
+from raftkv.engine.transport.transport import Transport
+from raftkv.raft.membership import ChangeRefused, MoveMembers
+from raftkv.raft.types import NotLeader, ProposalDropped, ProtocolError
+
+log = logging.getLogger(__name__)
+
+
+class Moved(msgspec.Struct, array_like=True):
+    """A member's report of its current address."""
+
+    cluster_id: bytes
+    node_id: int
+    #: Encoded as in a membership, see `address_book.encode_address`.
+    address: bytes
+
+
+class MovedReply(msgspec.Struct, array_like=True):
+    """What another member knows at its commit index."""
+
+    commit_index: int
+    #: The peer addresses of all members.
+    addresses: list[Address]
+    #: True if the sender of the report is no longer a member.
+    is_removed: bool
+    #: Why the reported address is rejected. Empty if it is not.
+    rejection: str
+
+
+class Moves:
+    """Reports this member's address, and answers the reports of the others."""
+
+    def __init__(
+        self,
+        settings: RuntimeSettings,
+        identity: Identity,
+        *,
+        group: Group,
+        address_book: AddressBook,
+        links: Transport,
+        peers: Peers,
+        removal: RemovalDetector,
+    ) -> None:
+        assert identity.cluster_id is not None, "the cluster is not formed yet"
+        self._settings = settings
+        self._own = settings.config.member
+        self._nonce = identity.nonce
+        self._cluster_id = identity.cluster_id
+        self._group = group
+        self._address_book = address_book
+        self._links = links
+        self._peers = peers
+        self._removal = removal
+        #: node id -> the peer address that an operator has added for it, and when that approval expires.
+        self._approved: dict[int, tuple[Address, int]] = {}
+        #: node id -> address that the member reported since this node leads.
+        self._reported: dict[int, Member] = {}
+        #: The addresses whose reply is pending. Each report costs a TLS handshake. If they piled up on a slow
+        #: node, it would accept no link of the leader in time, and so keep reporting.
+        self._reporting_to: set[Address] = set()
+        #: The last logged rejection of this node's address, by the address of the member that sent it.
+        self._rejections: dict[Address, str] = {}
+        links.answer_questions(MOVED, self.on_moved)
+
+    def on_second(self) -> None:
+        """Get this node's address into the log, and look for missed changes while there is no leader."""
+        group = self._group
+        book = self._address_book
+        own = self._own
+        own_address = (own.peer_host, own.peer_port)
+        if not group.is_leader:
+            self._reported.clear()
+            # A removed node may still hear the leader for a while, but its own connections are refused.
+            if not self._links.is_connected(group.leader_id) or book.recorded(own.node_id) != own:
+                # Sorted, because a simulation must not depend on the order of a set.
+                for address in sorted(self._peers.trusted_addresses() - {own_address}):
+                    self.report_to(address)
+        elif unrecorded := book.unrecorded():
+            nonces = {own.node_id: self._nonce}
+            self._propose(
+                {each.node_id: encode_address(each, nonces.get(each.node_id, b"")) for each in unrecorded}
+            )
+        else:
+            self._log_rejection(own_address, self._move(own, self._nonce))
+
+    def report_to(self, address: Address) -> None:
+        """Report this node's address to the member at a peer address, and believe its reply."""
+        if address not in self._reporting_to:
+            self._reporting_to.add(address)
+            moved = Moved(self._cluster_id, self._own.node_id, encode_address(self._own, self._nonce))
+            on_reply = partial(self._on_reply, address)
+            self._links.send_question(address, MOVED, msgspec.msgpack.encode(moved), on_reply)
+
+    def _on_reply(self, address: Address, payload: bytes | str) -> None:
+        self._reporting_to.discard(address)
+        if isinstance(payload, str):
+            return  # no member answered; the next second asks again
+        try:
+            reply = decode_struct(MovedReply, payload)
+            check_addresses(*reply.addresses)
+        except ProtocolError as error:
+            self._log_rejection(address, str(error))
+            return
+        self._peers.note_members(reply.commit_index, reply.addresses)
+        self._log_rejection(address, printable_reason(reply.rejection))
+        if reply.is_removed:
+            self._removal.on_removed(f"the log at {join_address(*address)}")
+
+    def _log_rejection(self, address: Address, reason: str) -> None:
+        if reason and reason != self._rejections.get(address):
+            self._rejections[address] = reason
+            log.warning("the cluster does not accept this node at %s: %s", self._own.address, reason)
+
+    # -- the reports of other members -------------------------------------------------------
+
+    def approve(self, node_id: int, address: Address) -> None:
+        """Let a member move to this peer address, for as long as the operator's request may take."""
+        timeout_ns = self._settings.config.request_timeout_ms * 1_000_000
+        self._approved[node_id] = (address, self._group.clock.now_ns() + timeout_ns)
+
+    def on_moved(self, question: bytes) -> bytes:
+        """Answer a member that reports its address. Raises ProtocolError."""
+        moved = decode_struct(Moved, question)
+        member = decode_address(moved.node_id, moved.address)
+        if member is None or moved.cluster_id != self._cluster_id:
+            raise ProtocolError("address report from a node outside of this cluster")
+        check_addresses(*addresses_of(member))
+        core = self._group.core
+        committed = core.committed_membership
+        members = filter(None, (decode_address(*pair) for pair in committed.addresses))
+        addresses = [(each.peer_host, each.peer_port) for each in members]
+        is_removed = refusal_of(member.node_id, committed, core.membership) is not None
+        rejection = "" if is_removed else self._accept(member, nonce_in(moved.address))
+        return msgspec.msgpack.encode(MovedReply(core.commit_index, addresses, is_removed, rejection))
+
+    def _accept(self, member: Member, nonce: bytes) -> str:
+        """Dial a member at its reported address, and as the leader record it. Return why not, or ""."""
+        node_id = member.node_id
+        address = (member.peer_host, member.peer_port)
+        if node_id == self._own.node_id:
+            return f"another node with the id {node_id} is running"
+        if nonce_in(self._group.core.membership.address_of(node_id)) not in (b"", nonce):
+            return f"the cluster knows node {node_id} with another data directory"
+        approved, expiry_ns = self._approved.get(node_id, (None, 0))
+        is_approved = approved == address and self._group.clock.now_ns() < expiry_ns
+        if address in self._peers.trusted_addresses():
+            if not self._links.is_connected(node_id):
+                self._peers.on_peer_address(node_id, address)
+        elif not is_approved:
+            return unlisted_reason(member.peer_address, self._own.node_id)
+        return self._move(member, nonce) if self._group.is_leader else ""
+
+    def _move(self, member: Member, nonce: bytes) -> str:
+        """As the leader, write a member's address to the log if it is new. Return why not, or ""."""
+        self._reported[member.node_id] = member
+        if self._address_book.recorded(member.node_id) == member:
+            return ""
+        membership = self._group.core.membership
+        for node_id, address in holders_of(membership, member).items():
+            if self.runs_at_recorded_address(node_id):
+                return f"{join_address(*address)} is already the address of node {node_id}"
+        self._propose(addresses_after_move(membership, member, nonce))
+        return ""
+
+    def _propose(self, addresses: dict[int, bytes]) -> None:
+        with suppress(ChangeRefused, NotLeader, ProposalDropped):  # the next second tries again
+            self._group.change_membership(MoveMembers(tuple(addresses.items())))
+
+    def runs_at_recorded_address(self, node_id: int) -> bool:
+        """True if a member is running, and is not known to have another address than in the log."""
+        recorded = self._address_book.recorded(node_id)
+        if recorded is None or not self._peers.is_running(node_id):
+            return False
+        dialed = self._address_book.peer_addresses(frozenset((node_id,))).get(node_id)
+        is_dialed_there = dialed in (None, (recorded.peer_host, recorded.peer_port))
+        return is_dialed_there and self._reported.get(node_id, recorded) == recorded

@@ -1,0 +1,114 @@
+"""Decides which nodes may connect to this member, and tells the transport which addresses to dial.
+
+A clone of a member's disk has the cluster secret and a valid id. Only its address tells it apart. So a peer
+must announce a trusted address: one that is in this node's log, or in its setting `members`.
+
+A node that has missed membership changes must still accept its new leader. There are two ways:
+
+* While it has no leader, it asks at the trusted addresses (`moves`). If a member there has committed more
+  entries, the addresses in that member's log are trusted too, until this node has caught up.
+* All members that it knows may be gone. So after some seconds without a leader, it accepts a member that is
+  newer than its log, if that member still has the address at which it was admitted.
+
+A peer's own log is no evidence for its address, because a majority of clones can commit anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftkv.engine.config.addresses import join_address, split_address
+from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.group.group import Group
+from raftkv.engine.membership.address_book import AddressBook, refusal_of
+from raftkv.engine.storage.directory import Identity
+from raftkv.engine.transport.handshake import Address, Hello, PeerRefusal
+from raftkv.engine.transport.transport import Transport
+from raftkv.raft.types import NOBODY
+
+#: After this time without a leader, a node accepts members that no trusted member has told it about.
+_LEADERLESS_SECONDS: Final = 3
+
+
+class Peers:
+    """The connection policy of one member."""
+
+    def __init__(
+        self, config: EngineConfig, identity: Identity, group: Group, book: AddressBook, links: Transport
+    ) -> None:
+        self._group = group
+        self._address_book = book
+        self._links = links
+        self._listed = {(each.peer_host, each.peer_port) for each in config.members}
+        #: The members' addresses at this node's admission. They count until its log has that admission.
+        self._initial = {split_address(address) for _, address in identity.members}
+        #: The highest commit index that another member has reported, and the addresses at that index.
+        self._reported_index = 0
+        self._reported: set[Address] = set()
+        self._leaderless_seconds = 0
+
+    def trusted_addresses(self) -> set[Address]:
+        """Return the peer addresses at which this node expects members, including its own."""
+        core = self._group.core
+        member_ids = core.membership.member_ids | core.committed_membership.member_ids
+        members = filter(None, map(self._address_book.member, member_ids))
+        trusted = self._listed | {(each.peer_host, each.peer_port) for each in members}
+        if self._address_book.node_id > core.membership.newest_id:
+            trusted |= self._initial
+        if self._reported_index > core.commit_index:
+            trusted |= self._reported
+        return trusted
+
+    def note_members(self, commit_index: int, addresses: Iterable[Address]) -> None:
+        """Record the members' peer addresses, as a trusted member has them at its commit index."""
+        if commit_index > self._reported_index:
+            self._reported_index = commit_index
+            self._reported = set(addresses)
+
+    def check_peer(self, hello: Hello) -> PeerRefusal | None:
+        """Return why a node of this cluster may not connect, or stay connected. None if it may."""
+        core = self._group.core
+        node_id = hello.sender.node_id
+        if refusal := refusal_of(node_id, core.committed_membership, core.membership):
+            return refusal
+        # A watchdog announces no address. It only dials the peers that have accepted its node.
+        if hello.address is None or hello.address in self.trusted_addresses():
+            return None
+        if node_id > core.membership.newest_id and not hello.has_moved:
+            was_accepted = node_id in self._links.peer_ids
+            if was_accepted or self._leaderless_seconds >= _LEADERLESS_SECONDS:
+                return None
+        return PeerRefusal(unlisted_reason(join_address(*hello.address), self._address_book.node_id))
+
+    def is_running(self, node_id: int) -> bool:
+        """True for this node, and for members that it is connected to."""
+        return node_id == self._address_book.node_id or self._links.is_connected(node_id)
+
+    def on_members(self) -> None:
+        """Update the address book and the links, after the membership or the core's peers have changed."""
+        self._address_book.refresh()
+        self._links.set_peers(self._address_book.peer_addresses(self._group.core.peers))
+
+    def on_peer_address(self, node_id: int, address: Address) -> None:
+        """Handle a new address of an accepted peer. Messages are sent there."""
+        self._address_book.note_peer_address(node_id, address)
+        self.on_members()
+
+    def on_second(self) -> None:
+        """Try the other address of each unreachable peer."""
+        has_leader = self._group.leader_id != NOBODY
+        self._leaderless_seconds = 0 if has_leader else self._leaderless_seconds + 1
+        for node_id in sorted(self._group.core.peers):
+            link = self._links.status(node_id)
+            if link.conn_errors and not link.is_connected:
+                self._address_book.note_failure(node_id)
+                self.on_members()
+
+
+def unlisted_reason(peer_address: str, node_id: int) -> str:
+    """Return why the member `node_id` rejects an address, and what an operator can do."""
+    return (
+        f"the peer address {peer_address} is not in `members` on node {node_id}; if it belongs to this"
+        " cluster, add it as a member, or list it on all nodes"
+    )

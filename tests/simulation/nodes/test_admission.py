@@ -1,0 +1,502 @@
+"""Who may enter a cluster: wiped nodes, clones, old volumes, misleading names, and lists that differ.
+
+Each scenario ends with one cluster that has all acknowledged writes, or with a wait that names its remedy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from raftkv.engine.storage.directory import DataDir
+from tests.simulation.nodes.disk import Disk
+from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.world import World, scenario
+
+pytestmark = pytest.mark.slow
+
+NO_MAJORITY = "start a majority of the voters"
+UNLISTED = "is not in `members` on node"
+#: Virtual seconds for which a forbidden event must not happen.
+QUIET_SECONDS = 6
+
+
+async def form(world: World, names: str = "abc", **settings: object) -> list[Machine]:
+    """Return a cluster that has acknowledged a write, the leader first."""
+    group = await world.form(names, **settings)
+    await world.write(group[0])
+    return group
+
+
+def crash(*machines: Machine) -> None:
+    for machine in machines:
+        machine.crash()
+
+
+def start_empty(*machines: Machine) -> None:
+    for machine in machines:
+        machine.wipe()
+        machine.start()
+
+
+def start_on(machine: Machine, disk: Disk) -> None:
+    machine.crash()
+    machine.mount(disk)
+    machine.start()
+
+
+async def check_whole(world: World, voters: Sequence[Machine], learners: Sequence[Machine] = ()) -> None:
+    """Wait until exactly these machines are the members. Each must have all writes."""
+    await world.until_healthy(voters, learners)
+    for machine in (*voters, *learners):
+        await world.write(machine)
+
+
+async def check_waiting(world: World, machines: Sequence[Machine], remedy: str) -> None:
+    """These machines must stay out of any cluster, and the log must name the remedy."""
+    await asyncio.sleep(QUIET_SECONDS)
+    for machine in machines:
+        assert machine.id is None, f"{machine} has entered a cluster"
+    await world.until(lambda: world.logged(text=remedy), f"the log says {remedy!r}")
+
+
+# -- one node is wiped --
+
+
+@scenario
+async def test_a_wiped_leader_replaces_itself(world: World) -> None:
+    leader, *_ = group = await form(world)
+    start_empty(leader)
+    await check_whole(world, group)
+    assert leader.id == 4
+
+
+@pytest.mark.parametrize("step", ["nonce", "agreed", "cluster_id"])
+@scenario
+async def test_a_node_is_wiped_during_the_bootstrap(world: World, step: str) -> None:
+    a, *_ = group = world.start("abc")
+    while not getattr(a.identity, step, None):
+        await asyncio.sleep(0.0005)
+    start_empty(a)
+    await asyncio.sleep(3)
+    if not any(each.id for each in group):
+        await check_waiting(world, group, "move the directories of all members away")
+        start_empty(*group)
+    await check_whole(world, group)
+
+
+@pytest.mark.parametrize("fault", ["second wipe", "leader restarts"])
+@pytest.mark.parametrize("step", ["learners", "outgoing"])
+@scenario
+async def test_a_replacement_is_interrupted(world: World, step: str, fault: str) -> None:
+    leader, wiped, _ = group = await form(world)
+    start_empty(wiped)
+    while not getattr(leader.membership, step):
+        await world.event("members", on=leader)
+    if fault == "second wipe":
+        start_empty(wiped)
+    else:
+        leader.restart()
+    await check_whole(world, group)
+
+
+@scenario
+async def test_a_wiped_node_does_not_vote_under_its_old_id(world: World) -> None:
+    """With its old vote, it would elect the node that lacks the write."""
+    leader, wiped, behind = group = await form(world)
+    behind.crash()
+    await world.write(leader)
+    leader.crash()
+    start_empty(wiped)
+    behind.start()
+    await check_waiting(world, [wiped], NO_MAJORITY)
+    leader.start()
+    await check_whole(world, group)
+
+
+@scenario
+async def test_a_copy_of_a_waiting_directory_gets_a_new_id(world: World) -> None:
+    """It has none of the votes and entries of the id that its original has got since."""
+    _, victim, _ = group = await form(world)
+    start_empty(victim)
+    await world.until(lambda: victim.identity and victim.identity.heard_of)
+    copy = world.new_disk(victim.disk)
+    await check_whole(world, group)
+    used_id = victim.id
+    start_on(victim, copy)
+    await world.until(lambda: victim.identity.cluster_id, "the copy is admitted")
+    assert victim.identity.node_id != used_id, "the copy has entered a cluster with a used id"
+    await check_whole(world, group)
+
+
+# -- a majority is wiped --
+
+
+@pytest.mark.parametrize("names", ["abc", "abcde"])
+@scenario
+async def test_a_wiped_majority_waits_beside_the_leader(world: World, names: str) -> None:
+    wiped = (await form(world, names))[len(names) // 2 :]
+    start_empty(*wiped)
+    await check_waiting(world, wiped, NO_MAJORITY)
+
+
+@scenario
+async def test_two_wiped_nodes_wait_until_a_quorum_returns(world: World) -> None:
+    a, b, last = group = await form(world)
+    last.crash()
+    found_again = b.disk
+    start_empty(a, b)
+    await check_waiting(world, [a, b], f"{last.name}:17001: Connection refused")
+    last.start()
+    await check_waiting(world, [a, b], NO_MAJORITY)
+    start_on(b, found_again)
+    await check_whole(world, group)
+
+
+@scenario
+async def test_wiped_nodes_with_an_outdated_list_form_no_second_cluster(world: World) -> None:
+    """One of them was dialed by a member, and remembers that."""
+    group = await form(world, "abcde")
+    wiped = [world[name] for name in "abc"]
+    for machine in wiped:
+        machine.wipe()
+    wiped[0].start(members="abc")
+    await asyncio.sleep(3)
+    crash(*group)
+    for machine in wiped:
+        machine.start(members="abc")
+    await check_waiting(world, wiped, "but no listed member answers; start the members")
+
+
+# -- an old volume returns --
+
+
+@pytest.mark.parametrize("replaced_count", [1, 3])
+@scenario
+async def test_a_node_whose_old_volume_returns_rejoins(world: World, replaced_count: int) -> None:
+    """With 3, each node has run without its volume, so the old one knows no id of the cluster."""
+    node, *_ = group = await form(world)
+    volume = node.disk
+    for machine in group[:replaced_count]:
+        start_empty(machine)
+        await check_whole(world, group)
+    start_on(node, volume)
+    await check_whole(world, group)
+    assert node.id == 4 + replaced_count
+
+
+@pytest.mark.parametrize("case", ["removed", "no auto_repair"])
+@scenario
+async def test_an_old_volume_keeps_its_files_until_its_node_is_added(world: World, case: str) -> None:
+    leader, node, _ = group = await form(world, auto_repair=case == "removed")
+    identity = node.identity
+    volume = node.disk
+    start_empty(node)
+    await check_whole(world, group)
+    if case == "removed":
+        await world.cli("member", "remove", node.id, node=leader)
+    start_on(node, volume)
+    await check_waiting(
+        world, [node], "add it as a member again" if case == "removed" else "operator adds it"
+    )
+    assert node.identity == identity
+    await world.cli("member", "add", node.address, node=leader)
+    await check_whole(world, group)
+
+
+@scenario
+async def test_an_old_volume_joins_no_new_cluster_at_the_same_addresses(world: World) -> None:
+    node, *_ = group = await form(world)
+    identity = node.identity
+    volume = node.disk
+    start_empty(*group)
+    await world.until_healthy(group)
+    start_on(node, volume)
+    await asyncio.sleep(QUIET_SECONDS)
+    assert (node.identity, node.failures) == (identity, [])
+    assert world.logged(text="belongs to another cluster", on=node)
+
+
+@scenario
+async def test_an_old_volume_cancels_a_replacement_in_progress(world: World) -> None:
+    leader, wiped, _ = group = await form(world)
+    volume = wiped.disk
+    start_empty(wiped)
+    await world.until(lambda: leader.membership.learners, "there is a learner")
+    start_on(wiped, volume)
+    await check_whole(world, group)
+    assert leader.membership.voters == (1, 2, 3)
+
+
+@scenario
+async def test_without_auto_repair_an_old_copy_exits_and_never_votes_again(world: World) -> None:
+    leader, node, other = await form(world, auto_repair=False)
+    node.is_supervised = False
+    copy = world.new_disk(node.disk)
+    await world.write(node, 3)
+    start_on(node, copy)
+    await world.event("state_lost", on=node)
+    leader.crash()
+    await asyncio.sleep(QUIET_SECONDS)
+    assert not other.is_leader, "the node on the old copy votes"
+    assert node.process is None
+
+
+@scenario
+async def test_an_invitation_reaches_a_node_that_knows_no_remaining_member(world: World) -> None:
+    """It was down at its removal."""
+    leader, unaware, other = await form(world)
+    unaware.crash()
+    (d,) = world.start("d", "abc")
+    await world.cli("member", "set", d.address, node=leader)
+    crash(leader, other)
+    unaware.start()
+    await world.cli("member", "add", unaware.address, node=d)
+    await check_whole(world, [d, unaware])
+
+
+# -- clones, and followers that have missed changes --
+
+
+def check_refused(world: World, member: Machine, clones: Sequence[Machine]) -> None:
+    for clone in clones:
+        assert not clone.engine.links.is_connected(member.id), "a clone is accepted"
+        assert not world.logged(text=f"at {clone.name}:17001 is up", on=member), "a clone is accepted"
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@scenario
+async def test_clones_do_not_replace_their_stopped_originals(world: World, count: int) -> None:
+    """Two clones are a majority. They commit their own addresses, and dial the third original."""
+    group = await form(world)
+    clones = [world.clone(each, name, members="xyz") for each, name in zip(group[:count], "xy", strict=False)]
+    crash(*group[:count])
+    for clone in clones:
+        clone.start()
+    await asyncio.sleep(QUIET_SECONDS)
+    if count == 2:
+        await world.write(clones[0], key="staging")
+    for member in group[count:]:
+        check_refused(world, member, clones)
+    assert world.logged(text=UNLISTED, on=clones[0])
+    for machine in group:
+        machine.start()
+    await check_whole(world, group)
+    assert group[0].membership.voters == (1, 2, 3)
+    assert await group[0].call("GET", "staging") is None
+
+
+@scenario
+async def test_a_node_that_clones_have_admitted_is_refused(world: World) -> None:
+    group = await form(world)
+    clones = [world.clone(each, name, members="xyz") for each, name in zip(group, "xy", strict=False)]
+    for clone in clones:
+        clone.start()
+    (z,) = world.start("z", "xyz")
+    await world.write(z, key="staging")
+    await asyncio.sleep(QUIET_SECONDS)
+    check_refused(world, group[2], [z])
+    await check_whole(world, group)
+
+
+@scenario
+async def test_a_listed_clone_does_not_move_its_running_original(world: World) -> None:
+    leader, original, stopped = await form(world)
+    membership = leader.membership
+    start_on(stopped, world.new_disk(original.disk))
+    await asyncio.sleep(QUIET_SECONDS)
+    assert leader.membership == membership
+    await world.write(original)
+
+
+@scenario
+async def test_a_follower_that_missed_all_changes_accepts_the_new_members_but_no_clone(world: World) -> None:
+    leader, other, away = await form(world)
+    away.crash()
+    d, e = world.start("de", "abc")
+    await world.cli("member", "set", away.address, d.address, e.address, node=leader)
+    await world.compact([d, e])
+    crash(leader, other, d, e)
+    clone = world.clone(d, "x")
+    clone.start()
+    away.start()
+    await asyncio.sleep(QUIET_SECONDS)
+    check_refused(world, away, [clone])
+    d.start()
+    await world.write(away)
+
+
+# -- addresses change, or mislead --
+
+
+@scenario
+async def test_a_member_moves_once_an_operator_adds_its_address(world: World) -> None:
+    leader, old, other = await form(world)
+    old.crash()
+    moved = world.clone(old, "x")
+    moved.start()
+    await asyncio.sleep(QUIET_SECONDS)
+    check_refused(world, leader, [moved])
+    await world.cli("member", "add", moved.address, node=other)
+    await check_whole(world, [leader, moved, other])
+    assert leader.membership.voters == (1, 2, 3)
+
+
+@scenario
+async def test_nodes_keep_their_ids_at_other_listed_addresses(world: World) -> None:
+    group = await form(world)
+    a, b, c = (world[name] for name in "abc")
+    crash(a, b)
+    start_on(a, b.mount(a.disk))
+    b.start()
+    await check_whole(world, group)
+    crash(*group)
+    moved = [world.clone(each, name, members="xyz") for each, name in zip((c, a, b), "xyz", strict=True)]
+    for machine in moved:
+        machine.start()
+    await check_whole(world, moved)
+    assert [each.id for each in moved] == [3, 2, 1]
+
+
+@scenario
+async def test_a_member_whose_name_gets_a_new_ip_needs_no_operator(world: World) -> None:
+    leader, old, other = await form(world)
+    old.crash()
+    moved = world.clone(old, "x", announce_host=old.name)
+    world.network.names[old.name] = moved.ip
+    moved.start()
+    await check_whole(world, [leader, moved, other])
+    assert leader.membership.voters == (1, 2, 3)
+
+
+@scenario
+async def test_a_new_cluster_at_a_reused_address_waits(world: World) -> None:
+    leader, other, reused = await form(world)
+    reused.settings["members"] = names = reused.name + "xy"
+    start_empty(reused)
+    await asyncio.sleep(3)
+    await check_waiting(world, [reused, *world.start("xy", names)], "remove this address from that one")
+    await world.cli("member", "add", reused.address, node=leader)
+    await check_waiting(world, [world["x"], world["y"]], UNLISTED)
+    await check_whole(world, [leader, other, reused])
+
+
+@scenario
+async def test_a_second_process_does_not_replace_a_running_member(world: World) -> None:
+    _, member, _ = group = await form(world)
+    (second,) = world.start("x", "abc", announce_host=member.name)
+    world.network.names[member.name] = second.ip
+    await check_waiting(world, [second], "which is running; give each node an address of its own")
+    world.network.names[member.name] = member.ip
+    await check_whole(world, group)
+
+
+@scenario
+async def test_a_replacement_waits_until_its_name_resolves_to_it(world: World) -> None:
+    leader, lost, other = await form(world)
+    lost.crash()
+    (new,) = world.start("x", "abc", announce_host=lost.name)
+    await check_waiting(world, [new], "check the address and its name")
+    world.network.names[lost.name] = new.ip
+    await check_whole(world, [leader, new, other])
+
+
+@scenario
+async def test_stale_names_do_not_lead_a_node_into_another_cluster(world: World) -> None:
+    """As when the pods of two shards get each other's former IP addresses."""
+    leader, lost, _ = await form(world)
+    lost.crash()
+    x, y = (world.add(name, "xy") for name in "xy")
+    world.network.names |= {lost.name: x.ip, "y": leader.ip}
+    x.start()
+    await asyncio.sleep(QUIET_SECONDS)
+    assert not x.identity.heard_of, "x has heard of the wrong cluster"
+    assert world.logged(text=f"the node there announces '{leader.name}:17001'")
+    world.network.names["y"] = y.ip
+    y.start()
+    await world.until_healthy([x, y])
+
+
+@scenario
+async def test_an_empty_node_waits_while_two_clusters_answer(world: World) -> None:
+    (a,) = await form(world, "a")
+    (b,) = await world.form("b")
+    for machine in (a, b):
+        machine.restart(members=machine.name + "c")
+        await world.leader([machine])
+    (c,) = world.start("c", "abc")
+    await check_waiting(world, [c], "stop the nodes of the wrong cluster")
+    b.crash()
+    await check_whole(world, [a, c])
+
+
+@scenario
+async def test_a_restored_directory_joins_no_existing_cluster(world: World) -> None:
+    (b,) = world.start("b", "ab")
+    await world.event("no_cluster")
+    await b.stop()
+    with closing(DataDir.open(b.data_dir, None)) as data_dir:
+        data_dir.save_identity(replace(b.identity, restored=bytes(16)))
+    (a,) = await form(world, "a")
+    a.restart(members="ab")
+    b.start()
+    await check_waiting(world, [b], "would drop the data that was restored")
+
+
+# -- the lists differ --
+
+
+@scenario
+async def test_only_the_list_of_the_leader_admits_a_node(world: World) -> None:
+    """A shorter list removes nobody, and a node that it lacks still replaces itself."""
+    _, follower, _ = group = await form(world)
+    follower.restart(members="abcd")
+    (d,) = world.start("d", "abcd")
+    await check_waiting(world, [d], UNLISTED)
+    await world.cli("transfer-leader", "--to", follower.id, node=follower)
+    await check_whole(world, [*group, d])
+    follower.restart(members="abc")
+    start_empty(d)
+    await check_whole(world, [*group, d])
+
+
+@scenario
+async def test_a_wiped_learner_stays_a_learner(world: World) -> None:
+    group = await form(world)
+    (d,) = world.start("d", "abcd")
+    await world.cli("member", "add", "--learner", d.address, node=group[0])
+    start_empty(d)
+    await check_whole(world, group, [d])
+
+
+@scenario
+async def test_member_set_scales_as_the_helm_chart_does(world: World) -> None:
+    """The old pods keep their list until the new ones are ready, and volumes outlast their pods."""
+    three = await form(world)
+    added = [world.add(name, "abcde") for name in "de"]
+    for _ in range(2):
+        job = world.spawn(
+            "member", "set", "--keep-others", *(each.address for each in three + added), node=three[0]
+        )
+        for machine in added:
+            machine.start()
+        assert (await world.wait(job)).returncode == 0
+        await check_whole(world, three + added)
+        await world.cli("member", "set", *(each.address for each in three), node=three[0])
+        added[0].crash()
+        await check_waiting(world, added, "add it as a member again")
+        await world.cli("drain", node=added[1])
+        await added[1].stop()
+
+
+@scenario
+async def test_empty_nodes_wait_until_their_lists_agree(world: World) -> None:
+    group = world.start("ab", "abc") + world.start("cde", "abcde")
+    await check_waiting(world, group, "every member needs the same list")
+    for machine in group[:2]:
+        machine.restart(members="edcba")
+    await check_whole(world, group)
