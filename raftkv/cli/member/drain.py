@@ -50,7 +50,8 @@ async def drain(
                 if isinstance(reply, str):
                     return reply
                 prefix, _, reason = str(reply).partition(" ")
-                if prefix != "TRYAGAIN":
+                is_catching_up = prefix == "LOADING" and waited_s <= _LOGIN_SECONDS_MAX
+                if prefix != "TRYAGAIN" and not is_catching_up:
                     raise CliFailure(f"{address} refuses to drain: {reply}")
             if waited_s >= timeout_seconds:
                 raise CliFailure(f"{address} may not stop after {timeout_seconds:g} s: {reason}")

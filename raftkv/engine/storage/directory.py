@@ -302,12 +302,12 @@ class DataDir:
         if rows != self.login_rows:
             self._write_members(self.members, rows)
 
-    def _write_members(self, applied: AppliedState, login_rows: dict[bytes, bytes]) -> None:
+    def _write_members(self, applied: AppliedState, login_rows: dict[bytes, bytes] | None) -> None:
         fields: dict[str, object] = {
             "index": applied.index,
             "term": applied.term,
             "membership": applied.membership.hex(),
-            "login_rows": {key.hex(): row.hex() for key, row in login_rows.items()},
+            "login_rows": login_rows and {key.hex(): row.hex() for key, row in login_rows.items()},
         }
         with disk_failures(f"saving {self.path / _MEMBERS}"):
             replace_file(self.path / _MEMBERS, encode_fields(fields))
@@ -455,14 +455,15 @@ def _read_committed(path: Path) -> EntryId | None:
         return None
 
 
-def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes]]:
-    """Return the members and the rows in MEMBERS, or None and no rows if it is unusable. Raises OSError."""
+def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes] | None]:
+    """Return the members and the rows in MEMBERS, each None if it is missing or unusable. Raises OSError."""
     try:
         fields: dict[str, Any] = decode_fields((path / _MEMBERS).read_bytes(), dict)
     except (FileNotFoundError, ValueError):
-        return None, {}
+        return None, None
     applied = AppliedState(fields["index"], fields["term"], membership=bytes.fromhex(fields["membership"]))
-    return applied, {bytes.fromhex(key): bytes.fromhex(row) for key, row in fields["login_rows"].items()}
+    rows = fields["login_rows"]
+    return applied, rows and {bytes.fromhex(key): bytes.fromhex(row) for key, row in rows.items()}
 
 
 def _write_mark(file: Path, reason: str) -> None:

@@ -59,6 +59,6 @@ def open_state(
     if applied.index < boundary.index:
         applied = AppliedState(boundary.index, boundary.term, membership=applied.membership)
     placeholder = open_store(data_dir.path / PLACEHOLDER, True)
-    placeholder.write(data_dir.login_rows, [], applied)
+    placeholder.write(data_dir.login_rows or {}, [], applied)
     placeholder.become_placeholder(reason)
     return placeholder

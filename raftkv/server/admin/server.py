@@ -260,7 +260,7 @@ def on_rewrite(session: Session, _args: list[bytes]) -> Reply:
 COMMANDS: tuple[CommandSpec, ...] = (
     command("config|rewrite", 2, on_rewrite, "admin noscript loading stale"),
     command("time", 1, on_time, "loading stale fast"),
-    command("role", 1, on_role, "noscript loading stale fast", "admin dangerous", traits=["for_new_shards"]),
+    command("role", 1, on_role, "noscript loading stale fast", "admin dangerous", traits=["before_users"]),
     command("wait", 3, Needs(Engine, on_wait), "", "connection", traits=["waits", "needs_connection"]),
     command(
         "waitaof",

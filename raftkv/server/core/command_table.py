@@ -316,9 +316,8 @@ Trait = Literal[
     "about_node",  # a LOCAL command that scripts may call; the node that runs the script answers it
     "ignores_db",  # ignores the selected database; its handler keeps standalone clients from a sharded one
     "needs_connection",  # changes the state of a connection or waits for others, so the HTTP API refuses it
-    # A new shard answers it before it has the cluster's users. Probes and tools need such commands, and
-    # clients don't repeat those that set up a connection.
-    "for_new_shards",
+    # Probes and tools need it, and it reveals no data. So it runs before the node has the cluster's users.
+    "before_users",
     # A read of one key whose reply can be long, and depends on neither the clock nor chance. It runs once
     # for all clients that send the same request at the same time.
     "shares_replies",

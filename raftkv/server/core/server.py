@@ -139,7 +139,12 @@ class CoreServer:
         self._was_current = self._must_flush = False
         #: True if the spare copy of the users and settings may be outdated; see `_maybe_copy_users`.
         self._must_copy_users = True
-        if not resources.disks.data_dir.login_rows:  # after a crash, a copy may be newer than the state
+        has_copy = resources.disks.data_dir.login_rows is not None
+        #: See `lacks_users`. The existence of the copy carries this across restarts.
+        self._had_users = has_copy or bool(resources.identity.agreed)
+        #: True once a crash can't take the state back to a time when this node lacked the users.
+        self._are_users_durable: Callable[[], bool] = lambda: self._had_users
+        if not has_copy:  # after a crash, a copy may be newer than the state
             self._maybe_copy_users()
         if config.reset_default_user:
             log.warning("reset_default_user is set: the default user has all rights on this node")
@@ -156,6 +161,9 @@ class CoreServer:
     def on_tick(self) -> None:
         """Run the periodic work of pub/sub, the features and the clients."""
         self._was_current = self.has_caught_up
+        if not (self._had_users or self.lacks_users):
+            self._had_users = True
+            self._are_users_durable = self.engine.flushes.begin()
         self._stopwatch.on_tick()
         self.pubsub.on_tick()
         self.callbacks.used_keys.on_tick(self.engine.links)
@@ -188,7 +196,7 @@ class CoreServer:
         A node with a damaged state checks logins with this copy. Raises StorageFailure.
         """
         disks = self.engine.disks
-        if not self._must_copy_users or disks.space.is_full:
+        if not self._must_copy_users or disks.space.is_full or not self._are_users_durable():
             return False
         self._must_copy_users = False
         disks.data_dir.save_login_rows(dict(disks.kv_store.scan(layout.USERS_FIRST, layout.IMPORT_ROW)))
@@ -205,6 +213,10 @@ class CoreServer:
         return self._was_current or (
             self._group.is_current and not self.clients.context.other_shards.awaits_first_copy
         )
+
+    @property
+    def lacks_users(self) -> bool:
+        return not (self._had_users or self._group.is_current)
 
     @property
     def is_damaged(self) -> bool:

@@ -20,6 +20,7 @@ from xxhash import xxh3_64_hexdigest
 
 from raftkv.engine.config.addresses import parse_address
 from raftkv.raft.types import NOBODY
+from raftkv.server.core.clients import errors
 from raftkv.server.core.command_table import decode_text
 from raftkv.server.core.commands.data.stream_groups import parse_stream_read
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
@@ -213,6 +214,8 @@ def _record_in_slot(caller: Caller, prefix: bytes, name: bytes, slot: int | None
     """
     if slot is None:
         raise HttpRefusal("ERR with shards, an Idempotency-Key needs a valid command with a key")
+    if caller.server.lacks_users:
+        raise HttpRefusal(errors.BEHIND.text)
     # A node that has a slot table has stored all that was written before `raftkv shard init`.
     keyspace = caller.server.executor.begin_read(0)
     if keyspace.serves(0, prefix + name) and keyspace.peek(prefix + name) is not None:

@@ -451,7 +451,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         Needs(NodeProbe, on_info),
         "loading stale",
         "dangerous",
-        traits=["for_new_shards", "about_node"],
+        traits=["before_users", "about_node"],
     ),
     command("config|resetstat", 2, Needs(NodeProbe, on_resetstat), "admin noscript loading stale"),
 )

@@ -204,7 +204,7 @@ class Directory:
     def __init__(self) -> None:
         self.committed: EntryId | None = None
         self.lost = self.diverged = ""
-        self.login_rows: dict[bytes, bytes] = {}
+        self.login_rows: dict[bytes, bytes] | None = None
 
     def note_committed(self, entry_id: EntryId) -> None:
         self.committed = entry_id
@@ -212,8 +212,8 @@ class Directory:
     def save_members(self, _applied: AppliedState) -> None:
         """Do nothing: these nodes can't heal."""
 
-    def save_login_rows(self, _rows: dict[bytes, bytes]) -> None:
-        """Do nothing."""
+    def save_login_rows(self, rows: dict[bytes, bytes]) -> None:
+        self.login_rows = rows
 
     def mark_lost(self, reason: str) -> None:
         self.lost = reason

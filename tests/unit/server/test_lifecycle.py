@@ -73,7 +73,7 @@ def test_a_new_user_is_copied_to_the_data_directory_within_a_second(tmp_path: Pa
         async with running_node(tmp_path) as node:
             assert await call(node.config.port, "ACL", "SETUSER", "alice", "on", ">secret") == b"OK"
             skip_seconds(node, 1)
-            assert any(b"alice" in key for key in node.server.engine.disks.data_dir.login_rows)
+            assert any(b"alice" in key for key in node.server.engine.disks.data_dir.login_rows or ())
 
     asyncio.run(run())
 

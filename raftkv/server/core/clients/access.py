@@ -82,22 +82,45 @@ def check_queued(session: Session, queued: Queued, position: int) -> None:
         queued.requests[position] = as_queued(spec, refusal)
 
 
+def runs_without_users(spec: CommandSpec) -> bool:
+    """True if a command reveals no data, so that it may run before this node can verify the login.
+
+    Commands that set up a connection or a transaction must pass. If SELECT or MULTI were refused, the rest of
+    a pipeline could run in the wrong database, or outside of its transaction.
+    """
+    is_setup = "connection" in spec.acl_categories or "transaction" in spec.acl_categories
+    return "before_users" in spec.traits or (is_setup and "admin" not in spec.flags)
+
+
 def is_too_early(session: Session, spec: CommandSpec) -> bool:
     """True if a LOCAL command must not run yet, because this node has just started and may lack users.
 
     Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
     because operators need these commands most when there is no leader. A damaged node refuses them all,
-    because its copy of the users may be outdated.
+    because its copy of the users may be outdated. A node that `lacks_users` trusts no login at all.
+
+    Reads and writes need no such check. They wait until the node has caught up, and by then `adopt_users` has
+    closed the connections whose user has changed.
     """
-    if session.node.has_caught_up or session.sentinel is not None:
+    node = session.node
+    if node.has_caught_up:
         return False
+    if session.sentinel is not None:
+        return node.lacks_users and node.settings.config.sentinel_auth and not runs_without_users(spec)
     if "health_check" in spec.traits:  # it must not pass yet
         return session.hides_outages
-    if session.user is DEFAULT_USER and session.node.settings.config.reset_default_user:
+    if session.user is DEFAULT_USER and node.settings.config.reset_default_user:
         return False
+    if node.lacks_users and "admin" in spec.flags and runs_without_users(spec):
+        # RAFT DRAIN delays other drains, so it is only for the stop hook, which may dial any local address.
+        connection = session.connection
+        is_same_host = connection.address.rpartition(":")[0] == connection.local_address.rpartition(":")[0]
+        return not (is_same_host or is_local(session))
+    if node.lacks_users:
+        return not runs_without_users(spec)
     if "admin" in spec.flags or "lists_keys" in spec.traits:
-        is_unverified = with_passwords(session.node, session.user).is_nopass and not is_local(session)
-        return is_unverified or session.node.is_damaged
+        is_unverified = with_passwords(node, session.user).is_nopass and not is_local(session)
+        return is_unverified or node.is_damaged
     return "pubsub" in spec.acl_categories
 
 

@@ -209,7 +209,7 @@ class ServerContext:
         """
         if session.is_standalone and spec.is_of_cluster:
             return NO_CLUSTER
-        if "changes_users" not in spec.traits and is_too_early(session, spec):
+        if is_too_early(session, spec) and ("changes_users" not in spec.traits or self.node.lacks_users):
             return errors.BEHIND
         outcome: HandlerResult
         stopwatch = self.executor.stopwatch

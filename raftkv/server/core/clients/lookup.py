@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftkv.server.core.acl.permissions import User
 from raftkv.server.core.checks import ONLY_FIRST_SHARD
 from raftkv.server.core.clients import errors
-from raftkv.server.core.clients.access import check_rights
+from raftkv.server.core.clients.access import check_rights, runs_without_users
 from raftkv.server.core.clients.other_shards import OtherShards
 from raftkv.server.core.clients.requests import common_command
 from raftkv.server.core.command_table import LOCAL, CommandSpec, CommandTable
@@ -159,7 +159,7 @@ class Lookup:
     def _resolve_early(self, args: list[bytes]) -> CommandSpec:
         """Return the spec of a request in a new shard, which may not have copied the users of shard 1 yet.
 
-        Until it has, only logins and a few commands for probes and tools pass. Others raise -LOADING.
+        Until it has, only `runs_without_users` and the steps of a repair pass. Others raise -LOADING.
         """
         if not self._other_shards.awaits_first_copy:  # `Clients.adopt_users` has let it stay
             self.predates_users = False
@@ -167,8 +167,8 @@ class Lookup:
             return self.resolve(args)
         spec = self._table.resolve(args)
         is_for_tools = spec.name == b"raft|shard" and args[2].lower() in (b"survey", b"repair", b"initstate")
-        if not ("no_auth" in spec.flags or "for_new_shards" in spec.traits or is_for_tools):
-            raise CommandError(errors.NEW_SHARD)
+        if not (runs_without_users(spec) or is_for_tools):
+            raise CommandError(errors.BEHIND if self._session.node.lacks_users else errors.NEW_SHARD)
         if "no_auth" not in spec.flags and must_authenticate(self._session):
             raise CommandError(errors.NOT_AUTHENTICATED)
         return spec

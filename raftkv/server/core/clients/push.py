@@ -57,6 +57,8 @@ def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, key
     """
     if (own := push_buffers[tracker.client_id]).session.connection.is_lost:  # its login may be revoked
         return
+    if own.session.node.lacks_users:  # key names are data
+        keys = None
     target = push_buffers.get(tracker.redirect_id or tracker.client_id)
     if target is None or (tracker.redirect_id and target.session.is_closing):
         tracker.on_redirect_broken()

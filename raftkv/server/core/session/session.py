@@ -77,6 +77,13 @@ class NodeView(Protocol):
         """True if this node has been up to date at some time since its start, and has the cluster's users."""
 
     @property
+    def lacks_users(self) -> bool:
+        """True if this node joined empty, and has never caught up. Any password that it knows may be revoked.
+
+        That includes the one in its configuration, and those in the part of the log that it has applied.
+        """
+
+    @property
     def is_damaged(self) -> bool:
         """True while this node waits for a snapshot to replace its damaged state."""
 

@@ -216,6 +216,6 @@ SHARD_SPECS: Final = (
         Needs(Shards, on_shards),
         "noscript loading stale",
         "dangerous",
-        traits=["for_new_shards"],
+        traits=["before_users"],
     ),
 )

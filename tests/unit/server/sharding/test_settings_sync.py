@@ -380,7 +380,6 @@ def test_a_new_shard_only_answers_probes() -> None:
         "SUBSCRIBE a",
         "MONITOR",
         "RAFT SHARD CANCEL",
-        "MULTI",
     )
     for request in refused:
         assert ask(shards, new, request) == [NEW_SHARD]
@@ -388,6 +387,20 @@ def test_a_new_shard_only_answers_probes() -> None:
     assert not any(isinstance(reply, str) for reply in ask(shards, new, *probes))
     assert ask(shards, new, "READONLY", "CLIENT TRACKING ON") == [b"OK"] * 2
     assert new.server.unready_reason() == "waiting for the users of shard 1"
+
+
+def test_an_empty_node_of_an_old_shard_says_that_it_is_catching_up() -> None:
+    shards = Shards(2, nodes_count=1, **QUICK)
+    shards[2].tell_addresses()
+    shards[2].add_newcomer(7202)
+    shards[2].cut.add((1, 2))
+    shards[2][1].connect().send("RAFT ADD 127.0.0.1 7202")
+    shards[2].run_until(lambda: 2 in shards[2].nodes)
+    assert ask(shards, shards[2][2], "MULTI", "SET a 1", "EXEC") == [
+        b"OK",
+        "LOADING this node has not caught up with the leader yet, nothing was done",
+        "EXECABORT Transaction discarded because of previous errors.",
+    ]
 
 
 def test_a_login_before_the_first_copy_does_not_count_afterwards() -> None:

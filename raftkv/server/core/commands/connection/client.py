@@ -389,7 +389,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
             on_setinfo,
             "noscript loading stale",
             "connection",
-            traits=["for_new_shards", "needs_connection"],
+            traits=["needs_connection"],
         ),
         command("client|capa", -3, on_capa, "noscript loading stale allow_busy", "connection"),
         command(

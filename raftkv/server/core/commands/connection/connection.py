@@ -38,7 +38,7 @@ from raftkv.server.core.session.session import Queued, ReplyMode, Session
 _NO_SUCH_PROTOCOL = Error("NOPROTO unsupported protocol version")
 _PROTOCOL_NOT_AN_INTEGER = Error("ERR Protocol version is not an integer or out of range")
 _WRONG_PASSWORD = Error("WRONGPASS invalid username-password pair or user is disabled.")
-_UNKNOWN_USERS = loading("this node may not know the user or its password yet")
+_UNKNOWN_USERS = loading("this node is catching up, and may not know the user or its password yet")
 _NO_PASSWORD_SET = Error(
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
@@ -125,7 +125,7 @@ def on_auth(session: Session, args: list[bytes]) -> Reply:
     if _is_open_sentinel(session):
         return OK
     if len(args) == 2 and with_passwords(session.node, default_user(session.node)).is_nopass:
-        return _UNKNOWN_USERS if session.node.is_damaged else _NO_PASSWORD_SET
+        return _UNKNOWN_USERS if session.node.lacks_users or session.node.is_damaged else _NO_PASSWORD_SET
     user = DEFAULT_USER.name if len(args) == 2 else args[1]
     return OK if _authenticate(session, user, args[-1]) else _WRONG_PASSWORD
 
@@ -145,7 +145,8 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
     """
     user = find_user(session.node, name)
     if user is None or not accepts(session, user, password):
-        if session.node.is_damaged or (name != DEFAULT_USER.name and not session.node.has_caught_up):
+        node = session.node
+        if node.lacks_users or node.is_damaged or (name != DEFAULT_USER.name and not node.has_caught_up):
             raise CommandError(_UNKNOWN_USERS)
         note_denial(session, Denial("auth", b"AUTH"), name)
         session.node.note_failed_login(session.connection.address, user)
@@ -237,7 +238,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         on_ping,
         "fast",
         "connection",
-        traits=["health_check", "while_subscribed", "for_new_shards"],
+        traits=["health_check", "while_subscribed"],
     ),
     command("echo", 2, lambda _, args: args[1], "loading stale fast", "connection"),
     command(
@@ -307,7 +308,7 @@ COMMANDS: tuple[CommandSpec, ...] = (
         traits=["watches", "not_queued", "no_touch", "needs_connection"],
     ),
     command("unwatch", 1, on_unwatch, _TRANSACTION, "transaction", traits=["needs_connection"]),
-    command("readonly", 1, on_readonly, "loading stale fast", "connection", traits=["for_new_shards"]),
+    command("readonly", 1, on_readonly, "loading stale fast", "connection"),
     command("readwrite", 1, on_readwrite, "loading stale fast", "connection"),
     # Clients send it after an -ASK redirect. No node sends those, because a slot changes shards at once.
     command("asking", 1, lambda _session, _args: OK, "fast", "connection"),

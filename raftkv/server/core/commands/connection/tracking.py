@@ -127,7 +127,7 @@ CACHING_SPECS: tuple[CommandSpec, ...] = (
         on_tracking,
         "noscript loading stale",
         "connection",
-        traits=["sets_tracking", "for_new_shards", "needs_connection"],
+        traits=["sets_tracking", "needs_connection"],
     ),
     command(
         "client|caching",

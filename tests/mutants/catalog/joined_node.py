@@ -1,0 +1,31 @@
+"""Bugs that let a revoked password read data from a node that joined empty."""
+
+from __future__ import annotations
+
+from raftkv.server.core.clients import access, push
+from raftkv.server.core.server import CoreServer
+from tests.mutants.mutant import Mutant, edited
+
+_TESTS = "unit/server/core/clients/test_joined_node.py"
+_FAILURE = f"^tests/{_TESTS}: AssertionError"
+
+MUTANTS = (
+    Mutant(
+        "known_password_is_trusted",
+        edited(access.is_too_early, "if node.lacks_users:", "if False:"),
+        killed_by=f"{_TESTS}::test_no_revoked_password_works_at_any_point_of_the_log",
+        failure=_FAILURE,
+    ),
+    Mutant(
+        "replayed_keys_are_broadcast",
+        edited(push.send_invalidation, "own.session.node.lacks_users", "False"),
+        killed_by=f"{_TESTS}::test_no_revoked_password_works_at_any_point_of_the_log",
+        failure=_FAILURE,
+    ),
+    Mutant(
+        "trust_is_saved_before_the_users",
+        edited(CoreServer.on_tick, "self._are_users_durable = ", ""),
+        killed_by=f"{_TESTS}::test_a_crash_before_the_users_are_flushed_brings_no_password_back",
+        failure=_FAILURE,
+    ),
+)
