@@ -30,7 +30,7 @@ from raftkv.engine.health.quorum_loss import QuorumLossDetector
 from raftkv.engine.health.scrubber import Scrubber
 from raftkv.engine.health.stalls import DiskStallDetector
 from raftkv.engine.membership import changes
-from raftkv.engine.membership.address_book import AddressBook
+from raftkv.engine.membership.address_book import AddressBook, replaced_ms_in
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.membership.drain import Drain
 from raftkv.engine.membership.moves import Moves
@@ -286,6 +286,7 @@ class Engine:
             status.suffrage = suffrage_of(membership, node_id)
             status.ports = self.links.client_ports.get(node_id, NO_PORTS)
             status.replaces = replaced.get(node_id, NOBODY)
+            status.replaced_ms = replaced_ms_in(membership.address_of(node_id))
             status.snapshot = transfers.get(node_id)
             status.is_damaged = node_id in damaged
             status.has_other_data = node_id in self.corruption_check.differing

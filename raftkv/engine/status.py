@@ -130,6 +130,8 @@ class MemberStatus:
     zone: str = ""
     #: Where other nodes reach it.
     peer_host: str = ""
+    #: When it automatically replaced a member at its address, in milliseconds since 1970. 0 if it did not.
+    replaced_ms: int = 0
 
     @property
     def is_voter(self) -> bool:

@@ -40,6 +40,7 @@ CONNECTED = 'raftkv_network_peer_connected{To="%d"}'
 LAG = 'raftkv_follower_lag_entries{To="%d"}'
 MISMATCH = 'raftkv_digest_mismatch{member="3"}'
 CLOCK_ERROR = 'raftkv_clock_error_seconds{member="3"}'
+REPLACED = 'raftkv_member_replaced_timestamp_seconds{member="4"}'
 HEALTH = "raftkv_health"
 SURVIVABLE = "raftkv_survivable_failures"
 REJECTED = "redis_rejected_connections_total"
@@ -144,6 +145,8 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
         {"StateDamaged": 0},
     ),
     "damage that no leader reports": (lambda _id, _: {"raftkv_state_damaged": 1}, {"StateDamaged": 0}),
+    "replaced node": (lambda _id, _: {REPLACED: FAULT_MINUTE * 60}, {"NodeReplaced": 0}),
+    "added node": (lambda _id, _: {REPLACED: 0}, {}),
     "one slower disk": (lambda node_id, _: {"raftkv_disk_slow": node_id == 3}, {"DiskSlow": 5}),
     "hanging disk": (lambda node_id, _: {"raftkv_disk_stalled": node_id == 3}, {"DiskSlow": 5}),
     "maxclients": (lambda _id, minutes: {REJECTED: minutes + 1}, {"ClientsRefused": 0}),

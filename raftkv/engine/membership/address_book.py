@@ -31,15 +31,17 @@ class _StoredAddress(msgspec.Struct, array_like=True):
     peer_port: int
     #: Identifies its data directory; empty if unknown, as for initial members.
     nonce: bytes
+    #: See `MemberStatus.replaced_ms`.
+    replaced_ms: int = 0
 
 
 _decoder = msgspec.msgpack.Decoder(_StoredAddress)
 
 
-def encode_address(member: Member, nonce: bytes) -> bytes:
+def encode_address(member: Member, nonce: bytes, replaced_ms: int = 0) -> bytes:
     """Encode a member's addresses for the membership in the log."""
     return msgspec.msgpack.encode(
-        _StoredAddress(member.host, member.port, member.peer_host, member.peer_port, nonce)
+        _StoredAddress(member.host, member.port, member.peer_host, member.peer_port, nonce, replaced_ms)
     )
 
 
@@ -53,6 +55,12 @@ def nonce_in(address: bytes) -> bytes:
     """Return the nonce of a member's encoded address; empty if unknown."""
     stored = _decode(address)
     return b"" if stored is None else stored.nonce
+
+
+def replaced_ms_in(address: bytes) -> int:
+    """Return `MemberStatus.replaced_ms`, given the member's encoded address."""
+    stored = _decode(address)
+    return 0 if stored is None else stored.replaced_ms
 
 
 def id_of(nonce: bytes, membership: Membership) -> int:

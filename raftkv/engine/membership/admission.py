@@ -306,6 +306,7 @@ class Admission:
         replaced = {named}
         superseded = NOBODY
         waits = []
+        replaced_ms = 0
         for node_id, address in holders_of(membership, newcomer).items():
             taken = f"{join_address(*address)} is already the address of node {node_id}"
             holder = self._address_book.recorded(node_id)
@@ -315,6 +316,7 @@ class Admission:
                 return Rejected(f"{taken}: use another port, or remove or replace that node")
             if doubt := self._probe(holder, join.nonce):
                 waits.append(RetryLater(f"{taken}, {doubt}"))
+            replaced_ms = self.group.now_ms()
             if node_id not in membership.learners:
                 replaced.add(node_id)
                 continue
@@ -330,7 +332,7 @@ class Admission:
         is_learner = was_learner if invitation is None else invitation.is_learner
         return self._change(
             AddMember(
-                encode_address(newcomer, join.nonce),
+                encode_address(newcomer, join.nonce, replaced_ms),
                 is_staged=bool(replaced) or not is_learner,
                 replaces=max(replaced, default=NOBODY),
                 supersedes=superseded,

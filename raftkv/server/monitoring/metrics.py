@@ -254,6 +254,12 @@ METRICS: Final = {
             ("member",),
         ),
         Metric(
+            "raftkv_member_replaced_timestamp_seconds", "gauge",
+            "When the member automatically replaced one that had lost its data, or 0. Every node has it.",
+            lambda s: {each.node_id: each.replaced_ms // 1000 for each in s.status.members},
+            ("member",),
+        ),
+        Metric(
             "raftkv_member_damaged", "gauge",
             "1 if the state of the member is damaged. Only the leader has it.",
             lambda s: None if s.verdict is None else {each.id: bool(each.damage) for each in s.verdict.nodes},

@@ -81,6 +81,13 @@ groups:
         annotations:
           summary: "A node of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has found damage in its state. Check its disk."
 
+      # The time is in the Raft log, so it survives restarts, and the new member need not be scraped.
+      - alert: RaftkvNodeReplaced
+        expr: time() - max by (job, shard, member) (raftkv_member_replaced_timestamp_seconds > 0) < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "A node of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} lost its data, and rejoined as node {{ $labels.member }}. Check its volume."
+
       - alert: RaftkvDiskSlow
         expr: raftkv_disk_slow + raftkv_disk_stalled > 0
         for: 5m

@@ -1,0 +1,102 @@
+"""What operators and clients see of a node that is replaced, or that runs twice."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+
+import pytest
+
+from raftkv.engine.storage.state.damage import DamageRecorder
+from raftkv.server.monitoring.metrics import render_metrics
+from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
+from tests.simulation.nodes.world import World, scenario
+from tests.support.wire import error_prefix
+
+pytestmark = pytest.mark.slow
+
+
+def replaced_ids(node: Machine) -> list[int]:
+    page = render_metrics(node.server.probe, None)
+    return [*map(int, re.findall(rb'raftkv_member_replaced_timestamp_seconds{member="(\d+)"} [1-9]', page))]
+
+
+@scenario
+async def test_all_nodes_report_each_automatic_replacement(world: World) -> None:
+    leader, victim, _ = group = await world.form()
+    volume = victim.wipe()
+    victim.start()
+    await world.until_healthy(group)
+    assert [replaced_ids(each) for each in group] == [[4]] * 3
+
+    await victim.stop()
+    shutil.rmtree(victim.data_dir / "log")
+    victim.start()
+    await world.until_healthy(group)
+    assert [replaced_ids(each) for each in group] == [[5]] * 3
+
+    await victim.stop()
+    victim.mount(volume)
+    victim.start()
+    await world.until_healthy(group)
+    assert [replaced_ids(each) for each in group] == [[6]] * 3
+
+    (added,) = world.start("d", "abcd")
+    await world.event(on=added, text="cluster")
+    await world.cli("member", "add", added.address, node=leader)
+    assert replaced_ids(leader) == [6]
+
+
+@scenario
+async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(world: World) -> None:
+    world.password = "leaked"
+    leader, victim, _ = group = await world.form(requirepass="leaked")
+    await leader.call("CONFIG", "SET", "requirepass", "fresh", password="leaked")
+    world.password = "fresh"
+
+    async def error_after_restart(password: str) -> str | None:
+        victim.restart()
+        await world.until(lambda: victim.server)
+        return error_prefix(await victim.call("CLIENT", "LIST", port=CLUSTER_PORT, password=password))
+
+    victim.wipe()
+    victim.start()
+    await world.event(text="joined cluster", on=victim)
+    world.isolate(victim)
+    await world.until(lambda: victim.server)
+    assert await error_after_restart("leaked") == "LOADING"
+    assert "can't check the login yet" in str((await world.status(leader)).problems)
+
+    await victim.stop()
+    DamageRecorder(victim.data_dir / "state").mark("its digest differs")
+    assert await error_after_restart("leaked") == "LOADING"
+    assert victim.server.is_damaged
+    assert victim.server.lacks_users
+
+    world.heal()
+    await world.until_healthy(group)
+    await asyncio.sleep(2)  # the users are copied once a second
+    world.isolate(victim)
+    assert not await error_after_restart("fresh")
+
+
+@pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
+@scenario
+async def test_a_clone_next_to_its_original_changes_nothing(world: World, position: int) -> None:
+    leader, _, peer = group = await world.form()
+    original = group[position]
+    clone = world.clone(original, "x", announce_host=original.name)
+    await world.write(leader, 5)
+    before = leader.engine.group.core.current_term, leader.membership
+    clone.start()
+    await world.event("duplicate_node", on=clone)
+    last_index = clone.engine.group.core.last_index
+    peer.restart()
+    await world.write(leader, 5)
+    await asyncio.sleep(5)
+    await world.until_healthy(group)
+    assert world.logged("duplicate_node", text=clone.ip, on=peer)
+    assert (leader.engine.group.core.current_term, leader.membership) == before
+    assert clone.engine.group.core.last_index == last_index
+    assert clone.server.unready_reason()
