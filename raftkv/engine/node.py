@@ -32,7 +32,7 @@ from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.directory import DataDir, Identity, lock_for_writing, read_salvage
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, RestartNeeded, StorageFailure
-from raftkv.engine.storage.handle import DirectoryHandle
+from raftkv.engine.storage.handle import DirectoryHandle, check_volume
 from raftkv.engine.storage.healing import open_state
 from raftkv.engine.storage.rocks import is_damage
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_node
@@ -116,6 +116,7 @@ class Node:
 
         Raises DataDirRefused and StorageFailure, except for corruption that `start` repairs.
         """
+        check_volume(self.config.data_dir, self.config.data_mount)
         async with self._stack as stack:
             stack.callback(asyncio.create_task(self._secrets.watch()).cancel)
             self._handle = stack.enter_context(closing(DirectoryHandle(Path(self.config.data_dir))))

@@ -175,7 +175,8 @@ def container_of_unit(name: str, etc: Path, root: Path, instance: str = "node") 
     read_only = {f"/etc/raftkv/{instance}.toml": etc / f"{instance}.toml"}
     for credential, path in (line.split(":") for line in unit["LoadCredential"]):
         read_only[f"/run/credentials/{credential}"] = etc / Path(path).relative_to("/etc/raftkv")
-    volumes = {f"/var/lib/{state}": directory_with(root / state, {}) for state in unit["StateDirectory"]}
+    volumes = {"/var/lib/raftkv": directory_with(root / "raftkv", {})} if unit["RequiresMountsFor"] else {}
+    volumes |= {f"/var/lib/{state}": directory_with(root / state, {}) for state in unit["StateDirectory"]}
     if unit["PrivateTmp"] == ["yes"]:
         volumes["/tmp"] = directory_with(root / "tmp", {})
     return Container(shlex.split(command), environment, volumes, read_only)

@@ -26,6 +26,7 @@ from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
 from raftkv.engine.node import make_transport
 from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.storage.directory import DataDir, Identity, may_be_restored_into
+from raftkv.engine.storage.handle import check_volume
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
 
@@ -49,6 +50,7 @@ def restore_if_new(request: RestoreRequest, config: ServerConfig) -> None:
     The node may start when this returns. Raises CliFailure, ConfigError, DataDirRefused, StorageFailure and
     OSError; the node must not start then.
     """
+    check_volume(config.data_dir, config.data_mount)
     if not may_be_restored_into(Path(config.data_dir)):
         _say(f"nothing to restore: {config.data_dir} is not empty")
     elif config.listed is None:

@@ -21,6 +21,7 @@ from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.offline.owner import as_owner
 from raftkv.engine.offline.restore import restoring
 from raftkv.engine.offline.state_check import check_tables, closed_state
+from raftkv.engine.storage.handle import check_volume
 from raftkv.engine.storage.rocks import rows_between
 from raftkv.server.check.rows import check_rows
 from raftkv.server.core.config.settings import ServerConfig
@@ -41,6 +42,7 @@ def restore_node(moment: Moment, config: ServerConfig) -> None:
     """
     if config.listed is None:
         raise CliFailure(f"{config.member.address} is not in `members`; add it, or set announce_host")
+    check_volume(config.data_dir, config.data_mount)
     node_id = config.member.node_id
     members = tuple((member.node_id, member.peer_address) for member in config.members)
     at = at_of(moment)

@@ -96,6 +96,9 @@ class EngineConfig:
         "", Text(may_be_empty=True), "file with the secret that all nodes share; SIGHUP reads it again"
     )
     data_dir: str = _setting("./raftkv-data", Text(), "data directory; created if missing")
+    data_mount: str = _setting(
+        "", Text(may_be_empty=True), "mount point of data_dir's volume; the node starts only if it is mounted"
+    )
 
     # -- Raft's timing, in which the members may differ --
 

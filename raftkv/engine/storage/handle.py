@@ -88,6 +88,21 @@ class DirectoryHandle:
             os.close(self.descriptor)
 
 
+def check_volume(data_dir: str, data_mount: str) -> None:
+    """Raise DataDirRefused if `data_mount` is set, and is not a mount point that contains `data_dir`.
+
+    This needs no marker on the volume, so a node with a new or wiped volume still replaces itself.
+    """
+    if not data_mount:
+        return
+    path = Path(data_dir)
+    mount = os.path.realpath(data_mount)
+    if not os.path.ismount(mount):
+        raise DataDirRefused(path, f"no volume is mounted at {data_mount}; mount it, or change data_mount")
+    if not path.resolve().is_relative_to(mount):
+        raise DataDirRefused(path, f"it is not on the volume at {data_mount}; correct data_dir or data_mount")
+
+
 def _is_replaced(path: Path, descriptor: int) -> bool:
     """True if `path` is missing, or is not the open file. Other errors may be transient, so prove nothing."""
     try:

@@ -63,7 +63,7 @@ _LISTED_AFTER = {
     "port": "bind",
     "announce_host": "peer_port",
     "requirepass": "cluster_secret_file",
-    "log_level": "data_dir",
+    "log_level": "data_mount",
     "clients_max": "batch_wait_ms",
     "memory": "snapshot_rate_bytes_max",
     "script_ms_max": "slice_ms",

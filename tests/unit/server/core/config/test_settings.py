@@ -51,6 +51,7 @@ OTHER_VALUES = {
     "maxmemory_policy": "allkeys-lru",
     "notify_keyspace_events": "KE",
     "data_dir": "/var/lib/raftkv",
+    "data_mount": "/var/lib",
     "log_levels": "engine.transport=debug",
     "log_format": "json",
     "log_level": "debug",
