@@ -19,6 +19,7 @@ from raftkv.cli.restore import replay
 from raftkv.cli.restore.main import restore_node
 from raftkv.cli.restore.moments import choose_moment
 from raftkv.engine.group.batch import decode_payload
+from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.storage import directory
 from raftkv.engine.storage.directory import RESTORING, DataDir, read_identity
 from raftkv.engine.storage.errors import DataDirRefused
@@ -41,6 +42,7 @@ from tests.unit.cli.restore.groups import (
 )
 from tests.unit.engine.storage.durable_calls import recorded, replaced
 from tests.unit.engine.storage.installing import end_after
+from tests.unit.engine.storage.late_mount import MOVED, LateMount
 from tests.unit.engine.storage.states import flip_bit
 
 MANY = " ".join(f"element{number} {number}" for number in range(600))
@@ -85,6 +87,28 @@ def assert_is_restored(path: Path) -> None:
 def assert_no_node_starts(path: Path) -> None:
     with pytest.raises(DataDirRefused, match="interrupted restore"):
         DataDir.open(path, 1)
+
+
+def test_a_restore_does_not_continue_on_a_volume_that_is_mounted_late(
+    moment: Moment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mounts = []
+
+    def mount_and_build(moment: Moment, path: Path, on_progress: OnProgress) -> None:
+        mounts.append(LateMount(tmp_path / "data"))
+        replay.build_state(moment, path, on_progress)
+
+    monkeypatch.setattr("raftkv.cli.restore.main.build_state", mount_and_build)
+    with pytest.raises(DataDirRefused, match=MOVED):
+        restore(moment, tmp_path / "data")
+    assert mounts[0].is_unchanged()
+    assert_no_node_starts(mounts[0].hidden)
+
+
+def test_a_restore_needs_the_required_volume(moment: Moment, tmp_path: Path) -> None:
+    with pytest.raises(DataDirRefused, match="no volume is mounted"):
+        restore_node(moment, ServerConfig(data_dir=str(tmp_path / "data"), data_mount=str(tmp_path)))
+    assert not any(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("limit", ["", "_BATCH_BYTES", "_RANGES_MAX"])

@@ -1,0 +1,38 @@
+"""Bugs that let a process use another directory than the one that it locked."""
+
+from __future__ import annotations
+
+from raftkv.engine import node
+from raftkv.engine.node import Node
+from raftkv.engine.storage import handle
+from tests.mutants.mutant import Mutant, edited, replaced, returning
+
+_HANDLE = "unit/engine/storage/test_handle.py"
+
+MUTANTS = (
+    Mutant(
+        "files_are_reached_by_path",
+        replaced(handle, "IS_LINUX", False),
+        killed_by=f"{_HANDLE}::test_a_shutdown_after_a_late_mount_changes_nothing_and_fails[rocksdb]",
+    ),
+    Mutant(
+        "descriptor_of_a_live_database_is_reused",
+        returning(handle, "has_open_files_below", False),
+        killed_by=f"{_HANDLE}::test_a_database_that_outlives_its_handle_reaches_no_other_directory",
+    ),
+    Mutant(
+        "path_is_not_watched",
+        edited(Node._watch_path, "self.loop.run(self._handle.check_path)", "pass"),
+        killed_by="simulation/nodes/test_late_mount.py::test_a_node_that_waits_to_join_exits",
+    ),
+    Mutant(
+        "restart_continues_in_another_directory",
+        edited(Node.__aenter__, "stack.callback(self._handle.check_path)", "pass"),
+        killed_by=f"{_HANDLE}::test_a_replica_does_not_restart_in_another_directory",
+    ),
+    Mutant(
+        "node_starts_without_its_volume",
+        returning(node, "check_volume", None),
+        killed_by=f"{_HANDLE}::test_a_node_starts_only_on_its_required_volume",
+    ),
+)

@@ -1,0 +1,24 @@
+"""Replaces a directory that is in use, as a mount would, but without privileges."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from tests.unit.engine.offline.closed_node import fingerprint
+
+MOVED = "the path no longer leads to the directory that this process locked"
+
+
+class LateMount:
+    """Renames a directory to `hidden`, and puts a copy at its path."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.hidden = path.rename(f"{path}.hidden")
+        shutil.copytree(self.hidden, path, ignore=shutil.ignore_patterns("RESERVE"))
+        self._before = fingerprint(path)
+
+    def is_unchanged(self) -> bool:
+        """True if nothing has changed the copy."""
+        return fingerprint(self._path) == self._before
