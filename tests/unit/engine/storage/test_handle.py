@@ -102,6 +102,7 @@ async def test_a_replica_does_not_restart_in_another_directory(tmp_path: Path) -
     assert mount.is_unchanged()
 
 
+@pytest.mark.slow
 def test_recover_changes_nothing_after_a_mount_during_its_prompt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,6 +121,7 @@ def test_recover_changes_nothing_after_a_mount_during_its_prompt(
     assert fingerprint(mounts[0].hidden) == before
 
 
+@pytest.mark.slow
 def test_findings_show_the_real_path(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = make_closed_node(tmp_path / "data")
     shutil.rmtree(path / "state")
