@@ -97,7 +97,7 @@ MUTANTS = [
         edited(Engine.__init__, "disk_stalls.monitored(disks.log_store.sync)", "disks.log_store.sync"),
         killed_by=(
             "unit/engine/health/test_monitor.py::"
-            "test_a_leader_whose_disk_hangs_gives_leadership_away_within_the_limit"
+            "test_a_leader_whose_disk_hangs_gives_leadership_away_without_an_fsync"
         ),
     ),
     Mutant(

@@ -43,6 +43,7 @@ async def test_only_a_fault_of_the_leader_alone_moves_leadership(
         machine.resume()
         machine.disk.heal()
         await asyncio.sleep(0.15)
+    await keep_writing(leader, 2)  # a disk counts as slow until it has had some fast fsyncs
     await world.until_healthy(group)
     assert leader.engine.group.core.current_term == (term if is_shared else term + 1)
     assert world.logged("clock_skew") + world.logged("time_ahead") + world.logged("clock_fault") == []

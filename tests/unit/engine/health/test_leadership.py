@@ -145,3 +145,17 @@ def test_a_cpu_quota_that_idle_followers_do_not_reach_changes_no_leader() -> Non
         node.clock.spin_wait_ms = 1500
     starve(cluster, [1])
     assert term_of(cluster) == 1
+
+
+@pytest.mark.slow
+def test_nodes_that_lose_their_leader_during_a_shared_stall_elect_one_when_it_ends() -> None:
+    cluster = three_nodes(disk_stall_ms=500)
+    for node in cluster.nodes.values():
+        stalled_disk(node, True)
+    cluster[1].ask("SET a 1")
+    cluster.run(1000)
+    cluster.isolate(1)
+    cluster.run(5000)
+    cluster.heal()
+    cluster.run_until(lambda: cluster.leader is not None, ms_max=3000)
+    assert cluster.leader.ask("SET b 1") == [b"OK"]
