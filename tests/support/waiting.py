@@ -10,8 +10,10 @@ _Found = TypeVar("_Found")
 
 #: Maximum seconds. It only ends tests that hang, so it is long enough for any busy machine.
 SECONDS_MAX = 120.0
-#: Seconds between two checks.
+#: Seconds between two checks that are cheap.
 _LOOK_SECONDS = 0.02
+#: Maximum seconds between two checks that are expensive.
+_BACKOFF_SECONDS_MAX = 0.2
 
 
 def wait_until(
@@ -21,12 +23,18 @@ def wait_until(
     seconds_max: float = SECONDS_MAX,
     interval_seconds: float = _LOOK_SECONDS,
 ) -> _Found:
-    """Wait until `condition` returns a true value, and return it. After the time limit, fail with `what`."""
+    """Wait until `condition` returns a true value, and return it. After the time limit, fail with `what`.
+
+    A slow check is followed by a longer pause than `interval_seconds`. Asking three nodes for INFO or
+    starting a program takes tens of milliseconds of CPU time, so polling would otherwise occupy a core.
+    """
     deadline = time.monotonic() + seconds_max
     while True:
+        began = time.monotonic()
         found = condition()
         if found:
             return found
         if time.monotonic() >= deadline:
             raise AssertionError(f"not within {seconds_max:g} s: {what}; last seen: {found!r}")
-        time.sleep(interval_seconds)
+        backoff_seconds = min(4 * (time.monotonic() - began), _BACKOFF_SECONDS_MAX)
+        time.sleep(max(interval_seconds, backoff_seconds))
