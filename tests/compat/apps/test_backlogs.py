@@ -14,7 +14,9 @@ from tests.support.cluster import Cluster
 from tests.support.effort import by_effort
 
 JOBS = by_effort(ci=300, release=10_000)
-_PRODUCERS = 3
+#: For queues that need many requests for each job, and move none in bulk with a script.
+_SLOW_JOBS = by_effort(ci=100, release=JOBS)
+_PRODUCERS = by_effort(ci=1, release=3)
 #: Number of jobs that the action `schedule` adds.
 _BATCH = 100
 
@@ -41,25 +43,25 @@ def schedule(application: Application, library: str, jobs_count: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("library", "workers"),
+    ("library", "workers", "jobs_count"),
     [
-        ("rq", 8),
-        ("celery", 1),
-        ("laravel", 4),
-        pytest.param("sidekiq", 1, marks=pytest.mark.needs_tool("sidekiq")),
-        pytest.param("bullmq", 4, marks=pytest.mark.needs_tool("node")),
+        pytest.param("rq", 8, JOBS, marks=pytest.mark.release),
+        ("celery", 1, _SLOW_JOBS),
+        ("laravel", 4, JOBS),
+        pytest.param("sidekiq", 1, _SLOW_JOBS, marks=pytest.mark.needs_tool("sidekiq")),
+        pytest.param("bullmq", 4, JOBS, marks=pytest.mark.needs_tool("node")),
     ],
 )
 def test_workers_run_each_due_job_once(
-    cluster: Cluster, application: Application, library: str, workers: int
+    cluster: Cluster, application: Application, library: str, workers: int, jobs_count: int
 ) -> None:
-    schedule(application, library, JOBS)
+    schedule(application, library, jobs_count)
     for _ in range(workers):
         application.start_worker(library)
-    while (done := len(application.jobs_done())) < JOBS:
+    while (done := len(application.jobs_done())) < jobs_count:
         cluster.wait_for(lambda done=done: len(application.jobs_done()) > done, f"more than {done} jobs")
         time.sleep(1)  # reading the journal competes with the workers
-    assert sorted(application.jobs_done()) == list(range(JOBS))
+    assert sorted(application.jobs_done()) == list(range(jobs_count))
 
 
 @pytest.mark.needs_tool("node")

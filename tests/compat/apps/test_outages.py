@@ -12,6 +12,7 @@ import pytest
 from tests.compat.apps.application import LIBRARIES, Application, ask
 from tests.compat.apps.failover import FAULTS, measure
 from tests.compat.apps.servers import RaftkvServers, running_raftkv
+from tests.support.effort import by_effort
 from tests.support.waiting import SECONDS_MAX, wait_until
 
 OUTAGE_SECONDS = 30
@@ -23,7 +24,7 @@ def servers(tmp_path: Path) -> Iterator[RaftkvServers]:
         yield running
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", by_effort(ci=("cut",), release=FAULTS))
 @pytest.mark.needs_tool("node")
 @pytest.mark.needs_tool("sidekiq")
 def test_sentinel_clients_go_on_without_their_node(
@@ -41,14 +42,14 @@ def test_sentinel_clients_go_on_without_their_node(
 @pytest.mark.needs_tool("node")
 @pytest.mark.needs_tool("sidekiq")
 def test_idle_workers_survive_a_time_without_a_majority(servers: RaftkvServers, tmp_path: Path) -> None:
-    """Each library has one worker on a follower's standalone port, and one that uses Sentinel."""
+    """Each library has one worker on a follower's standalone port, and for a release one on Sentinel."""
     port = servers.cluster.followers()[0].standalone_port
     ways = {"standalone": {"port": port}, "Sentinel": {"sentinels": list(servers.sentinel_ports.values())}}
     with contextlib.ExitStack() as stack:
         applications = {}
         for library in LIBRARIES:
-            for way, address in ways.items():
-                application = stack.enter_context(Application(tmp_path, db=len(applications), **address))
+            for way in by_effort(ci=["standalone"], release=list(ways)):
+                application = stack.enter_context(Application(tmp_path, db=len(applications), **ways[way]))
                 application.start_worker(library)
                 applications[library, way] = application
 

@@ -27,6 +27,7 @@ def run_jobs(trial: Trial, call: Callable[[int], object]) -> None:
     trial.check_once(trial.jobs_done())
 
 
+@pytest.mark.release
 def test_rq_without_results(trial: Trial) -> None:
     queue = rq.Queue(connection=Redis(port=trial.port))
     for _ in range(WORKERS):

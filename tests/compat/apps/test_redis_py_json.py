@@ -10,8 +10,11 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.support.cluster import Cluster
+from tests.support.effort import by_effort
 
 SOURCES = Path(sys.prefix) / "redis-py"
+#: The tests of the asyncio client send the same commands, twice.
+FILES = ["tests/test_json.py", *by_effort(ci=[], release=["tests/test_asyncio/test_json.py"])]
 #: These skip themselves on every server, because they ask for version 99.99.99 of the module.
 NEVER_RUN = {"test_clear", "test_toggle"}
 
@@ -28,17 +31,10 @@ def test_json_tests_of_redis_py_pass(cluster: Cluster, tmp_path: Path, protocol:
         f"--protocol={protocol}",
         f"--junitxml={report}",
     ]
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "tests/test_json.py",
-        "tests/test_asyncio/test_json.py",
-        *options,
-    ]
+    command = [sys.executable, "-m", "pytest", *FILES, *options]
     done = subprocess.run(command, cwd=SOURCES, capture_output=True, text=True, timeout=600, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     cases = list(ElementTree.parse(report).iter("testcase"))
     skipped = {case.attrib["name"].split("[")[0] for case in cases if case.find("skipped") is not None}
     assert {name for name in skipped if "fpha" not in name} == NEVER_RUN
-    assert len(cases) > 100
+    assert len(cases) > 50 * len(FILES)

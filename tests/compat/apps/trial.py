@@ -1,4 +1,4 @@
-"""Runs an application at one node, which gets the leadership and gives it away. Then two leaders are killed.
+"""Runs an application at one node, which gets the leadership and gives it away. Then the leader is killed.
 
 The application works in numbered steps. A step that returns is acknowledged, and must take effect exactly
 once. On the standalone port, no step may fail. The cluster port allows the errors of a lost leader, because
@@ -23,13 +23,18 @@ from redis import exceptions
 from tests.compat.apps.application import Application, ask
 from tests.compat.apps.servers import make_leader
 from tests.support.cluster import Cluster, NodeProcess
+from tests.support.effort import by_effort
 
+#: Leaders killed under a cluster client, which may have to return to a node that it has lost before.
 KILLS = 2
+_STANDALONE_KILLS = by_effort(ci=1, release=KILLS)
 #: Number of threads that run steps.
 CLIENTS = 3
 #: Acknowledged steps before, between and after the changes of the leader.
 _STEPS_MIN = 10
 _BACKOFF_SECONDS = 0.05
+#: The pause between steps while a node restarts. Changes of the leader happen under full load.
+_RESTART_PAUSE_SECONDS = 0.2
 _LEADER_LOST = (
     exceptions.ConnectionError,
     exceptions.TimeoutError,
@@ -60,9 +65,12 @@ class Trial(Application):
         """Run steps through all changes of the leader."""
         numbers = itertools.count()
         stop = threading.Event()
+        full_load = threading.Event()
+        full_load.set()
 
         def work() -> None:
             while not stop.is_set():
+                full_load.wait(_RESTART_PAUSE_SECONDS)
                 number = next(numbers)
                 try:
                     step(number)
@@ -91,7 +99,7 @@ class Trial(Application):
             try:
                 wait_for_progress()
                 make_leader(self.cluster, self.node)
-                for _ in range(KILLS):
+                for _ in range(KILLS if self.is_cluster else _STANDALONE_KILLS):
                     wait_for_progress()
                     leader = self.cluster.wait_for_leader()
                     if leader is self.node:
@@ -102,7 +110,9 @@ class Trial(Application):
                     leader.kill()
                     self.cluster.wait_for_leader()
                     wait_for_progress()
+                    full_load.clear()
                     self.cluster.start_and_wait()
+                    full_load.set()
             except BaseException:
                 print(Counter(map(repr, self.uncertain.values())).most_common(5))
                 self.close()  # blocked steps would keep the pool from closing
