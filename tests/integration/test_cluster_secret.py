@@ -15,7 +15,7 @@ from tests.integration.steps import NEW, OLD, write_secret
 from tests.robustness.consistency.faults import Steps
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.run import Run
-from tests.robustness.consistency.stage import Loopback
+from tests.robustness.consistency.stage import Loopback, few_clients
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 from tests.unit.engine.transport.loopback import listened
@@ -23,6 +23,8 @@ from tests.unit.engine.transport.loopback import listened
 
 class Secretive(Loopback):
     """Nodes with a secret, which is changed while clients write."""
+
+    clients = staticmethod(few_clients)
 
     async def open(self) -> Cluster:
         """Let all nodes begin with the old one."""

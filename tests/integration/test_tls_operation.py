@@ -21,7 +21,7 @@ from tests.integration.steps import NEW, OLD, write_secret
 from tests.robustness.consistency.faults import Steps
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.run import Run
-from tests.robustness.consistency.stage import Stage
+from tests.robustness.consistency.stage import Stage, few_clients
 from tests.robustness.consistency.workload import REFUSALS
 from tests.support.certificates import Authority, write_private
 from tests.support.cli import raftkv
@@ -165,6 +165,8 @@ def test_the_documented_settings_leave_no_plain_port_in_the_example_configuratio
 
 class Switching(Stage):
     """Three nodes that go to TLS, to another secret, and back to plain text. None is restarted."""
+
+    clients = staticmethod(few_clients)
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -245,6 +245,16 @@ class _LocalFaults(Faults):
         self._recorder.end_fault()
 
 
+def few_clients(cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
+    """Return a light load for tests of an operator's steps, which take many times as long on busy nodes."""
+    drawers = (
+        ("mixed", drawn_mixed, CLUSTER, 1),
+        ("mixed", drawn_mixed, STANDALONE, 3),
+        ("read", drawn_read, READONLY, 1),
+    )
+    return clients_of(drawers, (), cluster, recorder, source)
+
+
 def clients_of(
     drawers: Drawers, others: Others, cluster: Cluster, recorder: Recorder, source: random.Random
 ) -> list[Client]:
