@@ -182,9 +182,10 @@ def test_crash_in_between_is_repaired_by_doing_it_again(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # a crash leaves temporary directories
     for calls_before in range(100):
         path = Path(shutil.copytree(whole, tmp_path / str(calls_before)))
+        recovery = planned(path)
         try:
             with end_after(calls_before, crash):
-                force_new_cluster(planned(path))
+                force_new_cluster(recovery)
         except _Crash:
             pass
         else:
@@ -195,7 +196,7 @@ def test_crash_in_between_is_repaired_by_doing_it_again(
             assert identity.cluster_id != IDENTITY.cluster_id
         force_new_cluster(planned(path))
         assert decode_membership(last_entry(path).payload).voters == (2,)
-    assert calls_before > 2
+    assert 2 < calls_before < 99, "the last recovery ran to its end"
 
 
 def test_new_cluster_outlives_a_loss_of_power(copy: Path) -> None:
