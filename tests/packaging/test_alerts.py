@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import subprocess
 from collections import defaultdict
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.packaging.alerts import ALERTS, ROOT, RULES
+from tests.support.effort import by_effort
 
 pytestmark = pytest.mark.needs_tool("promtool")
 
@@ -288,7 +290,13 @@ def test_becoming_shard_1_causes_no_alert(tmp_path: Path) -> None:
 def check_alerts(
     scrapes: Scrapes, due: dict[str, int], tmp_path: Path, *, shard: str = "", quiet_minutes: int = 20
 ) -> None:
-    """Check each alert a minute before it is due, when it is due, and 20 minutes after the last one."""
+    """Check each alert a minute before it is due, when it is due, and 20 minutes after the last one.
+
+    In CI, scenarios that last a day evaluate the rules only every five minutes, which can delay an alert.
+    """
+    is_long = max(due.values(), default=quiet_minutes) >= DAY_MINUTES
+    step_minutes = by_effort(ci=5, release=1) if is_long else 1
+    due = {alert: math.ceil(minutes / step_minutes) * step_minutes for alert, minutes in due.items()}
     end = max(due.values(), default=quiet_minutes) + 20
     label_of = {alert: "" if not shard or alert in WITHOUT_SHARD else f',shard="{shard}"' for alert in due}
     checks = [
@@ -306,7 +314,8 @@ def check_alerts(
     ]
     series = input_series(scrapes, FAULT_MINUTE + end + 1)
     test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": [test]}))
+    suite = {"rule_files": [str(ALERTS)], "evaluation_interval": f"{step_minutes}m", "tests": [test]}
+    (tmp_path / "test.yml").write_text(json.dumps(suite))
     done = subprocess.run(
         ["promtool", "test", "rules", tmp_path / "test.yml"], capture_output=True, text=True, check=False
     )

@@ -232,6 +232,7 @@ def test_units_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_
 
 
 @pytest.mark.needs_tool("bwrap")
+@pytest.mark.release
 def test_the_unit_runs_two_shards_on_the_same_machines(
     request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

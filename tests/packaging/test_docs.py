@@ -181,8 +181,14 @@ def test_links_lead_to_existing_pages_and_headings(page: Path) -> None:
         assert not anchor or anchor in anchors(target.read_text(encoding="utf-8")), link
 
 
+@pytest.fixture(scope="module")
+def source() -> str:
+    """All code of the package."""
+    return "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "raftkv").rglob("*.py"))
+
+
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_named_files_and_methods_exist(page: Path) -> None:
+def test_named_files_and_methods_exist(page: Path, source: str) -> None:
     """Names such as `raftkv/engine/group/`, `python -m tests.robustness` and `Writes.submit`."""
     text = page.read_text(encoding="utf-8")
     paths = set(
@@ -196,7 +202,6 @@ def test_named_files_and_methods_exist(page: Path) -> None:
     }
     missing = {path for path in paths if not ((ROOT / path).exists() or (ROOT / f"{path}.py").exists())}
     assert missing == set()
-    source = "\n".join(path.read_text(encoding="utf-8") for path in (ROOT / "raftkv").rglob("*.py"))
     for owner, method in re.findall(r"`([A-Z][a-z]\w+)\.(\w+)`", text):
         body = re.search(rf"^class {owner}\b.*?(?=^\S|\Z)", source, re.M | re.S)
         assert body, owner
