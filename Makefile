@@ -52,9 +52,9 @@ PYTEST = -m pytest $(PYTEST_OPTIONS)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help help-all run test static check fix docs \
-	test-smoke test-integration test-compat test-apps test-robustness test-limits test-packaging test-kubernetes \
+	test-slow test-smoke test-integration test-compat test-apps test-robustness test-limits test-packaging test-kubernetes \
 	test-release test-mutants check-mutants test-interpreted test-compiled test-pythons test-lowest test-newest \
-	soak soak-mixed endurance coverage bench apps-pauses fixtures lock clean install-test-tools \
+	soak soak-mixed endurance coverage bench apps-pauses fixtures lock clean install-test-tools install-apps \
 	wheel compiled dist dist-source dist-chart dist-image check-version check-wheels
 
 help:
@@ -69,7 +69,7 @@ help-all:
 	@echo "Steps of .ci/run. EFFORT=quick, ci or release sets the seeds, sizes and long tests."
 	@echo "  make static            format, lint, types, layers and rules of the compiler"
 	@echo "  make check-mutants     each mutant still applies, and its test exists"
-	@echo "  make test EFFORT=ci    the quick tests with more seeds, and the slow unit tests"
+	@echo "  make test-slow         what 'make test EFFORT=ci' adds to 'make test': more seeds, and the slow unit tests"
 	@echo "  make test-integration  real processes: members, backups, TLS, HTTP, the CLI, the library; partly needs root"
 	@echo "  make test-robustness   short soak tests, hostile clients and memory limits; partly needs root"
 	@echo "  make test-compat       the comparison with Redis 7.2 and 8.8, and Valkey 9.1"
@@ -107,6 +107,9 @@ run: $(VENV)/.installed
 test: export EFFORT ?= quick
 test: $(VENV)/.installed-dev $(VENV)/.tests-compiled
 	$(BIN)/python $(PYTEST) $(QUICK_SUITES)
+
+test-slow: $(VENV)/.installed-dev $(VENV)/.tests-compiled
+	$(BIN)/python $(PYTEST) $(QUICK_SUITES) --after-quick
 
 test-smoke test-compat: $(VENV)/.installed-dev $(BUILT)
 	$(TEST_PYTHON) $(PYTEST) tests/$(@:test-%=%)
@@ -274,7 +277,8 @@ lock: $(VENV)/.installed-uv
 clean:
 	rm -rf $(VENV) tests/compat/apps/node_modules build dist site htmlcov .cache .tools *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
-install-test-tools: $(VENV)/.installed-ops $(VENV)/.tests-compiled $(APPS_INSTALLED)
+install-test-tools: $(VENV)/.installed-ops
+install-apps: $(APPS_INSTALLED)
 
 # The stamps are written last, so that an interrupted step is repeated.
 $(VENV)/.made:

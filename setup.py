@@ -54,7 +54,7 @@ class GeneratingBuild(build):
             shutil.rmtree(self.build_lib)
         self.distribution.ext_modules = mypycify(
             ["--follow-imports=silent", "--no-warn-unused-configs", *compiled_paths()],
-            opt_level="1",
+            opt_level=os.environ.get("MYPYC_OPT_LEVEL", "1"),
             debug_level="0",
             multi_file=True,
             group_name="raftkv._compiled",
