@@ -130,6 +130,8 @@ _ROCKSDB_ACTIONS: Final = {
 
 def _perform(path: str, *operations: Operation) -> None:
     """Perform operations on a database. Raises a bare Exception with RocksDB's text, as rocksdict does."""
+    if type(current()) is not Thread:
+        return
     process = current().process
     if not process.is_alive:
         raise Killed

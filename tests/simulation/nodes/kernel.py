@@ -137,6 +137,7 @@ class Process:
         #: Open files, databases and sockets, each with the function that releases it when the process dies.
         self.resources: dict[object, Callable[[], object]] = {}
         self.on_exit: Callable[[], object] = lambda: None
+        self.on_turn: Callable[[], object] = lambda: None
         self.loops: list[EventLoop] = []
         self.threads: list[Thread] = []
         self.pauses_count = 0
@@ -310,6 +311,10 @@ class EventLoop(asyncio.BaseEventLoop):
         return self._kernel.now
 
     def select(self, seconds: float | None) -> None:
+        try:
+            self.process.on_turn()
+        except Exception as error:  # noqa: BLE001 - the process must not see a failed check
+            self.call_exception_handler({"exception": error})
         self._is_idle = True
         self._thread.block(None if seconds is None else max(seconds, _TURN_SECONDS))
         self._is_idle = False
@@ -326,6 +331,12 @@ class EventLoop(asyncio.BaseEventLoop):
         """Track no generators: all loops share this hook, so one would close the generators of another."""
 
     _asyncgen_finalizer_hook = _asyncgen_firstiter_hook
+
+    def create_task(self, coroutine: Any, **options: Any) -> Any:
+        if self.process.is_alive:
+            return super().create_task(coroutine, **options)
+        coroutine.close()
+        return self.create_future()
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if self.process.is_alive:

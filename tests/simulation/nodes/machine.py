@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import logging
 import signal
+from collections.abc import Callable
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
 
@@ -60,8 +61,11 @@ class Machine(Host):
         #: Both are None while the node is down.
         self.process: Process | None = None
         self.node: RunningNode | None = None
+        #: False from a stop or a crash until `start`.
+        self.should_run = False
+        #: Called after each turn of the node's event loop.
+        self.on_turn: Callable[[Machine], None] = lambda _machine: None
         self._world = world
-        self._should_run = False
         self._paused: Process | None = None
         self._starver: Process | None = None
         self.mount(world.new_disk())
@@ -119,7 +123,7 @@ class Machine(Host):
     def start(self, **settings: Any) -> None:
         """Update `self.settings`, and start the node unless it runs. Does not wait for it."""
         self.settings.update(settings)
-        self._should_run = True
+        self.should_run = True
         if self.process is None:
             table = {"announce_host": self.name, "data_dir": str(self.data_dir)} | self.settings
             table["members"] = [
@@ -128,10 +132,11 @@ class Machine(Host):
             config = config_from(table, {}, {})
             self.process = Process(self, lambda: asyncio.run(self._serve(config)))
             self.process.on_exit = self._on_exit
+            self.process.on_turn = lambda: self.on_turn(self)
 
     def terminate(self) -> None:
         """Begin a graceful shutdown."""
-        self._should_run = False
+        self.should_run = False
         if self.process is not None:
             self.process.send_signal(signal.SIGTERM)
 
@@ -152,7 +157,7 @@ class Machine(Host):
 
     def kill(self) -> None:
         """Kill the process, as `kill -9` does. It stays down until `start`."""
-        self._should_run = False
+        self.should_run = False
         if self.process is not None:
             self.process.kill()
 
@@ -232,7 +237,7 @@ class Machine(Host):
         if not process.is_alive:
             return
         self.failures.append(error)
-        if not (isinstance(error, RestartNeeded) and self._should_run):
+        if not (isinstance(error, RestartNeeded) and self.should_run):
             _die(error)
         event = "state_damaged" if isinstance(error, StateDamaged) else "restart"
         log.warning("the node starts again: %s", error, extra={"event": event})
@@ -241,9 +246,9 @@ class Machine(Host):
     def _on_exit(self) -> None:
         returncode = self.process.returncode
         self.process = self.node = None
-        if self._should_run and (returncode == _EXEC or (returncode and self.is_supervised)):
+        if self.should_run and (returncode == _EXEC or (returncode and self.is_supervised)):
             seconds = _EXEC_SECONDS if returncode == _EXEC else _RESTART_SECONDS
-            self.kernel.call_later(seconds, lambda: self._should_run and self.start())
+            self.kernel.call_later(seconds, lambda: self.should_run and self.start())
 
     def _watch_for_hang(self) -> None:
         self.kernel.call_later(1, self._watch_for_hang)

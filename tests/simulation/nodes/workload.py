@@ -1,0 +1,79 @@
+"""Runs the clients and the checkers of the soak tests `consistency` and `transactions` in a simulation."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from types import SimpleNamespace
+from typing import Any, Final
+
+from tests.robustness.consistency.checker import check
+from tests.robustness.consistency.commands import drawn_append, drawn_expiring
+from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE
+from tests.robustness.consistency.figures import ANSWERED
+from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.workload import Client
+from tests.robustness.transactions.clients import Auditor, ListClient, Rounds
+from tests.simulation.nodes.machine import CLUSTER_PORT, STANDALONE_PORT, Machine
+from tests.simulation.nodes.world import World
+
+#: The hash tag of all keys, so that moving one slot moves all of them.
+TAG: Final = b"{a}"
+#: Requests cost most of the CPU time, so the clients send fewer than in a soak test.
+_SLOWNESS: Final = 20
+#: After `_SLOWNESS`, the time limits for a reply are 0.3 s, 2 s, and longer than a node may take.
+_PATIENCE_SECONDS: Final = (0.015, 0.1, 120)
+
+
+class Workload:
+    """The clients run from the construction until `finish`."""
+
+    def __init__(self, world: World, groups: list[list[Machine]]) -> None:
+        nodes = [_node_of(machine, shard) for shard, group in enumerate(groups) for machine in group]
+        face = CLUSTER if len(groups) > 1 else STANDALONE
+        recorder = self._recorder = Recorder([TAG])
+        rounds = Rounds([TAG])
+
+        def source() -> Random:
+            return Random(world.random.random())
+
+        clients = [
+            Client("mixed", face, nodes, source(), recorder),
+            Client("appender", CLUSTER, nodes, source(), recorder, draw=drawn_append),
+            Client("expirer", face, nodes, source(), recorder, draw=drawn_expiring),
+            Client("reader", READONLY, nodes, source(), recorder),
+            ListClient("lists 1", face, nodes, source(), recorder, rounds),
+            ListClient("lists 2", CLUSTER, nodes, source(), recorder, rounds),
+        ]
+        for client in clients:
+            client._patiences = _PATIENCE_SECONDS
+            client.slow_down(_SLOWNESS)
+        self._auditor = Auditor(CLUSTER, nodes, source(), recorder, rounds, world.path)
+        self._stop = asyncio.Event()
+        self._running = asyncio.gather(*(client.run(self._stop) for client in clients))
+
+    def change_keys(self) -> None:
+        """Use new keys for the single commands, which keeps their histories short enough to check."""
+        self._recorder.turn()
+
+    async def finish(self) -> int:
+        """Stop the clients, and check their history. Return the number of answered operations."""
+        recorder = self._recorder
+        self._stop.set()
+        await self._running
+        await self._auditor.finish()
+        anomalies = [*recorder.complaints, *map(str, check(recorder.take_rest().operations))]
+        assert not anomalies, "\n".join(["consistency:", *anomalies[:3]])
+        return sum(count for (_, outcome), count in recorder.figures.outcomes.items() if outcome == ANSWERED)
+
+
+def _node_of(machine: Machine, shard: int) -> Any:
+    """Return what the clients need of a `NodeProcess`."""
+    return SimpleNamespace(
+        node_id=machine.name,
+        shard=shard,
+        host=SimpleNamespace(address=machine.ip, announced=machine.name),
+        port=CLUSTER_PORT,
+        standalone_port=STANDALONE_PORT,
+        tls=None,
+    )
