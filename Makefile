@@ -208,6 +208,7 @@ fix: $(VENV)/.installed-dev
 soak: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.simulation.raft --seed $(SEED) --seeds 2000 --seconds $(SECONDS)
 	$(BIN)/python -m tests.simulation.raft --seed $(SEED) --seconds $(SECONDS) --profile churn
+	$(BIN)/python -m tests.simulation.nodes --seed $(SEED) --seconds $(SECONDS)
 	$(BIN)/python -m tests.robustness all --seed $(SEED) --seconds $(SECONDS)
 
 soak-mixed: $(VENV)/.installed-dev $(COMPILED)/.made

@@ -88,7 +88,7 @@ async def ask_group(
         of_group = {each.node_id: each for each in reports if each.cluster_id == reports[0].cluster_id}
         members = [each for report in of_group.values() for each in report.members]
         named = {Address(each.host, each.port, tls) for each in members if each.node_id not in of_group}
-        pending = list(named - asked)
+        pending = sorted(named - asked, key=str)
         if not pending:
             return reports, refusals
 

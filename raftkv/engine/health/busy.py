@@ -54,11 +54,11 @@ class BusySender:
             tls = loaded.peers
             self._loads_count = setup.loads_count
         self._context.set_secrets(setup.secrets, tls)
-        for target in self._links.keys() - setup.targets:
+        for target in [each for each in self._links if each not in setup.targets]:
             await self._links.pop(target).close()
         for link in self._links.values():
             link.on_secrets()
-        for target in setup.targets - self._links.keys():
+        for target in sorted(setup.targets - self._links.keys(), key=lambda each: each.hello.to):
             self._links[target] = Link(
                 target.hello, target.address, self._context, lambda _refusal: None, ip=target.ip
             )

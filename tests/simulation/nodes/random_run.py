@@ -39,7 +39,7 @@ _STATE_TABLES: Final = "state*/*.sst"
 _FILES: Final = (_STATE_TABLES, "state*/[CM]*", "log/[0-9]*", "log/[CMS]*", "[CFIMS]*")
 #: Two clocks differ by at most the default of `clock_drift_percent`.
 _DRIFT_PERCENT_MAX: Final = 2.4
-_RECOVERY_SECONDS: Final = 120
+_RECOVERY_SECONDS: Final = 90
 
 
 def run_seed(seed: int, episodes_count: int = EPISODES_COUNT, *, mutant: str = "") -> str:

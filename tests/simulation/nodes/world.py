@@ -355,8 +355,11 @@ def simulate(play: Callable[[World], Awaitable[object]], seed: int = 0) -> World
         try:
             world.kernel.run(Process(world.client, lambda: asyncio.run(main())))
         except BaseException as error:
-            lines = map(str, world.log[-_SHOWN_LINES_MAX:])
-            error.add_note("\n".join([f"The log of seed {seed} until {world.now:.3f} s ends with:", *lines]))
+            faults = [line for line in world.log[:-_SHOWN_LINES_MAX] if line.event == "fault"]
+            lines = map(str, faults + world.log[-_SHOWN_LINES_MAX:])
+            error.add_note(
+                "\n".join([f"Seed {seed} failed at {world.now:.3f} s. Its log ends with:", *lines])
+            )
             raise
     return world
 

@@ -1,0 +1,24 @@
+"""A few seeds of random faults. `python -m tests.simulation.nodes` plays more."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.simulation.nodes.random_run import EPISODES_COUNT, run_seed
+from tests.support.cli import python
+from tests.support.effort import by_effort, seeds
+
+
+@pytest.mark.parametrize("seed", seeds(5, first=1))
+def test_the_cluster_stays_consistent_and_recovers_by_itself(seed: int) -> None:
+    run_seed(seed, by_effort(quick=2, ci=4, release=EPISODES_COUNT))
+
+
+@pytest.mark.slow
+def test_a_seed_gives_the_same_trace_in_another_process(tmp_path: Path) -> None:
+    """The other process has another hash seed and other addresses, so its sets have another order."""
+    arguments = ("-m", "tests.simulation.nodes", "--seed", "4", "--episodes", "3")
+    other = python(*arguments, cwd=tmp_path, PYTHONHASHSEED="random")
+    assert other.stdout.splitlines() == [run_seed(4, 3), "seeds 4 to 4: all passed"]
