@@ -200,10 +200,12 @@ class Process:
 
     def _unwind_tasks(self) -> None:
         for loop in self.loops:
+            asyncio._set_running_loop(loop)
             for task in asyncio.all_tasks(loop):
                 with suppress(BaseException):
                     while True:
                         task.get_coro().throw(Killed())
+        asyncio._set_running_loop(None)
 
 
 class Thread(greenlet):
