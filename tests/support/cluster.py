@@ -323,7 +323,9 @@ class Cluster:
 
     def add(self, node: NodeProcess, *, is_learner: bool = False) -> None:
         """Repeat RAFT ADD for a node that may still be starting, until it succeeds."""
-        words = [*["LEARNER"] * is_learner, node.host.announced, node.port, "PEERPORT", node.peer_port]
+        words = [
+            "LEARNER"
+        ] * is_learner + f"{node.host.announced} {node.port} PEERPORT {node.peer_port}".split()
 
         def is_added() -> bool:
             leader = self.leader()

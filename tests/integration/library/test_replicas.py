@@ -104,7 +104,8 @@ async def test_a_replica_warns_if_its_list_lacks_a_voter(
         for members, is_told in [([], False), ([], True), ([first, second], False)]:
             caplog.clear()
             async with Replica(Bank, tmp_path / "1", address=first, members=members) as initial_member:
-                await initial_member.add(second)
+                if len(initial_member.members) == 1:
+                    await initial_member.add(second)
                 async for event in initial_member.events(MembersChanged):
                     if [each.suffrage for each in event.members] == ["voter", "voter"]:
                         break

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import msgspec
 
+from raftkv.engine.health.corruption_check import CorruptionCheck
 from raftkv.engine.membership import bootstrap, bootstrap_protocol
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.membership.bootstrap_protocol import Enter, Form
@@ -102,6 +103,12 @@ MUTANTS = (
         edited(Peers.check_peer, ">= _LEADERLESS_SECONDS", ">= 0"),
         killed_by=f"{_TESTS}::test_a_node_that_clones_have_admitted_is_refused",
         failure=_CLONE,
+    ),
+    Mutant(
+        "clones_compare_the_digest_of_an_original",
+        edited(CorruptionCheck._lead, "self._links.is_connected", "None"),
+        killed_by="unit/engine/health/test_corruption_check.py::test_a_node_that_refuses_the_leader_is_not_compared",
+        failure="AssertionError|StateDamaged",
     ),
     Mutant(
         "missed_move_is_not_learned",

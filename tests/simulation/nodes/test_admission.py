@@ -16,6 +16,7 @@ from raftkv.engine.storage.directory import DataDir
 from tests.simulation.nodes.disk import Disk
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
+from tests.support.wire import NoAnswer
 
 pytestmark = pytest.mark.slow
 
@@ -257,6 +258,22 @@ async def test_an_invitation_reaches_a_node_that_knows_no_remaining_member(world
     unaware.start()
     await world.cli("member", "add", unaware.address, node=d)
     await check_whole(world, [d, unaware])
+
+
+@pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
+@scenario
+async def test_a_removed_node_closes_its_connections_and_says_why(world: World, place: int) -> None:
+    group = await form(world)
+    removed = group[place]
+    wire = await removed.connect()
+    await world.cli("member", "remove", removed.id, node=removed)
+    deadline = world.now + 2
+    with pytest.raises(NoAnswer):
+        await wire.receive(deadline + 1)
+    assert world.now < deadline, "its clients wait for a leader"
+    await check_waiting(world, [removed], "add it as a member again")
+    result = await world.cli("member", "list", node=removed, code=1)
+    assert "its log has the reason" in result.stderr
 
 
 # -- clones, and followers that have missed changes --

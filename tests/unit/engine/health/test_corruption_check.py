@@ -59,6 +59,16 @@ def test_a_node_that_differs_from_the_majority_is_damaged(node_id: int) -> None:
     assert cluster[2].engine.corruption_check.differing == {node_id}
 
 
+@pytest.mark.slow
+def test_a_node_that_refuses_the_leader_is_not_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other two may be clones, which have written other data at the same index."""
+    monkeypatch.setattr(corruption_check, "_PAUSE_NS", 3_000_000_000)
+    cluster = filled_cluster()
+    spoil(cluster, 3)
+    monkeypatch.setattr(cluster[2].links, "is_connected", lambda node_id: node_id != 3)
+    assert compared(cluster) == set()
+
+
 def test_without_a_majority_all_are_named() -> None:
     """It is unknown which node is right, so each keeps its state."""
     cluster = filled_cluster()

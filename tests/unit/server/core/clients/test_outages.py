@@ -293,26 +293,3 @@ def test_the_lost_writes_of_a_client_that_has_left_do_not_reach_the_next_leader(
     assert moved.ask("MGET k n") == [[b"new", b"1"]]
     assert staying.replies() == [1, b"1", 2]
     assert (leaving.take(), leaving.is_closed) == (b"", True)
-
-
-def test_a_removed_node_does_not_let_its_clients_wait_for_a_leader() -> None:
-    cluster = three_nodes()
-    client = cluster[1].connect_standalone()
-    client.send("RAFT REMOVE 1")
-    cluster.run_seconds(2)  # less than leader_wait_ms
-    assert client.replies() == [b"OK"]
-    assert client.is_closed
-    client = cluster[1].connect_standalone()
-    client.send("INCR n")
-    assert client.take() == LOADING
-
-
-@pytest.mark.slow
-def test_a_removed_node_keeps_no_sentinel_client() -> None:
-    """Behind a load balancer, only a new connection can lead to another node."""
-    cluster = three_nodes(with_sentinel=True)
-    cluster[1].ask("RAFT REMOVE 3")
-    cluster.run_seconds(6)
-    clients = [cluster[node_id].connect_sentinel() for node_id in (2, 3)]
-    cluster.run_seconds(2)
-    assert [client.is_closed for client in clients] == [False, True]
