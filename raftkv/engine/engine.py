@@ -29,6 +29,7 @@ from raftkv.engine.health.monitor import HealthMonitor
 from raftkv.engine.health.quorum_loss import QuorumLossDetector
 from raftkv.engine.health.scrubber import Scrubber
 from raftkv.engine.health.stalls import DiskStallDetector
+from raftkv.engine.health.verification import StateVerifier
 from raftkv.engine.membership import changes
 from raftkv.engine.membership.address_book import AddressBook, replaced_ms_in
 from raftkv.engine.membership.admission import Admission
@@ -40,10 +41,9 @@ from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, Operation, Succeeded, suffrage_of
 from raftkv.engine.storage.directory import Identity
-from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import Disks
-from raftkv.engine.storage.state.damage import DAMAGED_FILE, DROPPED_TEXT
+from raftkv.engine.storage.state.damage import DROPPED_TEXT
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import FIRST_CLUSTER_VERSION, encode_cluster_version, own_cluster_version
@@ -145,15 +145,15 @@ class Engine:
         )
         group = self.group
         if disks.kv_store.damage:
-            self._check_damage()
             core.stop_applying()
             log.error(
-                "the state is damaged: %s. This node votes, but serves nothing until a leader has sent it a"
-                " snapshot. Check its disk",
+                "the state is damaged: %s. This node votes, but serves nothing until it has verified its"
+                " files or received a snapshot. Check its disk",
                 disks.kv_store.damage,
                 extra={"event": "state_damaged"},
             )
             group.applier.stall()
+            StateVerifier(config.node_id, disks, group, snapshots, loop).start()
         snapshots.attach(group)
         self.address_book = AddressBook(config, lambda: core.membership)
         identity = resources.identity
@@ -210,7 +210,8 @@ class Engine:
 
     def on_tick(self) -> None:
         """Run the timers of all components. The `Ticker` calls it. Raises ClockBroken, StorageFailure."""
-        self._check_damage()
+        if (damage := self.disks.kv_store.recorder.found) is not None:
+            raise damage
         self.health.on_tick()
         self.group.on_tick()
         self.skew.on_tick()
@@ -238,19 +239,6 @@ class Engine:
             for member in status.members
             if status.has_leader and not member.is_reachable
         }
-
-    def _check_damage(self) -> None:
-        """Raise StateDamaged if damage was just found, and DataDirRefused if no other voter can heal it."""
-        store = self.disks.kv_store
-        if store.recorder.found is not None:
-            raise store.recorder.found
-        if store.damage and self.group.core.membership.voter_ids == {self.settings.config.node_id}:
-            raise DataDirRefused(
-                self.disks.data_dir.path,
-                f"its state is damaged ({store.damage}), and this node is the only voter, so it can't heal."
-                f" Check the disk, move the directory away, and restore a backup. Without a backup, delete"
-                f" {self.disks.data_dir.state_path / DAMAGED_FILE} to read the data that is left",
-            )
 
     def tick_due_ns(self) -> int:
         """Return when a component next needs a tick."""

@@ -14,7 +14,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,16 +26,32 @@ from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.environment import Environment
 from raftkv.engine.group.ticker import NEVER_NS, TICK_NS, Interval, Ticker
+from raftkv.engine.health.verification import GRACE_NS, HEAD_START_NS, RELAPSE_SECONDS, retry_pause_ns
 from raftkv.engine.membership.bootstrap import become_member, open_identity
+from raftkv.engine.membership.join import WaitLog
 from raftkv.engine.membership.repair import Rejoining, may_repair, repairs_after
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.directory import DataDir, Identity, lock_for_writing, read_salvage
-from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, RestartNeeded, StorageFailure
+from raftkv.engine.storage.errors import (
+    DataDirRefused,
+    LogCorrupted,
+    ReadFailed,
+    RestartNeeded,
+    StorageFailure,
+    disk_failures,
+)
 from raftkv.engine.storage.handle import DirectoryHandle, check_volume
 from raftkv.engine.storage.healing import open_state
-from raftkv.engine.storage.rocks import is_damage
+from raftkv.engine.storage.rocks import is_damage, is_read_error
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_node
+from raftkv.engine.storage.state.damage import (
+    SUSPECT_FILE,
+    VERIFIED_FILE,
+    mark_verified,
+    read_mark,
+    write_mark,
+)
 from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.listener import Callbacks
@@ -108,13 +124,16 @@ class Node:
         self._has_replaced_files = False
         #: The open databases. Empty while the node waits for a repair.
         self._files = ExitStack()
-        #: Why the node needs a new id. Empty once its files are open.
+        #: Why the files can't be opened, and whether that is an I/O error. Empty once they are open.
         self._damage = ""
+        self._is_unreadable = False
+        #: The time of the first and of the next attempt to open them.
+        self._began_ns = self._retry_ns = environment.clock.now_ns()
 
     async def __aenter__(self) -> Self:
         """Lock the data directory, and open or create the log and the state.
 
-        Raises DataDirRefused and StorageFailure, except for corruption that `start` repairs.
+        Raises DataDirRefused and StorageFailure, except for read errors and corruption that `start` handles.
         """
         check_volume(self.config.data_dir, self.config.data_mount)
         async with self._stack as stack:
@@ -123,14 +142,7 @@ class Node:
             stack.callback(self._handle.check_path)  # a restart must not continue in another directory
             stack.callback(asyncio.create_task(self._watch_path()).cancel)
             stack.enter_context(self._files)
-            try:
-                self._open_files()
-            except (DataDirRefused, StorageFailure) as failure:
-                if not (is_damage(failure) and may_repair(self.config, read_salvage(self._handle.path))):
-                    raise
-                self._damage = failure.reason if isinstance(failure, DataDirRefused) else str(failure)
-                self._files.close()
-                lock_for_writing(self._handle)  # an unreadable FORMAT is refused before the lock is taken
+            self._try_to_open()
             self._stack = stack.pop_all()
         return self
 
@@ -156,7 +168,7 @@ class Node:
         resources = self._make_resources(settings)
         try:
             self.engine = application.make_engine(settings, resources)
-        except LogCorrupted as corruption:
+        except (LogCorrupted, ReadFailed) as corruption:
             raise self._note_failure(corruption) from None
         self._run_engine()
 
@@ -170,6 +182,24 @@ class Node:
         await _until(lambda: not group.has_pending, _DRAIN_SECONDS)
 
     # -- startup ----------------------------------------------------------------------------
+
+    def _try_to_open(self) -> None:
+        """Open the files, or set `_damage`. Raises the failures that need an operator."""
+        try:
+            self._open_files()
+            self._damage = ""
+        except (DataDirRefused, StorageFailure) as failure:
+            self._files.close()
+            self._is_unreadable = is_read_error(failure)
+            if not (self._is_unreadable or is_damage(failure)):
+                raise
+            lock_for_writing(self._handle)  # an unreadable FORMAT is refused before the lock is taken
+            with suppress(ReadFailed):  # the next attempt decides
+                if not (self._is_unreadable or may_repair(self.config, read_salvage(self._handle.path))):
+                    raise
+            self._damage = failure.reason if isinstance(failure, DataDirRefused) else str(failure)
+            now_ns = self._environment.clock.now_ns()
+            self._retry_ns = now_ns + retry_pause_ns(now_ns - self._began_ns)
 
     def _open_files(self) -> None:
         """Open the directory, the log and the state, and make them fit together after a crash.
@@ -187,12 +217,21 @@ class Node:
             raise DataDirRefused(data_dir.path, data_dir.lost, is_damage=True)
         # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
         is_new = data_dir.is_being_replaced or (identity.cluster_id is None and not identity.restored)
+        suspicion = read_mark(data_dir.path / SUSPECT_FILE)
+        is_relapse = suspicion and (data_dir.path / VERIFIED_FILE).exists()
+        if is_relapse and environment.clock.now_ns() < self._began_ns + HEAD_START_NS:
+            raise ReadFailed("resuming after a verification", suspicion)
         clear_leftovers(data_dir)
         self._log_store = files.enter_context(closing(environment.open_log(data_dir.log_path, is_new)))
         group_log = self._log_store.log()
+        if suspicion:  # opening has verified the files and their synced end, but only the newest entries
+            index = group_log.first_index
+            while index <= group_log.last_index:
+                index += len(group_log.read(index, group_log.last_index + 1, 1 << 20))
+            mark_verified(data_dir.path)
         self._kv_store = open_state(
             data_dir,
-            group_log.boundary,
+            group_log,
             lambda path, create: environment.open_state(path, create, config),
             is_new=is_new,
         )
@@ -201,26 +240,29 @@ class Node:
             if group_log.last_index:
                 raise DataDirRefused(data_dir.path, "its old log is stored elsewhere; move that log away")
             data_dir.end_replacement()
-        recover_log(group_log, self._kv_store.applied, data_dir.installed)
+        try:
+            recover_log(group_log, self._kv_store.applied, data_dir.installed)
+        except LogCorrupted as loss:
+            if not is_read_error(loss):  # only the state proves this loss, and it may become unreadable
+                data_dir.mark_lost(str(loss))
+            raise
         self._has_replaced_files = data_dir.has_replaced_files()
 
     def _note_failure(self, error: BaseException) -> BaseException:
         """Return the exception with which the node ends after `error`. Any thread may call this.
 
-        If a restart can repair a damaged log, mark the directory for that, and return RestartNeeded.
+        If a read of the log has failed, mark the log as suspect, and return RestartNeeded.
         """
         if isinstance(error, StorageFailure | RestartNeeded):
             try:
                 self._handle.check_path()
             except DataDirRefused as refusal:
                 return refusal
-        if not isinstance(error, LogCorrupted):
+        if not isinstance(error, LogCorrupted | ReadFailed):
             return error
         try:
-            if not may_repair(self.config, read_salvage(self._handle.path)):
-                return error
             with self._marking:
-                self._data_dir.mark_lost(str(error))
+                write_mark(self._handle.path / SUSPECT_FILE, str(error))
         except StorageFailure as failure:
             return failure
         return RestartNeeded(str(error))
@@ -240,19 +282,50 @@ class Node:
         await transport.listen()
         self._stack.push_async_callback(transport.close)
         if self._damage:
-            await self._repair(on_waiting)
+            await self._recover(on_waiting)
         identity = await become_member(
             self.config, self._data_dir, transport, random=self._environment.random, on_waiting=on_waiting
         )
         self.config = self.config.with_node_id(identity.node_id)
         transport.assign_id(identity.node_id)
 
+    async def _recover(self, on_waiting: Callable[[str], None]) -> None:
+        """Wait until the files can be opened, or are replaced under a new id; see `health.verification`."""
+        clock = self._environment.clock
+        wait_log = WaitLog(on_waiting)
+        while self._damage:
+            if not self._is_unreadable or clock.now_ns() - self._began_ns >= GRACE_NS:
+                await self._repair(on_waiting)
+            if self._damage:
+                wait_log.note(f"it retries reading its files; check the disk: {self._damage}", logging.ERROR)
+                await asyncio.sleep((self._retry_ns - clock.now_ns()) / 1e9)
+                self._try_to_open()
+
+    def _maybe_resume(self, is_last_chance: bool) -> bool:
+        if is_last_chance or self._environment.clock.now_ns() >= self._retry_ns:
+            self._try_to_open()
+        return not self._damage
+
+    def _forget_verification(self) -> None:
+        with disk_failures(f"removing the marker {VERIFIED_FILE}"):
+            for path in (self._data_dir.path, self._data_dir.state_path):
+                (path / VERIFIED_FILE).unlink(missing_ok=True)
+
     async def _repair(self, on_waiting: Callable[[str], None]) -> None:
-        """Wait for a new id, and open empty files for it. Raises DataDirRefused, StorageFailure."""
-        salvage = read_salvage(self._handle.path)
-        repairs_ms = repairs_after(
-            self._damage, self._handle.path, salvage, self._environment.clock.wall_ms()
-        )
+        """Get a new id and empty files, if that is possible and stays necessary.
+
+        Raises DataDirRefused, StorageFailure.
+        """
+        path = self._handle.path
+        try:
+            salvage = read_salvage(path)
+            repairs_ms = repairs_after(self._damage, path, salvage, self._environment.clock.wall_ms())
+        except (DataDirRefused, ReadFailed) as obstacle:
+            if self._is_unreadable or isinstance(obstacle, ReadFailed):
+                return
+            raise
+        if not may_repair(self.config, salvage):
+            return
         cause = self._damage if salvage.is_removed else "its data is damaged or outdated"
         if not salvage.is_removed:
             log.error(
@@ -266,17 +339,12 @@ class Node:
 
         report("asking the other nodes for a new id")
         rejoining = Rejoining(
-            self.config,
-            self._handle.path,
-            salvage,
-            self._transport,
-            random=self._environment.random,
-            on_waiting=report,
+            self.config, path, salvage, self._transport, random=self._environment.random, on_waiting=report
         )
-        await rejoining.run(repairs_ms)
-        self._files.close()
-        self._open_files()
-        self._damage = ""
+        await rejoining.run(repairs_ms, self._maybe_resume)
+        if self._damage:
+            self._began_ns = self._environment.clock.now_ns()
+            self._try_to_open()
 
     def _make_resources(self, settings: RuntimeSettings) -> Resources:
         """Return what an `Engine` is built on. Raises StorageFailure."""
@@ -321,6 +389,7 @@ class Node:
         admission = engine.admission
         own = self.config.member
         self._stack.callback(engine.group.stop)
+        self._stack.callback(self.loop.call_later(RELAPSE_SECONDS, self._forget_verification).cancel)
         log.info(
             "cluster %s, term %d, last index %d, applied index %d",
             admission.cluster_id.hex(),

@@ -173,4 +173,4 @@ def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(tmp_path: Path)
         assert node.wait_for_end() == 1
         assert node.log_text().count("restore a backup") == 2
         assert table.exists()
-        assert "state/DAMAGED" in raftkv("check", str(node.data_dir), cwd=tmp_path).stdout
+        assert "checksum mismatch" in raftkv("check", str(node.data_dir), cwd=tmp_path).stdout

@@ -147,6 +147,16 @@ async def test_damage_that_no_read_meets_is_found(simulation: Simulation, is_sus
         await healed(cluster, victim)
 
 
+async def test_a_corrupt_state_is_not_resumed(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await filled(simulation)
+    cluster.cut(victim)
+    flip_bit(largest_table(state_of(cluster[victim])))
+    cluster[victim]._engine.disks.kv_store.suspect()
+    await asyncio.sleep(3)
+    with pytest.raises(NotDone, match="damaged"):
+        cluster[victim].read_stale(lambda book: book.count)
+
+
 async def test_a_replica_with_other_rows_than_the_majority_heals(simulation: Simulation) -> None:
     cluster, (leader, victim, other) = await filled(simulation)
     store = cluster[victim]._engine.disks.kv_store

@@ -66,6 +66,11 @@ def meet_damage(*_: object) -> None:
     raise LogCorrupted(7, "its row has a wrong checksum")
 
 
+def damage_running_log(cluster: Cluster, number: int) -> None:
+    vars(cluster._logs[number])["load"] = meet_damage
+    cluster[number]._node.loop.run(meet_damage)
+
+
 async def damage_log(cluster: Cluster, number: int) -> None:
     """Kill a replica, and make its log unreadable."""
     await cluster.crash(number)
@@ -131,7 +136,7 @@ async def test_a_leader_that_meets_damage_is_replaced_and_its_watchers_go_on(sim
     cluster, (leader, other, _) = await started(simulation)
     counts = cluster[leader].watch(lambda counter: counter.count)
     assert await anext(counts) == 1
-    cluster[leader]._node.loop.run(meet_damage)
+    damage_running_log(cluster, leader)
     await repaired(cluster, leader, leader)
     await cluster[other].apply(Counter.add)
     assert await anext(counts) == 2
@@ -164,6 +169,7 @@ async def test_a_storage_that_keeps_the_old_log_gets_no_new_id_to_run_with(
         patch.setattr(cluster, "_open_log", lambda number, _is_new: cluster._logs[number])
         patch.setattr(cluster, "_on_end", lambda *_: None)
         await cluster.restart(victim)
+        cluster[victim]._engine.disks.data_dir.mark_lost("a test")
         cluster[victim]._node.loop.run(meet_damage)
         with pytest.raises(Stopped, match="its old log is stored elsewhere"):
             await cluster[victim].serve_forever()
@@ -440,6 +446,6 @@ class Tape:
 async def test_a_repair_applies_no_command_twice(simulation: Simulation) -> None:
     cluster = await simulation.start_bytes(Tape, log_tail_bytes=1 << 20)
     await cluster[1].propose(b"x")
-    cluster[1]._node.loop.run(meet_damage)
+    damage_running_log(cluster, 1)
     await repaired(cluster, 1, 1)
     assert cluster[1]._state_machine.snapshot() == b"x", "commands are applied twice"

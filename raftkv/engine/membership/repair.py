@@ -117,8 +117,11 @@ class Rejoining:
             committed=salvage.committed,
         )
 
-    async def run(self, repairs_ms: list[int]) -> None:
+    async def run(self, repairs_ms: list[int], maybe_resume: Callable[[bool], bool]) -> None:
         """Ask until the node is admitted. Then save its new identity, and the times of its repairs.
+
+        After each attempt, `maybe_resume` is told whether the node was admitted. If it returns True, the node
+        keeps its old id. That is as safe as a crash here: the new id has never run, and the leader drops it.
 
         The next `DataDir.open` sets the old files aside. Raises StorageFailure, and DataDirRefused if the
         cluster has lost entries that this directory has.
@@ -127,6 +130,8 @@ class Rejoining:
         try:
             while admitted is None:
                 admitted = await self._joining.attempt(self._cluster_id, sorted(self._contacts))
+                if maybe_resume(admitted is not None):
+                    return
         except HistoryDiverged as divergence:
             save_divergence(self._path, str(divergence))
             raise DataDirRefused(self._path, str(divergence)) from None

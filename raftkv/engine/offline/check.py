@@ -20,6 +20,7 @@ from raftkv.engine.storage.format_file import refuse_development_format
 from raftkv.engine.storage.handle import DirectoryHandle
 from raftkv.engine.storage.replacement import NEXT_IDENTITY
 from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.state.damage import SUSPECT_FILE
 from raftkv.engine.storage.state.incoming import files_in, manifest_in
 from raftkv.engine.storage.state.installs import (
     INCOMING,
@@ -29,7 +30,7 @@ from raftkv.engine.storage.state.installs import (
     received_in,
     unfinished_install,
 )
-from raftkv.engine.storage.state.recovery import lost_rows_text, recover_log
+from raftkv.engine.storage.state.recovery import durable_index_of, recover_log
 from raftkv.engine.system import real_paths
 
 
@@ -108,8 +109,9 @@ class _DirectoryCheck:
             self._check_incoming()
             if check_rows is not None and report.applied is not None:
                 report.keys = check_rows(self._state_path, self._findings, self._on_progress)
-                if not self._findings.has("state"):  # or a damaged block would be listed twice
-                    check_tables(self._state_path, self._findings, self._on_progress)
+            needs_tables = check_rows is not None or (self._state_path / SUSPECT_FILE).exists()
+            if needs_tables and not self._findings.has("state"):  # or a damaged block would be listed twice
+                check_tables(self._state_path, self._findings, self._on_progress)
         report.findings = self._findings.all()
         return report
 
@@ -159,8 +161,8 @@ class _DirectoryCheck:
 
     def _compare(self, log: LogSummary, applied: AppliedState) -> None:
         """Check that the log fits to the state."""
-        if text := lost_rows_text(applied, log.boundary, self._report.pointer.installed):
-            self._findings.add("state", text)
+        if applied.index < (index := durable_index_of(log.boundary, self._report.pointer.installed)):
+            self._findings.add("state", f"it ends with entry {applied.index}, but had entry {index} before")
             return
         try:
             recover_log(log, applied, self._report.pointer.installed)

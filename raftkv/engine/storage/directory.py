@@ -15,6 +15,7 @@
     LOST        exists once the node is known to have lost what it acknowledged; says why (`raft.lost_state`)
     REMOVED     the same, once the node is known to have been removed from its cluster
     DIVERGED    the same, once the other nodes are known to have lost entries that this one has
+    SUSPECT, VERIFIED    a read of the log has failed (`state.damage`)
     RESERVE     disk space that is reserved for a start or a flush on a full disk
     REPAIRS     JSON: when the node has lately repaired itself (`membership.repair`)
     TRAFFIC     JSON: recent request rates, for the server's console; never synced
@@ -32,15 +33,16 @@ import logging
 import os
 import shutil
 import stat
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from raftkv.engine.storage.errors import DataDirRefused, disk_failures
+from raftkv.engine.storage.errors import DataDirRefused, ReadFailed, disk_failures
 from raftkv.engine.storage.files import (
     decode_fields,
     encode_fields,
+    read_file,
     remove_tree,
     replace_file,
     sync_directory,
@@ -49,6 +51,7 @@ from raftkv.engine.storage.format_file import read_format, refuse_development_fo
 from raftkv.engine.storage.handle import MODE, DirectoryHandle
 from raftkv.engine.storage.replacement import NEXT_IDENTITY, remove_replaced, replaced_in, set_aside
 from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.state.damage import SUSPECT_FILE, VERIFIED_FILE, read_mark, write_mark
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.installs import (
     INCOMING,
@@ -87,10 +90,11 @@ _REMOVED = "REMOVED"
 _DIVERGED = "DIVERGED"
 REPAIRS = "REPAIRS"
 TRAFFIC = "TRAFFIC"
+_MARKERS = frozenset({_LOST, _REMOVED, _DIVERGED, SUSPECT_FILE, VERIFIED_FILE})
 #: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
 _DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
 #: These and the state directories belong to one node id. They are set aside when the node gets another.
-_OF_ONE_ID = _DATA | {"IDENTITY", _COMMITTED, _MEMBERS, _LOST, _REMOVED, _DIVERGED, TRAFFIC}
+_OF_ONE_ID = _DATA | _MARKERS | {"IDENTITY", _COMMITTED, _MEMBERS, TRAFFIC}
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,8 +179,8 @@ class DataDir:
             self._pointer = read_pointer(path)
             #: What `note_committed`, `mark_lost` or `mark_removed`, and `mark_diverged` have stored.
             self.committed = _read_committed(path)
-            self.lost = _read_mark(path / _REMOVED) or _read_mark(path / _LOST)
-            self.diverged = _read_mark(path / _DIVERGED)
+            self.lost = read_mark(path / _REMOVED) or read_mark(path / _LOST)
+            self.diverged = read_mark(path / _DIVERGED)
             #: What `save_members` and `save_login_rows` have stored. The members are None if the file
             #: is missing or damaged.
             self.members, self.login_rows = _read_members(path)
@@ -322,11 +326,11 @@ class DataDir:
 
     def mark_lost(self, reason: str) -> None:
         """Durably note that the node must never vote again. Raises StorageFailure."""
-        _write_mark(self.path / _LOST, reason)
+        write_mark(self.path / _LOST, reason)
 
     def mark_removed(self, reason: str) -> None:
         """Durably note that the node's id is no longer a member. Raises StorageFailure."""
-        _write_mark(self.path / _REMOVED, reason)
+        write_mark(self.path / _REMOVED, reason)
 
     def mark_diverged(self, reason: str) -> None:
         """Durably note that the node must not start again in its cluster. Raises StorageFailure."""
@@ -397,28 +401,39 @@ class DataDir:
 
 
 def read_salvage(path: Path) -> Salvage:
-    """Read those small files of a data directory that are intact. Raises StorageFailure."""
+    """Read those small files of a data directory that are intact. Raises StorageFailure.
+
+    One unreadable file counts as corrupt. With more, the whole disk is failing, so ReadFailed is raised.
+    """
+    failures: list[ReadFailed] = []
+
+    def salvaged(read: Callable[[Path], Any]) -> Any:
+        try:
+            return read(path)
+        except (DataDirRefused, FileNotFoundError, ValueError):
+            return None
+        except ReadFailed as failure:
+            if failures:
+                raise
+            failures.append(failure)
+            return None
+
     with disk_failures(f"reading the data directory {path}"):
-        identity = None
-        with suppress(DataDirRefused):
-            identity = read_identity(path)
-        repairs_ms = []
-        with suppress(FileNotFoundError, ValueError):
-            repairs_ms = decode_fields((path / REPAIRS).read_bytes(), lambda fields: fields["times_ms"])
-        members, _ = _read_members(path)
+        repairs = salvaged(lambda path: decode_fields(read_file(path / REPAIRS), dict))
+        members = salvaged(lambda path: _read_members(path)[0])
         return Salvage(
-            identity=identity,
+            identity=salvaged(read_identity),
             membership=b"" if members is None else members.membership,
-            committed=_read_committed(path),
-            diverged=_read_mark(path / _DIVERGED),
-            is_removed=bool(_read_mark(path / _REMOVED)),
-            repairs_ms=repairs_ms,
+            committed=salvaged(_read_committed),
+            diverged=read_mark(path / _DIVERGED),
+            repairs_ms=repairs["times_ms"] if repairs else [],
+            is_removed=bool(read_mark(path / _REMOVED)),
         )
 
 
 def save_divergence(path: Path, reason: str) -> None:
     """Durably note in a locked directory that its node must not start again. Raises StorageFailure."""
-    _write_mark(path / _DIVERGED, reason)
+    write_mark(path / _DIVERGED, reason)
 
 
 def save_next_identity(path: Path, identity: Identity, repairs_ms: list[int]) -> None:
@@ -431,7 +446,7 @@ def save_next_identity(path: Path, identity: Identity, repairs_ms: list[int]) ->
         replace_file(path / NEXT_IDENTITY, _encode_identity(identity))
         try:
             read_format(path)
-        except DataDirRefused:  # only now, because the old files may be of another format
+        except (DataDirRefused, ReadFailed):  # only now, because the old files may be of another format
             write_format(path, FIRST_CLUSTER_VERSION)
 
 
@@ -449,7 +464,7 @@ def _set_old_files_aside(path: Path, identity: Identity) -> None:
 def _read_committed(path: Path) -> EntryId | None:
     """Return the entry in COMMITTED. None if the file is missing, or a crash has torn it. Raises OSError."""
     try:
-        content = (path / _COMMITTED).read_bytes()
+        content = read_file(path / _COMMITTED)
         return decode_fields(content, lambda fields: EntryId(int(fields["term"]), int(fields["index"])))
     except (FileNotFoundError, ValueError):
         return None
@@ -458,24 +473,12 @@ def _read_committed(path: Path) -> EntryId | None:
 def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes] | None]:
     """Return the members and the rows in MEMBERS, each None if it is missing or unusable. Raises OSError."""
     try:
-        fields: dict[str, Any] = decode_fields((path / _MEMBERS).read_bytes(), dict)
+        fields: dict[str, Any] = decode_fields(read_file(path / _MEMBERS), dict)
     except (FileNotFoundError, ValueError):
         return None, None
     applied = AppliedState(fields["index"], fields["term"], membership=bytes.fromhex(fields["membership"]))
     rows = fields["login_rows"]
     return applied, rows and {bytes.fromhex(key): bytes.fromhex(row) for key, row in rows.items()}
-
-
-def _write_mark(file: Path, reason: str) -> None:
-    with disk_failures(f"saving {file}"):
-        replace_file(file, f"{reason}\n".encode())
-
-
-def _read_mark(file: Path) -> str:
-    """Return the reason in a file like LOST, empty if it does not exist. Raises OSError."""
-    if not file.exists():
-        return ""
-    return file.read_text(errors="replace").strip() or f"{real_paths(file)} exists"
 
 
 def _keep_others_out(path: Path) -> None:
@@ -565,7 +568,7 @@ def read_identity(path: Path, name: str = "IDENTITY") -> Identity | None:
     """Return the identity in a directory, None if it has none. Raises DataDirRefused, OSError."""
     file = path / name
     try:
-        return decode_fields(file.read_bytes(), _identity_of) if file.exists() else None
+        return decode_fields(read_file(file), _identity_of) if file.exists() else None
     except ValueError as error:
         raise DataDirRefused(path, f"its {name} file is damaged: {error}", is_damage=True) from error
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +21,10 @@ class StorageFailure(RowStoreFailure):
     def __init__(self, action: str, cause: BaseException | str) -> None:
         super().__init__(real_paths(f"{action} failed: {cause}"))
         self.cause = cause
+
+
+class ReadFailed(StorageFailure):
+    """A read failed with an I/O error, which may be transient. See also `rocks.is_read_error`."""
 
 
 class LogCorrupted(StorageFailure):
@@ -45,7 +50,7 @@ class RestartNeeded(Exception):
 
 
 class StateDamaged(StorageFailure, RestartNeeded):
-    """The state is damaged, and is marked as such on the disk. The log and the votes are not affected.
+    """The state is corrupt or unreadable, and is marked as such. The log and the votes are not affected.
 
     The exception may interrupt any work. So the node starts again, and then heals; see `healing`.
     """
@@ -69,6 +74,17 @@ def disk_failures(action: str) -> Iterator[None]:
         yield
     except Exception as error:
         raise failure_of(action, error) from error
+
+
+@contextmanager
+def reading(what: Path | str) -> Iterator[None]:
+    """Raise an I/O error of the block as ReadFailed. The block must not write."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno == errno.EIO:
+            raise ReadFailed(f"reading {what}", error) from error
+        raise
 
 
 def failure_of(action: str, error: Exception) -> StorageFailure | WriteStalled:

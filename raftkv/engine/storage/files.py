@@ -13,7 +13,15 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from raftkv.engine.storage.errors import reading
+
 _Fields = TypeVar("_Fields")
+
+
+def read_file(path: Path) -> bytes:
+    """Return the content of a file. Raises ReadFailed for an I/O error, and OSError for other errors."""
+    with reading(path):
+        return path.read_bytes()
 
 
 def replace_file(path: Path, content: bytes) -> None:

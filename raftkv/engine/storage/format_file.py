@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.storage.errors import DataDirRefused
-from raftkv.engine.storage.files import decode_fields, encode_fields, replace_file
+from raftkv.engine.storage.files import decode_fields, encode_fields, read_file, replace_file
 from raftkv.engine.version import UnknownClusterVersion, newest_cluster_version, release_of
 
 _FORMAT: Final = 12
@@ -21,7 +21,7 @@ _FORMAT: Final = 12
 def refuse_development_format(path: Path) -> None:
     """Raise DataDirRefused if a build from before the first release made the directory. Raises OSError."""
     file = path / "FORMAT"
-    if file.is_file() and file.read_bytes().startswith(b"raftkv "):
+    if file.is_file() and read_file(file).startswith(b"raftkv "):
         raise DataDirRefused(
             path,
             "it was written by a development build from before raftkv 0.1.0, whose format no release reads;"
@@ -40,7 +40,7 @@ def read_format(path: Path) -> int:
     """Return the cluster version that FORMAT names. Raises OSError, DataDirRefused."""
     try:
         number, version, release = decode_fields(
-            (path / "FORMAT").read_bytes(),
+            read_file(path / "FORMAT"),
             lambda fields: (int(fields["format"]), int(fields["level"]), str(fields["needs"])),
         )
     except (FileNotFoundError, ValueError) as error:

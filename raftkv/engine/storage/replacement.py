@@ -25,7 +25,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from raftkv.engine.storage.files import make_directory, remove_tree, replace_file, sync_directory
+from raftkv.engine.storage.files import make_directory, read_file, remove_tree, replace_file, sync_directory
 
 NEXT_IDENTITY: Final = "NEXT_IDENTITY"
 _MOVING: Final = "replaced.new"
@@ -44,7 +44,7 @@ def set_aside(path: Path, nonce: bytes, names: list[str], may_delete: Callable[[
     if not (replaced.exists() or kept.exists()):
         moving = path / _MOVING
         make_directory(moving)  # also syncs NEXT_IDENTITY, whose writer may have been killed before that
-        replace_file(moving / "FORMAT", (path / "FORMAT").read_bytes())
+        replace_file(moving / "FORMAT", read_file(path / "FORMAT"))
         for name in names:
             os.rename(path / name, moving / name)
         sync_directory(moving)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,11 +23,12 @@ from rocksdict import (
 from raftkv.engine.storage.errors import (
     DataDirRefused,
     LogCorrupted,
+    ReadFailed,
     StorageFailure,
     disk_failures,
     failure_of,
 )
-from raftkv.engine.storage.files import sync_directory
+from raftkv.engine.storage.files import read_file, sync_directory
 
 #: RocksDB writes its own diagnostic log to a file named LOG. Limits its size and the number of old ones kept.
 _INFO_LOG_BYTES_MAX = 1 << 20
@@ -44,8 +45,9 @@ _ROW_OVERHEAD_BYTES = 16
 SLACK_BYTES = 1 << 20
 _CORRUPTION_TEXT = "Corruption: "
 _NO_DATABASE_TEXT = "there is no database at "
-#: RocksDB's errors for a missing file, and for a sector that can't be read.
-_LOST_FILE = re.compile(r"IO error: (No such file or directory|While (pread|reading) .*Input/output error)")
+_NO_FILE_TEXT = "IO error: No such file or directory"
+#: RocksDB's errors for a file that can't be read, or opened for reading.
+_READ_ERROR = re.compile(r"While (pread|reading|open[a-z ]* read(ing)?)\b.*Input/output error")
 #: Prefix of the temporary directories that `opened_to_read` makes. A killed process leaves one behind.
 VIEW_PREFIX = "0."
 _WRITTEN_BY_READERS = frozenset({"LOCK", "LOG", "rocksdict-config.json"})
@@ -125,8 +127,8 @@ def opened_to_read(
         with TemporaryDirectory(prefix=VIEW_PREFIX, dir=scratch) as view:
             for name in os.listdir(path):
                 if cut and name in cut:
-                    with open(path / name, "rb") as file:
-                        Path(view, name).write_bytes(file.read(cut[name]))
+                    content = read_file(path / name) if cut[name] else b""
+                    Path(view, name).write_bytes(content[: cut[name]])
                 # rocksdict would use the stored options, which have no checksum.
                 elif name not in _WRITTEN_BY_READERS and not name.startswith("OPTIONS-"):
                     os.symlink((path / name).absolute(), Path(view) / name)
@@ -144,18 +146,24 @@ def opened_to_read(
 
 
 def rows_between(
-    database: Rdict, first: bytes = b"", end: bytes | None = None
-) -> Iterator[tuple[bytes, bytes]]:
+    database: Rdict, first: bytes = b"", end: bytes | None = None, *, is_reversed: bool = False
+) -> Generator[tuple[bytes, bytes], None, None]:
     """Yield the rows of [first, end) in key order. Raises rocksdict's exceptions if they can't be read."""
     bounds = ReadOptions()
     if end is not None:
         bounds.set_iterate_upper_bound(end)
     iterator = database.iter(bounds)
-    iterator.seek(first)
-    while iterator.valid():
-        yield iterator.key(), iterator.value()
-        iterator.next()
-    iterator.status()
+    try:
+        if is_reversed:
+            iterator.seek_to_last()
+        else:
+            iterator.seek(first)
+        while iterator.valid() and (key := iterator.key()) >= first:  # rocksdict's lower bound is broken
+            yield key, iterator.value()
+            (iterator.prev if is_reversed else iterator.next)()
+        iterator.status()
+    finally:
+        del iterator  # in a traceback, it would keep the database open and locked
 
 
 def rows_fit(database: Rdict, room_bytes: int) -> bool:
@@ -175,11 +183,16 @@ def table_names(database: Rdict) -> list[str]:
     return [table["name"].lstrip("/") for table in database.live_files()]
 
 
+def is_read_error(failure: Exception) -> bool:
+    """True if a read failed with an I/O error. The files may be intact all the same."""
+    return isinstance(failure, ReadFailed) or _READ_ERROR.search(str(failure)) is not None
+
+
 def is_data_lost(failure: Exception) -> bool:
-    """True if durable data is damaged or missing. False for other failures, such as a lack of rights."""
+    """True if durable data is corrupt, missing or unreadable. False for other failures, like permissions."""
     cause = str(failure.cause) if isinstance(failure, StorageFailure) else ""
-    is_missing = cause.startswith(_NO_DATABASE_TEXT) or _LOST_FILE.match(cause) is not None
-    return is_missing or isinstance(failure, LogCorrupted) or cause.startswith(_CORRUPTION_TEXT)
+    is_wrong = cause.startswith((_NO_DATABASE_TEXT, _NO_FILE_TEXT, _CORRUPTION_TEXT))
+    return is_wrong or isinstance(failure, LogCorrupted) or is_read_error(failure)
 
 
 def is_damage(failure: DataDirRefused | StorageFailure) -> bool:

@@ -114,6 +114,8 @@ def clear_leftovers(data_dir: DataDir) -> None:
         for path in (data_dir.log_path, state_path):
             for file in path.glob("LOG*"):
                 file.unlink()
+    if read_damage(state_path):
+        return
     with suppress(StateDamaged):  # the state is marked now, and `open_state` handles that
         KvStore(state_path, create=False).close()  # a running store deletes files later, on a thread
 

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import shutil
 from dataclasses import replace
 
 from raftkv.engine import node
 from raftkv.engine.membership import repair
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.storage import replacement
+from raftkv.engine.storage.files import remove_tree
 from raftkv.raft.core import RaftCore
 from raftkv.replica.replica import ByteReplica
 from tests.mutants.mutant import Mutant, edited, replaced, returning, wrapped
 
 
 async def _empty_the_directory(self: node.Node, _on_waiting: object) -> None:
-    self._files.close()
-    shutil.rmtree(self._path)
-    self._open_files()
+    for file in self._handle.path.iterdir():
+        if file.name != "LOCK":
+            remove_tree(file)
+    self._try_to_open()
 
 
 _TESTS = "simulation/test_repair.py"

@@ -130,7 +130,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
 
         def is_gone() -> bool:
             # The node's own check could take minutes, and would then restart it during another fault.
-            if table.exists() and not table.with_name("DAMAGED").exists():
+            if table.exists() and not table.with_name("SUSPECT").exists():
                 self._backup.read_tables_of(victim)
             return not table.exists()
 

@@ -13,9 +13,10 @@ Invariants:
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 
-from rocksdict import ReadOptions, WriteBatch
+from rocksdict import WriteBatch
 
 from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.engine.storage.log.rows import (
@@ -33,6 +34,7 @@ from raftkv.engine.storage.log.rows import (
     index_of,
 )
 from raftkv.engine.storage.log.writes import LogWrites, log_failures
+from raftkv.engine.storage.rocks import rows_between
 from raftkv.raft.codec import ENTRY_HEADER_BYTES
 from raftkv.raft.types import Compacted, Entry, EntryId, HardState
 
@@ -54,10 +56,6 @@ class GroupLog:
         #: The space of dropped entries below this index was given back. Written only by `reclaim`'s thread.
         self._reclaimed_index = 0
         self._writes = writes
-        #: Limit an iterator to the entries.
-        self._bounds = ReadOptions()
-        self._bounds.set_iterate_lower_bound(ENTRIES_FIRST)
-        self._bounds.set_iterate_upper_bound(ENTRIES_END)
         with log_failures("reading the Raft log"):
             #: The hard state that was written last.
             self.hard_state = hard_state_of(self._database.get(HARD_STATE_KEY))
@@ -169,18 +167,14 @@ class GroupLog:
         assert first < end <= self.last_index + 1, f"entries [{first}, {end}) of {self.last_index}"
         entries: list[Entry] = []
         size = 0
-        with self._writes.noting_damage("reading the Raft log"):
-            iterator = self._database.iter(self._bounds)
-            iterator.seek(entry_key(first))
+        rows = rows_between(self._database, entry_key(first), ENTRIES_END)
+        with self._writes.noting_damage("reading the Raft log"), closing(rows):
             for index in range(first, end):
-                if not iterator.valid():
-                    iterator.status()
-                entry = entry_of(index, iterator.key(), iterator.value())
+                entry = _next_entry(index, rows)
                 size += len(entry.payload)
                 if entries and size > bytes_max:
                     break
                 entries.append(entry)
-                iterator.next()
         return entries
 
     def _check_fits(self, entries: Sequence[Entry]) -> None:
@@ -204,46 +198,45 @@ class GroupLog:
 
     def _find_last_index(self) -> int:
         """Return the index of the last entry. Check that the first entry follows the boundary."""
-        iterator = self._database.iter(self._bounds)
-        iterator.seek(ENTRIES_FIRST)
-        if not iterator.valid():
-            iterator.status()
+        oldest = next(rows_between(self._database, ENTRIES_FIRST, ENTRIES_END), None)
+        newest = next(rows_between(self._database, ENTRIES_FIRST, ENTRIES_END, is_reversed=True), None)
+        if oldest is None:
             return self.boundary.index
-        found = index_of(iterator.key())
+        found = index_of(oldest[0])
         if found < self.first_index:
             raise LogCorrupted(
                 found, f"its row exists, although all up to {self.boundary.index} were dropped"
             )
         if found > self.first_index:
             raise LogCorrupted(self.first_index, "its row is missing")
-        iterator.seek_to_last()
-        if not iterator.valid():
-            iterator.status()
+        if newest is None:
             raise LogCorrupted(found, "the last entry can't be found")
-        return index_of(iterator.key())
+        return index_of(newest[0])
 
     def _verify_newest(self) -> None:
         """Read the newest entries. Check that none is missing or damaged and that terms never fall."""
         first = max(self.first_index, self.last_index + 1 - VERIFIED_ENTRIES_MAX)
-        iterator = self._database.iter(self._bounds)
-        iterator.seek_to_last()
         term = 0
         size = 0
-        for index in range(self.last_index, first - 1, -1):
-            if not iterator.valid():
-                iterator.status()
-            entry = entry_of(index, iterator.key(), iterator.value())
-            if term and entry.term > term:
-                raise LogCorrupted(index, f"its term {entry.term} is above the next entry's, {term}")
-            term = entry.term
-            size += len(entry.payload)
-            if size > VERIFIED_BYTES_MAX:
-                return
-            iterator.prev()
+        with closing(rows_between(self._database, ENTRIES_FIRST, ENTRIES_END, is_reversed=True)) as rows:
+            for index in range(self.last_index, first - 1, -1):
+                entry = _next_entry(index, rows)
+                if term and entry.term > term:
+                    raise LogCorrupted(index, f"its term {entry.term} is above the next entry's, {term}")
+                term = entry.term
+                size += len(entry.payload)
+                if size > VERIFIED_BYTES_MAX:
+                    return
 
     def _stored_term(self, index: int) -> int:
         key = entry_key(index)
         return entry_of(index, key, self._database.get(key)).term
+
+
+def _next_entry(index: int, rows: Iterator[tuple[bytes, bytes]]) -> Entry:
+    for key, row in rows:
+        return entry_of(index, key, row)
+    raise LogCorrupted(index, "its row is missing")
 
 
 class TermRuns:

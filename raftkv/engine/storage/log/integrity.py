@@ -21,16 +21,16 @@ from bisect import bisect_left
 from pathlib import Path
 from typing import Final
 
-from rocksdict import Options, Rdict
+from rocksdict import Options
 
-from raftkv.engine.storage.errors import LogCorrupted, StorageFailure, disk_failures
+from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure, disk_failures
+from raftkv.engine.storage.files import read_file
 from raftkv.engine.storage.log.rows import COUNT_KEY, count_of
-from raftkv.engine.storage.rocks import is_data_lost, opened_to_read
+from raftkv.engine.storage.rocks import is_data_lost, opened_to_read, table_names
+from raftkv.engine.storage.state.verify import verify_table
 
 #: Holds the count that a sync has covered, as `rows.count_row` encodes it.
 SYNCED_FILE: Final = "SYNCED"
-#: Exists once a running node has found damage in the log, and describes it.
-DAMAGED_FILE: Final = "DAMAGED"
 #: A write-ahead log consists of blocks of this size. After a gap, RocksDB resumes only where a block begins.
 _WAL_BLOCK_BYTES: Final = 32 << 10
 
@@ -44,9 +44,6 @@ def check_integrity(path: Path, options: Options, scratch: Path | None = None) -
     with disk_failures(f"reading the Raft log at {path}"):
         # Not `glob`, which finds nothing, instead of failing, in a directory that can't be read.
         names = os.listdir(path) if path.exists() else []
-        if DAMAGED_FILE in names:
-            reason = (path / DAMAGED_FILE).read_text(errors="replace").strip()
-            raise LogCorrupted(None, f"{reason} (noted in {path / DAMAGED_FILE})")
         wals = sorted((name for name in names if name.endswith(".log")), key=lambda name: (len(name), name))
         if not wals:
             raise LogCorrupted(None, f"there is no write-ahead log at {path}")
@@ -54,7 +51,7 @@ def check_integrity(path: Path, options: Options, scratch: Path | None = None) -
         synced_count = read_synced_count(path)
     try:
         count, cut = _recoverable(path, options, scratch, wal_sizes)
-    except LogCorrupted:
+    except (LogCorrupted, ReadFailed):
         raise
     except StorageFailure as failure:
         # RocksDB reports some damaged fields as unsupported or invalid, not as corrupt.
@@ -71,7 +68,7 @@ def read_synced_count(path: Path) -> int:
     """Return the count in the file SYNCED of the log at `path`. Raises LogCorrupted, OSError."""
     file = path / SYNCED_FILE
     try:
-        return count_of(file.read_bytes())
+        return count_of(read_file(file))
     except (FileNotFoundError, LogCorrupted) as error:
         raise LogCorrupted(
             None, f"{file}, which says how far it was synced, is missing or invalid"
@@ -87,7 +84,8 @@ def _recoverable(
         path, options, what="the Raft log", scratch=scratch, cut=dict.fromkeys(wals, 0)
     ) as tables:
         flushed_count = count_of(tables.get(COUNT_KEY))
-        _read_all_rows(tables)
+        for name in table_names(tables):
+            verify_table(path / name, scratch=scratch)
 
     def count_after(cut: dict[str, int]) -> int | None:
         """Return the count that RocksDB recovers after this cut. None if there is a gap."""
@@ -108,12 +106,3 @@ def _recoverable(
     count = count_after(cut)
     assert count is not None, "the first cut leaves only the tables, which have no gap"
     return count, cut
-
-
-def _read_all_rows(database: Rdict) -> None:
-    """Have RocksDB verify the checksum of each block that has a row. Raises rocksdict's exceptions."""
-    iterator = database.iter()
-    iterator.seek_to_first()
-    while iterator.valid():
-        iterator.next()
-    iterator.status()

@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
+from raftkv.engine.storage.errors import LogCorrupted, StorageFailure, reading
 from raftkv.engine.storage.log.group_log import VERIFIED_ENTRIES_MAX, TermRuns
 from raftkv.raft.codec import ENTRY_HEADER_BYTES
 from raftkv.raft.types import Compacted, Entry, EntryId, HardState
@@ -55,7 +55,7 @@ class LogChange:
 
 
 class LogStorage(Protocol):
-    """A database for one Raft log. Any exception stops the replica.
+    """A database for one Raft log. An exception stops the replica, except EIO in `load` or `read`.
 
     Calls come from several threads. Only one `read` and one `write` can overlap, never on the same entries.
     """
@@ -91,7 +91,7 @@ class BufferedLog:
         self._is_closed = False
         self._changes_count = self._written_changes_count = self.appended_bytes = 0
         try:
-            with _storage_failures("opening the Raft log"):
+            with _storage_failures("opening the Raft log"), reading("the Raft log"):
                 stored = storage.load()
             self.hard_state = stored.hard_state
             self.boundary = stored.boundary
@@ -272,7 +272,7 @@ class BufferedLog:
             stored_end = min(end, self._tail_first)
             buffered = self._tail[max(0, first - self._tail_first) : end - stored_end]
         if first < stored_end:
-            with closing(self._storage.read(first, stored_end)) as stored:
+            with reading("the Raft log"), closing(self._storage.read(first, stored_end)) as stored:
                 for index in range(first, stored_end):
                     entry = next(stored, None)
                     if entry is None or entry.index != index:

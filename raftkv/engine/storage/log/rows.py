@@ -44,9 +44,9 @@ def entry_row(entry: Entry) -> bytes:
     return _with_checksum(encode_entry(entry))
 
 
-def entry_of(index: int, key: bytes | None, row: bytes | None) -> Entry:
-    """Decode the row of the entry at `index`. Raises LogCorrupted, also if `key` or `row` is None."""
-    if key is None or row is None or index_of(key) != index:
+def entry_of(index: int, key: bytes, row: bytes | None) -> Entry:
+    """Decode the row of the entry at `index`. Raises LogCorrupted, also if `row` is None."""
+    if row is None or index_of(key) != index:
         raise LogCorrupted(index, "its row is missing")
     body = _checked(row)
     if body is None:

@@ -18,8 +18,15 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
-from raftkv.engine.storage.files import decode_fields, encode_fields, make_directory, sync_directory
+from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure
+from raftkv.engine.storage.files import (
+    decode_fields,
+    encode_fields,
+    make_directory,
+    read_file,
+    sync_directory,
+    sync_file,
+)
 from raftkv.engine.storage.log.pluggable import LogChange, StoredLog
 from raftkv.engine.storage.log.rows import (
     entry_key,
@@ -29,7 +36,9 @@ from raftkv.engine.storage.log.rows import (
 from raftkv.raft.types import Entry, EntryId, HardState
 
 #: SQLITE_ERROR stands for a missing table or column, since the statements are fixed.
-_DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+_DAMAGE_CODES = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+#: SQLite reports EIO during a statement as SQLITE_CORRUPT, so that code does not prove corruption.
+_READ_ERRORS = ("SQLITE_CORRUPT", "SQLITE_IOERR_CORRUPTFS", "SQLITE_IOERR_READ")
 
 
 class SqliteLog:
@@ -49,6 +58,8 @@ class SqliteLog:
             elif not Path(f"{path}-synced").exists():
                 raise LogCorrupted(None, f"{path}-synced, which says how far it was synced, is missing")
             self._resolved = path.parent.resolve() / path.name
+            if not create:
+                self._check_synced_writes()
             self._writer = stack.enter_context(closing(self._connect("rwc")))
             self._writer.execute("PRAGMA synchronous = FULL")
             self._writer.execute("PRAGMA fullfsync = ON")  # macOS
@@ -59,21 +70,22 @@ class SqliteLog:
             self._reader = stack.enter_context(closing(self._connect("ro")))
             self._mark = os.open(f"{path}-synced", os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
             stack.callback(os.close, self._mark)
-            self._writes_count, stored = self._read_summary()
+            self._writes_count, stored = self._read_summary(self._reader)
             self._boundary = stored.boundary
-            if self._writes_count < (synced := self._marked_count()):
-                raise LogCorrupted(
-                    None, f"{path} was synced up to write {synced}, but ends at {self._writes_count}"
-                )
-            # A killed process may have left a commit without its fsync. It must be durable from now on.
-            self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+            # After a kill or a failed fsync, the last commit may exist only in the page cache. The checkpoint
+            # writes it again. SQLite does not sync the truncation, and would replay a stale WAL over it.
+            [(is_busy, _, _)] = self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            if is_busy:
+                raise StorageFailure("opening the Raft log", f"another program is using {path}")
+            sync_file(Path(f"{path}-wal"))
+            os.ftruncate(self._mark, os.write(self._mark, encode_fields({"writes": self._writes_count})))
             sync_directory(path.parent)
             self._opened = stack.pop_all()
 
     def load(self) -> StoredLog:
         """Return what the last write left. Raises LogCorrupted, StorageFailure."""
         with self._failures("reading"):
-            return self._read_summary()[1]
+            return self._read_summary(self._reader)[1]
 
     def write(self, change: LogChange) -> int:
         """Make the change in one durable transaction, and return the size of the database in bytes.
@@ -94,7 +106,7 @@ class SqliteLog:
             if change.boundary != self._boundary:
                 self._boundary = change.boundary
                 run("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()  # the files shrink only now
-            return self._size_bytes()
+            return _size_bytes(self._writer)
 
     def read(self, first: int, end: int) -> Generator[Entry, None, None]:
         """Yield the entries of [first, end) that exist, in order. Raises LogCorrupted, StorageFailure."""
@@ -133,42 +145,49 @@ class SqliteLog:
         )
         run("COMMIT")
 
-    def _read_summary(self) -> tuple[int, StoredLog]:
+    def _read_summary(self, reader: sqlite3.Connection) -> tuple[int, StoredLog]:
         """Return the number of writes, and what the last one left."""
 
         def decode(fields: dict[str, Any]) -> tuple[int, StoredLog]:
             hard_state = HardState(*fields["hard_state"])
             boundary = EntryId(*fields["boundary"])
-            return fields["writes"], StoredLog(hard_state, boundary, fields["last_index"], self._size_bytes())
+            stored = StoredLog(hard_state, boundary, fields["last_index"], _size_bytes(reader))
+            return fields["writes"], stored
 
-        rows = self._reader.execute("SELECT CAST(content AS BLOB) FROM summary").fetchall()
+        rows = reader.execute("SELECT CAST(content AS BLOB) FROM summary").fetchall()
         try:
             [(row,)] = rows
             return decode_fields(row, decode)
         except ValueError as error:
             raise LogCorrupted(None, f"the summary in {self._path} is damaged: {error}") from error
 
-    def _marked_count(self) -> int:
+    def _check_synced_writes(self) -> None:
+        """Raise LogCorrupted if any is missing. Read-only: a writer deletes the WAL when it closes."""
+        path = self._path
+        with closing(self._connect("ro")) as reader:
+            count, _ = self._read_summary(reader)
         try:
-            return decode_fields(os.pread(self._mark, 4096, 0), lambda fields: int(fields["writes"]))
-        except ValueError:  # new, or torn by a loss of power
-            os.ftruncate(self._mark, 0)
-            return 0
-
-    def _size_bytes(self) -> int:
-        [(size_bytes,)] = self._writer.execute(
-            "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
-        )
-        return int(size_bytes)
+            synced = decode_fields(read_file(Path(f"{path}-synced")), lambda fields: int(fields["writes"]))
+        except ValueError:  # torn by a loss of power
+            return
+        if count < synced:
+            raise LogCorrupted(None, f"{path} was synced up to write {synced}, but ends at {count}")
 
     @contextmanager
     def _failures(self, verb: str) -> Iterator[None]:
         try:
             yield
         except (sqlite3.Error, OSError) as error:
+            if getattr(error, "sqlite_errorname", "") in _READ_ERRORS:
+                raise ReadFailed(f"reading the Raft log at {self._path}", error) from error
             if (getattr(error, "sqlite_errorcode", 0) & 0xFF) in _DAMAGE_CODES:
                 raise LogCorrupted(None, f"{self._path}: {error}") from error
             raise StorageFailure(f"{verb} the Raft log at {self._path}", error) from error
+
+
+def _size_bytes(database: sqlite3.Connection) -> int:
+    query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+    return int(database.execute(query).fetchall()[0][0])
 
 
 def _summary_row(change: LogChange, writes_count: int) -> bytes:

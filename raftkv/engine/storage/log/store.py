@@ -4,20 +4,25 @@ A write is durable once a `sync` that began after it has returned.
 
 Invariant: synced writes are read back, or opening or reading raises LogCorrupted. Writes that a crash hit
 before the end of their sync are dropped silently. `integrity` tells the two cases apart.
+
+After a failed fsync, Linux may keep the unwritten pages in its cache, and a later fsync succeeds without
+writing them. The next process then reads a tail that is not on the disk. That is safe, because RocksDB never
+continues a write-ahead log or a list of tables: before it opens, it copies both to new files and syncs them.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from rocksdict import DBRecoveryMode, Options
 
-from raftkv.engine.storage.errors import disk_failures
+from raftkv.engine.storage.errors import LogCorrupted, disk_failures
 from raftkv.engine.storage.files import replace_file, sync_file
 from raftkv.engine.storage.log.group_log import GroupLog
-from raftkv.engine.storage.log.integrity import SYNCED_FILE, check_integrity
+from raftkv.engine.storage.log.integrity import SYNCED_FILE, check_integrity, read_synced_count
 from raftkv.engine.storage.log.rows import count_row
 from raftkv.engine.storage.log.writes import LogWrites, log_failures
 from raftkv.engine.storage.rocks import (
@@ -55,10 +60,14 @@ class LogStore(LogWrites):
                 for name, length in cut.items():
                     os.truncate(path / name, length)
                     sync_file(path / name)
-        with log_failures("opening the Raft log"):
-            super().__init__(open_database(path, log_options(), create=create, what="the Raft log"), path)
+        with log_failures("opening the Raft log"), ExitStack() as stack:
+            database = open_database(path, log_options(), create=create, what="the Raft log")
+            super().__init__(stack.enter_context(closing(database)), path)
             if create:
                 replace_file(path / SYNCED_FILE, count_row(0))
+            elif self._written_count < read_synced_count(path):
+                raise LogCorrupted(None, f"{path} lost synced writes while it was being opened")
+            stack.pop_all()
         self._log: GroupLog | None = None
         self._is_short = False
 
@@ -101,14 +110,12 @@ class LogStore(LogWrites):
 
     def close(self) -> None:
         """Sync and close the database. No other thread may be in `sync`. Raises StorageFailure."""
-        try:
+        # RocksDB reports a failed read of a compaction here. The next start verifies those tables anyway.
+        with suppress(LogCorrupted), log_failures("closing the Raft log"), closing(self.database):
             if self.failure is None:
                 self.sync()
                 self.mark_synced()
                 self.sync_mark()
-        finally:
-            with log_failures("closing the Raft log"):
-                self.database.close()
 
 
 def log_options() -> Options:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,14 +9,10 @@ from pathlib import Path
 
 from rocksdict import Rdict, WriteBatch, WriteOptions
 
-from raftkv.engine.storage.errors import LogCorrupted, StorageFailure, disk_failures, failure_of
-from raftkv.engine.storage.files import replace_file
-from raftkv.engine.storage.log.integrity import DAMAGED_FILE, SYNCED_FILE
+from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure, disk_failures, failure_of
+from raftkv.engine.storage.log.integrity import SYNCED_FILE
 from raftkv.engine.storage.log.rows import COUNT_KEY, count_of, count_row
 from raftkv.engine.storage.rocks import is_data_lost
-from raftkv.engine.system import real_paths
-
-log = logging.getLogger(__name__)
 
 
 class LogWrites:
@@ -100,20 +95,13 @@ class LogWrites:
 
     @contextmanager
     def noting_damage(self, action: str) -> Iterator[None]:
-        """Like `log_failures`. After LogCorrupted the log refuses all writes, and can't be opened again."""
+        """Like `log_failures`. After LogCorrupted the log refuses all writes."""
         try:
             with log_failures(action):
                 yield
         except LogCorrupted as damage:
-            self._note_damage(damage)
+            self.failure = self.failure or damage
             raise
-
-    def _note_damage(self, damage: LogCorrupted) -> None:
-        self.failure = self.failure or damage
-        try:
-            replace_file(self._path / DAMAGED_FILE, f"{damage.summary}\n".encode())
-        except OSError as error:
-            log.warning("can't note the damage: %s", real_paths(error))
 
     def _raise_failure(self) -> None:
         if self.failure is not None:
@@ -124,7 +112,7 @@ class LogWrites:
         failure = failure_of(action, error)
         assert isinstance(failure, StorageFailure), f"{action}: a write stalled, although stalled writes wait"
         if is_data_lost(failure):  # RocksDB reports here what a compaction has found
-            self._note_damage(LogCorrupted(None, str(error)))
+            failure = LogCorrupted(None, str(error))
         self.failure = self.failure or failure
         return self.failure
 
@@ -136,6 +124,6 @@ def log_failures(action: str) -> Iterator[None]:
         with disk_failures(action):
             yield
     except StorageFailure as failure:
-        if is_data_lost(failure) and not isinstance(failure, LogCorrupted):
+        if is_data_lost(failure) and not isinstance(failure, LogCorrupted | ReadFailed):
             raise LogCorrupted(None, str(failure.cause)) from failure
         raise

@@ -1,11 +1,16 @@
-"""Remembers that a state is damaged, in a file DAMAGED that gives the reason.
+"""Remembers across restarts that files can't be trusted, in marker files that give the reason.
 
-The file is inside the state's directory. So the one atomic step that installs a snapshot also ends the
-damage, and no crash can leave a sound state marked, or a damaged one unmarked.
+    SUSPECT     A read has failed. The files are used again once they are verified (`health.verification`).
+    VERIFIED    The former SUSPECT, for a minute after that. Another failure in that time is a relapse.
+    DAMAGED     The files can't show what is wrong: the digest differs, or the state was dropped.
+
+A state's markers are inside its directory, so the atomic step that installs a snapshot also removes them.
+The log's markers are in the data directory, because a library can store its log elsewhere.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,25 +18,47 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.engine.storage.errors import StateDamaged, StorageFailure, disk_failures, failure_of
-from raftkv.engine.storage.files import make_directory, replace_file
+from raftkv.engine.storage.files import make_directory, read_file, replace_file
 from raftkv.engine.storage.rocks import is_data_lost
+from raftkv.engine.system import real_paths
+
+log = logging.getLogger(__name__)
 
 DAMAGED_FILE: Final = "DAMAGED"
+SUSPECT_FILE: Final = "SUSPECT"
+VERIFIED_FILE: Final = "VERIFIED"
 #: The reason in the marker of a state that the node gave up itself; see `SnapshotManager._make_room`.
 DROPPED_TEXT: Final = "the node dropped its outdated data to make room for a snapshot"
 
 
-def read_damage(state_path: Path) -> str:
-    """Return why the state in this directory is marked as damaged, or "". Raises StorageFailure."""
-    file = state_path / DAMAGED_FILE
+def read_mark(file: Path) -> str:
+    """Return the reason in a marker file, or "" if it does not exist. Raises StorageFailure."""
     with disk_failures(f"reading {file}"):
         if not file.exists():
             return ""
-        return " ".join(file.read_text(errors="replace").split()) or f"{file} exists"
+        return " ".join(read_file(file).decode(errors="replace").split()) or f"the marker {file.name} exists"
+
+
+def write_mark(file: Path, reason: str) -> None:
+    """Durably create or replace a marker file. Raises StorageFailure."""
+    with disk_failures(f"saving {file} ({reason})"):
+        replace_file(file, f"{reason}\n".encode())
+
+
+def read_damage(state_path: Path) -> str:
+    """Return why the state in this directory must not be used, or "". Raises StorageFailure."""
+    return read_mark(state_path / DAMAGED_FILE) or read_mark(state_path / SUSPECT_FILE)
+
+
+def mark_verified(path: Path) -> None:
+    """Clear the marker SUSPECT. If a crash undoes that, the files are verified again."""
+    with disk_failures(f"removing {path / SUSPECT_FILE}"):
+        (path / SUSPECT_FILE).replace(path / VERIFIED_FILE)
+    log.info("the files in %s are readable and intact", real_paths(path), extra={"event": "verified"})
 
 
 class DamageRecorder:
-    """Sees every failure of one state, and marks the state if the failure proves damage. Thread-safe."""
+    """Sees every failure of one state, and marks the state if data may be lost. Thread-safe."""
 
     def __init__(self, state_path: Path) -> None:
         self._state_path = state_path
@@ -39,19 +66,19 @@ class DamageRecorder:
         #: The first damage that was found. The next tick raises it, because a thread may only have logged it.
         self.found: StateDamaged | None = None
 
-    def mark(self, reason: str) -> StateDamaged:
-        """Durably mark the state as damaged, and return the exception to raise. Raises StorageFailure."""
+    def mark(self, reason: str, name: str = DAMAGED_FILE) -> StateDamaged:
+        """Durably write the marker `name`, and return the exception to raise. Raises StorageFailure."""
         with self._lock, disk_failures(f"recording damage ({reason})"):
-            if self.found is None:
+            if self.found is None or name == DAMAGED_FILE:
                 make_directory(self._state_path)
-                replace_file(self._state_path / DAMAGED_FILE, f"{reason}\n".encode())
+                write_mark(self._state_path / name, reason)
                 self.found = StateDamaged(reason)
             return self.found
 
     def on_error(self, action: str, error: Exception) -> Exception:
         """Return the exception to raise for an error: StateDamaged, or else what `failure_of` returns."""
         failure = error if isinstance(error, StorageFailure) else failure_of(action, error)
-        return self.mark(str(failure)) if is_data_lost(failure) else failure
+        return self.mark(str(failure), SUSPECT_FILE) if is_data_lost(failure) else failure
 
     @contextmanager
     def watching(self, action: str) -> Iterator[None]:

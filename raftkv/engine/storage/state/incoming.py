@@ -17,17 +17,20 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.engine.storage.errors import (
     NoRoomForSnapshot,
+    ReadFailed,
     SnapshotDamaged,
     SnapshotRefused,
     StorageFailure,
     disk_failures,
+    reading,
 )
-from raftkv.engine.storage.files import remove_tree, replace_file, sync_directory, sync_file
+from raftkv.engine.storage.files import read_file, remove_tree, replace_file, sync_directory, sync_file
 from raftkv.engine.storage.rocks import is_data_lost, opened_to_read
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of
@@ -211,7 +214,10 @@ class IncomingSnapshot:
     def _verify(self, file: SnapshotFile) -> bool:
         """Make a file durable. True if its digest is right, else the file is deleted."""
         path = self.files_path / file.name
-        if not path.exists() or (file.name not in self._verified and digest_of(path) != file.digest):
+        is_intact = False
+        with suppress(ReadFailed), reading(path):  # an unreadable file is received again
+            is_intact = path.exists() and (file.name in self._verified or digest_of(path) == file.digest)
+        if not is_intact:
             path.unlink(missing_ok=True)
             self._verified.discard(file.name)
             self._sizes[file.name] = 0
@@ -248,7 +254,7 @@ def manifest_in(path: Path) -> Manifest | None:
     Return None if it is missing, damaged, or that of another snapshot.
     """
     try:
-        manifest = Manifest.decode((path / _MANIFEST_FILE).read_bytes())
+        manifest = Manifest.decode(read_file(path / _MANIFEST_FILE))
     except (FileNotFoundError, NotADirectoryError, ProtocolError):
         return None
     return manifest if manifest.snapshot_id.hex() == path.name else None

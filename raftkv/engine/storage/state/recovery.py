@@ -37,8 +37,7 @@ def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: Ent
     The reset is not synced: after another crash it is done again. Raises StorageFailure. Raises LogCorrupted
     if the log can't continue after the last applied entry. That entry was synced before it was applied.
     """
-    # If the installed entry is below the boundary, it was compacted after the log was reset.
-    if installed and installed.index >= group_log.boundary.index and not _holds(group_log, installed):
+    if installed and needs_reset(group_log, installed):
         _finish_install(group_log, applied, installed)
     if not _holds(group_log, EntryId(applied.term, applied.index)):
         raise LogCorrupted(
@@ -48,16 +47,18 @@ def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: Ent
         )
 
 
-def lost_rows_text(applied: AppliedState, boundary: EntryId, installed: EntryId | None) -> str:
-    """Return a description if the state is older than it once was on the disk, else "".
+def needs_reset(group_log: RecoverableLog, installed: EntryId) -> bool:
+    """True if the log was not reset after the snapshot that ends with `installed`."""
+    # If the installed entry is below the boundary, it was compacted after the log was reset.
+    return installed.index >= group_log.boundary.index and not _holds(group_log, installed)
 
-    RocksDB opens an older state without an error if its list of tables has lost its end. The log's
-    `boundary` and the `installed` snapshot both name entries that were durable in the state.
+
+def durable_index_of(boundary: EntryId, installed: EntryId | None) -> int:
+    """Return the index that a state must have reached, given the log's boundary and the installed snapshot.
+
+    RocksDB opens an older state without an error if its list of tables has lost its end.
     """
-    durable_index = max(boundary.index, installed.index if installed else 0)
-    if applied.index >= durable_index:
-        return ""
-    return f"it ends with entry {applied.index}, but had entry {durable_index} before"
+    return max(boundary.index, installed.index if installed else 0)
 
 
 def _holds(group_log: RecoverableLog, entry_id: EntryId) -> bool:

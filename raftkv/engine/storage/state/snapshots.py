@@ -11,7 +11,7 @@ import os
 import shutil
 from pathlib import Path
 
-from raftkv.engine.storage.errors import StorageFailure, disk_failures
+from raftkv.engine.storage.errors import StorageFailure, disk_failures, reading
 from raftkv.engine.storage.files import remove_tree
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of, is_snapshot_file
 from raftkv.engine.storage.state.store import KvStore, read_applied
@@ -82,10 +82,10 @@ def make_snapshot(kv_store: KvStore, snapshots_path: Path) -> Snapshot:
     try:
         with kv_store.recorder.watching("verifying the snapshot"):
             verify_tables(path, scratch=snapshots_path)
-        # Read the copy's own index: the store has applied more entries since.
-        applied = read_applied(path)
+            # Read the copy's own index: the store has applied more entries since.
+            applied = read_applied(path)
         assert applied.index > 0, "there is nothing to make a snapshot of"
-        with disk_failures(f"reading the snapshot at {path}"):
+        with kv_store.recorder.watching(f"reading the snapshot at {path}"), reading(path):
             for log in path.glob("*.log"):
                 assert log.stat().st_size == 0, "rows in a write-ahead log, which the state doesn't use"
             # Only what a peer needs, not diagnostic logs and options.

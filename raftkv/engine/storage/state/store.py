@@ -14,7 +14,7 @@ The tables 0x01 and up belong to the state machine. The store's own table has th
 Invariants:
 * `durable_index` <= the applied index that would survive a crash now.
 * A write that raises has changed nothing. The store keeps none of its rows, so the caller must.
-* A failure that proves damage marks the state, and is raised as StateDamaged. A marked state is never opened.
+* A failed read marks the state as suspect, and is raised as StateDamaged.
 """
 
 from __future__ import annotations
@@ -24,12 +24,13 @@ import struct
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from itertools import chain, pairwise
 from operator import itemgetter
 from pathlib import Path
 from time import monotonic_ns
-from typing import Any
+from typing import Any, cast
 
 from rocksdict import (
     BottommostLevelCompaction,
@@ -57,7 +58,7 @@ from raftkv.engine.storage.rocks import (
 )
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.splices import SPLICED_PAGE_BYTES_MIN
-from raftkv.engine.storage.state.damage import DamageRecorder, read_damage
+from raftkv.engine.storage.state.damage import DAMAGED_FILE, SUSPECT_FILE, DamageRecorder, read_mark
 from raftkv.engine.storage.state.verify import verify_table
 
 #: Rows that are not flushed take at most four of these: one being filled, three being flushed.
@@ -151,7 +152,7 @@ class KvStore:
         self._is_suspect = False
 
     def _open(self, path: Path, *, create: bool) -> None:
-        if reason := read_damage(path):
+        if reason := read_mark(path / DAMAGED_FILE):
             raise StateDamaged(reason)
         options = self._options or state_options(*self._sizes)
         has_room = True
@@ -162,16 +163,19 @@ class KvStore:
         if not has_room:
             options.set_disable_auto_compactions(True)
         recorder = DamageRecorder(path)
-        with recorder.watching("opening the state"):
-            self._database = open_database(path, options, create=create, what="the state")
+        with recorder.watching("opening the state"), ExitStack() as stack:
+            database = open_database(path, options, create=create, what="the state")
+            stack.callback(database.close)
+            #: How far the log was applied: what the newest write carried.
+            self.applied = applied_of(database.get(APPLIED_KEY))
+            stack.pop_all()
+        self._database = database
         self._forget_recent()
         self.recorder = recorder
         #: Empty, unless this store is the placeholder of a damaged state: then the reason for the damage.
         self.damage = ""
         self._path = path
         self._does_compact = has_room
-        #: How far the log was applied: what the newest write carried.
-        self.applied = applied_of(self.get(APPLIED_KEY))
         #: The applied index that survives a crash. Thread-safe.
         self.durable_index = self.applied.index
         #: The applied index of the newest write that has deleted a range.
@@ -356,7 +360,9 @@ class KvStore:
                 self._forget_recent()  # so a quiet node frees them, and reads find damage in the new table
         except Exception as error:
             failure = StorageFailure("flushing the state", error)
-            self._failure = self.recorder.mark(str(failure)) if is_data_lost(failure) else failure
+            self._failure = (
+                self.recorder.mark(str(failure), SUSPECT_FILE) if is_data_lost(failure) else failure
+            )
             raise self._failure from error
         # Two threads may flush at the same time, and end in either order.
         self.durable_index = max(self.durable_index, applied_index)
@@ -449,7 +455,7 @@ class KvStore:
         with self.recorder.watching(f"making a checkpoint at {path}"):
             with self._flushing:
                 Checkpoint(self._database).create_checkpoint(str(path))
-            _verify_table_list(path, durable_index)
+            verify_table_list(path, durable_index)
 
     def suspect(self) -> None:
         """Ask for a check of all files soon, because a copy of them was unusable. Thread-safe."""
@@ -484,7 +490,7 @@ class KvStore:
         def check_table_list() -> None:
             names = set(path.glob("*"))
             try:
-                _verify_table_list(path, self.durable_index)
+                verify_table_list(path, self.durable_index)
             except StorageFailure as failure:
                 if self._path == path and set(path.glob("*")) == names:
                     raise recorder.on_error("verifying the state", failure) from None
@@ -621,9 +627,10 @@ class Scan(Iterator[tuple[bytes, bytes]]):
             raise StopIteration
         row_key = iterator.key()
         if row_key is None:
-            self._iterator = None
+            del iterator  # in a traceback, it would keep the database open after `cut_off`
             with self._recorder.watching("reading the state"):
-                iterator.status()
+                cast(RdictIter, self._iterator).status()
+            self._iterator = None
             raise StopIteration
         row = row_key, iterator.value()
         began_ns = monotonic_ns()
@@ -667,12 +674,14 @@ class RowView:
         self._snapshot = None
 
 
-def _verify_table_list(path: Path, durable_index: int) -> None:
-    """Raise StorageFailure unless RocksDB's list of tables gives a state that includes this entry."""
-    index = read_applied(path).index
-    if index < durable_index:
-        detail = f"Corruption: its files end with entry {index}, but had entry {durable_index} before"
-        raise StorageFailure(f"reading the state at {path}", detail)
+def verify_table_list(path: Path, durable_index: int) -> list[Path]:
+    """Return the tables of a state, read-only. Raise StorageFailure unless they include this entry."""
+    with opened_to_read(path, state_options(1 << 20), what="the state", scratch=path.parent) as database:
+        index = applied_of(database.get(APPLIED_KEY)).index
+        if index < durable_index:
+            detail = f"Corruption: its files end with entry {index}, but had entry {durable_index} before"
+            raise StorageFailure(f"reading the state at {path}", detail)
+        return [path / name for name in table_names(database)]
 
 
 def read_applied(path: Path) -> AppliedState:

@@ -22,6 +22,7 @@ from typing import Final
 from rocksdict import BlockBasedOptions, Options, Rdict
 
 from raftkv.engine.storage.errors import StorageFailure, disk_failures
+from raftkv.engine.storage.files import read_file
 from raftkv.engine.storage.rocks import VIEW_PREFIX
 
 #: The line in the tool's diagnostic log that says why a table was set aside.
@@ -43,7 +44,7 @@ def verify_table(path: Path, *, scratch: Path | None) -> None:
         link = Path(view, path.name)
         link.symlink_to(path.absolute())
         Rdict.repair(view, options)
-        reason = _REASON.search(Path(view, "LOG").read_text(errors="replace"))
+        reason = _REASON.search(read_file(Path(view, "LOG")).decode(errors="replace"))
         if reason is not None:
             raise StorageFailure(action, reason[1].replace(f"{view}/", ""))
         if not link.is_symlink():  # a full disk may have cut the diagnostic log short

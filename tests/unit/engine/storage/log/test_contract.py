@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sqlite3
 import tempfile
@@ -234,10 +235,28 @@ def test_sqlite_refuses_a_file_without_a_log(content: bytes | None, tmp_path: Pa
 def test_sqlite_notices_that_its_write_ahead_log_lost_a_synced_write(tmp_path: Path) -> None:
     with closing(filled_sqlite_log(tmp_path / "live" / "log")):
         crashed = shutil.copytree(tmp_path / "live", tmp_path / "crashed")
-    (crashed / "log-wal").write_bytes((crashed / "log-wal").read_bytes()[:-100])
+    wal = crashed / "log-wal"
+    content = wal.read_bytes()[:-100]
+    wal.write_bytes(content)
     for _ in range(2):
         with pytest.raises(LogCorrupted, match="synced up to write 3, but ends at 2"):
             SqliteLog(crashed / "log", create=False)
+    assert wal.read_bytes() == content
+
+
+def test_sqlite_durably_empties_a_recovered_write_ahead_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a failed fsync, the disk may have only a part of it, which would undo later commits."""
+    with closing(filled_sqlite_log(tmp_path / "live" / "log")):
+        crashed = shutil.copytree(tmp_path / "live", tmp_path / "crashed")
+    synced: list[os.stat_result] = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor)))
+    with closing(SqliteLog(crashed / "log", create=False)) as log:
+        assert log.load().last_index == 3
+        assert [each.st_size for each in synced if os.path.samestat(each, (crashed / "log-wal").stat())] == [
+            0
+        ]
 
 
 def test_sqlite_refuses_a_database_without_the_files_beside_it(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import closing, nullcontext
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -341,8 +341,8 @@ def test_damage_to_any_file_is_refused_or_loses_nothing(tmp_path: Path, kind: st
 
 
 @pytest.mark.parametrize("finder", ["read", "compaction"])
-def test_damage_that_a_running_node_finds_is_remembered(tmp_path: Path, finder: str) -> None:
-    """The next read may succeed, but the disk has returned wrong bytes once."""
+def test_a_failed_read_stops_the_log_until_it_is_verified(tmp_path: Path, finder: str) -> None:
+    """The exception, which the store keeps, must not keep the database locked."""
     path = tmp_path / "log"
     store = LogStore(path, create=True)
     group = store.log()
@@ -358,11 +358,30 @@ def test_damage_that_a_running_node_finds_is_remembered(tmp_path: Path, finder: 
         store.reclaim()
     with pytest.raises(LogCorrupted, match="must not vote"):
         group.append(HardState(4, 1), [])
+    store.close()
+    assert_refused(path)
     flip(table, table.stat().st_size // 2)
-    with pytest.raises(LogCorrupted) if finder == "compaction" else nullcontext():
-        store.close()
-    with pytest.raises(LogCorrupted, match=r"checksum mismatch.*noted in .*DAMAGED"):
-        entries_of(path)
+    with closing(LogStore(path, create=False)) as reopened:
+        assert reopened.log().read(11, 3001, 1 << 30) == expected(3000)[10:]
+
+
+def test_a_recovered_tail_does_not_depend_on_the_old_files(copy: Path) -> None:
+    """After a failed fsync, their content may exist only in the page cache."""
+    old = [file.name for file in (wal_of(copy), *copy.glob("MANIFEST-*"))]
+    with closing(LogStore(copy, create=False)):
+        durable = shutil.copytree(copy, copy.with_name("durable"), ignore=lambda *_: old)
+    assert entries_of(durable) == expected(ENTRY_COUNT + 1)
+
+
+def test_a_tail_that_vanishes_after_the_check_is_missed(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def check_and_lose(path: Path, options: Options, scratch: Path) -> dict[str, int]:
+        cut = check_integrity(path, options, scratch)
+        os.truncate(wal_of(path), 1000)
+        return cut
+
+    monkeypatch.setattr("raftkv.engine.storage.log.store.check_integrity", check_and_lose)
+    with pytest.raises(LogCorrupted, match="while it was being opened"):
+        LogStore(copy, create=False).close()
 
 
 def test_mark_names_only_writes_that_a_sync_has_covered(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 from raftkv.engine.storage.errors import StateDamaged, StorageFailure
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.state.damage import SUSPECT_FILE, read_mark
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.storage.state.verify import verify_table
 from raftkv.engine.storage.threads import catching
@@ -71,8 +72,7 @@ def test_any_read_that_finds_damage_marks_the_state(store: KvStore, tmp_path: Pa
     flip_bit(largest_table(tmp_path / "state"))
     with pytest.raises(StateDamaged, match="checksum mismatch"):
         READS[name](store)
-    with pytest.raises(StateDamaged, match="checksum mismatch"):
-        KvStore(tmp_path / "state", create=False)
+    assert "checksum mismatch" in read_mark(tmp_path / "state" / SUSPECT_FILE)
 
 
 def test_damage_is_found_in_deleted_rows(store: KvStore, tmp_path: Path) -> None:

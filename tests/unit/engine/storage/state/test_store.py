@@ -490,7 +490,7 @@ def test_missing_state_is_not_replaced_by_an_empty_one(path: Path) -> None:
     """The log of a formed node may not contain all entries since the beginning."""
     with pytest.raises(StorageFailure, match="opening the state failed: there is no database"):
         KvStore(path, create=False)
-    assert [file.name for file in path.iterdir()] == ["DAMAGED"]
+    assert [file.name for file in path.iterdir()] == ["SUSPECT"]
 
 
 def test_state_in_use_is_refused(store: KvStore, path: Path) -> None:

@@ -1,0 +1,90 @@
+"""Verifies a node's files after a failed read, so that the node resumes if the failure was transient.
+
+A failed read marks the state or the log as suspect (`storage.state.damage`), and restarts the node. Then
+verification races with the repair, because all nodes may have had the same failure:
+
+* With a suspect state, the node votes and asks for a snapshot (`storage.healing`); see `StateVerifier`.
+* With an unreadable log or small file, it does not vote. `Node` tries to open the files again and again, and
+  after GRACE_NS also asks for a new id.
+
+A faulty disk may pass verification, and then fail again. After such a relapse the repair gets a head start.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from raftkv.engine.group.group import Group
+from raftkv.engine.snapshots.manager import SnapshotManager
+from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded, StateDamaged, StorageFailure
+from raftkv.engine.storage.rocks import is_read_error
+from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.state.damage import DAMAGED_FILE, VERIFIED_FILE, mark_verified, read_mark
+from raftkv.engine.storage.state.recovery import durable_index_of
+from raftkv.engine.storage.state.store import verify_table_list
+from raftkv.engine.storage.state.verify import verify_table
+from raftkv.engine.storage.threads import Loop, catching
+
+#: How long I/O errors must last before a node gives up its id.
+GRACE_NS: Final = 10_000_000_000
+#: A failure within this time after resuming is a relapse. It delays the verification by HEAD_START_NS.
+RELAPSE_SECONDS: Final = 60
+HEAD_START_NS: Final = 15_000_000_000
+
+
+def retry_pause_ns(failing_ns: int) -> int:
+    """Return the pause after a failed verification: a quarter of the outage so far, from 0.25 s to 60 s."""
+    return min(max(250_000_000, failing_ns // 4), 60_000_000_000)
+
+
+class StateVerifier:
+    """Verifies the state behind a placeholder, read-only and on a thread. Retries only the failed file."""
+
+    def __init__(
+        self, node_id: int, disks: Disks, group: Group, snapshots: SnapshotManager, loop: Loop
+    ) -> None:
+        self._node_id = node_id
+        self._disks = disks
+        self._group = group
+        self._loop = loop
+        self._snapshots = snapshots
+        self._worker = loop.start_worker("verify")
+        self._path = disks.data_dir.state_path
+        self._durable_index = durable_index_of(disks.log_store.log().boundary, disks.data_dir.installed)
+        self._began_ns = group.clock.now_ns()
+        self._is_relapse = (self._path / VERIFIED_FILE).exists()
+        #: The tables that are not verified yet. None until their list is verified.
+        self._tables: list[Path] | None = None
+
+    def start(self) -> None:
+        """Verify until a snapshot is installed, or the loop fails with RestartNeeded or DataDirRefused."""
+        self._loop.call_later(HEAD_START_NS / 1e9 if self._is_relapse else 0, self._continue)
+
+    def _verify_next(self) -> None:
+        if self._tables:
+            verify_table(self._tables[-1], scratch=self._path.parent)
+            self._tables.pop()
+        elif reason := read_mark(self._path / DAMAGED_FILE):
+            raise StateDamaged(reason)
+        else:
+            self._tables = verify_table_list(self._path, self._durable_index)
+
+    def _continue(self, failure: StorageFailure | None = None) -> None:
+        group = self._group
+        if not self._disks.kv_store.damage:
+            return
+        is_only_voter = group.core.membership.voter_ids == {self._node_id}
+        if failure and is_only_voter and not is_read_error(failure):
+            raise DataDirRefused(
+                self._path.parent,
+                f"its state is damaged ({failure}), and this node is the only voter, so it can't heal."
+                " Check the disk, move the directory away, and restore a backup",
+            )
+        if failure or (self._is_relapse and self._node_id in self._snapshots.progress()):
+            self._loop.call_later(retry_pause_ns(group.clock.now_ns() - self._began_ns) / 1e9, self._continue)
+        elif self._tables != []:
+            self._worker.submit(catching(self._verify_next, StorageFailure), self._continue)
+        else:
+            mark_verified(self._path)
+            raise RestartNeeded("it resumes with its verified state")

@@ -1,0 +1,59 @@
+"""Bugs in the verification of files after an I/O error."""
+
+from __future__ import annotations
+
+from raftkv.engine.health import verification
+from raftkv.engine.node import Node
+from raftkv.engine.storage.log import sqlite, store
+from raftkv.engine.storage.state.damage import DamageRecorder
+from tests.mutants.mutant import Mutant, edited, returning
+
+_TESTS = "simulation/nodes/test_read_errors.py"
+
+MUTANTS = (
+    Mutant(
+        "io_error_is_final",
+        edited(DamageRecorder.on_error, ", SUSPECT_FILE", ""),
+        killed_by=f"{_TESTS}::test_all_nodes_resume_after_read_errors[2-running-abc]",
+    ),
+    Mutant(
+        "new_id_without_a_grace_period",
+        edited(Node._recover, "GRACE_NS", "0"),
+        killed_by=f"{_TESTS}::test_brief_read_errors_do_not_cost_a_node_its_id[log]",
+    ),
+    Mutant(
+        "files_are_set_aside_without_a_last_check",
+        edited(Node._maybe_resume, "is_last_chance or ", ""),
+        killed_by=f"{_TESTS}::test_a_node_whose_log_returns_during_its_admission_keeps_its_id",
+    ),
+    Mutant(
+        "log_relapse_is_ignored",
+        edited(Node._open_files, "HEAD_START_NS", "0"),
+        killed_by=f"{_TESTS}::test_a_leader_that_can_not_read_its_log_verifies_it[True]",
+    ),
+    Mutant(
+        "tables_are_not_verified",
+        returning(verification, "verify_table", None),
+        killed_by="simulation/test_healing.py::test_a_corrupt_state_is_not_resumed",
+    ),
+    Mutant(
+        "lost_entries_are_forgotten",
+        edited(Node._open_files, "data_dir.mark_lost(str(loss))", "pass"),
+        killed_by=f"{_TESTS}::test_an_unreadable_state_does_not_hide_that_the_log_lost_entries",
+    ),
+    Mutant(
+        "digest_mismatch_is_verified_away",
+        edited(verification.StateVerifier._verify_next, "raise StateDamaged(reason)", "self._tables = []"),
+        killed_by=f"{_TESTS}::test_verification_does_not_clear_a_digest_mismatch",
+    ),
+    Mutant(
+        "log_is_not_checked_after_opening",
+        returning(store, "read_synced_count", 0),
+        killed_by="unit/engine/storage/log/test_integrity.py::test_a_tail_that_vanishes_after_the_check_is_missed",
+    ),
+    Mutant(
+        "sqlite_truncation_is_not_synced",
+        returning(sqlite, "sync_file", None),
+        killed_by="unit/engine/storage/log/test_contract.py::test_sqlite_durably_empties_a_recovered_write_ahead_log",
+    ),
+)
