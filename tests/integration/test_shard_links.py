@@ -1,4 +1,4 @@
-"""Links between the shards of real processes: pub/sub and caches of redis-py, TLS, and wrong secrets."""
+"""Links between the shards of real processes: pub/sub and caches of redis-py, and TLS."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import pytest
 from redis import RedisCluster
 from redis.cache import CacheConfig
 
 from raftkv.server.core.keyspace.slots import slot_of
-from tests.support.certificates import Authority, write_private
+from tests.support.certificates import Authority
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 from tests.support.shards import ShardedCluster
@@ -68,16 +67,9 @@ def test_redis_py_publishes_and_caches_over_links_with_tls(tmp_path: Path) -> No
         assert client.strlen("{t}ballast") == 3 << 20
 
 
-@pytest.mark.parametrize(
-    ("difference", "reason"),
-    [("ca", "certificate"), ("secret", "cluster_secret")],
-)
-def test_a_new_shard_that_does_not_fit_says_why(tmp_path: Path, difference: str, reason: str) -> None:
+def test_a_new_shard_whose_certificate_is_of_another_ca_says_why(tmp_path: Path) -> None:
     settings = Authority(tmp_path / "ca").cluster_settings()
-    changes = {
-        "ca": Authority(tmp_path / "other").issue(),
-        "secret": {"cluster_secret_file": write_private(tmp_path / "secret", "another-secret-" * 3)},
-    }
+    other = Authority(tmp_path / "other").issue()
     with ShardedCluster(tmp_path, 1, node_count=1, settings=settings) as cluster:
         cluster.start_and_wait()
         first = cluster.nodes[0]
@@ -87,17 +79,17 @@ def test_a_new_shard_that_does_not_fit_says_why(tmp_path: Path, difference: str,
             "sentinel_port": 0,
             "first_shard": f"127.0.0.1:{first.port}@{first.peer_port}",
         }
-        with Cluster(
-            tmp_path / "new", node_count=1, settings={**settings, **changes[difference], **own}
-        ) as new:
+        with Cluster(tmp_path / "new", node_count=1, settings={**settings, **other, **own}) as new:
             node = new.start_and_wait()
 
             def state() -> str:
                 done = raftkv("shard", "list", "--json", "--node", f"127.0.0.1:{node.port}", cwd=tmp_path)
                 return str(json.loads(done.stdout)[0]["state"]) if done.returncode == 0 else ""
 
-            wait_until(lambda: reason in state(), "the reason in the list")
-            wait_until(lambda: reason in node.log_text().partition("shard 1 does not report")[2], "the log")
+            wait_until(lambda: "certificate" in state(), "the reason in the list")
+            wait_until(
+                lambda: "certificate" in node.log_text().partition("shard 1 does not report")[2], "the log"
+            )
         assert [row["shard"] for row in cluster.listed()] == [1]
 
 

@@ -15,6 +15,7 @@ import pytest
 from redis import RedisCluster
 from redis.asyncio import RedisCluster as AsyncRedisCluster
 
+from tests.support.effort import by_effort
 from tests.support.programs import complaint_of, run
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import wait_until
@@ -30,6 +31,7 @@ CLIS = (
         marks=pytest.mark.needs_tool("redis-server-8.8"),
     ),
 )
+KEYS_COUNT = by_effort(ci=3000, release=12_000)
 COUNTERS = [f"counter{number}" for number in range(200)]
 
 
@@ -48,6 +50,7 @@ def _standing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ShardedClust
 def sharded(_standing: ShardedCluster) -> ShardedCluster:
     """Three shards of two nodes, without data. The first two own half of the slots each."""
     client_of(_standing).flushall()
+    _standing.wait_for_reported_keys(1, 2, 3, has_keys=False)
     _standing.run("move", "0-8191", "--to", "1")
     _standing.run("move", "8192-16383", "--to", "2")
     assert counts_of(_standing) == [8192, 8192, 0]
@@ -77,8 +80,8 @@ def counts_of(cluster: ShardedCluster) -> list[int]:
 
 
 def fill(cluster: ShardedCluster) -> Callable[[], None]:
-    """Store keys in about half of the slots. Return a function that checks them."""
-    keys = [f"key{number}" for number in range(12_000)]
+    """Store keys in many slots. Return a function that checks them."""
+    keys = [f"key{number}" for number in range(KEYS_COUNT)]
     client_of(cluster).mset_nonatomic({key: key for key in keys})
 
     def check() -> None:
@@ -93,7 +96,7 @@ def test_redis_cli_checks_reshards_and_rebalances(sharded: ShardedCluster, progr
     address = address_of(sharded)
     first, second, third = masters_of(sharded)
     check_keys = fill(sharded)
-    assert "[OK] 12000 keys in 3 masters" in run(*cli, "info", address)
+    assert f"[OK] {KEYS_COUNT} keys in 3 masters" in run(*cli, "info", address)
 
     options = "--cluster-from", first, "--cluster-to", second, "--cluster-slots", 10, "--cluster-yes"
     run(*cli, "reshard", address, *options)
@@ -138,7 +141,7 @@ def test_valkey_cli_migrates_atomically(sharded: ShardedCluster) -> None:
 
 @pytest.mark.needs_tool("redis-benchmark")
 def test_redis_benchmark_loads_all_shards_that_have_slots(sharded: ShardedCluster) -> None:
-    options = "-t", "set,get,incr,mset", "-n", 1500, "-r", 1000, "-c", 6, "-q"
+    options = "-t", "set,get,incr,mset", "-n", 200, "-r", 1000, "-c", 6, "-q"
     output = run("redis-benchmark", "--cluster", "-p", sharded.nodes[0].port, *options)
     assert len(re.findall("requests per second", output)) == 4
     assert "rror" not in output

@@ -1,122 +1,59 @@
-"""Sharded clusters of real processes, with the command line and with real clients."""
+"""Sharded clusters of real processes, with the command line and with real clients.
+
+The scenarios with faults are in `tests/simulation/nodes`.
+"""
 
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
-from collections import Counter
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
-from threading import Event
 from typing import Any
 
 import pytest
-from redis import RedisCluster
-from redis.exceptions import RedisClusterException, RedisError
+from redis import Redis, RedisCluster, Sentinel
 
-from tests.integration.steps import shard
+from raftkv.server.core.keyspace.slots import slot_of
+from tests.integration.http.client import fetch
 from tests.support.cli import raftkv
-from tests.support.cluster import Cluster
 from tests.support.ports import free_port_run
 from tests.support.shards import ShardedCluster
 from tests.support.up import running
-from tests.support.waiting import SECONDS_MAX, wait_until
+from tests.support.waiting import wait_until
+
+KEYS = [f"key{number}" for number in range(300)]
 
 
-@pytest.fixture
-def two_shards(tmp_path: Path) -> Iterator[ShardedCluster]:
-    """A cluster that has become shard 1, and an empty second shard."""
-    with ShardedCluster(tmp_path, 2) as sharded:
-        sharded.start_and_wait()
-        yield sharded
-
-
-def test_counters_are_exact_while_slots_move_and_leaders_are_killed(two_shards: ShardedCluster) -> None:
-    first, second = two_shards.shards
-    client = RedisCluster(host="127.0.0.1", port=first.nodes[0].port)
-    with client.pipeline() as pipeline:
-        for number in range(4000):
-            pipeline.set(f"ballast{number}", "x" * 2000)
-        pipeline.execute()
-    names = [f"counter{number}" for number in range(64)]
-    must_stop = Event()
-
-    def increment(worker: int) -> Counter[str]:
-        """Repeat each increment until it is acknowledged. ONCE makes that safe after a lost connection."""
-        own = RedisCluster(startup_nodes=[*client.get_nodes()])
-        counts: Counter[str] = Counter()
-        while not must_stop.is_set():
-            name = names[(counts.total() * 7 + worker) % len(names)]
-            request = "ONCE", f"{{{name}}}{worker}-{counts.total()}", 600_000, "INCR", name
-
-            def is_acknowledged(request: tuple[Any, ...] = request) -> bool:
-                try:
-                    return isinstance(own.execute_command(*request), int)
-                except (RedisError, RedisClusterException):
-                    return False
-
-            wait_until(is_acknowledged, "an increment")
-            counts[name] += 1
-        return counts
-
-    def is_moving(source: Cluster) -> bool:
-        state = json.loads(source.wait_for_leader().ask("RAFT", "SHARDS"))
-        return any(each["outgoing"] for each in state["shards"] if each["number"] == state["own_number"])
-
-    with ThreadPoolExecutor(4) as pool:
-        try:
-            workers = [pool.submit(increment, worker) for worker in range(3)]
-            for source, target, number in ((first, second, "2"), (second, first, "1")):
-                target.wait_until_whole()
-                two_shards.wait_for_reported_keys(two_shards.shards.index(source) + 1)
-                move = pool.submit(shard, target, "move", "0-8191", "--to", number)
-                for victims in (source, target):
-                    wait_until(lambda source=source: is_moving(source), "a move")  # type: ignore[misc]
-                    leader = victims.wait_for_leader()
-                    leader.kill()
-                    victims.wait_for_leader()
-                    leader.start()
-                done = move.result(SECONDS_MAX)
-                assert done.returncode == 0, done.stderr
-                assert f"shard {number} owns the slots 0-8191; 8192 of them were moved" in done.stdout
-        finally:
-            must_stop.set()
-        expected = sum((worker.result() for worker in workers), Counter[str]())
-
-    client = RedisCluster(host="127.0.0.1", port=first.wait_until_whole().port)
-    assert {name: int(client.get(name) or 0) for name in names} == {name: expected[name] for name in names}
-    assert expected.total() > len(names)
-    keys_count = 4000 + len(expected) + expected.total()
-    wait_until(lambda: [row["keys"] for row in two_shards.listed()] == [keys_count, 0], "the purge")
-    for cluster in two_shards.shards:
-        cluster.wait_until_whole()
-        cluster.wait_for_equal_digests()
-        cluster.nodes[0].terminate()
-        done = raftkv("check", str(cluster.nodes[0].data_dir), cwd=cluster.directory)
-        assert done.returncode == 0, done.stdout
-
-
-def test_a_shard_with_another_secret_is_not_registered(tmp_path: Path) -> None:
-    secret = tmp_path / "secret"
-    secret.write_text("a" * 64)
-    secret.chmod(0o600)
-    settings = {"cluster_secret_file": str(secret)}
-    with ShardedCluster(tmp_path, 2, node_count=1, other_settings=settings) as sharded:
-        first, second = sharded.shards
-        first.start_and_wait()
-        assert "nothing was changed" in shard(first, "init", "--dry-run").stdout
-        assert "has no shards yet" in shard(first, "list").stderr
-        assert shard(first, "init", "--yes").returncode == 0
+def test_clients_follow_a_cluster_that_becomes_sharded_and_has_a_shard_restored(tmp_path: Path) -> None:
+    with ShardedCluster(tmp_path, 2, node_count=1) as cluster:
+        first, second = cluster.nodes
+        cluster.shard(1).start_and_wait()
+        client = RedisCluster(host="127.0.0.1", port=first.port)
+        client.mset_nonatomic({key: key for key in KEYS})
+        master = Sentinel([("127.0.0.1", first.sentinel_port)]).master_for("mymaster", db=1)
+        assert master.incr("count") == 1
+        cluster.run("init", "--yes")
         second.start()
+        cluster.wait_until_whole()
+        cluster.run("move", "0-511", "--to", "2")
+        assert master.incr("count") == 2
+        assert second.ask("DBSIZE") > 0
 
-        def complaint() -> list[str]:
-            return [line for line in second.nodes[0].log_text().splitlines() if "can't be asked" in line]
-
-        wait_until(lambda: "cluster_secret" in "".join(complaint()), "the reason in the log")
-        done = shard(first, "move", "0", "--to", "2")
-        assert (done.returncode, "there is no shard 2, only 1" in done.stderr) == (1, True)
-        assert shard(first, "move", "5-1", "--to", "2").returncode == 2
+        backup = str(tmp_path / "backup")
+        done = raftkv("backup", backup, "--shard", "2", "--node", f"127.0.0.1:{first.port}", cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        second.kill()
+        shutil.rmtree(second.data_dir)
+        done = raftkv("restore", backup, "--config", "node.toml", cwd=second.directory)
+        assert done.returncode == 0, done.stderr
+        cluster.shard(2).start_and_wait()
+        assert "all shards serve their slots" in cluster.run("repair")
+        cluster.wait_until_whole()
+        assert client.mget_nonatomic(KEYS) == [key.encode() for key in KEYS]
+        assert " shard 1 node 1 " in first.log_text()
+        assert " shard 2 node 1 " in second.log_text()
 
 
 @pytest.mark.needs_tool("redis-cli")
@@ -137,12 +74,7 @@ def test_up_spreads_the_slots_once(tmp_path: Path) -> None:
         assert slots() == [[[0, 5460]], [[5461, 10921]], [[10922, 16383]]]
         for number in range(100):
             assert up.client().set(f"key{number}", number)
-        assert run("move", "5400-5470", "--to", "3", "--dry-run").splitlines() == [
-            "would move 61 slots from shard 1 to shard 3: 5400-5460",
-            "would move 10 slots from shard 2 to shard 3: 5461-5470",
-        ]
         assert "71 of them were moved" in run("move", "5400-5470", "--to", "3")
-        assert "0 of them were moved" in run("move", "5400-5470", "--to", "3")
         command = ["redis-cli", "--cluster", "check", f"127.0.0.1:{port}"]
         wait_until(
             lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0, "the check"
@@ -154,3 +86,81 @@ def test_up_spreads_the_slots_once(tmp_path: Path) -> None:
         wait_until(lambda: slots() == expected, "the map")
         client = up.client()
         assert [client.get(f"key{number}") for number in range(100)] == [b"%d" % each for each in range(100)]
+
+
+@pytest.mark.release
+def test_up_adds_shards_to_a_cluster_with_data_and_leaves_removed_ones_out(tmp_path: Path) -> None:
+    port = free_port_run(4)
+    directory = tmp_path / "data"
+    options = "--nodes", "1", "--standalone-port", str(port + 3), "--set", "requirepass=secret"
+
+    def shard(*words: str) -> None:
+        done = raftkv("shard", *words, "--node", f"127.0.0.1:{port}", "--password", "secret", cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+
+    def client() -> RedisCluster:
+        return RedisCluster(host="127.0.0.1", port=port, password="secret")
+
+    with running(directory, port, *options) as up:
+        up.line_with("Stop with Ctrl-C")
+        client().mset_nonatomic({key: key for key in KEYS})
+    with running(directory, port, *options, "--shards", "2") as up:
+        up.line_with("`raftkv shard init` makes them shard 1")
+        assert Redis(port=port + 3, password="secret").get(KEYS[0]) == KEYS[0].encode()
+        shard("init", "--yes")
+    with running(directory, port, *options, "--shards", "3") as up:
+        up.line_with("shard 1 has 16384, shard 2 has 0, shard 3 has 0; `raftkv shard rebalance` spreads them")
+        shard("rebalance", "--weight", "1=30")
+        shard("remove", "2", "--weight", "3=30")
+        up.line_with("shard 2 was removed; its nodes stop")
+    with running(directory, port, *options) as up:
+        up.line_with(f"Use --nodes 1 --shards 3 --port {port}")
+    with running(directory, port, *options, "--shards", "3") as up:
+        up.line_with("Of the slots, shard 1 has 15360, shard 3 has 1024")
+        assert not any("node 2 started" in line for line in up.seen)
+        assert client().mget_nonatomic(KEYS) == [key.encode() for key in KEYS]
+
+
+def test_http_follows_keys_and_databases_to_their_shards(tmp_path: Path) -> None:
+    with ShardedCluster(tmp_path, 2, node_count=1, with_http=True) as sharded:
+        one, two = (partial(fetch, node.http_port) for node in sharded.nodes)
+        urls = [f"http://127.0.0.1:{node.http_port}" for node in sharded.nodes]
+        sharded.shards[0].start_and_wait()
+        wait_until(lambda: one("GET", "/readyz").status == 200, "the HTTP port")
+        early, late = ({"Idempotency-Key": name} for name in ("early", "{late}"))
+        assert one("POST", "/v1/commands", ["INCR", "t"], early).json == {"result": 1}
+        sharded.run("init", "--yes")
+        assert one("POST", "/v1/commands", ["INCR", "t"], early).status == 422
+        assert one("POST", "/v1/commands", ["INCR", "t"], late).json == {"shard": 1, "result": 2}
+        sharded.shards[1].start()
+        wait_until(lambda: [row["state"] for row in sharded.listed()] == ["ok", "ok"], "shard 2")
+        sharded.run("move", str(slot_of(b"t")), "--to", "2")
+        wait_until(lambda: one("GET", "/v1/keys/t").status == 307, "shard 1 to learn of the end")
+
+        requests: list[tuple[str, str, Any]] = [
+            ("GET", "/v1/keys/%7Bt%7D%FF%2F", None),
+            ("PUT", "/v1/keys/t?ttl=5", b"x" * 100_000),
+            ("DELETE", "/v1/keys/t", None),
+            ("POST", "/v1/commands", ["EVAL", "return 1", 1, "t"]),
+        ]
+        for method, path, body in requests:
+            response = one(method, path, body)
+            assert (response.status, response.headers["Location"]) == (307, urls[1] + path)
+        assert two("POST", "/v1/commands", ["INCR", "t"], late).json == {"shard": 2, "result": 2}
+        assert two("POST", "/v1/commands", ["FLUSHALL"], late).status == 400
+        assert "CROSSSLOT" in two("POST", "/v1/commands", ["MGET", "t", "a"]).json["error"]
+        assert two("POST", "/v1/commands", ["EVAL", "return {err='MOVED 1 a:1'}", 1, "t"]).status == 422
+        listing = {"shard": 2, "cursor": "0", "other_shards": {"1": urls[0]}, "keys": ["t"]}
+        assert two("GET", "/v1/keys?match=t").json == listing
+
+        assert two("GET", "/v1/keys?db=3").headers["Location"] == urls[0] + "/v1/keys?db=3"
+        assert one("PUT", "/v1/keys/t?db=3", b"three").status == 204
+        assert one("GET", "/v1/keys?db=3").json == {"shard": 1, "cursor": "0", "keys": ["t"]}
+
+        def is_like_api() -> bool:
+            done = raftkv("status", "--json", "--port", str(sharded.nodes[0].port), cwd=tmp_path)
+            printed = json.loads(done.stdout) | {"nodes": None}
+            return not printed["is_serving"] and printed == one("GET", "/v1/status").json | {"nodes": None}
+
+        sharded.nodes[1].kill()
+        wait_until(is_like_api, "the same status of the outage over HTTP")

@@ -97,15 +97,15 @@ class ShardedCluster(Cluster):
         first, *_ = [shard.wait_until_whole() for shard in self.shards]
         return first
 
-    def wait_for_reported_keys(self, number: int) -> None:
-        """Wait until all nodes know that a shard has keys. Until then, its slots would move in one batch."""
+    def wait_for_reported_keys(self, *numbers: int, has_keys: bool = True) -> None:
+        """Wait until all nodes know whether these shards have keys. Without keys, slots move in one batch."""
 
         def knows(node: NodeProcess) -> bool:
             state = _view_at(node)
             shards = [] if state is None else state.shards
-            return any(each.number == number and each.keys_count for each in shards)
+            return set(numbers) <= {each.number for each in shards if bool(each.keys_count) == has_keys}
 
-        self.wait_for(lambda: all(map(knows, self.nodes)), f"shard {number} to report its keys")
+        self.wait_for(lambda: all(map(knows, self.nodes)), f"the shards {numbers} to report their keys")
 
     def wait_for_equal_digests(self) -> bytes:
         """Wait until the logs rest. The replicas of each shard must be equal. Return the shards' digests."""

@@ -1,0 +1,191 @@
+"""Backups, restores and repairs of sharded clusters with the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.server.core.keyspace.slots import slot_of
+from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.shards import get_all, is_sending, listed, routed, set_all, shard, until_listed
+from tests.simulation.nodes.world import World, scenario
+
+pytestmark = pytest.mark.slow
+
+KEYS = [f"key{number}" for number in range(300)]
+SLOTS = {key: slot_of(key.encode()) for key in KEYS}
+OLD = dict.fromkeys(KEYS, b"old")
+NEW = dict.fromkeys(KEYS, b"new")
+
+
+async def two_shards(world: World) -> tuple[Machine, Machine]:
+    """Return two shards of one node and half of the slots each, with the values `OLD`."""
+    (first,), (second,) = await world.form_shards("a", "b")
+    await shard(world, first, "move", "8192-16383", "--to", 2)
+    await set_all(world, first, OLD)
+    return first, second
+
+
+async def values_at(world: World, node: Machine) -> dict[str, Any]:
+    await until_listed(world, node, "state", ["ok", "ok"])
+    return await get_all(world, node, KEYS)
+
+
+async def restore(world: World, node: Machine, backup: Path, *options: object, code: int = 0) -> str:
+    """Run `raftkv restore` with a machine's configuration, and return all its output."""
+    settings = node.settings | {
+        "announce_host": node.name,
+        "data_dir": str(node.data_dir),
+        "members": node.address,
+    }
+    config = world.path / "node.toml"
+    config.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items()))
+    done = await world.cli("restore", backup, "--config", config, *options, on=node, code=code)
+    return done.stdout + done.stderr
+
+
+async def start(world: World, node: Machine, **settings: Any) -> None:
+    node.start(**settings)
+    await world.leader([node])
+
+
+@scenario
+async def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(world: World) -> None:
+    first, second = await two_shards(world)
+    backup = world.path / "backup"
+    must_stop = asyncio.Event()
+
+    async def move() -> None:
+        while not must_stop.is_set():
+            await shard(world, first, "move", "0-1023", "--to", 2)
+            await shard(world, first, "move", "0-1023", "--to", 1)
+
+    moves = asyncio.create_task(move())
+    await world.until(partial(is_sending, first), "slots move")
+    assert "can be restored at" in (await world.cli("backup", backup, node=second)).stdout
+    must_stop.set()
+    await moves
+    assert (await world.cli("backup", "--verify", backup)).stdout.endswith("no damage found\n")
+    damaged = Path(shutil.copytree(backup, world.path / "damaged"))
+    victim = min(damaged.glob(f"{second.identity.cluster_id.hex()}/files/*"))
+    victim.write_text("damaged")
+    assert f"DAMAGED: {victim}" in (await world.cli("backup", "--verify", damaged, code=1)).stdout
+    await shard(world, first, "move", "0-999", "--to", 2)
+    await routed(world, first, [("DEL", key) for key in KEYS[100:]])
+    merged = await world.cli("import", backup, "--merge", "--keep-existing", node=second)
+    assert "imported 200 keys" in merged.stdout
+    assert await values_at(world, first) == OLD
+    await set_all(world, first, NEW)
+
+    one = world.add("c", "c")
+    two = world.add("d", "d", shard=2, first_shard=one.address, standalone_port=0)
+    assert "name one with" in await restore(world, one, backup, code=1)
+    assert "node.toml has shard = 2" in await restore(world, two, backup, "--shard", 1, code=2)
+    assert "restored shard 1" in await restore(world, one, backup, "--shard", 1)
+    assert "raftkv shard repair" in await restore(world, two, backup)
+    await start(world, one)
+    await start(world, two)
+    assert "raftkv shard repair" in str((await get_all(world, one, ["key0"]))["key0"])
+    assert "shard 1 was restored or recovered" in (await world.cli("status", node=one, code=3)).stdout
+    repair = partial(shard, world, one, "repair")
+    assert "shard 2 is missing" in await repair("--whole-cluster", code=1)
+    assert "name only nodes of the copy" in await repair(second.address, code=1)
+    assert "add --whole-cluster" in await repair(two.address, code=1)
+    assert "nothing was changed" in await repair(two.address, "--dry-run")
+    assert "all shards serve their slots" in await repair(two.address, "--whole-cluster")
+    assert "no shard needs a repair" in await repair()
+    await shard(world, one, "move", "8000-8999", "--to", 1)
+    assert await values_at(world, one) == OLD
+    assert await listed(world, one, "nodes") == [[one.address], [two.address]]
+    assert await values_at(world, first) == NEW
+    assert await listed(world, first, "nodes") == [[first.address], [second.address]]
+
+
+@scenario
+async def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(world: World) -> None:
+    first, second = await two_shards(world)
+    repair = partial(shard, world, first, "repair")
+    await world.cli("backup", world.path / "backup", "--shard", 2, node=first)
+    await shard(world, first, "move", "16000-16383", "--to", 1)
+    await shard(world, first, "move", "0-299", "--to", 2)
+    await set_all(world, first, NEW)
+
+    second.wipe()
+    await restore(world, second, world.path / "backup")
+    await start(world, second)
+    assert json.loads(await repair("--dry-run", "--json")) == [
+        {
+            "shard": 2,
+            "kept": "8192-15999",
+            "given_away": "16000-16383",
+            "lost": "0-299",
+            "is_importing": False,
+            "stopped_as": None,
+        }
+    ]
+    assert "add --accept-loss" in await repair(code=1)
+    assert "LOST ALL KEYS of 300 slots: 0-299" in await repair("--accept-loss")
+    expected = {
+        key: None if slot < 300 else b"old" if 8192 <= slot < 16000 else b"new" for key, slot in SLOTS.items()
+    }
+    assert await values_at(world, first) == expected
+
+    await first.stop()
+    recovered = await world.cli("recover", first.data_dir, "--force-new-cluster", "--yes", on=first)
+    assert "raftkv shard repair" in recovered.stdout
+    await start(world, first)
+    await repair()
+    assert await values_at(world, first) == expected
+
+    # An empty shard lacks the users, so it takes a repair from another host only with a password.
+    second.wipe()
+    await start(world, second, requirepass="temporary")
+    await repair("--accept-loss", "--password", "temporary")
+    await second.stop()
+    await start(world, second, requirepass="")
+    assert await values_at(world, first) == {
+        key: value if value == b"new" else None for key, value in expected.items()
+    }
+
+
+@scenario
+async def test_a_repair_names_a_refused_password_and_outlasts_the_copy_of_the_users(world: World) -> None:
+    (first,), (second,) = await world.form_shards("a", "b")
+    await shard(world, first, "move", "0-9", "--to", 2)
+    assert await first.call("ACL", "SETUSER", "default", "-keys") == b"OK"
+    second.wipe()
+    await start(world, second, requirepass="another password")
+    refusal = await shard(world, first, "repair", "--accept-loss", code=1)
+    assert "requires a password" in refusal
+    assert "is missing" not in refusal
+    repaired = await shard(world, first, "repair", "--accept-loss", "--password", "another password")
+    assert "LOST ALL KEYS of 10 slots: 0-9" in repaired
+
+
+@scenario
+async def test_a_shard_on_an_old_volume_stops_and_is_repaired_only_with_consent(world: World) -> None:
+    first, second = await two_shards(world)
+    await first.stop()
+    volume = world.new_disk(copy_of=first.disk)
+    await start(world, first)
+    await shard(world, first, "move", "0-299", "--to", 2)
+    await set_all(world, first, NEW)
+    first.kill()
+    first.mount(volume)
+    await start(world, first)
+    await world.until(partial(world.logged, "shard_needs_repair", on=first), "shard 1 has stopped")
+    for node in (first, second):
+        assert "is outdated: " in (await world.cli("status", node=node, code=3)).stdout
+    assert "writes beside the owner of 300 slots: 0-299" in await shard(world, second, "repair", code=1)
+    assert "this shard is outdated" in str(await first.call("DBSIZE"))
+    assert "DELETES ITS KEYS" in await shard(world, second, "repair", "--accept-loss")
+    await shard(world, first, "move", "0-299", "--to", 1)
+    assert await values_at(world, first) == {
+        key: b"old" if 300 <= slot < 8192 else b"new" for key, slot in SLOTS.items()
+    }

@@ -1,0 +1,308 @@
+"""Creating, resizing and inspecting a sharded cluster with the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from functools import partial
+from typing import Any
+
+import pytest
+
+from raftkv.server.core.keyspace.slots import slot_of
+from raftkv.server.sharding.state import pieces
+from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
+from tests.simulation.nodes.shards import (
+    Command,
+    get_all,
+    is_sending,
+    listed,
+    routed,
+    set_all,
+    shard,
+    until_keys_are_reported,
+    until_listed,
+)
+from tests.simulation.nodes.world import World, scenario
+from tests.support.effort import by_effort
+from tests.support.wire import ANSWER_SECONDS_MAX
+
+pytestmark = pytest.mark.slow
+
+VALUES = {f"key{number}": b"%d" % number for number in range(300)}
+_MANY = [f"element{number}" for number in range(by_effort(ci=2000, release=20_000))]
+#: By key: the request that makes it under the name `old`.
+RENAMED: dict[str, Command] = {
+    "string": ("SET", "old", "1", "EX", 100_000),
+    "long": ("SETRANGE", "old", 0, "x" * 1_000_000),
+    "hash": ("HSETEX", "old", "EX", 100_000, "FIELDS", len(_MANY) // 2, *_MANY),
+    "list": ("RPUSH", "old", *_MANY),
+    "set": ("SADD", "old", *_MANY),
+    "zset": ("ZADD", "old", *(word for each in _MANY for word in ("1", each))),
+    "stream": ("XADD", "old", "1-1", "field", "x" * 10_000),
+    "json": ("JSON.SET", "old", "$", '{"a":[1]}'),
+    "queue": ("RPUSH", "old", *_MANY),
+}
+
+
+async def check_replicas(world: World, *groups: list[Machine]) -> None:
+    """The replicas of each shard must be equal, and pass `raftkv check`. Stops one node of each."""
+    for group in groups:
+        await world.check_equal(group)
+    for node, *_ in groups:
+        await node.stop()
+        await world.cli("check", node.data_dir, on=node)
+
+
+@scenario
+async def test_counters_are_exact_while_slots_move_and_leaders_crash(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 4000)
+    first, second = await world.form_shards("abc", "def")
+    tags = [f"{{{number}}}" for number in range(800) if slot_of(b"%d" % number) < 1024]
+    ballast = {f"{tag}ballast": b"x" * 2000 for tag in tags}
+    await set_all(world, first[0], ballast)
+    counts: Counter[str] = Counter()
+    must_stop = asyncio.Event()
+
+    async def is_acknowledged(request: Command) -> bool:
+        (reply,) = await routed(world, world.random.choice(first + second), [request])
+        return isinstance(reply, int)
+
+    async def increment(worker: int) -> None:
+        """Repeat each increment until it is acknowledged. ONCE makes that safe after a lost connection."""
+        while not must_stop.is_set():
+            tag = world.random.choice(tags)
+            request = "ONCE", f"{tag}{worker}-{counts.total()}", 600_000, "INCR", tag
+            await world.until(partial(is_acknowledged, request), "an increment is acknowledged")
+            counts[tag] += 1
+            await asyncio.sleep(0.02)
+
+    workers = asyncio.gather(*map(increment, range(3)))
+    for source, target, number in ((first, second, 2), (second, first, 1)):
+        await world.until_healthy(target)
+        await until_keys_are_reported(world, await world.leader(target), 3 - number)
+        move = world.spawn("shard", "move", "0-1023", "--to", number, node=target[0])
+        for victims in (source, target):
+            await world.until(partial(is_sending, await world.leader(source)), "slots move")
+            await asyncio.sleep(world.random.uniform(0, 0.02))
+            leader = await world.leader(victims)
+            assert move.is_alive
+            leader.crash()
+            await world.leader(victims)
+            leader.start()
+        done = await world.wait(move)
+        assert done.returncode == 0, done.stderr
+        assert f"shard {number} owns the slots 0-1023; 1024 of them were moved" in done.stdout
+    must_stop.set()
+    await workers
+
+    await world.until_healthy(first)
+    assert counts.total() > len(tags)
+    expected = ballast | {tag: b"%d" % count for tag, count in counts.items()}
+    assert await get_all(world, first[0], list(expected)) == expected
+    await until_listed(world, first[0], "keys", [len(expected) + counts.total(), 0])
+    await check_replicas(world, first, second)
+
+
+@scenario
+async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: World) -> None:
+    leader, follower, single = first = await world.form()
+    for key, request in RENAMED.items():
+        await single.call(*request)
+        assert await single.call("RENAME", "old", key) == b"OK"
+    await set_all(world, leader, VALUES)
+    dumps = {key: await single.call("DUMP", key) for key in RENAMED if key != "queue"}
+    wires = [await single.connect(), await leader.connect()]
+
+    async def standalone(db: int, *words: Any) -> Any:
+        wires[db].send([words])
+        return await wires[db].receive(world.now + ANSWER_SECONDS_MAX)
+
+    async def in_cluster(*words: Any) -> Any:
+        return (await routed(world, leader, [words]))[0]
+
+    for request in ("SELECT", 1), RENAMED["queue"], ("RENAME", "old", "queue"):
+        await standalone(1, *request)
+    assert await standalone(0, "GET", "key1") == b"1"
+    explained = " ".join((await shard(world, follower, "init", "--dry-run")).split())
+    assert "Database 0 (309 keys)" in explained
+    assert "databases 1 to 15 (1 key)" in explained
+    assert f"by 1 connection of standalone or Sentinel clients (1 from {world.client.ip})" in explained
+    assert "`SWAPDB 0 2`" in explained
+    assert "use --yes" in await shard(world, follower, "init", code=1)
+    assert await standalone(0, "GET", "key1") == b"1"
+
+    clients = {"cluster": in_cluster, "standalone": partial(standalone, 1)}
+    counts: Counter[str] = Counter()
+    must_stop = asyncio.Event()
+
+    async def push(name: str) -> None:
+        while not must_stop.is_set():
+            assert await clients[name]("RPUSH", "queue", counts[name]) == len(_MANY) + counts[name] + 1
+            counts[name] += 1
+            await asyncio.sleep(0.02)
+
+    async with asyncio.TaskGroup() as writers:
+        for name in clients:
+            writers.create_task(push(name))
+        await shard(world, follower, "init", "--yes")
+        assert json.loads(await shard(world, follower, "init", "--json"))["is_done"]
+        second = await world.form("def", shard=2, first_shard=leader.address, standalone_port=0)
+        await until_listed(world, leader, "state", ["ok", "ok"])
+        # The keys leave the slot of their first name behind, and then that follows them.
+        await shard(world, leader, "move", ",".join(str(slot_of(key.encode())) for key in RENAMED), "--to", 2)
+        await shard(world, leader, "move", slot_of(b"old"), "--to", 2)
+        moved = counts.copy()
+        await world.until(lambda: len(counts - moved) == 2, "both clients have written again")
+        must_stop.set()
+
+    for name, call in clients.items():
+        pushed = [str(each).encode() for each in (*_MANY, *range(counts[name]))]
+        assert await call("LRANGE", "queue", 0, -1) == pushed
+    assert {key: await in_cluster("DUMP", key) for key in dumps} == dumps
+    assert await get_all(world, leader, list(VALUES)) == VALUES
+    assert await second[0].call("EXISTS", "queue") == 1
+    assert str(await standalone(0, "GET", "key1")).endswith(f"cluster port {CLUSTER_PORT}")
+    await check_replicas(world, first, second)
+
+
+@scenario
+async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world: World) -> None:
+    (first,) = await world.form("a")
+    assert "nothing was changed" in await shard(world, first, "init", "--dry-run")
+    assert "has no shards yet" in await shard(world, first, "list", code=1)
+    await shard(world, first, "init", "--yes")
+    secret = world.path / "other-secret"
+    secret.write_text("a" * 64)
+    secret.chmod(0o600)
+    (second,) = world.start(
+        "b", shard=2, first_shard=first.address, standalone_port=0, cluster_secret_file=str(secret)
+    )
+    for text in ("can't be asked", "shard 1 does not report"):
+        lines = await world.until(partial(world.logged, text=text, on=second))
+        assert "cluster_secret" in lines[0].text
+    assert "cluster_secret" in (await listed(world, second, "state"))[0]
+    assert await listed(world, first, "shard") == [1]
+    assert "there is no shard 2, only 1" in await shard(world, first, "move", 0, "--to", 2, code=1)
+    await shard(world, first, "move", "5-1", "--to", 2, code=2)
+
+
+@scenario
+async def test_a_move_takes_slots_from_several_shards_once(world: World) -> None:
+    (first,), _, _ = await world.form_shards("a", "b", "c")
+    run = partial(shard, world, first)
+    await run("move", "5461-16383", "--to", 2)
+    await set_all(world, first, VALUES)
+    assert (await run("move", "5400-5470", "--to", 3, "--dry-run")).splitlines() == [
+        "would move 61 slots from shard 1 to shard 3: 5400-5460",
+        "would move 10 slots from shard 2 to shard 3: 5461-5470",
+    ]
+    assert "; 71 of them were moved" in await run("move", "5400-5470", "--to", 3)
+    assert "; 0 of them were moved" in await run("move", "5400-5470", "--to", 3)
+    await until_listed(world, first, "slots", [[[0, 5399]], [[5471, 16383]], [[5400, 5470]]])
+    assert await get_all(world, first, list(VALUES)) == VALUES
+
+
+@scenario
+async def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(world: World) -> None:
+    (first,), (second,), _, (fourth,) = await world.form_shards("a", "b", "c", "d")
+    run = partial(shard, world, first)
+    await set_all(world, first, VALUES)
+    await until_keys_are_reported(world, second, 1)
+
+    async def counts() -> list[int]:
+        return [sum(high + 1 - low for low, high in slots) for slots in await listed(world, first, "slots")]
+
+    fourth.kill()
+    assert "add --weight 4=0" in await run("rebalance", "--timeout", 3, code=1)
+    assert "shard 1 can't be removed" in await run("remove", 1, "--timeout", 3, code=1)
+    assert "there is no shard 5" in await run("rebalance", "--weight", "5=1", "--timeout", 3, code=1)
+    assert "shard 4 is removed" in await run("remove", 4)
+
+    rebalance = "rebalance", "--weight", "1=30"
+    assert (await run(*rebalance, "--dry-run")).splitlines() == [
+        "would move 512 slots from shard 1 to shard 2: 15872-16383",
+        "would move 512 slots from shard 1 to shard 3: 15360-15871",
+    ]
+    interrupted = world.spawn("shard", *rebalance, node=first)
+    await world.until(
+        lambda: "256 of 1024 slots" in interrupted.stderr.getvalue(), "the first slots have moved"
+    )
+    assert interrupted.is_alive
+    interrupted.kill()
+    assert "each shard has its share" in await run(*rebalance)
+    assert json.loads(await run(*rebalance, "--json")) == []
+    assert await counts() == [15360, 512, 512]
+
+    assert (await run("remove", 3, "--dry-run")).splitlines()[1:] == ["would remove shard 3"]
+    await run("remove", 3)
+    assert await counts() == [15360, 1024]
+    assert await run("remove", 3) == "shard 3 is removed; stop its nodes, and delete their data\n"
+    assert "shard 3 was removed" in await run("move", 0, "--to", 3, code=1)
+    assert await get_all(world, first, list(VALUES)) == VALUES
+
+
+# -- `raftkv status` --------------------------------------------------------------------------------
+
+
+async def status(world: World, node: Machine, *, code: int) -> str:
+    done = await world.cli("status", node=node, code=code)
+    assert done.stderr == ""
+    return done.stdout
+
+
+@scenario
+async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world: World) -> None:
+    (first, _), (leader, survivor) = await world.form_shards("ab", "cd")
+    await shard(world, first, "move", "8192-16383", "--to", 2)
+    assert await leader.call("SET", "a", 1) == b"OK"
+    text = await status(world, first, code=0)
+    lines = [" ".join(line.split()) for line in text.splitlines()]
+    assert lines[0] == "serves: 2 of 2 shards are up"
+    assert f"2 ok {leader.address} 2 of 2 0 1 0.0 MB 8192 8192-16383" in lines
+    assert "shard 1 serves: 2 of 2 voters answer" in lines
+    assert await shard(world, first, "list") in text
+    assert (await world.cli("member", "list", node=leader)).stdout.startswith("in shard 2:\nnode ")
+
+    async def shows(node: Machine, state: str) -> bool:
+        done = await world.cli("status", "--json", node=node, code=None)
+        found = json.loads(done.stdout)
+        assert (done.returncode, found["is_serving"]) in ((0, True), (3, False))
+        assert found["is_serving"] == found["verdict"].startswith("serves")
+        return found["shards"][1]["state"].startswith(state)
+
+    state = f"is down: 1 of 2 voters answers; node {leader.id} does not answer"
+    await leader.stop()
+    for node in (first, survivor):
+        await world.until(partial(shows, node, state), f"{node} shows that shard 2 has no quorum")
+
+    survivor.kill()
+    assert isinstance(await first.call("RAFT", "SHARD", "MOVE", 2, 0, 9), int)
+    await world.until(partial(shows, first, "is down: none of its nodes answers; "), "shard 1 has noticed")
+    text = await status(world, first, code=3)
+    assert text.splitlines()[0] == "does not serve in shard 2: 1 of 2 shards is up"
+    assert "\nshard 2 is down: none of its nodes answers; " in text
+    assert "\nshard 1 sends the slots 0-9 to shard 2: " in text
+    checked = await world.cli("check", leader.data_dir, on=leader)
+    assert "it belongs to shard 2, and serves the slots 8192-16383" in checked.stdout
+
+
+@scenario
+async def test_status_says_that_shard_1_waits_for_init(world: World) -> None:
+    node = await world.leader(world.start("a", shard=1, standalone_port=0))
+    assert (await status(world, node, code=3)).splitlines()[0] == (
+        "does not serve: shard 1 has no slot table yet; run `raftkv shard init` if the cluster is new,"
+        " or `raftkv shard repair` if this replaces a lost shard 1"
+    )
+
+
+@scenario
+async def test_status_says_that_a_new_shard_is_not_listed(world: World) -> None:
+    (node,) = world.start("b", shard=2, first_shard=world.add("a", "a").address, standalone_port=0)
+    await world.event("shard_unregistered")
+    assert (await status(world, node, code=3)).splitlines()[0] == (
+        "does not serve: shard 2 is not in the list of shards; read its leader's log"
+    )
