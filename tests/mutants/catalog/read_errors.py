@@ -6,14 +6,17 @@ from raftkv.engine.health import verification
 from raftkv.engine.node import Node
 from raftkv.engine.storage.log import sqlite, store
 from raftkv.engine.storage.state.damage import DamageRecorder
-from tests.mutants.mutant import Mutant, edited, returning
+from tests.mutants.mutant import Mutant, combined, edited, returning
 
 _TESTS = "simulation/nodes/test_read_errors.py"
 
 MUTANTS = (
     Mutant(
         "io_error_is_final",
-        edited(DamageRecorder.on_error, ", SUSPECT_FILE", ""),
+        combined(
+            edited(DamageRecorder.on_error, ", SUSPECT_FILE", ""),
+            edited(Node._note_failure, "SUSPECT_FILE", '"LOST"'),
+        ),
         killed_by=f"{_TESTS}::test_all_nodes_resume_after_read_errors[2-running-abc]",
     ),
     Mutant(

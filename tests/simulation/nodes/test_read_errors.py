@@ -203,7 +203,8 @@ async def test_an_unreadable_state_does_not_hide_that_the_log_lost_entries(world
     await victim.stop()
     shutil.rmtree(victim.data_dir / "log")
     old_log.rename(victim.data_dir / "log")
-    world.isolate(victim)
+    for machine in group:
+        machine.kill()
     victim.start()
     await world.event("repair", on=victim)
     victim.disk.make_unreadable(max(victim.data_dir.glob("state/*.sst")))
