@@ -405,8 +405,7 @@ class Node:
             on_peer_address=engine.peers.on_peer_address,
         )
         announced = (own.peer_host, own.peer_port)
-        has_moved = own.peer_address != self._identity.peer_address
-        self._transport.start(admission.cluster_id, announced, callbacks, has_moved=has_moved)
+        self._transport.start(admission.cluster_id, announced, callbacks, origin=engine.peers.origin)
         ticker.start(
             partial(self._tick, Interval(self._environment.clock, 1)),
             next_due_ns=lambda: min(engine.tick_due_ns(), application.tick_due_ns()),

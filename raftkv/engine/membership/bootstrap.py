@@ -102,7 +102,7 @@ async def become_member(
     assert identity is not None, "the node has no identity"
     if identity.cluster_id is None:
         identity = await _EmptyNode(config, data_dir, transport, random, WaitLog(on_waiting)).run()
-    # The file keeps the address of the admission; see `Hello.has_moved`. Reports have the current one.
+    # The file keeps the address of the admission; see `Hello.origin`. Reports have the current one.
     members = dict(identity.members) | {identity.node_id: config.member.peer_address}
     report = replace(identity, members=tuple(sorted(members.items())))
     transport.answer_questions(BOOTSTRAP, answers_of_formed(report))

@@ -8,7 +8,8 @@ A node that has missed membership changes must still accept its new leader. Ther
 * While it has no leader, it asks at the trusted addresses (`moves`). If a member there has committed more
   entries, the addresses in that member's log are trusted too, until this node has caught up.
 * All members that it knows may be gone. So after some seconds without a leader, it accepts a member that is
-  newer than its log, if that member still has the address at which it was admitted.
+  newer than its log, if that member still has the address at which it was admitted. The older members must
+  have had trusted addresses at that admission, or else their clones may have admitted it.
 
 A peer's own log is no evidence for its address, because a majority of clones can commit anything.
 """
@@ -42,7 +43,7 @@ class Peers:
         self._links = links
         self._listed = {(each.peer_host, each.peer_port) for each in config.members}
         #: The members' addresses at this node's admission. They count until its log has that admission.
-        self._initial = {split_address(address) for _, address in identity.members}
+        self.origin = tuple((node_id, split_address(address)) for node_id, address in identity.members)
         #: The highest commit index that another member has reported, and the addresses at that index.
         self._reported_index = 0
         self._reported: set[Address] = set()
@@ -55,7 +56,7 @@ class Peers:
         members = filter(None, map(self._address_book.member, member_ids))
         trusted = self._listed | {(each.peer_host, each.peer_port) for each in members}
         if self._address_book.node_id > core.membership.newest_id:
-            trusted |= self._initial
+            trusted.update(address for _, address in self.origin)
         if self._reported_index > core.commit_index:
             trusted |= self._reported
         return trusted
@@ -72,10 +73,14 @@ class Peers:
         node_id = hello.sender.node_id
         if refusal := refusal_of(node_id, core.committed_membership, core.membership):
             return refusal
+        trusted = self.trusted_addresses()
         # A watchdog announces no address. It only dials the peers that have accepted its node.
-        if hello.address is None or hello.address in self.trusted_addresses():
+        if hello.address is None or hello.address in trusted:
             return None
-        if node_id > core.membership.newest_id and not hello.has_moved:
+        newest_id = core.membership.newest_id
+        has_moved = (node_id, hello.address) not in hello.origin
+        has_trusted_origin = all(address in trusted for each, address in hello.origin if each <= newest_id)
+        if node_id > newest_id and has_trusted_origin and not has_moved:
             was_accepted = node_id in self._links.peer_ids
             if was_accepted or self._leaderless_seconds >= _LEADERLESS_SECONDS:
                 return None

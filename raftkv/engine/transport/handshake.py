@@ -153,6 +153,9 @@ class Endpoint(msgspec.Struct, frozen=True, array_like=True):
     zone: Annotated[str, Meta(pattern=ZONE_PATTERN)] = ""
 
 
+Origin = tuple[tuple[_U32, Address], ...]
+
+
 class Hello(msgspec.Struct, frozen=True, array_like=True):
     """A member connects to another one."""
 
@@ -171,8 +174,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     dialed: Address | None = None
     #: True if the dialer was rejected as a duplicate, and only asks whether it still is one.
     is_probe: bool = False
-    #: True if the dialer became a member at another address. It may be a clone (`membership.peers`).
-    has_moved: bool = False
+    #: The members' ids and peer addresses at the dialer's admission. They reveal clones (`membership.peers`).
+    origin: Origin = ()
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):

@@ -27,6 +27,7 @@ from raftkv.engine.transport.handshake import (
     Channel,
     Endpoint,
     Hello,
+    Origin,
     PeerRefusal,
     Question,
 )
@@ -149,7 +150,7 @@ class Transport:
         self._listener = Listener(self._run_id, self._context, self._on_hello, self._keep_only)
         self._duplicates = self._listener.duplicates
         self._announced: Address | None = None
-        self._has_moved = False
+        self._origin: Origin = ()
         #: The connections to `_peers`, by node id. Empty before `start`.
         self._linked: dict[int, Peer] = {}
         #: Links with messages that were sent since the last `flush`. No set: its order differs between runs.
@@ -188,12 +189,12 @@ class Transport:
         await call_within(self._context, address, protocol)
 
     def start(
-        self, cluster_id: bytes, announced: Address, callbacks: Callbacks, *, has_moved: bool = False
+        self, cluster_id: bytes, announced: Address, callbacks: Callbacks, *, origin: Origin = ()
     ) -> None:
         """Connect to the peers and accept their connections. Call this once, after `listen`.
 
         Only nodes with the same `cluster_id` are accepted. The peers are told to dial this node at
-        `announced`. See `Hello` for `has_moved`.
+        `announced`. See `Hello` for `origin`.
         """
         assert self._listener.own is None, "the transport was started twice"
         self._listener.own = Endpoint(
@@ -208,7 +209,7 @@ class Transport:
         )
         self._listener.callbacks = callbacks
         self._announced = announced
-        self._has_moved = has_moved
+        self._origin = origin
         self.set_peers(self._peers)
 
     def set_peers(self, peers: Mapping[int, Address]) -> None:
@@ -233,7 +234,7 @@ class Transport:
         for node_id, address in self._peers.items():
             if node_id not in self._linked:
                 hellos = [
-                    Hello(channel, own, node_id, self._announced, dialed=address, has_moved=self._has_moved)
+                    Hello(channel, own, node_id, self._announced, dialed=address, origin=self._origin)
                     for channel in _OWN_CHANNELS
                 ]
                 on_refusal = partial(self._on_refusal, node_id)

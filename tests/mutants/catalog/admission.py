@@ -94,13 +94,19 @@ MUTANTS = (
     ),
     Mutant(
         "clone_of_a_newer_member_is_accepted",
-        edited(Peers.check_peer, "not hello.has_moved", "True"),
+        edited(Peers.check_peer, "not has_moved", "True"),
         killed_by=f"{_TESTS}::test_a_follower_that_missed_all_changes_accepts_the_new_members_but_no_clone",
         failure=_CLONE,
     ),
     Mutant(
         "unknown_member_is_accepted_beside_a_leader",
         edited(Peers.check_peer, ">= _LEADERLESS_SECONDS", ">= 0"),
+        killed_by=f"{_TESTS}::test_a_node_with_a_leader_accepts_no_unknown_member",
+        failure=_CLONE,
+    ),
+    Mutant(
+        "member_admitted_by_clones_is_accepted",
+        edited(Peers.check_peer, "and has_trusted_origin", ""),
         killed_by=f"{_TESTS}::test_a_node_that_clones_have_admitted_is_refused",
         failure=_CLONE,
     ),

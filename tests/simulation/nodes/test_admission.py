@@ -315,9 +315,28 @@ async def test_a_node_that_clones_have_admitted_is_refused(world: World) -> None
         clone.start()
     (z,) = world.start("z", "xyz")
     await world.write(z, key="staging")
+    world.network.cut(group[2:], group[:2])  # a node without a leader looks for members that it has missed
     await asyncio.sleep(QUIET_SECONDS)
     check_refused(world, group[2], [z])
+    world.heal()
     await check_whole(world, group)
+
+
+@scenario
+async def test_a_node_with_a_leader_accepts_no_unknown_member(world: World) -> None:
+    """The clones have all been replaced, so nothing shows where the newest node comes from."""
+    group = await form(world)
+    clones = [world.clone(each, name, members="vwxyz") for each, name in zip(group, "xy", strict=False)]
+    for clone in clones:
+        clone.start()
+    v, _ = added = world.start("vw", "vwxyz")
+    await world.until(lambda: len(v.membership.voters) == 5)
+    for clone in clones:
+        await world.cli("member", "remove", clone.id, node=await world.leader(clones + added))
+    (z,) = world.start("z", "vwxyz")
+    await world.write(z, key="staging")
+    await asyncio.sleep(QUIET_SECONDS)
+    check_refused(world, group[2], [z])
 
 
 @scenario
