@@ -47,7 +47,8 @@ def propose(state: RaftState, payload: bytes, kind: EntryKind) -> EntryId:
     leader = state.leading()
     if leader.transfer is not None:
         raise ProposalDropped(f"leadership is being transferred to node {leader.transfer.to}")
-    if leader.uncommitted_bytes >= state.config.uncommitted_bytes_max:
+    # A leader whose disk hangs needs empty entries to find a successor, even if nothing can be committed.
+    if payload and leader.uncommitted_bytes >= state.config.uncommitted_bytes_max:
         raise ProposalDropped(f"{leader.uncommitted_bytes} bytes are uncommitted")
     entry = state.append_own(kind, payload)
     return EntryId(entry.term, entry.index)

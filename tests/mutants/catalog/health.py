@@ -11,12 +11,13 @@ from raftkv.engine.health.disk_space import DiskSpaceMonitor
 from raftkv.engine.health.leadership import Leadership
 from raftkv.engine.health.lost_state import LostStateDetector
 from raftkv.engine.health.progress import CommitStallDetector, SlowDiskDetector, StarvationDetector
-from raftkv.raft import lost_state
+from raftkv.raft import lost_state, replication
 from tests.mutants.mutant import Mutant, edited, replaced, returning
 from tests.support.driven.links import Links
 
 _PROGRESS = "unit/engine/health/test_progress.py"
 _LEADERSHIP = "unit/engine/health/test_leadership.py"
+_NODES = "simulation/nodes/test_leadership.py"
 _LOST_STATE = "unit/engine/health/test_lost_state.py"
 
 
@@ -77,6 +78,11 @@ MUTANTS = (
         "successor_needs_no_quorum",
         edited(Leadership._may_transfer, "not core.is_majority(voters)", "False"),
         killed_by=f"{_LEADERSHIP}::test_a_stalled_leader_keeps_serving_reads_if_no_quorum_could_vote",
+    ),
+    Mutant(
+        "probe_counts_against_the_uncommitted_bytes",
+        edited(replication.propose, "if payload and ", "if "),
+        killed_by=f"{_NODES}::test_a_stalled_leader_with_a_full_write_queue_is_replaced",
     ),
     Mutant(
         "late_replies_count_as_skew",

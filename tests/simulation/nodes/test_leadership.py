@@ -47,3 +47,21 @@ async def test_only_a_fault_of_the_leader_alone_moves_leadership(
     await world.until_healthy(group)
     assert leader.engine.group.core.current_term == (term if is_shared else term + 1)
     assert world.logged("clock_skew") + world.logged("time_ahead") + world.logged("clock_fault") == []
+
+
+@scenario
+async def test_a_stalled_leader_with_a_full_write_queue_is_replaced(world: World) -> None:
+    """Nothing commits, because one follower needs a snapshot that the leader can't make."""
+    leader, follower, lagging = await world.form(
+        debug_sizes="log_cache_bytes_max=1 uncommitted_bytes_max=1mb"
+    )
+    lagging.kill()
+    await world.write(leader, 5)
+    await world.compact([leader, follower])
+    leader.disk.hang("sync")
+    lagging.start()
+    wire = await leader.connect()
+    wire.send([("SET", "large", world.random.randbytes(1 << 20))])
+    await world.until(lambda: leader.engine.group.core.uncommitted_bytes >= 1 << 20, "the queue is full")
+    await world.until(lambda: follower.is_leader, "the follower leads", seconds=5)
+    await world.write(follower)
