@@ -65,18 +65,16 @@ class SlowDiskDetector:
                 self.majority_sync_ms = report.majority_sync_ms
         elif self._comparisons.maybe_advance():
             self.majority_sync_ms = self._majority_sync_ms()
-        is_slower = (
-            self.sync_ms >= _SLOW_MARGIN_MS
-            and self.sync_ms >= _SLOW_MARGIN_MS + _SLOW_FACTOR * self.majority_sync_ms
-            and now_ns - disk.synced_ns < _FORGET_NS
-            and disk.is_enabled
-        )
+        limit_ms = _SLOW_MARGIN_MS + _SLOW_FACTOR * self.majority_sync_ms
+        is_slower = self.sync_ms >= limit_ms and now_ns - disk.synced_ns < _FORGET_NS and disk.is_enabled
         if not is_slower:
             self._since_ns = None
         elif self._since_ns is None:
             self._since_ns = now_ns
         was_slow = self.is_slow
-        self.is_slow = self._since_ns is not None and disk.synced_ns - self._since_ns >= _SLOW_NS
+        has_lasted = self._since_ns is not None and disk.synced_ns - self._since_ns >= _SLOW_NS
+        # If writes are rare, the median may still show a slowdown that ended long ago.
+        self.is_slow = has_lasted and (was_slow or disk.recent_syncs_ms[-1] >= limit_ms)
         if self.is_slow and not was_slow:
             log.warning(
                 "an fsync takes about %d ms, and less than %d ms on a majority: this node avoids leading",

@@ -85,6 +85,11 @@ MUTANTS = (
         killed_by=f"{_NODES}::test_a_stalled_leader_with_a_full_write_queue_is_replaced",
     ),
     Mutant(
+        "fast_fsync_confirms_a_slow_disk",
+        edited(SlowDiskDetector.on_tick, "disk.recent_syncs_ms[-1] >= limit_ms", "True"),
+        killed_by=f"{_NODES}::test_a_shared_slowdown_that_ends_last_at_the_leader_changes_no_leader",
+    ),
+    Mutant(
         "late_replies_count_as_skew",
         edited(LogClock.skew_ms, "(reply.term, reply.round) <= after_round", "False"),
         killed_by=f"{_PROGRESS}::test_late_replies_are_no_clock_skew",

@@ -65,3 +65,19 @@ async def test_a_stalled_leader_with_a_full_write_queue_is_replaced(world: World
     await world.until(lambda: leader.engine.group.core.uncommitted_bytes >= 1 << 20, "the queue is full")
     await world.until(lambda: follower.is_leader, "the follower leads", seconds=5)
     await world.write(follower)
+
+
+@scenario
+async def test_a_shared_slowdown_that_ends_last_at_the_leader_changes_no_leader(world: World) -> None:
+    leader, *followers = group = await world.form()
+    for machine in group:
+        machine.disk.slow(0.3, "sync")
+    await world.write(leader, 2)
+    for machine in followers:
+        machine.disk.heal()
+    await world.write(leader)
+    leader.disk.heal()
+    await asyncio.sleep(6)
+    await world.write(leader)
+    await asyncio.sleep(2)
+    assert world.logged("disk_slow") + world.logged("transfer") == []
