@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 #: By the leader's fault: how long a follower must be better. Other faults cause a transfer at once.
 CONFIRMATION_NS: Final = {
     Priority.SLOW_DISK: 1_000_000_000,
-    Priority.STARVED: 30_000_000_000,
+    Priority.STARVED: 25_000_000_000,
     Priority.SHORT_DISK: 2_000_000_000,
     Priority.FULL_DISK: 300_000_000,
     Priority.NO_PROGRESS: 2_000_000_000,

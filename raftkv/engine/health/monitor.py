@@ -99,7 +99,7 @@ class HealthMonitor:
             faults.append(Priority.NO_PROGRESS)
         if pressure := self._space_monitor.space.disk_pressure:
             faults.append(PRIORITIES[pressure])
-        if self._starvation.starved_ns:
+        if self._starvation.is_starved:
             faults.append(Priority.STARVED)
         if self._slow_disk.is_slow:
             faults.append(Priority.SLOW_DISK)

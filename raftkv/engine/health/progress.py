@@ -27,8 +27,10 @@ _SLOW_NS: Final = 5_000_000_000
 #: Without a new fsync for this long, the disk no longer counts as slow.
 _FORGET_NS: Final = 60_000_000_000
 
-#: Starvation is forgotten after at most this time.
-_STARVED_NS_MAX: Final = 5_000_000_000
+#: A node is starved above this delay. One late tick adds at most as much, so it is never enough.
+_STARVED_NS: Final = 5_000_000_000
+#: A follower counts as starved for this long after it was starved as the leader.
+_FORMER_LEADER_NS: Final = 600_000_000_000
 #: The CPU time that a follower uses once a second to find out whether it is starved.
 _PROBE_NS: Final = 25_000_000
 
@@ -103,7 +105,11 @@ class StarvationDetector:
     would replace it.
 
     A leader is starved if it spends most of its time in late ticks with less than a tenth of a CPU. A
-    follower has less work, and must be clearly better. So one late tick with less than a quarter is enough.
+    follower has less work, and must be clearly better. So two late ticks in five seconds with less than a
+    quarter are enough.
+
+    A follower can't test for waits that only a leader has, such as the disk reads of commands. So a former
+    leader remembers its starvation. Otherwise the role would go round every 30 seconds.
     """
 
     def __init__(self, group: Group) -> None:
@@ -111,8 +117,10 @@ class StarvationDetector:
         self._ticked_ns = group.clock.now_ns()
         self._used_ns = group.clock.cpu_ns()
         self._probes = Interval(group.clock, 1)
-        #: Time in starved ticks, minus all other time. The node is starved unless it is 0.
-        self.starved_ns = 0
+        #: Time in starved ticks, minus all other time.
+        self._delay_ns = 0
+        self._remembered_until_ns = 0
+        self.is_starved = False
 
     def on_tick(self, now_ns: int, report: GroupHealth) -> None:
         """Measure the share of a CPU that the event loop has had since the last tick."""
@@ -120,19 +128,24 @@ class StarvationDetector:
         used_ns = group.clock.cpu_ns()
         gap_ns = now_ns - self._ticked_ns
         awake_ns = gap_ns - group.ticker.rested_ns
-        if not stalled_ns_of(awake_ns) or used_ns - self._used_ns >= awake_ns // (
-            10 if group.is_leader else 4
-        ):
-            self.starved_ns = max(0, self.starved_ns - max(0, gap_ns))
-        elif group.is_leader:
-            self.starved_ns = min(self.starved_ns + awake_ns, _STARVED_NS_MAX)
+        if stalled_ns_of(awake_ns) and used_ns - self._used_ns < awake_ns // (10 if group.is_leader else 4):
+            added_ns = min(awake_ns, _STARVED_NS) if group.is_leader else _STARVED_NS
+            self._delay_ns = min(self._delay_ns + added_ns, 2 * _STARVED_NS)
         else:
-            self.starved_ns = _STARVED_NS_MAX
+            self._delay_ns = max(0, self._delay_ns - max(0, gap_ns))
         self._ticked_ns = now_ns
         self._used_ns = used_ns
-        # An idle follower stays below any CPU quota, so only work shows whether it would do better.
-        is_compared = Priority.STARVED <= report.leader_priority < Priority.HEALTHY and not group.is_leader
-        if is_compared and not self.starved_ns and self._probes.maybe_advance():
+        self.is_starved = self._delay_ns > _STARVED_NS
+        if group.is_leader:
+            self._remembered_until_ns = now_ns + _FORMER_LEADER_NS if self.is_starved else 0
+        elif now_ns < self._remembered_until_ns:
+            self.is_starved = True
+        elif (
+            report.leader_priority == Priority.STARVED
+            and not self.is_starved
+            and self._probes.maybe_advance()
+        ):
+            # An idle follower stays below any CPU quota, so only work shows whether it would do better.
             group.clock.spin(_PROBE_NS)
 
 

@@ -66,7 +66,7 @@ MUTANTS = (
     ),
     Mutant(
         "idle_follower_does_not_probe_its_cpu",
-        edited(StarvationDetector.on_tick, "if is_compared", "if False"),
+        edited(StarvationDetector.on_tick, "group.clock.spin(_PROBE_NS)", "pass"),
         killed_by=f"{_LEADERSHIP}::test_a_cpu_quota_that_idle_followers_do_not_reach_changes_no_leader",
     ),
     Mutant(

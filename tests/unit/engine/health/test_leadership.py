@@ -114,9 +114,9 @@ def test_leadership_never_goes_to_a_stopping_node(stopping_ids: tuple[int, ...],
     assert cluster.leader is cluster[leader_id]
 
 
-def starve(cluster: Cluster, node_ids: Container[int], *, used_ms: int = 10) -> None:
-    """For 40 s, the nodes tick every 400 ms. Those in `node_ids` get `used_ms` of CPU time in between."""
-    for _ in range(100):
+def starve(cluster: Cluster, node_ids: Container[int], *, used_ms: int = 10, ticks: int = 100) -> None:
+    """The nodes tick every 400 ms. Those in `node_ids` get `used_ms` of CPU time in between."""
+    for _ in range(ticks):
         for node in cluster.nodes.values():
             node.group.ticker.on_input()
             node.clock.advance(400)
@@ -137,6 +137,30 @@ def test_a_starved_leader_yields_only_to_a_follower_that_is_not(
     cluster = three_nodes()
     starve(cluster, node_ids, used_ms=used_ms)
     assert cluster.leader is cluster[leader_id]
+
+
+def test_a_starved_leader_yields_to_followers_that_are_late_now_and_then() -> None:
+    cluster = three_nodes()
+    for _ in range(3):
+        starve(cluster, [1], ticks=30)
+        starve(cluster, [1, 2, 3], ticks=1)
+    assert term_of(cluster) == 2
+
+
+def test_followers_do_not_probe_their_cpus_after_a_short_delay_of_the_leader() -> None:
+    cluster = three_nodes()
+    cluster[2].clock.spin_wait_ms = 25
+    starve(cluster, [1], ticks=5)
+    assert cluster[2].clock.waited_ns == 0
+
+
+@pytest.mark.slow
+def test_leadership_does_not_go_round_if_each_leader_starves() -> None:
+    """As if all disks read slowly: only the leader runs commands."""
+    cluster = three_nodes()
+    for _ in range(400):
+        starve(cluster, [cluster.leader.node_id], ticks=1)
+    assert term_of(cluster) == 3
 
 
 def test_a_cpu_quota_that_idle_followers_do_not_reach_changes_no_leader() -> None:
