@@ -12,8 +12,7 @@ from random import Random
 from typing import Final
 
 from raftkv import __version__
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.group.flushes import Flushes

@@ -20,8 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import ENTRY_BYTES_MAX, EngineConfig
+from raftkv.engine.config.settings import ENTRY_BYTES_MAX, EngineConfig, RuntimeSettings
 from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.environment import Environment

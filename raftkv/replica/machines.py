@@ -26,10 +26,9 @@ from raftkv.engine.group.batch import Changes as EntryChanges
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.pending import BATCH_COMMANDS_MAX
 from raftkv.engine.group.state_machine import GroupCallbacks
-from raftkv.engine.storage.digest import PendingDigest, digest_in_steps
 from raftkv.engine.storage.errors import WriteStalled
 from raftkv.engine.storage.overlay import Overlay
-from raftkv.engine.storage.row_store import AppliedState, RowStore
+from raftkv.engine.storage.row_store import AppliedState, PendingDigest, RowStore, digest_in_steps
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.version import FIRST_CLUSTER_VERSION

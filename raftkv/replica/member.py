@@ -16,17 +16,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self, TypeVar
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.credentials import Secrets
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.environment import Environment
+from raftkv.engine.group.pending import NoSpace
 from raftkv.engine.group.ticker import NEVER_NS
-from raftkv.engine.group.writes import NoSpace
 from raftkv.engine.node import Application, Node
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
 from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded
-from raftkv.engine.storage.log.memory import MemoryLog
-from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage
+from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage, MemoryLog
 from raftkv.engine.storage.log.sqlite import SqliteLog
 from raftkv.engine.transport.memory_network import MemoryNetwork
 from raftkv.engine.transport.network import Network

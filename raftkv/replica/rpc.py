@@ -16,8 +16,7 @@ from typing import Final, cast
 import msgspec
 
 from raftkv.engine.credentials import Secrets
-from raftkv.engine.transport.handshake import Address
-from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.handshake import Address, Refused
 from raftkv.engine.transport.network import Network
 from raftkv.engine.transport.rpc import MessageSplitter, call, with_length
 from raftkv.engine.transport.sockets import failure_text

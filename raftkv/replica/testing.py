@@ -26,7 +26,7 @@ from random import Random
 from typing import Any, Final, Generic, TypeVar
 
 from raftkv.engine.node import TICK_SECONDS
-from raftkv.engine.storage.log.memory import MemoryLog
+from raftkv.engine.storage.log.pluggable import MemoryLog
 from raftkv.engine.transport.memory_network import MemoryNetwork
 from raftkv.replica.client import Client
 from raftkv.replica.machines import StateMachine

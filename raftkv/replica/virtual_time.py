@@ -13,8 +13,7 @@ from typing import Any, Final
 
 from raftkv.engine.environment import Environment, GuardedLoop
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.storage.log.memory import MemoryLog
-from raftkv.engine.storage.log.pluggable import BufferedLog
+from raftkv.engine.storage.log.pluggable import BufferedLog, MemoryLog
 from raftkv.engine.storage.state.store import KvStore, state_options
 from raftkv.engine.transport.network import Network
 

@@ -14,8 +14,7 @@ from typing import Final
 
 from raftkv import __version__
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.environment import Environment
 from raftkv.engine.node import Application, Node

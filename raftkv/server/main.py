@@ -18,11 +18,11 @@ from typing import Final, NoReturn
 
 import uvloop
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.environment import Environment
+from raftkv.engine.group.clock import ClockBroken
 from raftkv.engine.health.busy import WatchdogSetup
-from raftkv.engine.health.clock_drift import ClockBroken
 from raftkv.engine.health.watchdog import Watchdog
 from raftkv.engine.node import Node
 from raftkv.engine.storage.errors import (

@@ -1,4 +1,4 @@
 """The engine's settings. Start with `settings`, where each field of `EngineConfig` is one.
 
-`values` and `addresses` parse and check single values. `runtime` holds the settings of a running node.
+`values` and `addresses` parse and check single values. `RuntimeSettings` holds those of a running node.
 """

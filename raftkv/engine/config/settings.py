@@ -6,9 +6,9 @@ The server and the library each have a subclass. A configuration is always valid
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from typing import Self
+from typing import Any, Self
 
 from raftkv.engine.config.addresses import Member, Members
 from raftkv.engine.config.values import (
@@ -391,3 +391,22 @@ def _check_sizes(config: EngineConfig) -> None:
             f"({config.election_timeout_ms})",
             key="heartbeat_interval_ms",
         )
+
+
+class RuntimeSettings:
+    """The current settings of a running node.
+
+    Code that uses a setting which can change either reads `config` each time, or is a watcher.
+    """
+
+    def __init__(self, config: EngineConfig) -> None:
+        #: Settings with the scope START never change.
+        self.config = config
+        #: Called with each new `config`. A watcher may rely on its subclass, which never changes.
+        self.watchers: list[Callable[[Any], None]] = []
+
+    def adopt(self, config: EngineConfig) -> None:
+        """Replace all settings, and call each watcher with the new ones."""
+        self.config = config
+        for watcher in self.watchers:
+            watcher(config)

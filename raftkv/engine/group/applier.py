@@ -13,9 +13,9 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.clock import Clock, LogClock
-from raftkv.engine.group.forwarding import BatchResult
+from raftkv.engine.group.pending import BatchResult
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.writes import Writes
 from raftkv.engine.storage.errors import WriteStalled

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.system import CLOCK_ID
+from raftkv.engine.config.settings import RuntimeSettings
+from raftkv.engine.system import CLOCK_ID, CLOCK_NAME
 from raftkv.raft.membership import Membership
 from raftkv.raft.quorum import joint_value
 from raftkv.raft.types import AppendEntriesReply, HeartbeatReply
@@ -24,6 +24,13 @@ _READING_AGE_NS_MAX: Final = 5_000_000_000
 _STEER_NS: Final = 1_000_000
 #: Stands for the clock of a voter without a reading. It is further from any time than a real clock can be.
 _UNKNOWN_NS: Final = 1 << 80
+
+
+class ClockBroken(Exception):
+    """CLOCK_BOOTTIME went back, which must not happen on a working kernel. The node stops."""
+
+    def __init__(self, back_ns: int) -> None:
+        super().__init__(f"{CLOCK_NAME} went back by {back_ns / 1e9:.3f} s")
 
 
 class Clock:

@@ -34,7 +34,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.log_holds import LogHolds
 from raftkv.engine.group.ticker import Interval

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.batching import Batcher
 from raftkv.engine.group.clock import Clock, DeadlineClock
 from raftkv.engine.group.forwarding import ForwardOutbox

@@ -32,13 +32,13 @@ Invariants:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 from raftkv.engine.group.batch import Answer, CorruptEntry, ForwardedBatch, decode_batch, encode_batch
-from raftkv.engine.group.pending import PendingBatch, WriteQueue
+from raftkv.engine.group.pending import BatchResult, PendingBatch, WriteQueue
 from raftkv.raft.types import TRANSFER_NS_PER_MB, Forward
 
 #: Open batches are sent again after this time without progress, plus the time for their transfer.
@@ -68,28 +68,6 @@ class _Open:
     number: int
     batch: PendingBatch
     payload: bytes
-
-
-@dataclass(slots=True)
-class BatchResult:
-    """A batch whose result is known from the log."""
-
-    batch: PendingBatch
-    #: None if the batch was dropped and will never be applied.
-    replies: list[Any] | None
-    #: See `Answer.side_effects`.
-    side_effects: Sequence[Any] = ()
-
-    def deliver(self, *, is_stored: bool) -> None:
-        """Answer the clients, unless they were answered already. Replies are sent only if `is_stored`."""
-        if self.batch.is_answered:
-            return
-        if self.replies is None:
-            self.batch.reject()
-        elif is_stored:
-            self.batch.resolve(self.replies)
-        else:
-            self.batch.time_out()
 
 
 class ForwardOutbox:

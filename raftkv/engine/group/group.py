@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.applier import Applier
 from raftkv.engine.group.batching import Batcher
 from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock

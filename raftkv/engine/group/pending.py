@@ -17,14 +17,28 @@ from itertools import compress, islice
 from operator import attrgetter, not_
 from typing import Any, Final, Protocol
 
-from raftkv.engine.group.batch import ARG_MEMORY_BYTES, Answer, ForwardedBatch, Origin, Payload, SubBatch
-from raftkv.raft.types import EntryId
+from raftkv.engine.group.batch import (
+    ARG_MEMORY_BYTES,
+    Answer,
+    ForwardedBatch,
+    Origin,
+    Payload,
+    SubBatch,
+)
+from raftkv.raft.types import (
+    EntryId,
+    ProposalDropped,
+)
 
 #: A batch takes no more commands beyond these. Those that one client sends together may exceed them.
 BATCH_COMMANDS_MAX: Final = 2048
 BATCH_BYTES_MAX: Final = 1 << 20
 #: Smaller batches rarely have commands that can run together, so they are not sorted.
 SORTED_COUNT_MIN: Final = 6
+
+
+class NoSpace(ProposalDropped):
+    """Writes were refused for lack of disk space."""
 
 
 class WriteSink(Protocol):
@@ -296,6 +310,28 @@ def _split(waiters: list[Waiter], count: int) -> tuple[list[Waiter], list[Waiter
             return told, [(sink, first_seq + count, wanted - count), *waiters[position + 1 :]]
         count -= wanted
     return waiters, []
+
+
+@dataclass(slots=True)
+class BatchResult:
+    """A batch whose result is known from the log."""
+
+    batch: PendingBatch
+    #: None if the batch was dropped and will never be applied.
+    replies: list[Any] | None
+    #: See `Answer.side_effects`.
+    side_effects: Sequence[Any] = ()
+
+    def deliver(self, *, is_stored: bool) -> None:
+        """Answer the clients, unless they were answered already. Replies are sent only if `is_stored`."""
+        if self.batch.is_answered:
+            return
+        if self.replies is None:
+            self.batch.reject()
+        elif is_stored:
+            self.batch.resolve(self.replies)
+        else:
+            self.batch.time_out()
 
 
 class WriteQueue:

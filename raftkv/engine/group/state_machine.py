@@ -10,9 +10,8 @@ from collections.abc import Callable, Iterable, Sized
 from typing import Any, Protocol
 
 from raftkv.engine.group.batch import Answer, Changes, Payload, SubBatch
-from raftkv.engine.group.forwarding import BatchResult
-from raftkv.engine.storage.digest import PendingDigest
-from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.group.pending import BatchResult
+from raftkv.engine.storage.row_store import AppliedState, PendingDigest
 from raftkv.raft.types import EntryId
 
 

@@ -18,12 +18,11 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.batch import ARG_MEMORY_BYTES, Payload, decode_payload
 from raftkv.engine.group.clock import Clock, DeadlineClock
 from raftkv.engine.group.forwarder import Forwarder
-from raftkv.engine.group.forwarding import BatchResult
-from raftkv.engine.group.pending import PendingBatch, WriteQueue, WriteSink
+from raftkv.engine.group.pending import BatchResult, NoSpace, PendingBatch, WriteQueue, WriteSink
 from raftkv.engine.group.proposer import Proposer
 from raftkv.engine.group.reads import Reads
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
@@ -40,10 +39,6 @@ from raftkv.raft.types import (
 
 #: Pipelines may fill a third of the queue. So those of two followers also leave room at the leader.
 _PIPELINES_DIVISOR: Final = 3
-
-
-class NoSpace(ProposalDropped):
-    """Writes were refused for lack of disk space."""
 
 
 class Writes:

@@ -16,9 +16,9 @@ from enum import Enum
 from operator import sub
 from typing import Final
 
-from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.clock import Clock, ClockBroken
 from raftkv.engine.group.ticker import TICK_NS
-from raftkv.engine.system import CLOCK_NAME, REFERENCES
+from raftkv.engine.system import REFERENCES
 
 #: Tolerance for `times`, which counts hundredths of a second.
 _COARSE_NS: Final = 15_000_000
@@ -36,14 +36,6 @@ _BACK_NS_MAX: Final = 1_000_000_000
 _GOOD_CHECKS_COUNT: Final = 1000
 
 Reference = Callable[[], int]
-
-
-class ClockBroken(Exception):
-    """CLOCK_BOOTTIME went back, which must not happen on a working kernel. The node stops."""
-
-    def __init__(self, back_ns: int) -> None:
-        super().__init__(f"{CLOCK_NAME} went back by {back_ns / 1e9:.3f} s")
-        self.back_ns = back_ns
 
 
 class Fault(Enum):

@@ -25,7 +25,7 @@ import msgspec
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.membership.address_book import AddressBook
-from raftkv.engine.storage.digest import PendingDigest
+from raftkv.engine.storage.row_store import PendingDigest
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.transport.handshake import DIGEST, decode_struct
 from raftkv.engine.transport.transport import Transport

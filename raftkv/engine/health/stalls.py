@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.ticker import TICK_NS
 

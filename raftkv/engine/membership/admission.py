@@ -31,7 +31,7 @@ from typing import Final
 import msgspec
 
 from raftkv.engine.config.addresses import Member, join_address, name_nodes
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.group import Group
 from raftkv.engine.membership.address_book import AddressBook, addresses_of, encode_address, holders_of, id_of
 from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES

@@ -33,8 +33,7 @@ from raftkv.engine.membership.bootstrap_protocol import (
 from raftkv.engine.membership.join import Joining, WaitLog, admitted_identity
 from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused
-from raftkv.engine.transport.handshake import BOOTSTRAP, Address, Hello
-from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.handshake import BOOTSTRAP, Address, Hello, Refused
 from raftkv.engine.transport.listener import OnQuestion
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.transport import Transport

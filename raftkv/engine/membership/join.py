@@ -32,10 +32,10 @@ from raftkv.engine.transport.handshake import (
     DIRECTORY,
     INVITE,
     Address,
+    Refused,
     check_addresses,
     decode_struct,
 )
-from raftkv.engine.transport.link import Refused
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import newest_cluster_version

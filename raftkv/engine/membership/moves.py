@@ -15,7 +15,7 @@ from functools import partial
 import msgspec
 
 from raftkv.engine.config.addresses import Member, join_address
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.group import Group
 from raftkv.engine.membership.address_book import (
     AddressBook,

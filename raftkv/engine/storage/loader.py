@@ -20,7 +20,7 @@ from itertools import islice
 from math import ceil
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.storage.row_store import RowStore
 from raftkv.engine.storage.threads import Loop, Worker
 

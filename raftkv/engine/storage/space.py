@@ -29,7 +29,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
-from raftkv.engine.config.runtime import RuntimeSettings
+from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.errors import StateDamaged, disk_failures
 from raftkv.engine.storage.log.protocols import AnyLogStore

@@ -20,8 +20,7 @@ from typing import Final
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.resolver import Resolver
-from raftkv.engine.transport.sockets import failure_text
-from raftkv.engine.transport.timeouts import peer_timeout
+from raftkv.engine.transport.sockets import failure_text, peer_timeout
 from raftkv.engine.transport.tls import TLS_FIRST_BYTE, TlsLayer
 
 log = logging.getLogger(__name__)

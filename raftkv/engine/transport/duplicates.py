@@ -21,7 +21,7 @@ from typing import Final
 
 from raftkv.engine.transport.handshake import Endpoint, PeerRefusal, RefusalCode
 from raftkv.engine.transport.network import Context
-from raftkv.engine.transport.timeouts import PeerTimer
+from raftkv.engine.transport.sockets import PeerTimer
 from raftkv.raft.membership import MEMBERS_MAX
 
 #: A process that was accepted this long ago does not isolate itself: one peer must not take out a member.

@@ -88,6 +88,8 @@ _ClusterId = Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUST
 _RunId = Annotated[bytes, Meta(min_length=RUN_ID_BYTES, max_length=RUN_ID_BYTES)]
 #: Restricted because it appears in logs and replies.
 _Release = Annotated[str, Meta(pattern=r"\A[0-9A-Za-z.+_-]{0,40}\Z")]
+#: The reason for refusing a call before the application has asked for calls.
+NO_CALLERS = "this node does not accept callers"
 
 
 class Channel(IntEnum):
@@ -108,6 +110,14 @@ BULK = Channel.BULK
 SNAPSHOT = Channel.SNAPSHOT
 BUSY = Channel.BUSY
 PUBSUB = Channel.PUBSUB
+
+
+class Refused(Exception):
+    """The connection can't be used. `refusal` is set if the other node itself refused it."""
+
+    def __init__(self, reason: str, refusal: PeerRefusal | None = None) -> None:
+        super().__init__(reason)
+        self.refusal = refusal
 
 
 class RefusalCode(IntEnum):

@@ -39,6 +39,7 @@ from raftkv.engine.transport.handshake import (
     Hello,
     PeerRefusal,
     Question,
+    Refused,
     common_version,
     decode_refusal,
     decode_struct,
@@ -47,17 +48,8 @@ from raftkv.engine.transport.handshake import (
 )
 from raftkv.engine.transport.network import Context
 from raftkv.engine.transport.send_queue import SendQueue
-from raftkv.engine.transport.sockets import addresses_checked, failure_text, is_not_tls, tune
-from raftkv.engine.transport.timeouts import peer_timeout
+from raftkv.engine.transport.sockets import addresses_checked, failure_text, is_not_tls, peer_timeout, tune
 from raftkv.raft.types import ProtocolError
-
-
-class Refused(Exception):
-    """The connection can't be used. `refusal` is set if the other node itself refused it."""
-
-    def __init__(self, reason: str, refusal: PeerRefusal | None = None) -> None:
-        super().__init__(reason)
-        self.refusal = refusal
 
 
 class OutgoingConnection(asyncio.Protocol):

@@ -40,6 +40,7 @@ from raftkv.engine.transport.frames import (
 from raftkv.engine.transport.handshake import (
     BUSY,
     CALL,
+    NO_CALLERS,
     PUBSUB,
     SNAPSHOT,
     Address,
@@ -59,9 +60,8 @@ from raftkv.engine.transport.handshake import (
     reason_to_refuse,
 )
 from raftkv.engine.transport.network import Context, MakeProtocol, OpenPort
-from raftkv.engine.transport.sockets import end_address, tune
+from raftkv.engine.transport.sockets import PeerTimer, end_address, tune
 from raftkv.engine.transport.streams import BufferedStream
-from raftkv.engine.transport.timeouts import PeerTimer
 from raftkv.engine.transport.tls import TLS_FIRST_BYTE
 from raftkv.raft.codec import decode
 from raftkv.raft.types import Message, ProtocolError
@@ -84,10 +84,6 @@ class Callbacks:
     #: (node id, address): an accepted node listens at an address that `peers` doesn't have. May call
     #: `set_peers`.
     on_peer_address: Callable[[int, Address], None]
-
-
-#: The reason for refusing a call before the application has asked for calls.
-NO_CALLERS = "this node does not accept callers"
 
 
 class Listener:

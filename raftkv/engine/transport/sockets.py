@@ -1,4 +1,4 @@
-"""Socket options for connections to nodes and clients, and texts for their addresses and errors."""
+"""Socket options and timeouts for peer and client connections, and texts for their addresses and errors."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import errno
 import os
 import socket
 import ssl
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final
 
 from raftkv.engine.config.addresses import join_address
@@ -21,6 +21,7 @@ _KEEPALIVE_COUNT: Final = 3
 _KEEPALIVE_S_MAX: Final = 32767
 #: A client without a login is closed if it has left more than this unread when its next reply is due.
 ANONYMOUS_UNREAD_BYTES_MAX: Final = 16 << 10
+_TIMER_STEPS_COUNT: Final = 10
 
 
 def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
@@ -107,3 +108,37 @@ def failure_text(error: Exception) -> str:
     if isinstance(error, OSError) and error.errno is not None and error.errno in errno.errorcode:
         return os.strerror(error.errno)
     return str(error)
+
+
+class PeerTimer:
+    """A timeout for the other side of a connection, which does not count this node's own long work.
+
+    It calls back after `seconds`. It waits in steps, so a long turn of the event loop uses up only one.
+    """
+
+    def __init__(self, seconds: float, callback: Callable[[], object]) -> None:
+        self._step_s = seconds / _TIMER_STEPS_COUNT
+        self._callback = callback
+        self._wait(_TIMER_STEPS_COUNT)
+
+    def cancel(self) -> None:
+        """Stop the timer. Does nothing if it has called back already."""
+        self._handle.cancel()
+
+    def _wait(self, steps_count: int) -> None:
+        loop = asyncio.get_running_loop()
+        if steps_count > 1:
+            self._handle = loop.call_later(self._step_s, self._wait, steps_count - 1)
+        else:
+            self._handle = loop.call_later(self._step_s, self._callback)
+
+
+@contextlib.asynccontextmanager
+async def peer_timeout(seconds: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, with a `PeerTimer`. Raises TimeoutError."""
+    async with asyncio.timeout(None) as timeout:
+        timer = PeerTimer(seconds, lambda: timeout.reschedule(0))
+        try:
+            yield
+        finally:
+            timer.cancel()

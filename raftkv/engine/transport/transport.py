@@ -30,9 +30,10 @@ from raftkv.engine.transport.handshake import (
     Origin,
     PeerRefusal,
     Question,
+    Refused,
 )
 from raftkv.engine.transport.limits import TransportLimits
-from raftkv.engine.transport.link import Link, OutgoingConnection, Refused
+from raftkv.engine.transport.link import Link, OutgoingConnection
 from raftkv.engine.transport.listener import Callbacks, Listener, OnQuestion
 from raftkv.engine.transport.network import Context, MakeProtocol, Network, TcpNetwork
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable
 from msgspec import json
 
 from raftkv.engine.engine import Engine
-from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.status import MemberStatus, NodeStatus, Operation
 from raftkv.raft.types import NOBODY
 from raftkv.server.admin.backup import on_backup
@@ -152,7 +151,7 @@ def on_info(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
     report = InfoReport(probe, session)
     sections = {
         "Membership": _membership(report.status),
-        "Log": _log(report, probe.engine.compactor),
+        "Log": _log(report, probe.engine),
         "Snapshots": _snapshots(report.status),
     }
     texts = [text_of(report, ["raft"]), *(section_text(title, fields) for title, fields in sections.items())]
@@ -174,8 +173,8 @@ def _membership(status: NodeStatus) -> Fields:
         yield f"membership_node{member.node_id}", ",".join(shown)
 
 
-def _log(report: InfoReport, compactor: Compactor) -> Fields:
-    first_index = compactor.first_index
+def _log(report: InfoReport, engine: Engine) -> Fields:
+    first_index = engine.compactor.first_index
     raft = report.status.raft
     process = report.process
     yield "log_first_index", first_index
@@ -185,7 +184,7 @@ def _log(report: InfoReport, compactor: Compactor) -> Fields:
     yield "log_persisted_index", raft.persisted_index
     yield "log_committed_index", raft.commit_index
     yield "log_applied_index", raft.last_applied
-    yield "log_archived_index", compactor.holds.archived_index
+    yield "log_archived_index", engine.compactor.holds.archived_index
     yield "log_bytes", process.log_bytes
     yield "state_durable_index", process.state_durable_index
     yield "state_bytes", process.state_bytes

@@ -17,8 +17,7 @@ from typing import Final, cast
 from aiohttp import web
 
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.transport.sockets import ANONYMOUS_UNREAD_BYTES_MAX, unsent_bytes_of
-from raftkv.engine.transport.timeouts import PeerTimer
+from raftkv.engine.transport.sockets import ANONYMOUS_UNREAD_BYTES_MAX, PeerTimer, unsent_bytes_of
 
 #: Maximum number of open HTTP connections. A process with a low limit of open files allows fewer.
 HTTP_CONNECTIONS_MAX: Final = 128

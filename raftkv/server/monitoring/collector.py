@@ -13,8 +13,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, Final, Generic, TypeVar
 
-from raftkv.engine.transport.handshake import REPORT, Address, decode_struct
-from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.handshake import REPORT, Address, Refused, decode_struct
 from raftkv.raft.types import ProtocolError
 from raftkv.server.monitoring.overview import judge_shard, overview_of, sharded_status, without_table
 from raftkv.server.monitoring.probe import NodeProbe

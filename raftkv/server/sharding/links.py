@@ -17,11 +17,9 @@ from msgspec import DecodeError
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.node import MESSAGE_BYTES_MAX
 from raftkv.engine.storage.threads import Loop
-from raftkv.engine.transport.handshake import Address
-from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.handshake import Address, Refused
 from raftkv.engine.transport.rpc import MessageSplitter, with_length
-from raftkv.engine.transport.sockets import failure_text
-from raftkv.engine.transport.timeouts import peer_timeout
+from raftkv.engine.transport.sockets import failure_text, peer_timeout
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import ProtocolError
 from raftkv.server.sharding.messages import (

@@ -19,7 +19,7 @@ from raftkv.engine.engine import Engine
 from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.threads import Loop
-from raftkv.engine.transport.listener import NO_CALLERS
+from raftkv.engine.transport.handshake import NO_CALLERS
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.core.checks import needs_repair, repair_advice
 from raftkv.server.core.clients.other_shards import WritingTask

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.engine.group.group import Group
-from raftkv.engine.group.writes import NoSpace
+from raftkv.engine.group.pending import NoSpace
 from raftkv.engine.storage.threads import Loop
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.core.resp.replies import NO_SPACE, Reply, try_again, unknown_outcome

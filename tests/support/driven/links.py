@@ -11,8 +11,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.snapshots.backups import BackupError
 from raftkv.engine.status import ClientPorts, TransferStatus
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.transport.handshake import Address, Endpoint
-from raftkv.engine.transport.listener import NO_CALLERS
+from raftkv.engine.transport.handshake import NO_CALLERS, Address, Endpoint
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message

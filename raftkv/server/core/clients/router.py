@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import Final, Protocol
 
 from raftkv.engine.group.batch import memory_of
-from raftkv.engine.group.writes import NoSpace
+from raftkv.engine.group.pending import NoSpace
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.context import ServerContext

@@ -28,7 +28,7 @@ from contextlib import closing
 from typing import Any, Final, TypeVar
 
 from raftkv.engine.group.batch import memory_of
-from raftkv.engine.group.writes import NoSpace
+from raftkv.engine.group.pending import NoSpace
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.core.acl.users import RIGHTS_CHANGED
 from raftkv.server.core.clients import errors

@@ -22,8 +22,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.config.settings import ConfigError, RuntimeSettings
 from raftkv.engine.config.values import Choice, Flag, Integer, Kind, Password, Scope, Size
 from raftkv.server.core.config.memory import SMALLEST_NODE, SmallestNode
 from raftkv.server.core.config.settings import EVICTION_POLICIES, EventClasses, ServerConfig

@@ -7,9 +7,8 @@ from itertools import filterfalse
 from typing import Any, Final, cast
 
 from raftkv.engine.group.batch import SubBatch
-from raftkv.engine.group.forwarding import BatchResult
 from raftkv.engine.group.group import Group
-from raftkv.engine.group.pending import PendingBatch
+from raftkv.engine.group.pending import BatchResult, PendingBatch
 from raftkv.engine.group.state_machine import GroupCallbacks
 from raftkv.server.core.command_table import CommandSpec, LateReply, Sliced
 from raftkv.server.core.config.runtime import ServerSettings

@@ -28,15 +28,16 @@ from random import Random
 from typing import Any, Final
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch, memory_of
-from raftkv.engine.storage.digest import PendingDigest, digest_in_steps
 from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
 from raftkv.engine.storage.row_store import (
     CLUSTER_VERSION_ROW,
     AppliedState,
     LimitExceeded,
+    PendingDigest,
     RowReader,
     RowStore,
     RowStoreFailure,
+    digest_in_steps,
 )
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.types import EntryId

@@ -11,8 +11,7 @@ import logging
 from typing import Any, Final, cast
 
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.group.forwarding import BatchResult
-from raftkv.engine.group.pending import PendingBatch
+from raftkv.engine.group.pending import BatchResult, PendingBatch
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.core.command_table import goes_on_waiting
 from raftkv.server.core.config.runtime import ServerSettings

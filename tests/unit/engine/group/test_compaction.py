@@ -10,8 +10,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.group.log_holds import HOLD_SECONDS, HOLDS_MAX
 from raftkv.engine.storage.row_store import AppliedState

@@ -13,8 +13,8 @@ from raftkv.engine.group.batch import (
     decode_batch,
     encode_batch,
 )
-from raftkv.engine.group.forwarding import BatchResult, ForwardInbox, ForwardOutbox
-from raftkv.engine.group.pending import PendingBatch, WriteQueue
+from raftkv.engine.group.forwarding import ForwardInbox, ForwardOutbox
+from raftkv.engine.group.pending import BatchResult, PendingBatch, WriteQueue
 from raftkv.raft.types import Forward
 from raftkv.server.core.executor.interfaces import Publication
 from tests.unit.engine.group.queues import Sink, add, new_queue

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.group.clock import DeadlineClock
 from raftkv.engine.group.reads import Reads
 from raftkv.raft.types import ReadState

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.clock import Clock, ClockBroken
 from raftkv.engine.group.ticker import TICK_NS
-from raftkv.engine.health.clock_drift import ClockBroken, ClockDriftDetector, Fault
+from raftkv.engine.health.clock_drift import ClockDriftDetector, Fault
 from raftkv.engine.system import kernel_ticks_ns, raw_ns
 from tests.support.clock import MILLISECOND, DrivenClock
 

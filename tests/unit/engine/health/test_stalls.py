@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.health.stalls import DiskStallDetector
 from tests.support.clock import DrivenClock
 

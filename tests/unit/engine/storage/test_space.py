@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.config.runtime import RuntimeSettings
-from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.storage import space as module
 from raftkv.engine.storage.directory import DataDir
 from raftkv.engine.storage.space import DiskPressure, DiskSpace, Room, clear_leftovers, room_of

@@ -7,8 +7,7 @@ import logging
 
 import pytest
 
-from raftkv.engine.transport.handshake import Address, Hello, PeerRefusal, RefusalCode
-from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.handshake import Address, Hello, PeerRefusal, RefusalCode, Refused
 from raftkv.raft.types import Heartbeat
 from tests.unit.engine.transport.conftest import WithNet
 from tests.unit.engine.transport.loopback import HOST, Net, Node, eventually

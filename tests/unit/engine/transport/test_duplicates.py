@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from raftkv.engine.transport.handshake import MOVED
-from raftkv.engine.transport.link import Link, Refused
+from raftkv.engine.transport.handshake import MOVED, Refused
+from raftkv.engine.transport.link import Link
 from raftkv.engine.transport.memory_network import MemoryNetwork
 from raftkv.replica.virtual_time import VirtualLoop
 from tests.unit.engine.transport.loopback import HOST, Net, Node, heartbeat, is_linked

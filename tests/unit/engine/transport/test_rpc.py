@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.transport.frames import ANSWER, PREAMBLE, QUESTION, FrameReader, encode_frame
-from raftkv.engine.transport.handshake import CALL, Question
-from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.handshake import CALL, Question, Refused
 from raftkv.engine.transport.rpc import MessageSplitter, call, with_length
 from raftkv.raft.types import ProtocolError
 from tests.support.certificates import Authority

@@ -25,9 +25,9 @@ from raftkv.engine.transport.handshake import (
     Hello,
     Keyring,
     PeerRefusal,
+    Refused,
     encode_struct,
 )
-from raftkv.engine.transport.link import Refused
 from tests.unit.engine.transport.conftest import WithNet
 from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, Node, eventually, is_linked, listened
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftkv.engine.transport.timeouts import PeerTimer, peer_timeout
+from raftkv.engine.transport.sockets import PeerTimer, peer_timeout
 
 
 def test_a_long_turn_of_the_loop_uses_up_one_step(monkeypatch: pytest.MonkeyPatch) -> None:

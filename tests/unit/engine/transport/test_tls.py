@@ -13,8 +13,7 @@ import pytest
 
 from raftkv.engine.transport.certificates import PeerTls
 from raftkv.engine.transport.frames import PREAMBLE, REFUSAL
-from raftkv.engine.transport.handshake import Address, PeerRefusal
-from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.handshake import Address, PeerRefusal, Refused
 from raftkv.engine.transport.tls import TLS_FIRST_BYTE
 from raftkv.raft.types import Heartbeat
 from tests.support.certificates import Authority

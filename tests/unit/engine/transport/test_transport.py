@@ -10,8 +10,7 @@ import socket
 import pytest
 
 from raftkv.engine.status import ClientPorts
-from raftkv.engine.transport.handshake import Address
-from raftkv.engine.transport.link import Refused
+from raftkv.engine.transport.handshake import Address, Refused
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import (
     COMMAND,

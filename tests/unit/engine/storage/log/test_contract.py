@@ -18,8 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
-from raftkv.engine.storage.log.memory import MemoryLog
-from raftkv.engine.storage.log.pluggable import BufferedLog, LogChange
+from raftkv.engine.storage.log.pluggable import BufferedLog, LogChange, MemoryLog
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.sqlite import SqliteLog
 from raftkv.engine.storage.log.store import LogStore
