@@ -40,7 +40,6 @@ class UnknownClusterVersion(Exception):
             f" {__version__}, which knows versions up to {newest_cluster_version()}"
         )
         self.cluster_version = version
-        self.release = release
 
 
 def release_of(version: int) -> str:

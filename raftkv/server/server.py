@@ -225,8 +225,3 @@ class Server(CoreServer):
         if self.shards.awaits_first_copy:
             return "waiting for the users of shard 1"
         return "" if self._group.is_current else "catching up"
-
-    @property
-    def statistics(self) -> Statistics:
-        """The node's slow log, latency events, command timings and rates."""
-        return self.observer.statistics

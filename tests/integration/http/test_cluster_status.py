@@ -18,7 +18,7 @@ from tests.support.driven.cluster import three_nodes
 
 def test_sample_counts_the_requests_since_the_last_one() -> None:
     cluster = three_nodes()
-    reports, durations = Reporter(cluster[1].server.probe), cluster[1].server.statistics.durations
+    reports, durations = Reporter(cluster[1].server.probe), cluster[1].server.observer.statistics.durations
     for count in (1, 100):
         durations.read.observe(40_000, 6 * count)
         durations.write.observe(4_000_000, 2 * count)
@@ -61,7 +61,7 @@ def test_quantile_beyond_the_last_bound_is_that_bound() -> None:
 
 def test_largest_activity_fits_into_an_answer() -> None:
     cluster = three_nodes()
-    reports, statistics = Reporter(cluster[1].server.probe), cluster[1].server.statistics
+    reports, statistics = Reporter(cluster[1].server.probe), cluster[1].server.observer.statistics
     for _ in range(400):
         statistics.slowlog.note([b"\xff" * 500] * 9, time_s=1 << 31, duration_us=1 << 31)
         reports.on_second()

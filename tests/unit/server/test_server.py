@@ -111,7 +111,7 @@ def test_resetstat_lets_counters_begin_at_nothing() -> None:
     """redis CONFIG RESETSTAT: affects only this node."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1", "GET a", "GET b", "NOSUCH")
-    cluster[1].server.statistics.loop_lag.on_tick(cluster[1].clock.ns + 10**9)
+    cluster[1].server.observer.statistics.loop_lag.on_tick(cluster[1].clock.ns + 10**9)
     assert info(cluster, 1, "stats")["loop_lag_max_usec"] != "0"
     assert cluster[1].ask("CONFIG RESETSTAT") == [b"OK"]
     stats = info(cluster, 1, "stats")
@@ -166,7 +166,7 @@ def test_rates_are_sampled() -> None:
     cluster[1].ask(*["PING"] * 50)
     cluster.run(1000)
     server.on_second()
-    assert server.statistics.rates.per_second.commands_count == 50
+    assert server.observer.statistics.rates.per_second.commands_count == 50
 
 
 def test_config_rewrite_writes_the_file_the_node_was_started_with(tmp_path: Path) -> None:

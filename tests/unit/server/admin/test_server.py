@@ -232,10 +232,12 @@ def test_wait_at_a_follower_is_refused() -> None:
 def test_rates_and_lateness_are_shown() -> None:
     """redis INFO stats. The loop_lag fields are specific to raftkv."""
     node = single_node()
-    node.server.statistics.rates.per_second = Totals(commands_count=900, input_bytes=2048, output_bytes=512)
+    node.server.observer.statistics.rates.per_second = Totals(
+        commands_count=900, input_bytes=2048, output_bytes=512
+    )
     for due_s, late_us in ((0, 7000), (11, 300), (22, 20)):
-        node.server.statistics.loop_lag.due_ns = due_s * 10**9
-        node.server.statistics.loop_lag.on_tick(due_s * 10**9 + late_us * 1000)
+        node.server.observer.statistics.loop_lag.due_ns = due_s * 10**9
+        node.server.observer.statistics.loop_lag.on_tick(due_s * 10**9 + late_us * 1000)
     text = info(node, "stats")
     assert "instantaneous_ops_per_sec:900\r\n" in text
     assert "instantaneous_input_kbps:2.00\r\ninstantaneous_output_kbps:0.50\r\n" in text
@@ -268,7 +270,7 @@ def test_time_of_commands_is_that_of_the_measured_ones() -> None:
     node = single_node()
     node.ask("LPUSH list a")
     node.ask("CONFIG RESETSTAT", *["GET a"] * 37, *["GET list"] * 3, "SET")
-    timing = node.server.statistics.timings[b"get"] = Timing()
+    timing = node.server.observer.statistics.timings[b"get"] = Timing()
     for duration_ns in (1000, 1000, 4000):
         timing.add(duration_ns)
     assert info(node, "commandstats") == (

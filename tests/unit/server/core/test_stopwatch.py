@@ -18,7 +18,10 @@ def slow_node(**settings: int) -> Node:
 
 def slow_commands(node: Node) -> list[str]:
     """Return the commands in the slow log, oldest first."""
-    return [b" ".join(entry.args).decode() for entry in reversed(node.server.statistics.slowlog.newest(-1))]
+    return [
+        b" ".join(entry.args).decode()
+        for entry in reversed(node.server.observer.statistics.slowlog.newest(-1))
+    ]
 
 
 @pytest.mark.parametrize(
@@ -39,7 +42,7 @@ def test_a_slow_command_is_logged_once_with_the_default_settings(command: str) -
     for count in (1, 2):  # a read-only script goes through the log only the first time
         node.ask(command)
         assert slow_commands(node) == [command] * count
-    assert node.server.statistics.slowlog.newest(1)[0].duration_us == 20_000
+    assert node.server.observer.statistics.slowlog.newest(1)[0].duration_us == 20_000
 
 
 def test_the_commands_of_a_transaction_are_logged_instead_of_exec() -> None:
@@ -100,7 +103,7 @@ def test_the_histograms_sample_one_tick_in_a_hundred() -> None:
         node.server.on_tick()
         client.ask("GET a")
         client.ask("LRANGE list 0 1")
-    timings = node.server.statistics.timings
+    timings = node.server.observer.statistics.timings
     assert (timings[b"get"].count, timings[b"lrange"].count) == (1, 1)
     assert timings[b"get"].total_ns == 20 * MILLISECOND
 
@@ -116,15 +119,15 @@ def test_the_pauses_of_a_long_read_are_not_counted() -> None:
     for _ in sliced.steps():
         clock.advance(1000)
     assert len(sliced.result) == 800
-    assert node.server.statistics.timings[b"keys"].total_ns == 5 * MILLISECOND
-    (entry,) = node.server.statistics.slowlog.newest(1)
+    assert node.server.observer.statistics.timings[b"keys"].total_ns == 5 * MILLISECOND
+    (entry,) = node.server.observer.statistics.slowlog.newest(1)
     assert (entry.args, entry.duration_us) == (args, 5000)
 
 
 def test_the_client_of_a_local_command_is_named() -> None:
     node = slow_node()
     node.ask("CLIENT SETNAME me", "client ID")
-    (entry,) = node.server.statistics.slowlog.newest(1)
+    (entry,) = node.server.observer.statistics.slowlog.newest(1)
     assert (entry.args, entry.address, entry.client_name) == ([b"client", b"ID"], "127.0.0.1:50001", b"me")
 
 
@@ -153,7 +156,7 @@ def test_requests_to_the_sentinel_port_stay_out_of_the_slow_log() -> None:
 def test_slow_commands_are_latency_events() -> None:
     """redis LATENCY: command, and fast-command for commands with that flag."""
     node = slow_node(slowlog_slower_than_us=-1, latency_threshold_ms=20)
-    events = node.server.statistics.latency.events
+    events = node.server.observer.statistics.latency.events
     node.ask("MSET a 1")
     assert list(events) == ["command"]
     node.ask("GET a")

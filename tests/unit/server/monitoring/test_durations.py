@@ -21,7 +21,7 @@ def test_a_bucket_includes_its_bound() -> None:
 
 def test_each_write_of_a_batch_counts_with_the_time_until_its_reply() -> None:
     cluster = three_nodes()
-    durations, client = cluster[1].server.statistics.durations, cluster[1].connect()
+    durations, client = cluster[1].server.observer.statistics.durations, cluster[1].connect()
     fsyncs_count = durations.fsync.cumulated()[-1]
     cluster[2].disk.is_slow = cluster[3].disk.is_slow = True
     assert client.ask("SET a 1", "SET b 2", "INCR c") == []
@@ -42,7 +42,10 @@ def test_a_forwarded_write_counts_only_on_the_node_of_its_client() -> None:
     cluster.run(20)
     cluster.heal()
     assert len(client.ask()) == 2
-    leader, follower = cluster[1].server.statistics.durations, cluster[2].server.statistics.durations
+    leader, follower = (
+        cluster[1].server.observer.statistics.durations,
+        cluster[2].server.observer.statistics.durations,
+    )
     assert [count_and_ms(each) for each in (follower.forwarded, follower.write)] == [(2, 40), (0, 0)]
     assert [count_and_ms(each) for each in (leader.forwarded, leader.write)] == [(0, 0), (0, 0)]
     assert (leader.commit.cumulated()[-1], follower.commit.cumulated()[-1]) == (1, 0)
@@ -56,7 +59,7 @@ def test_a_read_at_a_follower_includes_the_wait_for_the_leader() -> None:
     cluster.run(20)
     cluster.heal()
     assert client.ask() == [None, None]
-    assert count_and_ms(cluster[2].server.statistics.durations.read) == (2, 40)
+    assert count_and_ms(cluster[2].server.observer.statistics.durations.read) == (2, 40)
 
 
 def test_each_read_counts_once_also_if_its_run_is_cut() -> None:
@@ -65,4 +68,4 @@ def test_each_read_counts_once_also_if_its_run_is_cut() -> None:
     client.ask([b"SET", b"long", bytes(200_000)])
     client.ask("GET short", "STRLEN long")
     assert len(client.ask(*["GET long"] * 5, "EXISTS long", "GET short")) == 7
-    assert node.server.statistics.durations.read.cumulated()[-1] == 9
+    assert node.server.observer.statistics.durations.read.cumulated()[-1] == 9

@@ -23,7 +23,7 @@ def noted(*occurrences: tuple[str, int, int]) -> Node:
     node = single_node(latency_threshold_ms=10)
     assert node.clock.wall_ms() // 1000 == NOW_S
     for name, latency_ms, ago_s in occurrences:
-        node.server.statistics.latency.note(name, latency_ms, time_s=NOW_S - ago_s)
+        node.server.observer.statistics.latency.note(name, latency_ms, time_s=NOW_S - ago_s)
     return node
 
 
@@ -37,10 +37,10 @@ def text(node: Node, *words: str) -> str:
 def test_only_what_reaches_the_threshold_is_noted() -> None:
     """redis latency-monitor-threshold: 0 turns monitoring off."""
     node = noted(("fsync", 9, 5), ("command", 10, 5))
-    assert list(node.server.statistics.latency.events) == ["command"]
-    node.server.statistics.latency.threshold_ms = 0
-    node.server.statistics.latency.note("fsync", 1000, time_s=NOW_S)
-    assert list(node.server.statistics.latency.events) == ["command"]
+    assert list(node.server.observer.statistics.latency.events) == ["command"]
+    node.server.observer.statistics.latency.threshold_ms = 0
+    node.server.observer.statistics.latency.note("fsync", 1000, time_s=NOW_S)
+    assert list(node.server.observer.statistics.latency.events) == ["command"]
 
 
 def test_latest_and_history() -> None:
@@ -54,7 +54,7 @@ def test_latest_and_history() -> None:
 def test_samples_are_bounded_and_the_maximum_outlives_them() -> None:
     """redis LATENCY_TS_LEN."""
     node = noted(("fsync", 999, 1000), *[("fsync", 10, ago_s) for ago_s in range(SAMPLES_MAX, 0, -1)])
-    event = node.server.statistics.latency.events["fsync"]
+    event = node.server.observer.statistics.latency.events["fsync"]
     assert len(event.samples) == SAMPLES_MAX
     assert event.samples[0].latency_ms == 10
     assert event.max_ms == 999
@@ -102,7 +102,7 @@ def test_the_doctor_says_what_was_seen_and_what_to_do() -> None:
     assert "- fsync: The log is synced to disk" in report
     assert "No event on this node took 10 ms" in text(noted(), "DOCTOR")
     off = single_node()
-    off.server.statistics.latency.threshold_ms = 0
+    off.server.observer.statistics.latency.threshold_ms = 0
     assert "CONFIG SET latency-monitor-threshold" in text(off, "DOCTOR")
 
 
@@ -110,7 +110,7 @@ def test_histogram_cumulates_what_was_measured() -> None:
     """redis LATENCY HISTOGRAM: of all or the named commands, and of all subcommands of a container."""
     node = single_node()
     for name, durations_us in ((b"get", (0.5, 1.5, 1.6, 40.0)), (b"client|id", (3.0,)), (b"set", ())):
-        timing = node.server.statistics.timings[name] = Timing()
+        timing = node.server.observer.statistics.timings[name] = Timing()
         for duration_us in durations_us:
             timing.add(int(duration_us * 1000))
     get = {b"calls": 4, b"histogram_usec": {1: 1, 2: 3, 65: 4}}
@@ -124,7 +124,7 @@ def test_histogram_cumulates_what_was_measured() -> None:
 
 def test_histogram_cumulates_each_command_once(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
-    timing = node.server.statistics.timings[b"client|id"]
+    timing = node.server.observer.statistics.timings[b"client|id"]
     timing.add(1000)
     cumulated: list[Timing] = []
 

@@ -18,7 +18,7 @@ def slow_node(count: int) -> Node:
     """Return a node with this number of slow commands."""
     node = single_node()
     for number in range(count):
-        node.server.statistics.slowlog.note(
+        node.server.observer.statistics.slowlog.note(
             [b"KEYS", b"%d*" % number],
             time_s=1000 + number,
             duration_us=20_000,
@@ -50,7 +50,7 @@ def test_reset_forgets_all_but_the_numbers_go_on() -> None:
     assert ask(session, "SLOWLOG", "LEN") == 3
     assert ask(session, "SLOWLOG", "RESET") is OK
     assert ask(session, "SLOWLOG", "LEN") == 0
-    node.server.statistics.slowlog.note([b"GET"], time_s=1, duration_us=1)
+    node.server.observer.statistics.slowlog.note([b"GET"], time_s=1, duration_us=1)
     assert ask(session, "SLOWLOG", "GET") == [[3, 1, 1, [b"GET"], b"", b""]]
 
 
@@ -74,9 +74,9 @@ def test_mistakes_are_refused_in_rediss_words(line: str, error: Error) -> None:
 def test_long_requests_are_cut() -> None:
     """redis slowlogCreateEntry: 32 arguments of 128 bytes."""
     node = single_node()
-    node.server.statistics.slowlog.note([b"a"] * 32, time_s=0, duration_us=0)
-    node.server.statistics.slowlog.note([b"a"] * 40, time_s=0, duration_us=0)
-    node.server.statistics.slowlog.note([b"x" * 128, b"y" * 130], time_s=0, duration_us=0)
+    node.server.observer.statistics.slowlog.note([b"a"] * 32, time_s=0, duration_us=0)
+    node.server.observer.statistics.slowlog.note([b"a"] * 40, time_s=0, duration_us=0)
+    node.server.observer.statistics.slowlog.note([b"x" * 128, b"y" * 130], time_s=0, duration_us=0)
     entries = ask(open_session(node), "SLOWLOG", "GET")
     assert isinstance(entries, list)
     assert [entry[3] for entry in entries] == [
@@ -88,7 +88,7 @@ def test_long_requests_are_cut() -> None:
 
 def test_the_oldest_make_room() -> None:
     """redis slowlog-max-len, which can change at run time."""
-    slowlog = slow_node(128 + 2).server.statistics.slowlog
+    slowlog = slow_node(128 + 2).server.observer.statistics.slowlog
     assert [entry.number for entry in slowlog.newest(-1)] == list(range(129, 1, -1))
     slowlog.resize(2)
     assert [entry.number for entry in slowlog.newest(-1)] == [129, 128]

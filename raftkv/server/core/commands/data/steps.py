@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raftkv.server.core.command_table import (
     BulkHandler,
@@ -46,7 +46,6 @@ from raftkv.server.core.resp.replies import (
 Steps = Generator[None, None, Reply]
 #: A read that needs only a few pages is a plain function. A generator needs `stepwise`.
 ReadHandler = Callable[[Keyspace, list[bytes]], Reply | Sliced]
-_Result = TypeVar("_Result")
 
 #: In units of `Keyspace.work`: the budget of one step, and the cost that is counted for each yield.
 WORK_PER_STEP = 512 << 10  # not Final, so that tests can lower it in the compiled build too

@@ -124,7 +124,7 @@ def test_each_command_of_a_repeated_pipeline_is_measured() -> None:
     for _ in range(2):
         node.clock.ns += 1000
         client.ask("INCR a", "EXPIRE a 10")
-    timings = node.server.statistics.timings
+    timings = node.server.observer.statistics.timings
     assert (timings[b"incr"].count, timings[b"expire"].count) == (2, 2)
 
 
