@@ -178,7 +178,7 @@ class Engine:
         self.skew = ClockSkewDetector(group)
         self.lost_state = LostStateDetector(group, disks.data_dir)
         self.corruption_check = CorruptionCheck(
-            group=group, address_book=self.address_book, disks=disks, links=links
+            node_id=config.node_id, group=group, peer_addresses=book.peer_addresses, disks=disks, links=links
         )
         self._scrubber = Scrubber(disks, clock, loop)
         self._quorum_loss = QuorumLossDetector(group, config)

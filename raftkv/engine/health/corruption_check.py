@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Set
+from collections.abc import Callable, Set
 from functools import partial
 from typing import Final
 
@@ -24,10 +24,9 @@ import msgspec
 
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
-from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.storage.row_store import PendingDigest
 from raftkv.engine.storage.space import Disks
-from raftkv.engine.transport.handshake import DIGEST, decode_struct
+from raftkv.engine.transport.handshake import DIGEST, Address, decode_struct
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import EMPTY, ProtocolError
 
@@ -57,13 +56,15 @@ class CorruptionCheck:
     def __init__(
         self,
         *,
+        node_id: int,
         group: Group,
-        address_book: AddressBook,
+        peer_addresses: Callable[[frozenset[int]], dict[int, Address]],
         disks: Disks,
         links: Transport,
     ) -> None:
+        self._node_id = node_id
         self._group = group
-        self._address_book = address_book
+        self._peer_addresses = peer_addresses
         self._disks = disks
         self._links = links
         links.answer_questions(DIGEST, self.on_question)
@@ -139,7 +140,7 @@ class CorruptionCheck:
         except StopIteration as end:
             self._work = None
             self._newest = Digest(end.value, work.index)
-            self._found = {self._address_book.node_id: self._newest.digest}
+            self._found = {self._node_id: self._newest.digest}
             self._idle_next_ns = now_ns + _IDLE_PAUSE_FACTOR * (now_ns - self._began_ns)
             # Other nodes may take longer than this one.
             self._give_up_ns = now_ns + max(_PAUSE_NS, 2 * (now_ns - self._began_ns))
@@ -152,7 +153,7 @@ class CorruptionCheck:
         index = self._newest.index
         if index > self._compared_index:
             members = self._group.core.membership.member_ids
-            addresses = self._address_book.peer_addresses(members)
+            addresses = self._peer_addresses(members)
             missing = members & addresses.keys() - self._found.keys()
             if not missing or now_ns >= self._give_up_ns:
                 self._compare()
@@ -216,9 +217,9 @@ class CorruptionCheck:
 
     def _report_wrong(self, node_ids: frozenset[int]) -> None:
         """Tell these nodes that their digest is wrong. The next comparison repeats a lost message."""
-        if self._address_book.node_id in node_ids:
+        if self._node_id in node_ids:
             self._wrong_index = self._newest.index
-        for node_id, address in self._address_book.peer_addresses(node_ids).items():
+        for node_id, address in self._peer_addresses(node_ids).items():
             if node_id in node_ids:
                 wrong = msgspec.msgpack.encode(Digest(self._found[node_id], self._newest.index))
                 self._links.send_question(address, DIGEST, wrong, lambda _answer: None)
