@@ -193,7 +193,7 @@ class FaultInjector:
             "the nodes have forgotten earlier faults",
         )
         await asyncio.sleep(3)
-        kind = self._random.choice(("slow sync", "hanging sync", "starvation"))
+        kind = self._random.choice((*["slow sync", "hanging sync"] * 2, "starvation"))
         leader = await world.leader(self._group)
         term = leader.engine.group.core.current_term
         began = world.now

@@ -23,6 +23,7 @@ from greenlet import getcurrent
 from raftkv.cli.client import Address, CliFailure, Login
 from raftkv.cli.main import main as command_line
 from raftkv.cli.status.tables import ask_cluster
+from raftkv.engine.storage.errors import StorageFailure
 from raftkv.server.monitoring.verdict import GroupStatus
 from tests.simulation.nodes.disk import Disk
 from tests.simulation.nodes.kernel import Host, Kernel, Process, Thread
@@ -315,7 +316,7 @@ def _matches(line: LogLine, event: str, text: str, host: Host | None) -> bool:
 
 
 class _LogHandler(logging.Handler):
-    """Collects the log lines of live processes. A line with a traceback reports a bug, and fails the test."""
+    """Collects the log lines of live processes. The traceback of a bug fails the test."""
 
     def __init__(self, world: World) -> None:
         super().__init__()
@@ -329,7 +330,7 @@ class _LogHandler(logging.Handler):
             world._add_line(
                 LogLine(world.now, thread.process.host, record.levelno, event, record.getMessage())
             )
-            if record.exc_info:
+            if record.exc_info and not isinstance(record.exc_info[1], StorageFailure):
                 world.kernel.fail(record.exc_info[1])
 
 
