@@ -196,7 +196,7 @@ async def start_node(
             settings,
             parts,
             backups=Backups(node_id, disks=parts.disks, clock=parts.clock, worker=parts.snapshots.outgoing),
-            shard_links=PeerLinks(parts.links, parts.loop),
+            shard_links=PeerLinks(parts, settings.config.member),
             request_stop=lambda: None,
         )
         return server.engine

@@ -175,7 +175,7 @@ class RunningNode:
         backups = Backups(
             node_id, disks=resources.disks, clock=resources.clock, worker=resources.snapshots.outgoing
         )
-        shard_links = PeerLinks(resources.links, resources.loop)
+        shard_links = PeerLinks(resources, settings.config.member)
         self._stack.push_async_callback(shard_links.close)
         self._server = Server(
             settings,

@@ -8,25 +8,26 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from functools import partial
 from typing import cast
 
 from msgspec import DecodeError
 
-from raftkv.engine.config.addresses import join_address
+from raftkv.engine.config.addresses import Member, join_address
+from raftkv.engine.engine import Resources
 from raftkv.engine.node import MESSAGE_BYTES_MAX
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.handshake import Address, Refused
 from raftkv.engine.transport.rpc import MessageSplitter, with_length
 from raftkv.engine.transport.sockets import failure_text, peer_timeout
-from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import ProtocolError
 from raftkv.server.sharding.messages import (
     Answer,
     OnAnswer,
+    OnRequest,
     Request,
     RequestFailed,
+    Sender,
     decode_answer,
     decode_request,
     encode,
@@ -46,7 +47,7 @@ class _Connection(asyncio.Protocol, ABC):
     def connection_lost(self, _exc: Exception | None) -> None:
         self.transport = None
 
-    def send(self, message: Request | Answer) -> None:
+    def send(self, message: tuple[Sender, Request] | Answer) -> None:
         if self.transport is not None and not self.transport.is_closing():
             self.transport.write(with_length(encode(message)))
 
@@ -68,9 +69,9 @@ class _Outgoing(_Connection):
         self.address = address
         self._answer: asyncio.Future[Answer] | None = None
 
-    def ask(self, request: Request) -> asyncio.Future[Answer]:
+    def ask(self, sender: Sender, request: Request) -> asyncio.Future[Answer]:
         self._answer = asyncio.get_running_loop().create_future()
-        self.send(request)
+        self.send((sender, request))
         return self._answer
 
     def on_message(self, body: bytes) -> None:
@@ -89,7 +90,7 @@ class _Outgoing(_Connection):
 
 
 class _Incoming(_Connection):
-    def __init__(self, on_request: Callable[[Request, OnAnswer], None], loop: Loop) -> None:
+    def __init__(self, on_request: OnRequest, loop: Loop) -> None:
         super().__init__()
         self._on_request = on_request
         self._loop = loop
@@ -100,11 +101,11 @@ class _Incoming(_Connection):
         if self._owes_answer or is_unread:
             raise ProtocolError("another shard has sent a request before it had the last answer")
         try:
-            request = decode_request(body)
+            sender, request = decode_request(body)
         except DecodeError as error:
             raise ProtocolError(f"invalid request of another shard: {error}") from None
         self._owes_answer = True
-        self._loop.call_soon(partial(self._on_request, request, self._answer))
+        self._loop.call_soon(partial(self._on_request, sender, request, self._answer))
 
     def _answer(self, answer: Answer) -> None:
         self._owes_answer = False
@@ -114,14 +115,16 @@ class _Incoming(_Connection):
 class PeerLinks:
     """Carries requests to and from other shards over the peer port. `Links` documents the methods."""
 
-    def __init__(self, transport: Transport, loop: Loop) -> None:
-        self._transport = transport
-        self._loop = loop
+    def __init__(self, resources: Resources, own: Member) -> None:
+        assert resources.identity.cluster_id is not None, "the cluster is not formed yet"
+        self._sender = resources.identity.cluster_id, (own.peer_host, own.peer_port)
+        self._transport = resources.links
+        self._loop = resources.loop
         #: The open connections without a pending request, by link name.
         self._idle: dict[str, _Outgoing] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def serve(self, on_request: Callable[[Request, OnAnswer], None]) -> None:
+    def serve(self, on_request: OnRequest) -> None:
         self._transport.accept_callers(lambda: _Incoming(on_request, self._loop))
 
     def ask(
@@ -145,7 +148,7 @@ class PeerLinks:
                 if link.transport is None:
                     link = _Outgoing(address)
                     await self._transport.call(address, link)
-                answer = await link.ask(request)
+                answer = await link.ask(self._sender, request)
             self._idle[name] = link
         except (OSError, Refused, ProtocolError) as failure:
             answer = RequestFailed(f"{join_address(*address)}: {failure_text(failure)}")

@@ -147,10 +147,13 @@ class RequestFailed(Struct, array_like=True, tag=True):
 Request = Published | AskReport | AskRegistration | Change | AskCopy | Transfer
 Answer = Accepted | Reports | Registered | ChangeOutcome | SharedCopy | Taken | RequestRefused | RequestFailed
 OnAnswer = Callable[[Answer], None]
+#: Precedes each request: the id of the sender's Raft group, and the sender's peer address.
+Sender = tuple[bytes, Address]
+OnRequest = Callable[[Sender, Request, OnAnswer], None]
 
 encode: Final = msgpack.Encoder().encode
 #: Raises DecodeError.
-decode_request: Final[Callable[[bytes], Request]] = msgpack.Decoder(Request).decode
+decode_request: Final = msgpack.Decoder(tuple[Sender, Request]).decode
 _decode_answer: Final[Callable[[bytes], Answer]] = msgpack.Decoder(Answer).decode
 
 
@@ -164,10 +167,10 @@ def decode_answer(data: bytes) -> Answer:
 class Links(Protocol):
     """A node's connections to other shards. Callbacks run in a later turn of the event loop."""
 
-    def serve(self, on_request: Callable[[Request, OnAnswer], None]) -> None:
+    def serve(self, on_request: OnRequest) -> None:
         """Begin to accept requests from other shards.
 
-        `on_request` gets each request and a callback, which it must call exactly once with the answer.
+        `on_request` must call its callback exactly once, with the answer.
         """
 
     def ask(

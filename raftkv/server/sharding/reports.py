@@ -26,11 +26,20 @@ from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.sharding.examiner import Examiner
-from raftkv.server.sharding.messages import Answer, AskReport, Links, OnAnswer, Reports, RequestFailed, Stamp
+from raftkv.server.sharding.messages import (
+    Answer,
+    AskReport,
+    Links,
+    OnAnswer,
+    Reports,
+    RequestFailed,
+    Sender,
+    Stamp,
+)
 from raftkv.server.sharding.state.map import ShardReport, SlotMap
 from raftkv.server.sharding.state.proofs import as_witness
 from raftkv.server.sharding.state.storage import StoredShard
-from raftkv.server.sharding.state.table import SlotTable
+from raftkv.server.sharding.state.table import SlotTable, group_id_of
 
 log = logging.getLogger(__name__)
 
@@ -108,6 +117,23 @@ class ReportExchange:
         None if the last poll has failed, or found the shard without a leader.
         """
         return self._subscriptions.get(number, _Subscription()).address
+
+    def is_clone(self, sender: Sender) -> bool:
+        """True if `sender` has the id of a shard that answers, but that shard has no member at its address.
+
+        A shard whose nodes have all moved looks the same, until its old addresses have been silent for some
+        seconds. So does a new member, until its shard's next report.
+        """
+        group_id, address = sender
+        for shard in self._map.shard_list.shards:
+            if group_id_of(shard.cluster_id) == group_id and shard.number != self._map.own_number:
+                nodes = list(shard.nodes)
+                if report := self._map.reports.get(shard.number):
+                    nodes += [each.node for each in report.members]
+                if all((node.peer_host, node.peer_port) != address for node in nodes):
+                    subscription = self._subscriptions.get(shard.number, _Subscription())
+                    return subscription.absences_count < _LOGGED_FAILURES
+        return False
 
     def advance(self) -> None:
         """Exchange status reports with the other shards, by long polling in both directions.

@@ -42,6 +42,7 @@ from raftkv.server.sharding.messages import (
     Request,
     RequestFailed,
     RequestRefused,
+    Sender,
     Transfer,
 )
 from raftkv.server.sharding.mover import Mover
@@ -65,6 +66,10 @@ log = logging.getLogger(__name__)
 _LISTING_NS: Final = 250_000_000
 _REGISTER_MS: Final = 5000
 _LOG_INTERVAL_MS: Final = 10_000
+_CLONE: Final = (
+    "it knows this node's shard at other addresses; if the shard has moved, stop its old nodes. A cloned"
+    " cluster needs its own first_shard and cluster secret"
+)
 _NUMBER_IS_TAKEN: Final = (
     "these nodes serve nothing, because another group is listed with this number; choose a new number, or run"
     " `raftkv shard repair` if they replace that group"
@@ -301,10 +306,12 @@ class Shards:
         if self._group.is_serving and self._group.clock.now_ns() >= self._listing_ns:
             self._keep_listed()
 
-    def _on_request(self, request: Request, answer: OnAnswer) -> None:
+    def _on_request(self, sender: Sender, request: Request, answer: OnAnswer) -> None:
         match request:
             case _ if self.is_restored:
                 answer(RequestFailed(f"it {repair_advice(self.repair_reason)}"))
+            case _ if self._reports.is_clone(sender):
+                answer(RequestFailed(_CLONE))
             case AskReport():
                 self._reports.on_request(request, answer)
             case Published():

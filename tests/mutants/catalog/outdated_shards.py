@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from raftkv.server.sharding.reports import ReportExchange
 from raftkv.server.sharding.state import handover, proofs, repair
-from tests.mutants.mutant import Mutant, Patch, edited, replaced, wrapped
+from tests.mutants.mutant import Mutant, Patch, edited, replaced, returning, wrapped
 
 _TESTS = "unit/server/sharding/test_proofs.py"
 
@@ -17,6 +17,12 @@ def _mutant(name: str, patch: Patch, test: str) -> Mutant:
 
 
 MUTANTS = (
+    Mutant(
+        "cloned_shard_is_accepted",
+        returning(ReportExchange, "is_clone", False),
+        killed_by="simulation/nodes/test_shards.py::test_cloned_shards_leave_their_running_originals_alone",
+        failure="AssertionError: a clone has changed the original",
+    ),
     _mutant(
         "stopped_shard_keeps_its_id",
         wrapped(

@@ -306,3 +306,22 @@ async def test_status_says_that_a_new_shard_is_not_listed(world: World) -> None:
     assert (await status(world, node, code=3)).splitlines()[0] == (
         "does not serve: shard 2 is not in the list of shards; read its leader's log"
     )
+
+
+@scenario
+async def test_cloned_shards_leave_their_running_originals_alone(world: World) -> None:
+    (a,), (b,) = await world.form_shards("a", "b")
+    await asyncio.sleep(2)
+    listed = a.server.shards.map.shard_list
+    x = world.clone(a, "x", members="x")
+    y = world.clone(b, "y", members="y", first_shard=x.address)
+    x.start()
+    y.start()
+    await asyncio.sleep(10)
+    reply = await y.call("ACL", "SETUSER", "staging")
+    assert await a.call("ACL", "USERS") == [b"default"], "a clone has changed the original"
+    assert reply == b"OK"
+    await world.cli("shard", "rebalance", node=x)
+    for original in (a, b):
+        assert original.server.shards.map.shard_list == listed
+        assert original.server.shards.map.slots_by_owner().keys() == {1}

@@ -18,8 +18,10 @@ from raftkv.raft.types import EntryId, Message
 from raftkv.server.sharding.messages import (
     Answer,
     OnAnswer,
+    OnRequest,
     Request,
     RequestFailed,
+    Sender,
     Transfer,
     decode_answer,
     decode_request,
@@ -134,13 +136,17 @@ class ShardLinks:
         self._asked: dict[str, _Asked] = {}
         #: The links that were used, and not dropped.
         self.open_names: set[str] = set()
-        self.on_request: Callable[[Request, OnAnswer], None] | None = None
+        self.on_request: OnRequest | None = None
         #: True while nothing arrives at this node, and nothing leaves it.
         self.is_cut = False
         #: Requests for which this returns True wait until their timeout.
         self.holds: Callable[[Request], bool] = lambda _request: False
 
-    def serve(self, on_request: Callable[[Request, OnAnswer], None]) -> None:
+    @property
+    def sender(self) -> Sender:
+        return self._node.engine.admission.cluster_id, self._node.peer_address
+
+    def serve(self, on_request: OnRequest) -> None:
         self.on_request = on_request
 
     def ask(
@@ -149,7 +155,7 @@ class ShardLinks:
         assert name not in self._asked, f"the link {name} waits for an answer"
         self.open_names.add(name)
         deadline_ns = self._node.clock.ns + timeout_ms * 1_000_000
-        self._asked[name] = _Asked(address, encode_message(request), deadline_ns, on_answer)
+        self._asked[name] = _Asked(address, encode_message((self.sender, request)), deadline_ns, on_answer)
 
     def drop(self, name: str) -> None:
         assert name not in self._asked, f"the link {name} waits for an answer"
@@ -157,7 +163,7 @@ class ShardLinks:
 
     def held_piece(self) -> Transfer:
         """Return the piece that waits for its answer."""
-        request = decode_request(self._asked["move"].data)
+        _, request = decode_request(self._asked["move"].data)
         assert isinstance(request, Transfer)
         return request
 
@@ -169,7 +175,7 @@ class ShardLinks:
         """Carry this node's requests and their answers. Return True if there were any."""
         has_carried = False
         for name, asked in list(self._asked.items()):
-            if not asked.is_sent and self.is_up and not self.holds(request := decode_request(asked.data)):
+            if not asked.is_sent and self.is_up and not self.holds(request := decode_request(asked.data)[1]):
                 asked.is_sent = has_carried = True
                 self._send(asked, request)
             if asked.answer is None and self._node.clock.ns > asked.deadline_ns:
@@ -194,7 +200,7 @@ class ShardLinks:
             if self.is_up and other.shard_links.is_up:
                 asked.answer = decode_answer(encode_message(answer))
 
-        other.loop.call_soon(partial(other.shard_links.on_request, request, on_answer))
+        other.loop.call_soon(partial(other.shard_links.on_request, self.sender, request, on_answer))
 
 
 class Directory:

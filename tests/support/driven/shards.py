@@ -170,7 +170,7 @@ class Shards:
         for transfer in transfers:
             on_request = self.leader(transfer.piece.move.target).shard_links.on_request
             assert on_request is not None
-            on_request(transfer, lambda _answer: None)
+            on_request(self[transfer.piece.move.source][1].shard_links.sender, transfer, lambda _answer: None)
         self.settle()
 
     def owns(self, number: int, tag: str) -> bool:

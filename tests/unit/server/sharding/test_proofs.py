@@ -247,7 +247,8 @@ def test_a_lagging_follower_stops_nothing() -> None:
     shards.move("t", 1, 2)
     follower.is_stopped = False
     assert follower.shard_links.on_request is not None
-    follower.shard_links.on_request(AskReport(None, witness=shards.table(2)), lambda _answer: None)
+    sender = shards.leader(2).shard_links.sender
+    follower.shard_links.on_request(sender, AskReport(None, witness=shards.table(2)), lambda _answer: None)
     shards.run(500)
     assert stops(shards) == [None, None]
 
