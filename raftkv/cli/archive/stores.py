@@ -5,7 +5,6 @@ Directories don't go through obstore, whose `LocalStore` syncs nothing and follo
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import secrets
@@ -23,7 +22,7 @@ from raftkv.cli.archive.errors import (
     ObjectMissing,
     StoreUnavailable,
 )
-from raftkv.engine.offline.owner import as_owner, checked_path
+from raftkv.engine.offline.owner import as_owner, list_as_caller, open_as_caller
 from raftkv.engine.storage.files import make_directory, sync_directory
 
 INSTALL_ADVICE: Final = "install it with `pip install 'raftkv[backup]'`"
@@ -112,8 +111,7 @@ class Directory:
     def get(self, name: str, bytes_max: int) -> bytes:
         with self._failures(f"reading {name}"):
             try:
-                with checked_path(self._path / name) as path:
-                    file = path.open("rb")
+                file = open_as_caller(self._path / name)
             except FileNotFoundError:
                 raise ObjectMissing(f"{self.url}/{name}") from None
             with file:
@@ -148,9 +146,7 @@ class Directory:
 
     def _list(self, folder: str) -> Iterator[tuple[str, bool]]:
         with self._failures("listing"), suppress(FileNotFoundError):
-            with checked_path(self._path / folder) as path, os.scandir(path) as entries:
-                found = {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
-            yield from found.items()
+            yield from list_as_caller(self._path / folder)
 
     @contextmanager
     def _failures(self, action: str) -> Iterator[None]:
@@ -158,10 +154,7 @@ class Directory:
             yield
         except OSError as error:
             kind = AccessDenied if isinstance(error, PermissionError) else StoreUnavailable
-            message = f"{self.url}: {action} failed: {error.strerror or error}"
-            if error.errno == errno.EACCES and os.geteuid() != os.getuid():
-                message += f"; root works as user {os.geteuid()} here, so give that user access"
-            raise kind(message) from error
+            raise kind(f"{self.url}: {action} failed: {error.strerror or error}") from error
 
 
 class Bucket:

@@ -5,12 +5,13 @@ would be unreadable for the node. Worse, that user can replace any name by a sym
 with LOCK pointing to /etc/shadow, root would truncate that file. A `chown` afterwards cures only the first
 fault. So the process takes the user's identity for the work, and the kernel refuses what the user may not do.
 
-Root follows only its own links, both to find the owner and to read a local archive. For any caller but root,
-this module changes nothing.
+Root's rights are used only to find the owner and to open a backup, which that user may be unable to read.
+Both follow only root's own links. For any caller but root, this module changes nothing.
 """
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import importlib
 import os
@@ -19,7 +20,7 @@ import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.files import make_directory
@@ -87,18 +88,39 @@ def as_owner_of_data(path: Path, *, create: bool = False) -> Iterator[None]:
         yield
 
 
-@contextmanager
-def checked_path(path: Path) -> Iterator[Path]:
-    """Yield the path by which to read `path`. For root, it can't be swapped after its links were checked.
+def open_as_caller(path: Path) -> IO[bytes]:
+    """Open a file for reading with the rights of the user who started this process, also within `as_owner`.
 
     Raises OSError; for root, PermissionError if the path has another user's symbolic link.
+    """
+    with _as_caller(path) as checked:
+        return open(checked, "rb")
+
+
+def list_as_caller(path: Path) -> Iterator[tuple[str, bool]]:
+    """Yield each name in a directory, and whether it is a directory. See `open_as_caller` for the rights."""
+    with _as_caller(path) as checked, os.scandir(checked) as entries:
+        found = {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
+    yield from found.items()
+
+
+@contextmanager
+def _as_caller(path: Path) -> Iterator[Path]:
+    """Give this thread root's rights for files back, and yield a name for `path` that can't be swapped.
+
+    `os.seteuid` would change all threads, while those of RocksDB may be making files in the user's directory.
     """
     if os.getuid() != 0:
         yield path
         return
     check_root_is_supported()
-    with _resolved(path) as steps:
-        yield Path(f"/proc/self/fd/{steps[-1][1]}")
+    set_user_for_files = ctypes.CDLL(None).setfsuid
+    set_user_for_files(0)
+    try:
+        with _resolved(path) as steps:
+            yield Path(f"/proc/self/fd/{steps[-1][1]}")
+    finally:
+        set_user_for_files(os.geteuid())
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -13,6 +14,7 @@ from raftkv.cli.archive.archive import Archive
 from raftkv.cli.archive.errors import AccessDenied, StoreUnavailable
 from raftkv.cli.archive.pruning import Pruned
 from raftkv.cli.archive.stores import Bucket
+from raftkv.engine.offline.owner import as_owner
 from tests.support.ports import free_ports
 from tests.support.prerequisites import skip_unless_ci
 from tests.support.s3 import S3Server
@@ -73,3 +75,14 @@ def test_root_writes_as_the_owner_and_follows_no_link_of_that_user(home: Path, t
     assert list(tmp_path.iterdir()) == []
     with pytest.raises(AccessDenied, match="symbolic link of user 10001"):
         sample.restore()
+
+
+def test_reading_as_root_gives_other_threads_no_rights(home: Path, tmp_path: Path) -> None:
+    """During a replay, RocksDB's threads make files in the user's directory."""
+    sample = Sample(tmp_path).fill(10)
+    with as_owner(home), ThreadPoolExecutor(1) as pool:
+        restored = pool.submit(lambda: [sample.restore() for _ in range(5)])
+        while not restored.done():
+            assert not os.path.exists(sample.path)
+        assert restored.result() == [state(10, 20)] * 5
+        assert not pool.submit(os.path.exists, sample.path).result()

@@ -20,7 +20,7 @@ _NAMES = {
     socket: "SO_PEERCRED TCP_CORK TCP_INFO TCP_KEEPIDLE TCP_QUICKACK TCP_USER_TIMEOUT",
     time: "CLOCK_BOOTTIME pthread_getcpuclockid",
 }
-_C_FUNCTIONS = ("malloc_trim", "mallopt", "prctl")
+_C_FUNCTIONS = ("malloc_trim", "mallopt", "prctl", "setfsuid")
 _FOLDERS = ("/proc/", "/sys/", "/dev/shm/")
 _real_stat = os.stat
 

@@ -98,9 +98,9 @@ def test_recovery_leaves_all_files_to_the_owner(public: Path) -> None:
 
 
 @pytest.mark.parametrize("below", ["", "new/node"])
-def test_restore_writes_as_the_owner(public: Path, below: str) -> None:
+def test_restore_reads_as_root_and_writes_as_the_owner(public: Path, tmp_path: Path, below: str) -> None:
     path = given_to_user(public / "data")
-    restore(make_backup(public / "backup"), path / below)
+    restore(make_backup(tmp_path / "backup"), path / below)
     assert (path / below / "IDENTITY").exists()
     assert owners_in(path) == {(USER, USER)}
 
@@ -131,21 +131,13 @@ def test_backup_creates_no_file_through_a_link(public: Path, tmp_path: Path, sha
 
 
 @pytest.mark.parametrize("line", ["export dump.rdb --backup", "import --check", "backup --verify"])
-def test_temporary_states_leave_no_file_of_root(public: Path, line: str) -> None:
+def test_temporary_states_are_read_as_root_and_leave_no_file_of_root(
+    public: Path, tmp_path: Path, line: str
+) -> None:
     home = given_to_user(public / "home")
-    told = fresh_raftkv(*line.split(), str(make_backup(public / "backup")), cwd=home, TMPDIR=str(home))
+    told = fresh_raftkv(*line.split(), str(make_backup(tmp_path / "backup")), cwd=home, TMPDIR=str(home))
     assert "2 keys" in told.stdout, told.stderr
     assert owners_in(home) == {(USER, USER)}
-
-
-def test_restore_can_be_repeated_once_the_owner_can_read_the_archive(public: Path) -> None:
-    backup = make_backup(public / "backup")
-    backup.chmod(0o700)
-    path = given_to_user(public / "data")
-    with pytest.raises(AccessDenied, match="root works as user 10001 here, so give that user access"):
-        restore(backup, path)
-    restore(given_to_user(backup), path)
-    assert (path / "IDENTITY").exists()
 
 
 def test_restore_copies_no_file_that_a_backup_links_to(public: Path, secret: Path) -> None:
