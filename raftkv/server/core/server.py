@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
@@ -18,20 +18,20 @@ from raftkv.server.core.acl.users import Users
 from raftkv.server.core.clients.context import ServerContext, run_for_script
 from raftkv.server.core.clients.errors import UNBLOCKED
 from raftkv.server.core.clients.listener import Clients
-from raftkv.server.core.clients.other_shards import OtherShards
+from raftkv.server.core.clients.other_shards import OtherShards, SingleGroup
 from raftkv.server.core.clients.pubsub import PubSub
 from raftkv.server.core.command_table import CommandSpec, CommandTable
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.callbacks import ServerCallbacks
 from raftkv.server.core.executor.executor import Executor
-from raftkv.server.core.executor.interfaces import NodeHooks, Scripting
+from raftkv.server.core.executor.interfaces import NO_SCRIPTING, NodeHooks, Scripting
 from raftkv.server.core.executor.prefetch import Prefetcher
 from raftkv.server.core.executor.used_keys import UsedKeysReport
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.keyspace import Keyspace, ShardStorage
+from raftkv.server.core.keyspace.keyspace import UNSHARDED, Keyspace, ShardStorage
 from raftkv.server.core.session.auth import default_user
 from raftkv.server.core.session.session import Session
-from raftkv.server.core.stats import Statistics
+from raftkv.server.core.stats import LatencyMonitor, SlowLog, Statistics
 from raftkv.server.core.stopwatch import Stopwatch
 
 log = logging.getLogger(__name__)
@@ -39,20 +39,25 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Features:
-    """The hooks by which scripting, sharding and monitoring plug into `CoreServer`."""
+    """The hooks by which scripting, sharding and monitoring plug into `CoreServer`.
+
+    The defaults make a server without these features.
+    """
 
     #: Scripting: returns what runs the commands of the route SCRIPT.
-    make_scripting: Callable[[NodeHooks], Scripting]
+    make_scripting: Callable[[NodeHooks], Scripting] = lambda _hooks: NO_SCRIPTING
     #: Sharding, for the `Executor`: the shard's stored state, its internal commands, and the callback for a
     #: newly stored slot table.
-    shard_storage: ShardStorage
-    internal_writes: Iterable[CommandSpec]
-    on_table_stored: Callable[[], None]
+    shard_storage: ShardStorage = UNSHARDED
+    internal_writes: Iterable[CommandSpec] = ()
+    on_table_stored: Callable[[], None] = lambda: None
     #: Sharding: returns the object that redirects clients to other shards. Called once the engine exists.
-    make_other_shards: Callable[[], OtherShards]
+    make_other_shards: Callable[[], OtherShards] = SingleGroup
     #: Monitoring: where the core records durations, and the timer for the engine's disk threads.
-    statistics: Statistics
-    timed: Callable[[str, Callable[[], None]], Callable[[], None]]
+    statistics: Statistics = field(
+        default_factory=lambda: Statistics(SlowLog(count_max=0), LatencyMonitor(threshold_ms=0))
+    )
+    timed: Callable[[str, Callable[[], None]], Callable[[], None]] = lambda _event, work: work
 
 
 class CoreServer:

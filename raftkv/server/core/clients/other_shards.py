@@ -1,4 +1,4 @@
-"""What clients need to know of other shards. The sharding feature implements it.
+"""What clients need to know of other shards. The sharding feature implements it, and so does `SingleGroup`.
 
 The core knows only which slots its own group serves; see `keyspace.ownership`.
 """
@@ -58,3 +58,20 @@ class OtherShards(Protocol):
         Return the write's reply, and the error that replaces it if some shards lag, or else None.
         Raises CommandError if the client's user loses the right to the change.
         """
+
+
+class SingleGroup:
+    """The `OtherShards` of a server without the sharding feature."""
+
+    awaits_first_copy = False
+
+    def redirect(self, _session: Session, _slot: int) -> Error | None:
+        return None
+
+    def redirect_refused(
+        self, _session: Session, replies: Sequence[Reply], _deliver: Callable[[list[Reply]], None]
+    ) -> Sequence[Reply]:
+        return replies
+
+    async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
+        return await task.write(command), None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, NoReturn, Protocol
 
 from msgspec import Struct, field
 
@@ -132,3 +132,20 @@ class Scripting(Protocol):
 
     def on_queue_empty(self) -> None:
         """Note that the leader's write queue is empty, so scripts that timed out may run again."""
+
+
+class _NoScripting:
+    """The stand-in for the scripting feature in a server that has no script commands."""
+
+    def make_runner(self, _environment: ScriptEnvironment) -> NoReturn:
+        """Raise AssertionError: a server without scripting must not have script commands."""
+        raise AssertionError("the table has a command of the route SCRIPT, but nothing runs scripts")
+
+    def check_time(self) -> None:
+        """Do nothing, because no script is running."""
+
+    def on_queue_empty(self) -> None:
+        """Do nothing, because no script has timed out."""
+
+
+NO_SCRIPTING: Final[Scripting] = _NoScripting()
