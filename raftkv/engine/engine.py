@@ -42,7 +42,7 @@ from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, Operation, 
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import Disks
-from raftkv.engine.storage.state.damage import DROPPED_TEXT
+from raftkv.engine.storage.state.damage import DROPPED_TEXT, is_corruption
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import FIRST_CLUSTER_VERSION, encode_cluster_version, own_cluster_version
@@ -145,14 +145,15 @@ class Engine:
         group = self.group
         if disks.kv_store.damage:
             core.stop_applying()
+            group.applier.stall()
+            StateVerifier(config.node_id, disks, group, snapshots, loop).start()
+        if is_corruption(disks.kv_store.damage):
             log.error(
                 "the state is damaged: %s. This node votes, but serves nothing until it has verified its"
                 " files or received a snapshot. Check its disk",
                 disks.kv_store.damage,
                 extra={"event": "state_damaged"},
             )
-            group.applier.stall()
-            StateVerifier(config.node_id, disks, group, snapshots, loop).start()
         snapshots.attach(group)
         self.address_book = AddressBook(config, lambda: core.membership)
         identity = resources.identity

@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Any, Final, Literal
 
 from raftkv import __version__
+from raftkv.engine.storage.state.damage import is_corruption
 from raftkv.engine.system import open_files_count, resident_bytes
 from raftkv.server.core.config.settings import REDIS_VERSION
 from raftkv.server.core.stats import BOUNDS_NS, Histogram
@@ -121,7 +122,7 @@ METRICS: Final = {
         Metric(
             "raftkv_state_damaged", "gauge",
             "1 if the state of this node is damaged, until a snapshot has replaced it.",
-            lambda s: bool(s.health.damage),
+            lambda s: is_corruption(s.health.damage),
         ),
         Metric("redis_up", "gauge", "Always 1.", lambda _: 1),
         Metric(
@@ -262,7 +263,7 @@ METRICS: Final = {
         Metric(
             "raftkv_member_damaged", "gauge",
             "1 if the state of the member is damaged. Only the leader has it.",
-            lambda s: None if s.verdict is None else {each.id: bool(each.damage) for each in s.verdict.nodes},
+            lambda s: s.verdict and {each.id: is_corruption(each.damage) for each in s.verdict.nodes},
             ("member",),
         ),
         Metric(

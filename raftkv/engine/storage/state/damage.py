@@ -31,6 +31,11 @@ VERIFIED_FILE: Final = "VERIFIED"
 DROPPED_TEXT: Final = "the node dropped its outdated data to make room for a snapshot"
 
 
+def is_corruption(damage: str | None) -> bool:
+    """True if this reason for running without a state deserves an alert. A dropped state does not."""
+    return bool(damage) and damage != DROPPED_TEXT
+
+
 def read_mark(file: Path) -> str:
     """Return the reason in a marker file, or "" if it does not exist. Raises StorageFailure."""
     with disk_failures(f"reading {file}"):
