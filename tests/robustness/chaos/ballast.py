@@ -74,11 +74,6 @@ class Ballast:
             assert isinstance(reply, int), f"DEL: {reply}"
         self.stored -= set(numbers)
 
-    def flush_all(self) -> None:
-        (reply,) = self._ask([("FLUSHALL",)])
-        assert reply == b"OK", f"FLUSHALL: {reply}"
-        self.stored.clear()
-
     def _ask(self, commands: list[tuple[str | bytes | int, ...]]) -> list[Any]:
         def answered() -> list[Any] | None:
             with suppress(NoAnswer):

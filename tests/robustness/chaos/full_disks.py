@@ -1,6 +1,7 @@
 """Fills the small disks of three nodes with default settings. No node may exit, and all must recover.
 
-Each disk is a tmpfs, so a run needs up to three times `--disk-mb` of memory.
+Each disk is a tmpfs, so a run needs up to three times `--disk-mb` of memory. These cases depend on the file
+system, on RocksDB's own writes or on timing. `tests/simulation/nodes/test_full_disks.py` tests the decisions.
 """
 
 from __future__ import annotations
@@ -8,7 +9,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -66,9 +66,6 @@ class Bench:
         size_bytes = shutil.disk_usage(node.data_dir).free - spare_mb * _MB
         assert size_bytes > 0, f"node {node.node_id} has less than {spare_mb} MB free"
         subprocess.run(["fallocate", "-l", str(size_bytes), node.data_dir / "foreign"], check=True)
-
-    def wait_for_event(self, node: NodeProcess, event: str) -> None:
-        self.cluster.wait_for(lambda: f"[{event}]" in node.log_text(), f"node {node.node_id} logs {event}")
 
     def check_data(self) -> None:
         """All nodes must take writes, and have the same rows, with exactly the acknowledged keys."""
@@ -133,15 +130,15 @@ def _short_count(cluster: Cluster) -> int:
     return done.stdout.count("disk short")
 
 
-def _fill_and_free(bench: Bench, free: Callable[[], None]) -> str:
-    """Fill the disks, and follow the steps under "MISCONF" in docs/operate/troubleshooting.md."""
+def delete_half(bench: Bench) -> str:
+    """A client writes until it is refused, and deletes every second key."""
     cluster, ballast = bench.cluster, bench.ballast
     with bench.reading() as read_seconds:
         bench.fill()
         assert _short_count(cluster) >= 2, "`raftkv status` does not show a majority that is short"
         filled_mb = len(ballast.stored) // _KEYS_PER_MB
         begin = time.monotonic()
-        free()
+        ballast.delete(sorted(ballast.stored)[::2])
         wait_for_writes(cluster)
         writes_seconds = time.monotonic() - begin
         left_mb = len(ballast.stored) // _KEYS_PER_MB
@@ -158,16 +155,6 @@ def _fill_and_free(bench: Bench, free: Callable[[], None]) -> str:
     )
 
 
-def delete_half(bench: Bench) -> str:
-    """A client writes until it is refused, and deletes every second key."""
-    return _fill_and_free(bench, lambda: bench.ballast.delete(sorted(bench.ballast.stored)[::2]))
-
-
-def flush_all(bench: Bench) -> str:
-    """A client writes until it is refused, and sends FLUSHALL."""
-    return _fill_and_free(bench, bench.ballast.flush_all)
-
-
 def flood_with_deletions(bench: Bench) -> str:
     """On short disks, a client sends more bytes of deletions than a disk has, in long pipelines."""
     bench.fill()
@@ -176,77 +163,10 @@ def flood_with_deletions(bench: Bench) -> str:
         replies = ask_standalone(node, *[("DEL", os.urandom(_MB)) for _ in range(64)])
         assert all(reply == 0 or error_prefix(reply) == "MISCONF" for reply in replies), replies
         done_count += replies.count(0)
-    _flush_when_accepted(bench, node)
-    return f"{done_count} MB of deletions were accepted"
-
-
-def outgrow_a_follower(bench: Bench) -> str:
-    """The data outgrows one disk. That node stays up, and gets a new snapshot after FLUSHALL."""
-    follower = bench.cluster.followers()[0]
-    bench.occupy(follower, spare_mb=bench.disk_mb // 4 - 8)
-    bench.write(bench.disk_mb // 4)
-    bench.cluster.wait_for(
-        lambda: any("[snapshot_failed]" in node.log_text() for node in bench.cluster.nodes),
-        "a refused snapshot",
-    )
-    bench.ballast.flush_all()
-    bench.check_data()
-    return "the follower has recovered"
-
-
-def _leave_free(bench: Bench, nodes: list[NodeProcess], *, spare_mb: int) -> None:
-    """Give the nodes disks of 128 MB with this much free, and wait until they have seen it."""
-    for node in nodes:
-        disk = bench.disks[node]
-        disk.fill(spare_bytes=128 * _MB - disk.used_bytes)
-        bench.occupy(node, spare_mb=spare_mb)
-        bench.cluster.wait_for(partial(_is_at_rest, node), "a sample of the free space")
-
-
-def _flush_when_accepted(bench: Bench, node: NodeProcess) -> None:
     bench.cluster.wait_for(lambda: ask_standalone(node, ("FLUSHALL",)) == [b"OK"], "FLUSHALL is accepted")
     bench.ballast.stored.clear()
     bench.check_data()
-
-
-def send_long_values(bench: Bench) -> str:
-    """One value would fill all disks. The longest one that is accepted can be deleted again."""
-    leader = bench.cluster.wait_for_leader()
-    _leave_free(bench, bench.cluster.nodes, spare_mb=44)  # writes resume at 40 MB
-    for size_mb in range(28, 0, -7):
-        (reply,) = ask_standalone(leader, ("SET", "long", os.urandom(size_mb * _MB)))
-        if error_prefix(reply) != "MISCONF":
-            break
-    assert reply == b"OK", reply
-    for node in bench.cluster.nodes:
-        bench.wait_for_event(node, "disk_short")
-    _flush_when_accepted(bench, leader)
-    return f"{size_mb} MB were accepted"
-
-
-def skip_a_long_value(bench: Bench) -> str:
-    """One value would fill the disk of a follower."""
-    leader, follower = bench.cluster.wait_for_leader(), bench.cluster.followers()[0]
-    _leave_free(bench, [follower], spare_mb=27)
-    assert ask_standalone(leader, ("SET", "long", os.urandom(28 * _MB))) == [b"OK"]
-    bench.wait_for_event(follower, "writes_refused")
-    _flush_when_accepted(bench, leader)
-    return "the follower has recovered"
-
-
-def shrink_a_snapshot(bench: Bench) -> str:
-    """A follower that was away has no room for the snapshot, until FLUSHALL makes the state small."""
-    cluster = bench.cluster
-    leader, follower = cluster.wait_for_leader(), cluster.followers()[0]
-    follower.kill()
-    bench.write(128)
-    bench.occupy(follower, spare_mb=150)
-    follower.start()
-    bench.wait_for_event(leader, "snapshot_failed")
-    bench.ballast.flush_all()
-    bench.check_data()
-    cluster.wait_for(lambda: not _mb_in(leader, "snapshots/*"), "the leader has removed its snapshots")
-    return "the follower has a current snapshot"
+    return f"{done_count} MB of deletions were accepted"
 
 
 def flush_without_room(bench: Bench) -> str:
@@ -266,55 +186,6 @@ def flush_without_room(bench: Bench) -> str:
     return "the logs were dropped"
 
 
-def _outdate(bench: Bench) -> tuple[NodeProcess, NodeProcess]:
-    """Restart a follower that has room for a snapshot only without its own data. Return the leader and it.
-
-    The third node still has the entries that the follower lacks.
-    """
-    cluster = bench.cluster
-    leader, (follower, third) = cluster.wait_for_leader(), cluster.followers()
-    for node in (leader, third):
-        bench.disks[node].fill(spare_bytes=2048 * _MB)
-    assert third.ask("CONFIG", "SET", "log-tail-bytes", "1gb") == b"OK"
-    bench.disks[follower].fill(spare_bytes=1024 * _MB)
-    bench.write(150)
-    cluster.wait_for_equal_digests()
-    assert error_prefix(follower.ask("RAFT", "COMPACT")) == ""
-    cluster.wait_for(lambda: _mb_in(follower, "log") < 4, "the follower's log is dropped")
-    follower.kill()
-    bench.write(40)
-    assert error_prefix(leader.ask("RAFT", "COMPACT")) == ""
-    bench.disks[follower].fill(spare_bytes=150 * _MB)
-    follower.start()
-    return leader, follower
-
-
-def replace_outdated_state(bench: Bench) -> str:
-    """A follower has no room for a snapshot beside its own outdated state."""
-    _outdate(bench)
-    bench.check_data()
-    return "the follower has made room"
-
-
-def crash_without_state(bench: Bench) -> str:
-    """The follower and the leader crash after the follower has dropped its data.
-
-    The third node needs the follower's vote. It could then send entries, but must send a snapshot.
-    """
-    cluster = bench.cluster
-    leader, follower = _outdate(bench)
-    term = int(leader.raft()["raft_current_term"])
-    bench.wait_for_event(follower, "state_dropped")
-    leader.kill()
-    cluster.wait_for(lambda: _mb_in(follower, "state") < 4, "the follower's data is gone")
-    follower.kill()
-    follower.start()
-    cluster.nodes.remove(leader)
-    bench.check_data()
-    assert int(follower.raft()["raft_current_term"]) > term
-    return "two nodes serve all keys"
-
-
 def start_on_full_disks(bench: Bench) -> str:
     """Another program fills the disks of a new cluster to the last byte, and all nodes start again."""
     cluster = bench.cluster
@@ -328,48 +199,11 @@ def start_on_full_disks(bench: Bench) -> str:
     return "all nodes serve reads"
 
 
-def outlast_an_archive(bench: Bench) -> str:
-    """The archive fails, and its copier has the nodes keep their logs. The writes would fill each disk."""
-    cluster = bench.cluster
-    leader = cluster.wait_for_leader()
-    archive = cluster.directory / "archive"
-    command = [sys.executable, "-m", "raftkv", "backup", str(archive)]
-
-    def is_archived() -> bool:
-        fields = leader.fields("RAFT", "INFO")
-        return bool(fields) and fields["log_archived_index"] == fields["log_applied_index"]
-
-    with ExitStack() as stack:
-        copier = stack.enter_context(
-            subprocess.Popen([*command, "--follow", f"--node=127.0.0.1:{leader.port}"])
-        )
-        stack.callback(copier.kill)
-        cluster.wait_for(is_archived, "the first snapshot")
-        subprocess.run(["mount", "--bind", "--read-only", archive, archive], check=True)
-        log_mb = 0
-        for _ in range(bench.disk_mb // 8):
-            assert bench.ballast.write(range(8 * _KEYS_PER_MB)), "the archive has filled the disks"
-            log_mb = max(log_mb, _mb_in(leader, "log"))
-        subprocess.run(["umount", "--lazy", archive], check=True)
-        cluster.wait_for(is_archived, "the copier catches up")
-    subprocess.run([*command, "--verify"], check=True)
-    bench.check_data()
-    return f"no write was refused, and the log had at most {log_mb} MB"
-
-
 CASES: dict[str, Callable[[Bench], str]] = {
     "del": delete_half,
-    "flushall": flush_all,
     "flood": flood_with_deletions,
-    "outgrown": outgrow_a_follower,
-    "values": send_long_values,
-    "skipped": skip_a_long_value,
-    "snapshot": shrink_a_snapshot,
     "flush": flush_without_room,
-    "outdated": replace_outdated_state,
-    "crash": crash_without_state,
     "start": start_on_full_disks,
-    "archive": outlast_an_archive,
 }
 
 

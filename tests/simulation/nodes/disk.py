@@ -35,8 +35,9 @@ class Disk:
         path.mkdir()
         self.path = path
         self.total_bytes = 16 << 30
-        #: What the node is told. It does not change by itself. At 0, writes fail with ENOSPC.
+        #: The free space, or its upper limit after `leave_free`. At 0, writes fail with ENOSPC.
         self.free_bytes = self.total_bytes
+        self._quota_bytes: int | None = None
         #: Called on the node's thread before each operation, with the operation and the name of the file.
         self.on_operation: Callable[[Operation, str], object] | None = None
         #: The inode of each write-ahead log that was written -> the size that survives a power loss.
@@ -65,7 +66,25 @@ class Disk:
             os.link(file, self.path.with_name(f"unreadable-{inode}"))  # so that the inode is never reused
             self._unreadable_inodes.add(inode)
 
+    def leave_free(self, size_bytes: int) -> None:
+        """Leave this much space, which from now on shrinks and grows with the node's files."""
+        self._quota_bytes = self.used_bytes() + size_bytes
+
+    def used_bytes(self, folder: str = "") -> int:
+        """Return the size of the files below a folder of the volume. Hard links count once."""
+        files = [
+            os.lstat(f"{path}/{name}") for path, _, names in os.walk(self.path / folder) for name in names
+        ]
+        return sum({file.st_ino: file.st_size for file in files}.values())
+
+    def available_bytes(self) -> int:
+        """Return the free space that the node sees."""
+        if self._quota_bytes is None:
+            return self.free_bytes
+        return min(self.free_bytes, max(0, self._quota_bytes - self.used_bytes()))
+
     def heal(self) -> None:
+        self._quota_bytes = None
         self._delays.clear()
         self._errors.clear()
         self.free_bytes = self.total_bytes
@@ -105,7 +124,7 @@ class Disk:
         elif operation == "sync":
             thread.block(self._random.uniform(*_SYNC_SECONDS))
         error = self._errors.get(operation)
-        if operation == "write" and not self.free_bytes:
+        if operation == "write" and not self.available_bytes():
             error = errno.ENOSPC
         elif operation == "read" and self._unreadable_inodes:
             for file in Path(target).glob("*") if is_database else [target]:

@@ -155,7 +155,9 @@ def _close_descriptor(descriptor: int, real: Any = os.close) -> None:
 
 def _disk_usage(path: Any, real: Any = shutil.disk_usage) -> Any:
     disk = current().process.disk
-    return real(path) if disk is None else SimpleNamespace(total=disk.total_bytes, free=disk.free_bytes)
+    if disk is None:
+        return real(path)
+    return SimpleNamespace(total=disk.total_bytes, free=disk.available_bytes())
 
 
 def _look_up(host: str, port: int, **_options: object) -> list[Any]:

@@ -1,0 +1,214 @@
+"""Nodes on small disks refuse writes in time, stay up, and recover once data is deleted.
+
+`tests/robustness/chaos/full_disks.py` has the cases that depend on a real file system.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import pytest
+
+from raftkv.engine.storage.state.damage import DROPPED_TEXT
+from raftkv.server.monitoring.metrics import render_metrics
+from tests.simulation.nodes.disk import outside
+from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.world import World, scenario
+from tests.support.wire import error_prefix
+
+pytestmark = pytest.mark.slow
+
+MB: Final = 1 << 20
+VALUE_BYTES: Final = MB // 4
+#: An idle node's disk is short below 8 MB, full below 4 MB, and takes no entries below 2 MB.
+SETTINGS: Final = {"disk_free_min": "8mb", "flush_commands_max": 4}
+
+
+async def form(world: World) -> list[Machine]:
+    group = world.start("abc", **SETTINGS)
+    for machine in group:
+        machine.disk.total_bytes = 64 * MB  # an eighth of it is the node's reserve
+    await world.until_healthy(group)
+    return sorted(group, key=lambda machine: not machine.is_leader)
+
+
+async def leave_free(machines: list[Machine], size_mb: int) -> None:
+    """Limit the free space, and wait until the nodes have sampled and reported it."""
+    for machine in machines:
+        machine.disk.leave_free(size_mb * MB)
+    await asyncio.sleep(1.5)
+
+
+async def put(world: World, machine: Machine, key: int, size_bytes: int = VALUE_BYTES) -> bool:
+    """Set a key to an incompressible value. Return False if that is refused for lack of space."""
+    reply = await machine.call("SET", key, world.random.randbytes(size_bytes))
+    assert reply == b"OK" or error_prefix(reply) == "MISCONF", reply
+    return reply == b"OK"
+
+
+async def store(world: World, machine: Machine, size_mb: int) -> int:
+    """Set the first keys, and return their number."""
+    count = size_mb * MB // VALUE_BYTES
+    for key in range(count):
+        assert await put(world, machine, key)
+    return count
+
+
+async def check_recovery(world: World, group: list[Machine], keys_count: int) -> None:
+    """All nodes must accept writes and have the same keys. None may have failed or reported corruption."""
+    for machine in group:
+        await world.write(machine)
+    await world.check_equal(group)
+    for machine in group:
+        assert await machine.call("DBSIZE") == keys_count + 1
+        assert [failure for failure in machine.failures if DROPPED_TEXT not in str(failure)] == []
+    assert world.logged("state_damaged") == []
+
+
+@pytest.mark.parametrize(("command", "first"), [("FLUSHALL", 0), ("DEL", 1)], ids=["all", "followers"])
+@scenario
+async def test_deleting_data_ends_the_refusals(world: World, command: str, first: int) -> None:
+    leader, *_ = group = await form(world)
+    await leave_free(group[first:], 24)
+    count = 0
+    while await put(world, leader, count):
+        count += 1
+        while await put(world, leader, count):
+            count += 1
+        await asyncio.sleep(4)  # dropping the logs may make room for more
+    assert (await world.cli("status", node=leader, code=None)).stdout.count("disk short") >= 2
+    for machine in group:
+        assert not await put(world, machine, count)
+        assert await machine.call("STRLEN", count - 1) == VALUE_BYTES
+
+    if command == "DEL":
+        assert await leader.call("DEL", *range(count // 2, count)) == count - count // 2
+    else:
+        assert await leader.call("FLUSHALL") == b"OK"
+    await world.until_healthy(group)
+    await check_recovery(world, group, count // 2 if command == "DEL" else 0)
+
+
+@pytest.mark.parametrize("free_mb", [7, 3], ids=["short", "full"])
+@scenario
+async def test_a_leader_without_space_transfers_leadership_and_refuses_nothing(
+    world: World, free_mb: int
+) -> None:
+    leader, follower, _ = await form(world)
+    leader.disk.free_bytes = free_mb * MB
+    for count in range(1, 50):
+        assert await follower.call("INCR", "counter") == count
+        await asyncio.sleep(0.1)
+    assert not leader.is_leader
+
+
+@pytest.mark.parametrize(("free_mb", "deletion_error"), [(7, ""), (3, "MISCONF")], ids=["short", "full"])
+@scenario
+async def test_a_shared_lack_of_space_changes_no_leader(
+    world: World, free_mb: int, deletion_error: str
+) -> None:
+    leader, *_ = group = await form(world)
+    term = leader.engine.group.core.current_term
+    for machine in group:
+        machine.disk.free_bytes = free_mb * MB
+    await asyncio.sleep(5)
+    for machine in group:
+        assert not await put(world, machine, 0, 1)
+        assert error_prefix(await machine.call("DEL", 0)) == deletion_error
+    world.heal()
+    await check_recovery(world, group, 0)
+    assert leader.engine.group.core.current_term == term
+
+
+@pytest.mark.parametrize("first", [0, 1], ids=["all", "followers"])
+@scenario
+async def test_a_value_that_would_fill_a_majority_is_refused(world: World, first: int) -> None:
+    leader, *_ = group = await form(world)
+    await leave_free(group[first:], 11)
+    assert not await put(world, leader, 0, 4 * MB)
+    assert await put(world, leader, 0, 2 * MB)
+    await world.until(lambda: world.logged("writes_refused", on=leader), "the disks are short")
+
+    async def is_flushed() -> bool:
+        return await leader.call("FLUSHALL") == b"OK"
+
+    await world.until(is_flushed, "FLUSHALL is accepted")
+    await check_recovery(world, group, 0)
+
+
+@pytest.mark.parametrize("cause", ["one value", "many values", "snapshot"])
+@scenario
+async def test_a_follower_without_room_stays_up_until_a_snapshot_fits(world: World, cause: str) -> None:
+    leader, follower, _ = group = await form(world)
+    await leave_free([follower], 12)
+    if cause == "one value":
+        assert await put(world, leader, 0, 13 * MB)
+    elif cause == "many values":
+        await store(world, leader, 13)
+    else:
+        follower.kill()
+        await store(world, leader, 13)
+        await world.compact([leader])
+        follower.start()
+    await world.until(lambda: world.logged("snapshot_failed", on=leader), "a snapshot is refused")
+    assert await leader.call("FLUSHALL") == b"OK"
+    await check_recovery(world, group, 0)
+    assert world.logged("writes_refused", on=leader) == []
+    await world.until(lambda: not leader.disk.used_bytes("data/snapshots"), "the snapshots are deleted")
+
+
+@pytest.mark.parametrize("crash", ["", "before the deletion", "after the deletion"])
+@scenario
+async def test_a_follower_drops_its_outdated_state_for_a_snapshot(world: World, crash: str) -> None:
+    """If the leader crashes too, the third node needs the follower's vote, and must send it no entries."""
+    leader, follower, third = group = await form(world)
+    assert await third.call("CONFIG", "SET", "log-tail-bytes", "1gb") == b"OK"
+    count = await store(world, leader, 10)
+    await world.compact([follower])
+    await world.until(lambda: follower.disk.used_bytes("data/log") < MB, "the log is deleted")
+    follower.kill()
+    await store(world, leader, 1)
+    await world.compact([leader])
+    follower.disk.leave_free(10 * MB)
+    follower.start()
+    await world.event("state_dropped", on=follower)
+    if crash:
+        leader.crash()
+        group.remove(leader)
+        if crash == "after the deletion":
+            await world.until(lambda: follower.disk.used_bytes("data/state") < MB, "the state is deleted")
+        follower.restart()
+    else:
+        await world.until(
+            lambda: follower.server and follower.engine.disks.kv_store.damage, "it has restarted"
+        )
+        page = outside(render_metrics, follower.server.probe, await world.status(leader))
+        assert b"\nraftkv_state_damaged 0\n" in page
+        assert b'\nraftkv_member_damaged{member="%d"} 0\n' % follower.id in page
+    await world.event("snapshot_installed", on=follower)
+    follower.disk.heal()  # it has no room for a compaction, so two nodes would refuse writes
+    await check_recovery(world, group, count)
+
+
+@scenario
+async def test_the_log_that_is_retained_for_a_failing_archive_fills_no_disk(world: World) -> None:
+    leader, *_ = group = await form(world)
+    host = world.add("agent", [])
+    archive = host.disk.path / "archive"
+    world.spawn("backup", archive, "--follow", node=leader, on=host)
+    await world.event(text="stored the state")
+    await leave_free(group, 24)
+    host.disk.fail("write")
+    log_sizes = []
+    for _ in range(25):
+        assert await put(world, leader, 0, MB)
+        assert await leader.call("DEL", 0) == 1
+        await asyncio.sleep(0.5)
+        log_sizes.append(leader.disk.used_bytes("data/log"))
+    assert max(log_sizes) > 4 * MB, "the log was not retained"
+    assert world.logged("writes_refused") == []
+    host.disk.heal()
+    await world.event(text="stored the state")
+    await world.cli("backup", archive, "--verify")
+    await check_recovery(world, group, 0)
