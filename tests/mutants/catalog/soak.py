@@ -184,7 +184,7 @@ MUTANTS = [
         Mutant(
             "restore_omits_splices",
             edited(replay._replay, "changes.puts, changes.splices", "changes.puts, ()"),
-            killed_by="integration/cli/restore/test_restore.py::test_each_entry_is_restored_exactly",
+            killed_by="simulation/nodes/test_backups.py::test_every_point_is_restored_exactly_after_faults",
         ),
         archive=(f"{_RESTORES}[gap]", _WRONG_STATE),
     ),

@@ -53,6 +53,17 @@ _PAUSE_SECONDS = 0.03
 _MOVE_PAUSE_SECONDS = 0.4
 
 
+def drawn_write(tag: str, source: random.Random, *, has_shards: bool = False) -> tuple[str, ...]:
+    """Return a random write of a key with this hash tag."""
+    weights = 1000, 20, 0 if has_shards else 2
+    (commands,) = source.choices([_COMMANDS, _RARE_COMMANDS, _RAREST_COMMANDS], weights)
+    text = source.choice(commands).replace("@", f"{tag}{source.randrange(2)}")
+    while "#" in text or "%" in text:
+        text = text.replace("#", str(source.randint(1, 999)), 1)
+        text = text.replace("%", source.randbytes(source.choice((4, 40, 1000))).hex(), 1)
+    return tuple(text.split())
+
+
 class Clients:
     """Each write also appends a new number to the ledger of its client."""
 
@@ -92,7 +103,10 @@ class Clients:
             with suppress(NoAnswer), self._owners[tag].connect() as wire:  # nodes are killed
                 while not self._must_stop.wait(_PAUSE_SECONDS):
                     number = next(self._numbers)
-                    commands = [self._drawn(tag, source) for _ in range(source.randint(1, 4))]
+                    commands = [
+                        drawn_write(tag, source, has_shards=bool(self._shards))
+                        for _ in range(source.randint(1, 4))
+                    ]
                     wire.send(*commands, ("RPUSH", tag, number))
                     for command in commands:
                         reply = wire.receive()
@@ -101,15 +115,6 @@ class Clients:
                         break
                     self.acknowledged[tag][number] = time.time_ns() // 1_000_000
             self._owners[tag] = named_node(reply, self._nodes) or source.choice(self._nodes)
-
-    def _drawn(self, tag: str, source: random.Random) -> tuple[str, ...]:
-        weights = 1000, 20, 0 if self._shards else 2
-        (commands,) = source.choices([_COMMANDS, _RARE_COMMANDS, _RAREST_COMMANDS], weights)
-        text = source.choice(commands).replace("@", f"{tag}{source.randrange(2)}")
-        while "#" in text or "%" in text:
-            text = text.replace("#", str(source.randint(1, 999)), 1)
-            text = text.replace("%", source.randbytes(source.choice((4, 40, 1000))).hex(), 1)
-        return tuple(text.split())
 
     def _move(self, source: random.Random) -> None:
         """Ask for moves. A node that has no say about the slot refuses."""

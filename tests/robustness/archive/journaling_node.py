@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,24 +19,27 @@ from tests.robustness.archive.oracle import Applied, Journal, Made
 from tests.support.forks import run_main_module
 
 
-def _install() -> None:
-    journal = Journal(Path.cwd())
-    lead_ns = int(os.environ["CLOCK_LEAD_MS"]) * 1_000_000
+def journaling_patches(append: Callable[[Made | Applied], None]) -> list[tuple[type, str, Any]]:
+    """Return the patches that pass each record to `append`, as (class, name, method)."""
     real_seal = Overlay.seal
     real_apply = Applier._apply
 
     def seal(overlay: Overlay, term: int, index: int) -> Any:
-        journal.append(Made(term, index, list(overlay.pending.ranges), overlay.pending.puts))
+        append(Made(term, index, list(overlay.pending.ranges), dict(overlay.pending.puts)))
         return real_seal(overlay, term, index)
 
     def apply(applier: Applier, entry: Entry) -> None:
         real_apply(applier, entry)
         time_ms = applier._machine.applied.log_time_ms
-        journal.append(Applied(entry.term, entry.index, time_ms, entry.kind is COMMAND))
+        append(Applied(entry.term, entry.index, time_ms, entry.kind is COMMAND))
 
+    return [(Overlay, "seal", seal), (Applier, "_apply", apply)]
+
+
+def _install() -> None:
+    lead_ns = int(os.environ["CLOCK_LEAD_MS"]) * 1_000_000
     for owner, name, method in (
-        (Overlay, "seal", seal),
-        (Applier, "_apply", apply),
+        *journaling_patches(Journal(Path.cwd()).append),
         (Clock, "wall_us", lambda _: (time.time_ns() + lead_ns) // 1000),
         (Clock, "wall_ms", lambda _: (time.time_ns() + lead_ns) // 1_000_000),
     ):

@@ -10,7 +10,9 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from random import Random
 
 from msgspec import Struct, msgpack
 from rocksdict import AccessType, Options, Rdict
@@ -56,32 +58,49 @@ class Journal:
         assert written_bytes == _SIZE_BYTES + len(data), "the disk is full"
 
 
-def _records_in(path: Path) -> Iterator[Made | Applied]:
+def read_journals(directories: Iterable[Path]) -> Iterator[Made | Applied]:
+    """Yield the records in the directories of stopped nodes."""
     decode = msgpack.Decoder(Made | Applied).decode
-    with path.open("rb") as file:
-        while (size := int.from_bytes(file.read(_SIZE_BYTES))) and len(data := file.read(size)) == size:
-            yield decode(data)
+    for path in sorted(path for each in directories for path in each.glob("journal-*")):
+        with path.open("rb") as file:
+            while (size := int.from_bytes(file.read(_SIZE_BYTES))) and len(data := file.read(size)) == size:
+                yield decode(data)
+
+
+def time_text(time_ms: int) -> str:
+    return (datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)).isoformat()
 
 
 class Oracle:
     """The history of one Raft group."""
 
-    def __init__(self, directories: Iterable[Path]) -> None:
-        """Read the journals in the directories of all the group's nodes, which must be stopped."""
+    def __init__(self, records: Iterable[Made | Applied]) -> None:
+        """`records` are those of all the group's nodes, in any order."""
         self._made: dict[tuple[int, int], Made] = {}
         #: The committed entries by index.
         self.entries: dict[int, Applied] = {}
-        for path in sorted(path for each in directories for path in each.glob("journal-*")):
-            for record in _records_in(path):
-                if isinstance(record, Made):
-                    self._made[record.term, record.index] = record
-                else:
-                    known = self.entries.setdefault(record.index, record)
-                    assert known == record, f"nodes have applied {known} and {record}"
+        for record in records:
+            if isinstance(record, Made):
+                self._made[record.term, record.index] = record
+            else:
+                known = self.entries.setdefault(record.index, record)
+                assert known == record, f"nodes have applied {known} and {record}"
 
     def index_at(self, time_ms: int) -> int:
         """Return the last entry whose log time is not after `time_ms`."""
         return max(index for index, entry in self.entries.items() if entry.time_ms <= time_ms)
+
+    def draw(self, source: Random, first: int, last: int) -> tuple[str, int]:
+        """Return a value of --at from entry `first` to `last`, and the entry that it means.
+
+        It is an entry, the time of an entry, or the millisecond before that time.
+        """
+        index = source.randint(first, last)
+        time_ms = self.entries[index].time_ms - source.randrange(2)
+        is_inside = self.entries[first].time_ms <= time_ms < self.entries[last].time_ms
+        if is_inside and source.random() < 0.6:
+            return time_text(time_ms), self.index_at(time_ms)
+        return str(index), index
 
     def changes(self, last_index: int) -> Iterator[Made]:
         """Yield the changes of the committed entries up to `last_index`."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from raftkv.server.core.keyspace.layout import OWNED_SLOTS_ROW
 from raftkv.server.core.keyspace.ownership import decode_ranges
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
-from tests.robustness.archive.oracle import Oracle, stored_rows
+from tests.robustness.archive.oracle import Oracle, stored_rows, time_text
 from tests.robustness.archive.stage import (
     CLOCK_LEAD_MS_MAX,
     Stage,
@@ -20,7 +20,6 @@ from tests.robustness.archive.stage import (
     address_of,
     groups_of,
     terminate,
-    time_text,
 )
 from tests.robustness.options import MissingPrerequisite, Options, say
 from tests.support.file_damage import KINDS, damage_file
@@ -53,7 +52,7 @@ def faults(stage: Stage) -> None:
     stage.counts["entries"] = sum(lasts) - sum(firsts)
     if len(oracles) == 1:
         for _ in range(stage.options.moments):
-            at, index = stage.draw(oracles[0], firsts[0], lasts[0])
+            at, index = oracles[0].draw(stage.source, firsts[0], lasts[0])
             stage.must_restore(at, oracles[0], index)
     else:
         for time_ms in _cut_times(stage, oracles, firsts, lasts):
@@ -191,7 +190,7 @@ def reverted(stage: Stage) -> None:
         repeated = range(kept_first, shared + 1)
         for _ in range(stage.options.moments // 4):
             for oracle, oldest, newest in ((lost, first, lost_last), (kept, kept_first, last)):
-                at, index = stage.draw(oracle, oldest, newest)
+                at, index = oracle.draw(stage.source, oldest, newest)
                 if at.isdecimal() and index in repeated:
                     refusal = stage.restore(at, None)
                     assert "more than once" in refusal, refusal
@@ -218,7 +217,7 @@ def gap(stage: Stage) -> None:
         refusal = stage.restore(at, None)
         assert "gap" in refusal, refusal
     for _ in range(stage.options.moments):
-        at, index = stage.draw(oracle, first, last)
+        at, index = oracle.draw(stage.source, first, last)
         refusal = stage.restore(at, (oracle, index))
         assert not refusal or before <= index < after, f"lost moment {at}: {refusal}"
 
@@ -240,7 +239,7 @@ def damage(stage: Stage) -> None:
             path.write_bytes(neighbour.read_bytes())
         else:
             damage_file(path, kind, stage.source)
-        at, index = stage.draw(oracle, first, last)
+        at, index = oracle.draw(stage.source, first, last)
         refusal = stage.restore(at, (oracle, index))
         path.write_bytes(content)
         if refusal:
@@ -268,7 +267,7 @@ def pruning(stage: Stage) -> None:
     assert "pruned" in refusal, refusal
     kept = oracle.index_at(oracle.entries[max(oracle.entries)].time_ms - _KEEP_SECONDS * 1000)
     for _ in range(stage.options.moments):
-        at, index = stage.draw(oracle, stage.source.choice((first, min(kept, last))), last)
+        at, index = oracle.draw(stage.source, stage.source.choice((first, min(kept, last))), last)
         refusal = stage.restore(at, (oracle, index))
         assert not refusal or index < kept, f"lost moment {at}: {refusal}"
     stage.start_tool("backup", stage.url, "--verify").finish()

@@ -10,14 +10,13 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
 
 from pyrage import x25519
 
 from tests.robustness.archive.clients import Clients
-from tests.robustness.archive.oracle import Oracle
+from tests.robustness.archive.oracle import Oracle, read_journals
 from tests.robustness.options import Options
 from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
 from tests.support.forks import ForkedProcess
@@ -57,10 +56,6 @@ class Tool:
     def kill(self) -> None:
         self.process.kill()
         self.process.wait()
-
-
-def time_text(time_ms: int) -> str:
-    return (datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)).isoformat()
 
 
 def address_of(node: NodeProcess) -> str:
@@ -169,7 +164,7 @@ class Stage:
     def stop(self) -> list[Oracle]:
         """Stop all nodes, and return the oracle of each group. Each oracle must agree with its nodes."""
         terminate(self.cluster)
-        oracles = [Oracle(node.directory for node in group.nodes) for group in self.groups]
+        oracles = [Oracle(read_journals(node.directory for node in group.nodes)) for group in self.groups]
         for oracle, group in zip(oracles, self.groups, strict=True):
             for node in group.nodes:
                 difference = oracle.difference(node.data_dir)
@@ -202,18 +197,6 @@ class Stage:
         """Restore the group at `place`, which must give the state after entry `index`."""
         failure = self.restore(at, (oracle, index), place=place)
         assert not failure, f"lost moment {at}: {failure}"
-
-    def draw(self, oracle: Oracle, first: int, last: int) -> tuple[str, int]:
-        """Return a value of --at from entry `first` to `last`, and the entry that it means.
-
-        It is an entry, the time of an entry, or the millisecond before that time.
-        """
-        index = self.source.randint(first, last)
-        time_ms = oracle.entries[index].time_ms - self.source.randrange(2)
-        is_inside = oracle.entries[first].time_ms <= time_ms < oracle.entries[last].time_ms
-        if is_inside and self.source.random() < 0.6:
-            return time_text(time_ms), oracle.index_at(time_ms)
-        return str(index), index
 
 
 def _indexes(group: Cluster, name: str) -> list[int]:
