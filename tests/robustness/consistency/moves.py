@@ -28,9 +28,9 @@ from msgspec import json
 
 from raftkv.server.sharding.commands.shard import ClusterView, ShardState
 from raftkv.server.sharding.state.table import Move, slots_text
-from tests.robustness.consistency.faults import Faults
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.relay import UNNAMED, Relay
+from tests.robustness.consistency.stage import LocalFaults
 from tests.robustness.consistency.ways import Way
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.shards import ShardedCluster
@@ -50,6 +50,7 @@ _BLIND_FAULTS = (
     "cut mute",
     "cut deaf",
     "snapshot",
+    "wipe",
 )
 
 #: Time between two looks at a leader while a fault is being aimed, and otherwise.
@@ -177,7 +178,7 @@ class Operator:
             await _call(wire, "RAFT", "SHARD", "MOVE", target, *sorted(slots * 2))
 
 
-class MoveFaults(Faults):
+class MoveFaults(LocalFaults):
     """Runs the `Operator`, and injects one fault at a time into one of the shards."""
 
     def __init__(

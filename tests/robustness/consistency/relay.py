@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import threading
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Mapping
 from functools import partial
 from typing import Any, Self, TypeVar
 
@@ -38,8 +39,8 @@ class Relay:
     def __init__(self) -> None:
         #: By node id: the port on which the node itself listens.
         self.targets: dict[int, int] = {}
-        #: The id in a HELLO -> the id by which the test knows the node. They differ after a lost directory.
-        self.senders: dict[int, int] = {}
+        #: (the id in a HELLO, its receiver) -> the id by which the test knows the sender, if that differs.
+        self._senders: dict[tuple[int, int], int] = {}
         #: Each short message of an `UNNAMED` connection is delayed by this time.
         self.unnamed_delay_seconds = 0.0
         self._servers: list[asyncio.Server] = []
@@ -58,6 +59,17 @@ class Relay:
             self._servers.append(server)
             ports.append(int(server.sockets[0].getsockname()[1]))
         return ports
+
+    def name_senders(self, names: Mapping[int, int]) -> None:
+        """Map the current ids of one Raft group to those that the test knows. They differ after a wipe.
+
+        Connections that were opened under another name are reset, because `cut` would miss them.
+        """
+        for (sender, name), to in itertools.product(names.items(), names.values()):
+            if self._senders.get((sender, to), sender) != name:
+                self._senders[sender, to] = name
+                for writer in self._writers.get(Way(sender, to), ()):
+                    writer.transport.abort()
 
     def cut(self, ways: Iterable[Way], *, is_told: bool) -> None:
         """Cut these links."""
@@ -104,7 +116,7 @@ class Relay:
             # The listener sends the first message, and the dialer answers it with its HELLO.
             writer.write(await other_reader.read(_READ_BYTES))
             handshake, sender = await _read_handshake(reader)
-            way = Way(self.senders.get(sender, sender), to)
+            way = Way(self._senders.get((sender, to), sender), to)
             if way in self._refused:
                 return
             await self._until_open(way)

@@ -111,7 +111,9 @@ class Stage(ABC):
 
     def false_alarms(self, node: NodeProcess) -> list[str]:
         """Return the log lines about damage that no fault has caused. Nodes heal, so only logs show it."""
-        return [line for line in node.log_text().splitlines() if "[state_damaged]" in line]
+        return [
+            line for line in node.log_text().splitlines() if "[state_damaged]" in line or "[verified]" in line
+        ]
 
     def check_stored_rows(self, recorder: Recorder) -> None:
         """Check more than that the replicas are equal. This is the last step, so it may stop the nodes."""
@@ -164,7 +166,7 @@ class Loopback(Stage):
 
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Faults | Steps:
         """Return the faults."""
-        return _LocalFaults(
+        return LocalFaults(
             cluster,
             self._relay,
             recorder,
@@ -180,7 +182,7 @@ class Loopback(Stage):
         await self._relay.close()
 
 
-class _LocalFaults(Faults):
+class LocalFaults(Faults):
     """Also replaces nodes, because another one can run on this machine."""
 
     def __init__(self, cluster: Cluster, relay: Relay, *arguments: Any, **options: Any) -> None:
@@ -210,7 +212,9 @@ class _LocalFaults(Faults):
             voters = ",".join(map(str, sorted(ids)))
             return ids if all(view.get("raft_voters") == voters for view in views.values()) else None
 
-        self._relay.senders |= await asyncio.to_thread(self._cluster.wait_for, agreed_ids, "all nodes vote")
+        self._relay.name_senders(
+            await asyncio.to_thread(self._cluster.wait_for, agreed_ids, "all nodes vote")
+        )
 
     async def _replace(self) -> None:
         """Replace a running node by a new one."""
@@ -236,9 +240,8 @@ class _LocalFaults(Faults):
 
         await asyncio.to_thread(self._cluster.wait_for, is_accepted, "the leader accepts the replacement")
         await self._wait_until_taken_in(newcomer, int(old_id))
-        await asyncio.to_thread(
-            victim.kill
-        )  # it restarts after its removal, so it may not handle SIGTERM yet
+        # It restarts after its removal, so it may not handle SIGTERM yet.
+        await asyncio.to_thread(victim.kill)
         self._cluster.nodes.remove(victim)
         self._cluster.update_lists()
         await self._wait_until_all_vote()

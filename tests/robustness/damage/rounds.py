@@ -56,7 +56,7 @@ _ELECTION_SECONDS = 5.0
 _WRITES_COUNT = 40
 #: How often the victim may stop, or be found damaged, in one round.
 _ATTEMPTS_MAX = 4
-_ALARM = re.compile(r".*(\[(state_damaged|state_lost|repair|fatal)\]|Traceback).*")
+_ALARM = re.compile(r".*(\[(state_damaged|state_lost|verified|repair|fatal)\]|Traceback).*")
 
 
 class Round:
