@@ -1,4 +1,4 @@
-"""The soak test runner's exit codes and error messages."""
+"""The soak test runner: one short run, exit codes and error messages."""
 
 from __future__ import annotations
 
@@ -7,9 +7,15 @@ from pathlib import Path
 import pytest
 
 from tests.robustness import __main__ as runner
-from tests.robustness.command import call_runner
+from tests.robustness.command import call_runner, soak
 from tests.robustness.consistency.history import History, Operation
 from tests.robustness.options import Options
+
+
+def test_a_short_run_passes(tmp_path: Path) -> None:
+    """Keeps the clients, the relay and the checkers working. `tests/simulation/nodes` plays other faults."""
+    output = soak(tmp_path, "consistency --seconds 0", only=("cut off", "wipe"))
+    assert "byte-identical at the end" in output
 
 
 @pytest.mark.parametrize(

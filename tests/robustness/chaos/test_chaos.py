@@ -9,13 +9,15 @@ import pytest
 from tests.robustness.chaos.isolation import run_inside
 from tests.robustness.command import soak
 
+pytestmark = pytest.mark.release
+
 #: One fault of each sort. All of them would take a minute.
 _KINDS = ("cut ring", "cut mute", "full disk", "clock jump", "damaged log", "transfer storm")
 
 
 @pytest.mark.parametrize(
     "arguments",
-    ["chaos", pytest.param("transactions --hosts namespaces --nodes 5", marks=pytest.mark.release)],
+    ["chaos", "transactions --hosts namespaces --nodes 5"],
     ids=["consistency", "transactions"],
 )
 def test_nothing_acknowledged_is_lost_in_chaos(arguments: str, tmp_path: Path) -> None:

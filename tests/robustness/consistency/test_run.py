@@ -12,6 +12,8 @@ from tests.robustness.consistency.figures import ANSWERED
 from tests.robustness.consistency.run import Result, Run
 from tests.robustness.consistency.stage import Loopback, Stage
 
+pytestmark = pytest.mark.release
+
 
 def _checked_run(stage: Stage, directory: Path, *, seconds: float = 0.0) -> Result:
     result = asyncio.run(Run(stage, seed=SEED, seconds=seconds).run())
@@ -32,7 +34,6 @@ def test_every_reply_under_faults_is_one_that_a_single_register_could_have_given
         assert result.figures.outcomes[face, ANSWERED] > 20, result
 
 
-@pytest.mark.release
 def test_deposed_leader_serves_no_stale_read(tmp_path: Path) -> None:
     """Thesis §6.4.1: each fault isolates the leader, which then cannot learn that another node leads."""
     _checked_run(Loopback(tmp_path, only=("cut off", "pause cut off"), leader_part=1.0), tmp_path, seconds=45)

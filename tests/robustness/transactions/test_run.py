@@ -18,6 +18,8 @@ from tests.robustness.transactions.clients import WAYS
 from tests.robustness.transactions.stage import ListStage
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.release
+
 
 def test_transactions_under_faults_are_strictly_serializable(tmp_path: Path) -> None:
     """docs/use/differences.md. The run lasts until each of these faults was used once."""
@@ -58,13 +60,11 @@ class _LoadersStage(ListStage):
         return Steps(cluster, recorder, lambda _: None)
 
 
-@pytest.mark.release
 def test_interrupted_pipelines_keep_their_order_without_gaps(tmp_path: Path) -> None:
     result = asyncio.run(Run(_LoadersStage(tmp_path), seed=SEED, seconds=60).run())
     assert result.is_good, f"seed {SEED}: {result}"
 
 
-@pytest.mark.release
 def test_deposed_leader_serves_no_stale_transaction(tmp_path: Path) -> None:
     """Thesis §6.4.1. A stale read makes a cycle. If it is the final read of a round, it lacks an append."""
     stage = ListStage(tmp_path, only=("cut off",), leader_part=1.0)
