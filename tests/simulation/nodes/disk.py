@@ -316,5 +316,6 @@ class _Reader:
 
     def status(self) -> None:
         if self._error:
+            self.real = None  # this frame stays in the traceback, and would keep the database locked
             raise Exception(self._error)
         self.real.status()
