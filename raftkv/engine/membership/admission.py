@@ -265,6 +265,8 @@ class Admission:
         group = self.group
         if not group.is_leader:
             return self._redirect_to_leader()
+        if group.applier.awaits_snapshot:  # the newcomer may be about to set the only intact state aside
+            return RetryLater("the leader's state is damaged; start a node whose data is intact")
         cluster_version = group.machine.cluster_version
         if join.cluster_version < cluster_version:
             return Rejected(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftkv.engine.health import verification
+from raftkv.engine.membership.admission import Admission
 from raftkv.engine.node import Node
 from raftkv.engine.storage.log import sqlite, store
 from raftkv.engine.storage.state.damage import DamageRecorder
@@ -48,6 +49,11 @@ MUTANTS = (
         "digest_mismatch_is_verified_away",
         edited(verification.StateVerifier._verify_next, "raise StateDamaged(reason)", "self._tables = []"),
         killed_by=f"{_TESTS}::test_verification_does_not_clear_a_digest_mismatch",
+    ),
+    Mutant(
+        "leader_without_a_state_admits",
+        edited(Admission._answer, "group.applier.awaits_snapshot", "False"),
+        killed_by=f"{_TESTS}::test_the_only_intact_state_is_not_set_aside",
     ),
     Mutant(
         "log_is_not_checked_after_opening",

@@ -224,3 +224,18 @@ async def test_a_joining_node_survives_read_errors(world: World, moment: str) ->
     await asyncio.sleep(2)
     world.heal()
     await check_recovery(world, group, {leader.id, other.id, 4})
+
+
+@scenario
+async def test_the_only_intact_state_is_not_set_aside(world: World) -> None:
+    intact, *others = group = await formed(world)
+    fail_reads(intact, "log")
+    for machine in others:
+        machine.disk.make_unreadable(max(machine.data_dir.glob("state/*.sst")))
+    for machine in group:
+        machine.kill()
+        machine.start()
+    await world.event("repair", on=intact)
+    await asyncio.sleep(3)
+    world.heal()
+    await check_recovery(world, group, {1, 2, 3})
