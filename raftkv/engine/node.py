@@ -239,6 +239,8 @@ class Node:
             if group_log.last_index:
                 raise DataDirRefused(data_dir.path, "its old log is stored elsewhere; move that log away")
             data_dir.end_replacement()
+        if data_dir.installed:  # once the log is reset, nothing shows that MEMBERS predates the snapshot
+            data_dir.save_members(self._kv_store.applied)
         try:
             recover_log(group_log, self._kv_store.applied, data_dir.installed)
         except LogCorrupted as loss:

@@ -56,6 +56,11 @@ MUTANTS = (
         killed_by=f"{_TESTS}::test_the_only_intact_state_is_not_set_aside",
     ),
     Mutant(
+        "log_is_reset_before_the_members_are_saved",
+        edited(Node._open_files, "if data_dir.installed:", "if False:"),
+        killed_by=f"{_TESTS}::test_a_placeholder_knows_the_members_of_an_interrupted_install",
+    ),
+    Mutant(
         "log_is_not_checked_after_opening",
         returning(store, "read_synced_count", 0),
         killed_by="unit/engine/storage/log/test_integrity.py::test_a_tail_that_vanishes_after_the_check_is_missed",

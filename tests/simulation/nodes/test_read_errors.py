@@ -239,3 +239,29 @@ async def test_the_only_intact_state_is_not_set_aside(world: World) -> None:
     await asyncio.sleep(3)
     world.heal()
     await check_recovery(world, group, {1, 2, 3})
+
+
+@scenario
+async def test_a_placeholder_knows_the_members_of_an_interrupted_install(world: World) -> None:
+    """With outdated members it would count the wrong quorum."""
+    leader, victim, other = await formed(world)
+    victim.kill()
+    (added,) = world.start("d", "abc")
+    await world.cli("member", "add", "--learner", added.address, node=leader)
+    await world.compact([leader, other])
+
+    def fail_to_save_members(_operation: Operation, name: str) -> None:
+        if name == "MEMBERS.new":
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    victim.disk.on_operation = fail_to_save_members
+    for _ in ("during the install", "during its recovery"):
+        victim.start()
+        await world.until(lambda: victim.process is None)
+    world.isolate(victim)
+    victim.disk.heal()
+    (victim.data_dir / "state-1" / "SUSPECT").write_text("a read has failed")
+    (victim.data_dir / "state-1" / "VERIFIED").touch()  # so a placeholder would run for long
+    victim.start()
+    await world.until(lambda: victim.server)
+    assert victim.membership == leader.membership
