@@ -18,7 +18,7 @@ from typing import Final
 from raftkv.engine.group.group import Group
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded, StateDamaged, StorageFailure
-from raftkv.engine.storage.rocks import is_read_error
+from raftkv.engine.storage.rocks import is_data_lost, is_read_error
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.damage import DAMAGED_FILE, VERIFIED_FILE, mark_verified, read_mark
 from raftkv.engine.storage.state.recovery import durable_index_of
@@ -58,7 +58,7 @@ class StateVerifier:
         self._tables: list[Path] | None = None
 
     def start(self) -> None:
-        """Verify until a snapshot is installed, or the loop fails with RestartNeeded or DataDirRefused."""
+        """Verify until a snapshot is installed, or the loop fails: with RestartNeeded if all is intact."""
         self._loop.call_later(HEAD_START_NS / 1e9 if self._is_relapse else 0, self._continue)
 
     def _verify_next(self) -> None:
@@ -76,6 +76,8 @@ class StateVerifier:
             return
         is_only_voter = group.core.membership.voter_ids == {self._node_id}
         if failure and is_only_voter and not is_read_error(failure):
+            if not (isinstance(failure, StateDamaged) or is_data_lost(failure)):
+                raise failure  # such as a full disk, which says nothing about the state
             raise DataDirRefused(
                 self._path.parent,
                 f"its state is damaged ({failure}), and this node is the only voter, so it can't heal."

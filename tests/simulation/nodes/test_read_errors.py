@@ -265,3 +265,22 @@ async def test_a_placeholder_knows_the_members_of_an_interrupted_install(world: 
     victim.start()
     await world.until(lambda: victim.server)
     assert victim.membership == leader.membership
+
+
+@scenario
+async def test_a_verification_that_can_not_run_does_not_report_corruption(world: World) -> None:
+    (node,) = group = await formed(world, "a")
+    node.is_supervised = True
+    (node.data_dir / "state" / "SUSPECT").write_text("a read has failed")
+
+    def fail_verification(_operation: Operation, name: str) -> None:
+        if name == "LOG" and node.server:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    node.disk.on_operation = fail_verification
+    node.restart()
+    line = await world.event("fatal")
+    assert os.strerror(errno.EMFILE) in line.text
+    assert "restore a backup" not in line.text
+    world.heal()
+    await check_recovery(world, group, {1})
