@@ -42,6 +42,7 @@ from raftkv.engine.storage.errors import DataDirRefused, ReadFailed, disk_failur
 from raftkv.engine.storage.files import (
     decode_fields,
     encode_fields,
+    file_exists,
     read_file,
     remove_tree,
     replace_file,
@@ -568,7 +569,7 @@ def read_identity(path: Path, name: str = "IDENTITY") -> Identity | None:
     """Return the identity in a directory, None if it has none. Raises DataDirRefused, OSError."""
     file = path / name
     try:
-        return decode_fields(read_file(file), _identity_of) if file.exists() else None
+        return decode_fields(read_file(file), _identity_of) if file_exists(file) else None
     except ValueError as error:
         raise DataDirRefused(path, f"its {name} file is damaged: {error}", is_damage=True) from error
 

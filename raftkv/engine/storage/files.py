@@ -8,6 +8,7 @@ import shutil
 import stat
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,6 +17,14 @@ import msgspec
 from raftkv.engine.storage.errors import reading
 
 _Fields = TypeVar("_Fields")
+
+
+def file_exists(path: Path) -> bool:
+    """True if the file exists. Raises like `read_file`; since Python 3.14, `Path.exists` hides all errors."""
+    with suppress(FileNotFoundError, NotADirectoryError), reading(path):
+        path.stat()
+        return True
+    return False
 
 
 def read_file(path: Path) -> bytes:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.engine.storage.errors import StateDamaged, StorageFailure, disk_failures, failure_of
-from raftkv.engine.storage.files import make_directory, read_file, replace_file
+from raftkv.engine.storage.files import file_exists, make_directory, read_file, replace_file
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.system import real_paths
 
@@ -39,7 +39,7 @@ def is_corruption(damage: str | None) -> bool:
 def read_mark(file: Path) -> str:
     """Return the reason in a marker file, or "" if it does not exist. Raises StorageFailure."""
     with disk_failures(f"reading {file}"):
-        if not file.exists():
+        if not file_exists(file):
             return ""
         return " ".join(read_file(file).decode(errors="replace").split()) or f"the marker {file.name} exists"
 

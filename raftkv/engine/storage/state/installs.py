@@ -22,6 +22,7 @@ from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.files import (
     decode_fields,
     encode_fields,
+    file_exists,
     read_file,
     remove_tree,
     replace_file,
@@ -65,7 +66,7 @@ def read_pointer(data_dir: Path) -> StatePointer:
     """Read STATE in a data directory. Raises OSError, and DataDirRefused if it is damaged."""
     file = data_dir / POINTER_FILE
     try:
-        return decode_fields(read_file(file), _pointer_of) if file.exists() else StatePointer()
+        return decode_fields(read_file(file), _pointer_of) if file_exists(file) else StatePointer()
     except ValueError as error:
         raise DataDirRefused(data_dir, f"its STATE file is damaged: {error}", is_damage=True) from error
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -9,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.storage.errors import StateDamaged, StorageFailure
+from raftkv.engine.storage.errors import ReadFailed, StateDamaged, StorageFailure
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.damage import SUSPECT_FILE, read_mark
@@ -107,3 +108,13 @@ def test_a_table_that_a_compaction_has_replaced_is_no_damage(store: KvStore, tmp
     for check in checks:
         check()
     assert store.recorder.found is None
+
+
+def test_an_io_error_does_not_hide_a_marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_args: object, **_options: object) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", fail)
+        failure = catching(lambda: read_mark(tmp_path / SUSPECT_FILE), StorageFailure)()
+    assert isinstance(failure, ReadFailed)
