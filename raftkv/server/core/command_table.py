@@ -318,6 +318,8 @@ Trait = Literal[
     "needs_connection",  # changes the state of a connection or waits for others, so the HTTP API refuses it
     # Probes and tools need it, and it reveals no data. So it runs before the node has the cluster's users.
     "before_users",
+    # Returns the slot map. It never waits, because a cluster client can ask another node instead.
+    "slot_map",
     # A read of one key whose reply can be long, and depends on neither the clock nor chance. It runs once
     # for all clients that send the same request at the same time.
     "shares_replies",

@@ -117,7 +117,7 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
         is_same_host = connection.address.rpartition(":")[0] == connection.local_address.rpartition(":")[0]
         return not (is_same_host or is_local(session))
     if node.lacks_users:
-        return not runs_without_users(spec)
+        return not (runs_without_users(spec) or "slot_map" in spec.traits)
     if "admin" in spec.flags or "lists_keys" in spec.traits:
         is_unverified = with_passwords(node, session.user).is_nopass and not is_local(session)
         return is_unverified or node.is_damaged

@@ -426,8 +426,8 @@ def on_count_failure_reports(shards: Shards, session: Session, args: list[bytes]
 COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "cluster",
-        command("cluster|slots", 2, Needs(Shards, on_slots), "loading stale"),
-        command("cluster|shards", 2, Needs(Shards, on_shards), "loading stale"),
+        command("cluster|slots", 2, Needs(Shards, on_slots), "loading stale", traits=["slot_map"]),
+        command("cluster|shards", 2, Needs(Shards, on_shards), "loading stale", traits=["slot_map"]),
         command("cluster|nodes", 2, Needs(Shards, on_nodes), "stale", traits=["before_users"]),
         command("cluster|info", 2, Needs(Shards, on_info), "stale", traits=["before_users"]),
         command("cluster|myid", 2, on_myid, "stale", traits=["before_users"]),
