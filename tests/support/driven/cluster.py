@@ -414,7 +414,8 @@ class Cluster:
     ) -> bytes | str:
         """Return the answer to a question to a peer port, or the reason why there is none."""
         if address in self.newcomers:
-            return self.newcomers[address].answer(kind, question)
+            answer = self.newcomers[address].answers.get(kind)
+            return answer(question) if answer else "this kind is not answered"
         for node in self.nodes.values():
             if (sender, node.node_id) in self.cut or node.is_stopped:
                 continue

@@ -1,73 +1,54 @@
-"""An empty node that reaches none of its listed members, and so waits for an invitation."""
+"""An empty node that waits for an invitation. It runs the real `Joining`, and serves as its transport."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from random import Random
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.membership.admission import (
-    Admitted,
-    Answer,
-    Invite,
-    InviteAccepted,
-    Join,
-    Redirect,
-    Rejected,
-)
-from raftkv.engine.transport.handshake import ADMISSION, DIRECTORY, INVITE, Address, decode_struct
-from raftkv.engine.version import newest_cluster_version
+from raftkv.engine.membership.admission import Admitted
+from raftkv.engine.membership.join import Joining
+from raftkv.engine.transport.handshake import Address
 
 if TYPE_CHECKING:
     from tests.support.driven.cluster import Cluster
 
 
 class Newcomer:
-    """A node until it is admitted or refused."""
+    """A node until it is admitted."""
 
     def __init__(self, cluster: Cluster, member: Member, *, nonce: bytes) -> None:
         self.member = member
         self.nonce = nonce
-        #: The last answer of a member.
-        self.answered: Answer | None = None
+        self.address: Address = (member.peer_host, member.peer_port)
+        #: The handler for each kind of question to the peer port.
+        self.answers: dict[int, Callable[[bytes], bytes]] = {}
         self._cluster = cluster
-        self._target: Address | None = None
+        self._inviters: list[Address] = []
+        config = SimpleNamespace(member=member)
+        self._joining = Joining(
+            config, self, nonce=nonce, random=Random(0), wait_log=None, on_invited=self._inviters.append
+        )
 
-    @property
-    def address(self) -> Address:
-        """The address for other nodes."""
-        return self.member.peer_host, self.member.peer_port
+    def answer_questions(self, kind: int, answer: Callable[[bytes], bytes]) -> None:
+        self.answers[kind] = answer
 
-    def answer(self, kind: int, question: bytes) -> bytes | str:
-        """Answer a question to the peer port."""
-        if kind == DIRECTORY:
-            return self.nonce
-        if kind != INVITE:
-            return "this kind is not answered"
-        invite = decode_struct(Invite, question)
-        self._target = (invite.host, invite.peer_port)
-        return msgspec.msgpack.encode(InviteAccepted(self.nonce))
+    async def ask_address(self, address: Address, question: bytes, *, kind: int) -> bytes:
+        answer = self._cluster.answer_at(address, kind, question)
+        if isinstance(answer, str):
+            raise ConnectionRefusedError(answer)
+        return answer
 
     def tick(self) -> None:
-        """After an invitation, ask a member to be admitted."""
-        target = self._target
-        if target is None or isinstance(self.answered, Rejected):
+        """After an invitation, ask once for admission. That needs no event loop, because nothing waits."""
+        if not self._inviters:
             return
-        own = self.member
-        join = Join(
-            self.nonce,
-            own.host,
-            own.port,
-            own.peer_host,
-            own.peer_port,
-            newest_cluster_version(),
-        )
-        said = self._cluster.answer_at(target, ADMISSION, msgspec.msgpack.encode(join))
-        if isinstance(said, str):
-            return
-        self.answered = decode_struct(Answer, said)
-        if isinstance(self.answered, Redirect):
-            self._target = (self.answered.host, self.answered.peer_port)
-        elif isinstance(self.answered, Admitted):
-            self._cluster.admit(self, self.answered)
+        try:
+            self._joining._ask_leader(self._inviters[-1]).send(None)
+        except ConnectionRefusedError:
+            pass  # the next tick asks again
+        except StopIteration as end:
+            if isinstance(end.value, Admitted):
+                self._cluster.admit(self, end.value)
