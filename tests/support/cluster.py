@@ -313,11 +313,9 @@ class Cluster:
         """The id of the newest node."""
         return self._first_id - 1 + len(self._made)
 
-    def join(
-        self, target: NodeProcess, *, is_learner: bool = False, module: str = "", **settings: int | str
-    ) -> NodeProcess:
+    def join(self, target: NodeProcess, *, is_learner: bool = False, **settings: int | str) -> NodeProcess:
         """Start another node as `start_newcomer` does, and add it. Return once it is a member."""
-        node = self.start_newcomer(target, module=module, **settings)
+        node = self.start_newcomer(target, **settings)
         self.add(node, is_learner=is_learner)
         return node
 
@@ -333,7 +331,7 @@ class Cluster:
 
         self.wait_for(is_added, f"node {node.node_id} is added")
 
-    def start_newcomer(self, target: NodeProcess, *, module: str = "", **settings: int | str) -> NodeProcess:
+    def start_newcomer(self, target: NodeProcess, **settings: int | str) -> NodeProcess:
         """Start an empty node that lists only `target`, and waits until it is added. It gets the next id.
 
         `settings` are added to its configuration.
@@ -344,7 +342,6 @@ class Cluster:
         if relay_port := int(settings.get("announce_peer_port", 0)):
             self._relay_ports[self.newest_id + 1] = relay_port
         node = self._make(Host(), ports, {"members": members, **settings})
-        node.module = module or node.module
         node.start()
         return node
 

@@ -17,6 +17,14 @@ MUTANTS = (
         failure=_FAILURE,
     ),
     Mutant(
+        "slot_map_waits_for_the_users",
+        edited(access.is_too_early, ' or "slot_map" in spec.traits', ""),
+        killed_by=(
+            "simulation/nodes/test_snapshots.py::"
+            "test_a_node_that_waits_for_its_first_snapshot_gives_no_slot_map"
+        ),
+    ),
+    Mutant(
         "replayed_keys_are_broadcast",
         edited(push.send_invalidation, "own.session.node.lacks_users", "False"),
         killed_by=f"{_TESTS}::test_no_revoked_password_works_at_any_point_of_the_log",

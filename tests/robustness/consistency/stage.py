@@ -132,20 +132,18 @@ class Loopback(Stage):
         directory: Path,
         *,
         node_count: int = 3,
-        module: str = "raftkv",
         settings: Mapping[str, int | str] | None = None,
         only: Collection[str] = (),
         leader_part: float = LEADER_PART,
         compute_seconds: tuple[float, float] = COMPUTE_SECONDS,
     ) -> None:
-        """`module` is the program of each node, `leader_part` the probability that a fault hits the leader.
+        """`leader_part` is the probability that a fault hits the leader.
 
         `settings` are added to the usual ones. `only` is documented at `Faults`. `compute_seconds` is the
         range of the duration of long scripts.
         """
         self._directory = directory
         self._node_count = node_count
-        self._module = module
         self._settings = {**SETTINGS, **(settings or {})}
         self._only = only
         self._leader_part = leader_part
@@ -158,7 +156,6 @@ class Loopback(Stage):
             self._directory,
             node_count=self._node_count,
             settings=self._settings,
-            module=self._module,
             peer_relays=await self._relay.open(range(1, self._node_count + 1)),
         )
         self._relay.targets |= {node.node_id: node.peer_port for node in cluster.nodes}

@@ -1,0 +1,40 @@
+"""Steps that several scenarios share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
+from tests.simulation.nodes.world import World
+
+
+async def fields(node: Machine, *command: str) -> dict[str, str]:
+    """Return the fields of INFO or CLUSTER INFO."""
+    lines = (await node.call(*command, port=CLUSTER_PORT)).decode().splitlines()
+    return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
+async def fill(world: World, group: Sequence[Machine], *, count: int = 1, value_bytes: int = 1 << 20) -> None:
+    """Write incompressible values at the first node, and compact the logs. Each value gets its own table."""
+    for number in range(count):
+        assert await group[0].call("SET", f"key:{number}", world.random.randbytes(value_bytes)) == b"OK"
+        await world.compact(group)
+
+
+async def until_status_says(world: World, node: Machine, text: str, *options: str) -> None:
+    """Wait until the output of `raftkv status`, on the node's own machine, contains the text."""
+    for _ in range(20):
+        result = await world.cli(
+            "status", "--node", f"127.0.0.1:{CLUSTER_PORT}", *options, on=node, code=None
+        )
+        if text in result.stdout + result.stderr:
+            return
+        await asyncio.sleep(1)
+    raise AssertionError(f"the status lacks {text!r}: {result}")
+
+
+async def until_logged(world: World, node: Machine, text: str) -> None:
+    """Like `World.event`, but an earlier line counts too."""
+    if not world.logged(text=text, on=node):
+        await world.event(text=text, on=node)

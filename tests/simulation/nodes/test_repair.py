@@ -1,0 +1,215 @@
+"""Nodes with a corrupt state, a corrupt log or the wrong directory, and the loss of a majority."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from raftkv.server.monitoring.metrics import render_metrics
+from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
+from tests.simulation.nodes.steps import fields, fill, until_logged, until_status_says
+from tests.simulation.nodes.world import World, scenario
+from tests.support.wire import NoAnswer, error_prefix
+from tests.unit.engine.storage.states import flip_bit, largest_table
+
+pytestmark = pytest.mark.slow
+
+HEALED = "has replaced the damaged state"
+NO_MAJORITY = "start a majority of the voters"
+
+
+async def corrupt_and_read(node: Machine) -> None:
+    flip_bit(largest_table(node.data_dir / "state"))
+    with suppress(NoAnswer):
+        await node.call("RAFT", "DIGEST")
+
+
+def restart_with_corrupt_state(node: Machine, **settings: object) -> None:
+    node.crash()
+    (node.data_dir / "state" / "CURRENT").unlink()
+    node.start(**settings)
+
+
+# -- a corrupt state --
+
+
+@scenario
+async def test_a_leader_heals_without_a_supervisor(world: World) -> None:
+    leader, other, _ = group = await world.form()
+    leader.is_supervised = False
+    await fill(world, group, value_bytes=10_000)
+    digest, _ = await other.call("RAFT", "DIGEST")
+    await corrupt_and_read(leader)
+    await until_logged(world, leader, HEALED)
+    await world.until_healthy(group)
+    assert (await leader.call("RAFT", "DIGEST"))[0] == digest
+    await leader.stop()
+    await world.cli("check", leader.data_dir)
+
+
+@scenario
+async def test_the_backup_of_a_damaged_node_comes_from_another_one(world: World) -> None:
+    _, node, _ = group = await world.form()
+    await fill(world, group, value_bytes=10_000)
+    flip_bit(largest_table(node.data_dir / "state"))
+    await world.cli("backup", world.path / "archive", node=node)
+    await world.cli("backup", world.path / "archive", "--verify")
+    await until_logged(world, node, HEALED)
+
+
+@scenario
+async def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strangers(world: World) -> None:
+    """It has a copy of its users, which may be outdated."""
+    leader, node, _ = group = await world.form(standalone_port=0)
+    await fill(world, group, value_bytes=100)
+    assert await leader.call("ACL", "SETUSER", "default", "resetpass", ">secret") == b"OK"
+    await world.until(lambda: b"default".hex() in (node.data_dir / "MEMBERS").read_text())
+    world.isolate(node)
+    restart_with_corrupt_state(node)
+    await world.until(lambda: node.server)
+    assert error_prefix(await node.call("INFO")) == "NOAUTH"
+    assert error_prefix(await node.call("AUTH", "newer")) == "LOADING"
+    assert await node.call("AUTH", "secret") == b"OK"
+    assert error_prefix(await node.call("SHUTDOWN", password="secret")) == "LOADING"
+    world.heal()
+    await until_logged(world, node, HEALED)
+    assert error_prefix(await node.call("GET", "key:0")) == "NOAUTH"
+    assert await node.call("AUTH", "secret") == b"OK"
+
+
+@scenario
+async def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(world: World) -> None:
+    leader, node, _ = group = await world.form(snapshot_rate_bytes_max="256kb")
+    report = f"3 of 3 voters answer\nsurvives 1 more failure\nnode {node.id} is damaged"
+    await fill(world, group, count=3)
+    await corrupt_and_read(node)
+    await until_status_says(world, leader, report)
+    await leader.call("ACL", "SETUSER", "viewer", "on", ">secret", "+raft|info")
+    await until_status_says(world, leader, report, "--user", "viewer", "--password", "secret")
+    assert (await fields(node, "INFO", "raft"))["raft_state"] == "damaged"
+    page = render_metrics(leader.server.probe, await world.status(leader))
+    assert b'raftkv_member_damaged{member="%d"} 1' % node.id in page
+
+
+@pytest.mark.parametrize("settings", [{}, {"shard": 1}], ids=["after-init", "with-setting"])
+@scenario
+async def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(
+    world: World, settings: dict[str, int]
+) -> None:
+    group, (d,) = await world.form_shards("abc", "d", snapshot_rate_bytes_max="256kb")
+    leader, node, other = group
+
+    async def is_unlisted() -> bool:
+        maps = [await each.call("CLUSTER", "SLOTS") for each in (leader, other, d)]
+        return f"b'{node.name}', {CLUSTER_PORT}" not in str(maps)
+
+    await world.cli("shard", "move", 0, "--to", 2, node=leader)
+    await fill(world, group, count=3)
+    assert not await is_unlisted()
+    restart_with_corrupt_state(node, **settings)
+    await world.until(lambda: node.server and node.engine.group.leader_id)
+    for request in ("CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES", "RAFT SHARDS"):
+        assert "LOADING this node is damaged" in str(await node.call(*request.split()))
+    assert error_prefix(await node.call("GET", "key:0")) == "MOVED"
+    await world.until(is_unlisted)
+    assert node.server.is_damaged
+
+
+@scenario
+async def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(world: World) -> None:
+    (node,) = await world.form("a")
+    await fill(world, [node], value_bytes=10_000)
+    table = largest_table(node.data_dir / "state")
+    await corrupt_and_read(node)
+    await world.until(lambda: len(world.logged(text="restore a backup")) == 2 and node.process is None)
+    node.kill()
+    assert table.exists()
+    assert "checksum mismatch" in (await world.cli("check", node.data_dir, code=1)).stdout
+
+
+# -- a corrupt or lost log --
+
+
+@scenario
+async def test_a_node_with_a_damaged_log_waits_for_a_majority_and_replaces_itself(world: World) -> None:
+    victim, absent, _ = group = await world.form()
+    await world.write(victim)
+    absent.crash()
+    victim.crash()
+    log = victim.data_dir / "log"
+    (log / "SYNCED").unlink()
+    files = {file: file.read_bytes() for file in log.iterdir()}
+    victim.start()
+    await until_logged(world, victim, NO_MAJORITY)
+    await until_status_says(world, victim, "its data is damaged")
+    process = victim.process
+    await victim.stop()
+    assert process.returncode == 0
+    assert {file: file.read_bytes() for file in log.iterdir()} == files
+
+    victim.start()
+    absent.start()
+    await world.until_healthy(group)
+    assert victim.id == 4
+    await world.write(victim)
+    await world.check_equal(group)
+    await world.until(lambda: not list(victim.data_dir.glob("replaced*")))
+    await victim.stop()
+    await world.cli("check", victim.data_dir)
+
+
+@scenario
+async def test_the_status_explains_a_wiped_node_that_waits_for_a_majority(world: World) -> None:
+    leader, wiped, other = group = await world.form(standalone_port=0, request_timeout_ms=1000)
+    await world.write(leader)
+    other.crash()
+    wiped.wipe()
+    wiped.start()
+    await until_logged(world, wiped, NO_MAJORITY)
+    await until_status_says(world, wiped, NO_MAJORITY)
+    await until_status_says(world, leader, f"{wiped.address} is not a member yet")
+    await world.cli("drain", node=wiped)
+    assert error_prefix(await leader.call("SET", "key", "value")) == "CLUSTERDOWN"
+    other.start()
+    await world.until_healthy(group)
+    await world.write(await world.leader(group))
+    assert wiped.id == 4
+
+
+@scenario
+async def test_the_directory_of_another_node_id_is_refused(world: World) -> None:
+    await world.form("ab")
+    a = world["a"]
+    a.crash()
+    a.mount(world.new_disk(world["b"].disk))
+    a.start(node_id=1)
+    assert (await world.wait(a.process)).returncode != 0
+    last_line = world.logged(on=a)[-1].text
+    assert str(a.data_dir.resolve()) in last_line
+    assert "node 2" in last_line
+
+
+@scenario
+async def test_the_survivor_of_a_lost_majority_continues_alone(world: World) -> None:
+    """It has its data and accepts writes and new nodes. It rejects a lost node that returns."""
+    lost, survivor, _ = group = await world.form()
+    await world.write(lost, 3)
+    await world.check_equal(group)
+    for node in group:
+        node.kill()
+    result = await world.cli("recover", survivor.data_dir, "--force-new-cluster", code=1)
+    assert "nothing was changed" in result.stderr
+    assert "ARE LOST" in result.stdout
+    await world.cli("recover", survivor.data_dir, "--force-new-cluster", "--yes")
+    survivor.start()
+    await world.write(survivor)
+
+    lost.start()
+    await world.event(text="belongs to another cluster")
+    await world.write(survivor)
+    lost.wipe()
+    lost.start()
+    await world.until_healthy([survivor, lost])
+    assert lost.id == 4
+    await world.check_equal([survivor, lost])
