@@ -35,9 +35,7 @@ class LogCorrupted(StorageFailure):
         detail = real_paths(detail)
         where = "" if index is None else f" at entry {index}"
         super().__init__(
-            "reading the Raft log",
-            f"the log is damaged{where}: {detail}. The node must not vote with it. If no other node has"
-            " the data, restore a backup",
+            "reading the Raft log", f"the log is damaged{where}: {detail}. The node must not vote with it"
         )
         #: The damage and its place, without the advice.
         self.summary = detail if index is None else f"entry {index}: {detail}"

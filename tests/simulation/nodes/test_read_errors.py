@@ -63,6 +63,7 @@ async def test_all_nodes_resume_after_read_errors(world: World, names: str, phas
     await asyncio.gather(*map(read_state, group))
     await asyncio.sleep(seconds)
     assert all(machine.server is None for machine in group)
+    assert not world.logged(text="restore a backup"), "that would lose writes"
     world.heal()
     await check_recovery(world, group, set(range(1, len(group) + 1)))
 

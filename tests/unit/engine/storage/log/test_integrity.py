@@ -239,7 +239,7 @@ def test_directory_that_can_not_be_listed_is_no_damage(tmp_path: Path) -> None:
 
 def assert_refused(path: Path) -> None:
     """Assert that both the start and the check report damage."""
-    with pytest.raises(LogCorrupted, match=r"must not vote.* restore a backup"):
+    with pytest.raises(LogCorrupted, match="must not vote"):
         entries_of(path)
     assert check_log(path, Findings(), lambda *_: None) is None
 
