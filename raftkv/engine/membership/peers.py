@@ -115,5 +115,5 @@ def unlisted_reason(peer_address: str, node_id: int) -> str:
     """Return why the member `node_id` rejects an address, and what an operator can do."""
     return (
         f"the peer address {peer_address} is not in `members` on node {node_id}; if it belongs to this"
-        " cluster, add it as a member, or list it on all nodes"
+        " cluster, add it as a member, or list it on all nodes (name a server by its client port)"
     )

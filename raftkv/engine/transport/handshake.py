@@ -379,12 +379,12 @@ def reason_to_refuse(hello: Hello, own: Endpoint, check_peer: CheckPeer) -> Peer
     """
     sender = hello.sender
     if sender.run_id == own.run_id:
-        reason = f"the node has connected to itself; check the address of node {hello.to}"
+        reason = f"the node has connected to itself; unless it replaces node {hello.to}, check that address"
     elif sender.cluster_id != own.cluster_id:
         # Don't reveal this cluster's id: without cluster_secret, anybody can get this answer.
         reason = f"node {own.node_id} belongs to another cluster than {sender.cluster_id.hex()}"
     elif hello.to != own.node_id:
-        reason = f"this is node {own.node_id}, not node {hello.to}; check the addresses of the members"
+        reason = f"this is node {own.node_id}, not node {hello.to}: a replacement, or a wrong address"
     elif sender.node_id == own.node_id:
         reason = f"another node with the id {own.node_id} is running"
     else:
