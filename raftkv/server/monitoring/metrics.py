@@ -263,7 +263,7 @@ METRICS: Final = {
         Metric(
             "raftkv_member_damaged", "gauge",
             "1 if the state of the member is damaged. Only the leader has it.",
-            lambda s: s.verdict and {each.id: is_corruption(each.damage) for each in s.verdict.nodes},
+            lambda s: {n.id: is_corruption(n.damage) for n in s.verdict.nodes} if s.verdict else None,
             ("member",),
         ),
         Metric(
