@@ -81,7 +81,7 @@ def test_a_node_accepts_all_variables_of_the_tools() -> None:
         ("comp", "compare completion"),
         ("member re", "remove replace"),
         ("member remove 3 --json --no", "--node"),
-        ("serve --data-", "--data-dir"),
+        ("serve --data-", "--data-dir --data-mount"),
         ("serve --debug", ""),
         ("serve --config ", ""),
         ("export --for ", "redis valkey"),

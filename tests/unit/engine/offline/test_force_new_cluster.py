@@ -205,7 +205,8 @@ def test_new_cluster_outlives_a_loss_of_power(copy: Path) -> None:
     with recorded(copy) as calls:
         force_new_cluster(recovery)
     saving = replaced("IDENTITY")
-    expected = [*saving, "unlink LOST", "unlink DIVERGED", saving[-1], "LogStore.sync", "fsync log/SYNCED"]
+    markers = ["unlink LOST", "unlink REMOVED", "unlink DIVERGED"]
+    expected = [*saving, *markers, saving[-1], "LogStore.sync", "fsync log/SYNCED"]
     assert [call for call, _ in groupby(calls)][-len(expected) :] == expected
 
 

@@ -75,7 +75,7 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     ports += b"\xa4http\0\xa5https\0"
     assert (
         encode_struct(HELLO_OF_2)
-        == b"\x9a\x02\x98" + endpoint + ports + b"\0\xa0" + hello + b"\xc2\x90\xc0\xc2\xc2"
+        == b"\x9a\x02\x98" + endpoint + ports + b"\0\xa0" + hello + b"\xc2\x90\xc0\xc2\x90"
     )
     assert encode_struct(Question(1, b"?", b"22222222")) == b"\x96" + question + b"\xc2\xc0"
     assert encode_struct(PeerRefusal("no", RefusalCode.ITSELF)) == b"\x92\xa2no\x03"
@@ -90,7 +90,7 @@ def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
 def test_fields_that_a_later_release_adds_are_ignored() -> None:
     """In all frames, so that each of them can be extended."""
     sender = [*msgspec.to_builtins(DIALER, builtin_types=(bytes,)), "more", 5]
-    longer = [2, sender, 1, None, [3, 9], False, [], None, False, False, {"more": 1}]
+    longer = [2, sender, 1, None, [3, 9], False, [], None, False, [], {"more": 1}]
     hello = decode_hello(encode_struct(longer))
     assert hello == replace(HELLO_OF_2, versions=(3, 9))
     assert decode_struct(Endpoint, encode_struct(sender)) == DIALER

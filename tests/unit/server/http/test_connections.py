@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from raftkv.engine.transport.network import TcpNetwork
+from raftkv.engine.environment import Environment
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.http.server import serve_http
 from tests.support.ports import free_ports
@@ -30,7 +30,7 @@ LINE = b"X: " + b"x" * 7000 + b"\r\n"
 @asynccontextmanager
 async def serving() -> AsyncIterator[int]:
     node: Any = SimpleNamespace(
-        network=TcpNetwork(), config=ServerConfig(http_port=free_ports(1)[0]), server=None
+        environment=Environment(), config=ServerConfig(http_port=free_ports(1)[0]), server=None
     )
     async with asyncio.timeout(ANSWER_SECONDS_MAX), serve_http(node):
         yield node.config.http_port
