@@ -39,6 +39,8 @@ _STATE_TABLES: Final = "state*/*.sst"
 _FILES: Final = (_STATE_TABLES, "state*/[CM]*", "log/[0-9]*", "log/[CMS]*", "[CFIMS]*")
 #: Two clocks differ by at most the default of `clock_drift_percent`.
 _DRIFT_PERCENT_MAX: Final = 2.4
+#: Voluntary leadership transfers, and warnings about clocks.
+_NEEDLESS_EVENTS: Final = ("transfer", "starved", "clock_skew", "time_ahead")
 _RECOVERY_SECONDS: Final = 90
 
 
@@ -193,20 +195,20 @@ class FaultInjector:
             "the nodes have forgotten earlier faults",
         )
         await asyncio.sleep(3)
-        kind = self._random.choice((*["slow sync", "hanging sync"] * 2, "starvation"))
+        kind = self._random.choice(("slow sync", "hanging sync", "slow write", "hanging write", "starvation"))
         leader = await world.leader(self._group)
         term = leader.engine.group.core.current_term
         began = world.now
         self._inject(kind, self._group)
-        await asyncio.sleep(45 if kind == "starvation" else self._random.uniform(3, 12))
+        await asyncio.sleep(45 if kind == "starvation" else self._random.uniform(3, 9))
         world.heal()
         await asyncio.sleep(3)
-        assert leader.is_leader, f"shared {kind} has changed the leader"
-        assert leader.engine.group.core.current_term == term, f"shared {kind} has changed the leader"
-        warnings = [
-            line for line in world.logged("clock_skew") if line.time > began and line.host in self._group
-        ]
-        assert not warnings, f"shared {kind} is blamed on a clock: {warnings[0]}"
+        for line in world.log:
+            if line.time > began and line.host in self._group:
+                assert line.event not in _NEEDLESS_EVENTS, f"shared {kind} has caused: {line}"
+        if "write" not in kind:  # writes block the event loop, so they may cause an election
+            has_stayed = leader.is_leader and leader.engine.group.core.current_term == term
+            assert has_stayed, f"shared {kind} has changed the leader"
 
     async def _corruption(self) -> None:
         random = self._random
@@ -338,7 +340,10 @@ class FaultInjector:
         random = self._random
         for machine in self._group:
             machine.clock.drift(random.choice((-_DRIFT_PERCENT_MAX, 0, _DRIFT_PERCENT_MAX)))
-        self._inject(kind or random.choice(_TRANSIENT_FAULTS), victims)
+        kind = kind or random.choice(_TRANSIENT_FAULTS)
+        self._inject(kind, victims)
+        if "read" in kind:  # the clients' few keys are cached, so make the nodes read their disks
+            await asyncio.gather(*(_try(machine, "RAFT", "DIGEST") for machine in victims))
         while random.random() < 0.3:
             await self._aim_at(random.choice(("election", "leader", "start")), seconds=1.5)
             self._inject(random.choice(_TRANSIENT_FAULTS), self._choose_victims())

@@ -7,7 +7,8 @@ import json
 
 import pytest
 
-from tests.simulation.nodes.world import World, scenario
+from tests.simulation.nodes.invariants import Invariants
+from tests.simulation.nodes.world import World, scenario, simulate
 
 pytestmark = pytest.mark.slow
 
@@ -85,3 +86,29 @@ async def test_the_command_line_has_its_own_output_and_exit_code(world: World) -
     first.kill()
     result = await world.cli("member", "list", node=first, code=1)
     assert result.stderr == "raftkv: a:7001 can't be reached: Connection refused\n"
+
+
+@scenario
+async def test_the_watchdog_kills_a_node_whose_write_hangs(world: World) -> None:
+    leader, victim, _ = group = await world.form(loop_stall_ms=1000)
+    victim.disk.hang("write")
+    await world.write(leader)
+    await world.event("watchdog")
+    assert victim.process is None
+    world.heal()
+    await world.check_equal(group)
+
+
+def test_drift_beyond_the_documented_bound_breaks_an_invariant() -> None:
+    async def play(world: World) -> None:
+        leader, *others = group = await world.form()
+        invariants = Invariants(leader.identity.cluster_id)
+        for machine in group:
+            machine.on_turn = invariants.check
+        leader.clock.drift(-90)
+        world.isolate(leader)
+        await world.write(await world.leader(others))
+        await leader.call("PING")
+
+    with pytest.raises(AssertionError, match="outdated lease"):
+        simulate(play)
