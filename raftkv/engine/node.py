@@ -123,8 +123,9 @@ class Node:
         self._has_replaced_files = False
         #: The open databases. Empty while the node waits for a repair.
         self._files = ExitStack()
-        #: Why the files can't be opened, and whether that is an I/O error. Empty once they are open.
-        self._damage = ""
+        #: Why the files can't be opened. Empty once they are open.
+        self._open_error = ""
+        #: True if that is an I/O error, which may be transient.
         self._is_unreadable = False
         #: The time of the first and of the next attempt to open them.
         self._began_ns = self._retry_ns = environment.clock.now_ns()
@@ -182,92 +183,6 @@ class Node:
 
     # -- startup ----------------------------------------------------------------------------
 
-    def _try_to_open(self) -> None:
-        """Open the files, or set `_damage`. Raises the failures that need an operator."""
-        try:
-            self._open_files()
-            self._damage = ""
-        except (DataDirRefused, StorageFailure) as failure:
-            self._files.close()
-            self._is_unreadable = is_read_error(failure)
-            if not (self._is_unreadable or is_damage(failure)):
-                raise
-            lock_for_writing(self._handle)  # an unreadable FORMAT is refused before the lock is taken
-            with suppress(ReadFailed):  # the next attempt decides
-                if not (self._is_unreadable or may_repair(self.config, read_salvage(self._handle.path))):
-                    raise
-            self._damage = failure.reason if isinstance(failure, DataDirRefused) else str(failure)
-            now_ns = self._environment.clock.now_ns()
-            self._retry_ns = now_ns + retry_pause_ns(now_ns - self._began_ns)
-
-    def _open_files(self) -> None:
-        """Open the directory, the log and the state, and make them fit together after a crash.
-
-        Raises DataDirRefused, StorageFailure.
-        """
-        config = self.config
-        environment = self._environment
-        files = self._files
-        data_dir = self._data_dir = DataDir(self._handle, None)
-        if data_dir.diverged:
-            raise DataDirRefused(data_dir.path, data_dir.diverged)
-        identity = open_identity(data_dir, config, nonce=environment.random.randbytes(16))
-        if data_dir.lost:
-            raise DataDirRefused(data_dir.path, data_dir.lost, is_damage=True)
-        # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
-        is_new = data_dir.is_being_replaced or (identity.cluster_id is None and not identity.restored)
-        suspicion = read_mark(data_dir.path / SUSPECT_FILE)
-        is_relapse = suspicion and (data_dir.path / VERIFIED_FILE).exists()
-        if is_relapse and environment.clock.now_ns() < self._began_ns + HEAD_START_NS:
-            raise ReadFailed("resuming after a verification", suspicion)
-        clear_leftovers(data_dir)
-        self._log_store = files.enter_context(closing(environment.open_log(data_dir.log_path, is_new)))
-        group_log = self._log_store.log()
-        if suspicion:  # opening has verified the files and their synced end, but only the newest entries
-            index = group_log.first_index
-            while index <= group_log.last_index:
-                index += len(group_log.read(index, group_log.last_index + 1, 1 << 20))
-            mark_verified(data_dir.path)
-        self._kv_store = open_state(
-            data_dir,
-            group_log,
-            lambda path, create: environment.open_state(path, create, config),
-            is_new=is_new,
-        )
-        files.callback(self._kv_store.close)
-        if data_dir.is_being_replaced:
-            if group_log.last_index:
-                raise DataDirRefused(data_dir.path, "its old log is stored elsewhere; move that log away")
-            data_dir.end_replacement()
-        if data_dir.installed:  # once the log is reset, nothing shows that MEMBERS predates the snapshot
-            data_dir.save_members(self._kv_store.applied)
-        try:
-            recover_log(group_log, self._kv_store.applied, data_dir.installed)
-        except LogCorrupted as loss:
-            if not is_read_error(loss):  # only the state proves this loss, and it may become unreadable
-                data_dir.mark_lost(str(loss))
-            raise
-        self._has_replaced_files = data_dir.has_replaced_files()
-
-    def _note_failure(self, error: BaseException) -> BaseException:
-        """Return the exception with which the node ends after `error`. Any thread may call this.
-
-        If a read of the log has failed, mark the log as suspect, and return RestartNeeded.
-        """
-        if isinstance(error, StorageFailure | RestartNeeded):
-            try:
-                self._handle.check_path()
-            except DataDirRefused as refusal:
-                return refusal
-        if not isinstance(error, LogCorrupted | ReadFailed):
-            return error
-        try:
-            with self._marking:
-                write_mark(self._handle.path / SUSPECT_FILE, str(error))
-        except StorageFailure as failure:
-            return failure
-        return RestartNeeded(str(error))
-
     @property
     def _identity(self) -> Identity:
         assert self._data_dir.identity is not None, "the identity was not saved"
@@ -282,70 +197,13 @@ class Node:
         transport = self._transport = make_transport(self.config, self._secrets, self._environment)
         await transport.listen()
         self._stack.push_async_callback(transport.close)
-        if self._damage:
-            await self._recover(on_waiting)
+        if self._open_error:
+            await self._reopen_or_repair(on_waiting)
         identity = await become_member(
             self.config, self._data_dir, transport, random=self._environment.random, on_waiting=on_waiting
         )
         self.config = self.config.with_node_id(identity.node_id)
         transport.assign_id(identity.node_id)
-
-    async def _recover(self, on_waiting: Callable[[str], None]) -> None:
-        """Wait until the files can be opened, or are replaced under a new id; see `health.verification`."""
-        clock = self._environment.clock
-        wait_log = WaitLog(on_waiting)
-        while self._damage:
-            if not self._is_unreadable or clock.now_ns() - self._began_ns >= GRACE_NS:
-                await self._repair(on_waiting)
-            if self._damage:
-                wait_log.note(f"it retries reading its files; check the disk: {self._damage}", logging.ERROR)
-                await asyncio.sleep((self._retry_ns - clock.now_ns()) / 1e9)
-                self._try_to_open()
-
-    def _maybe_resume(self, is_last_chance: bool) -> bool:
-        if is_last_chance or self._environment.clock.now_ns() >= self._retry_ns:
-            self._try_to_open()
-        return not self._damage
-
-    def _forget_verification(self) -> None:
-        with disk_failures(f"removing the marker {VERIFIED_FILE}"):
-            for path in (self._data_dir.path, self._data_dir.state_path):
-                (path / VERIFIED_FILE).unlink(missing_ok=True)
-
-    async def _repair(self, on_waiting: Callable[[str], None]) -> None:
-        """Get a new id and empty files, if that is possible and stays necessary.
-
-        Raises DataDirRefused, StorageFailure.
-        """
-        path = self._handle.path
-        try:
-            salvage = read_salvage(path)
-            repairs_ms = repairs_after(self._damage, path, salvage, self._environment.clock.wall_ms())
-        except (DataDirRefused, ReadFailed) as obstacle:
-            if self._is_unreadable or isinstance(obstacle, ReadFailed):
-                return
-            raise
-        if not may_repair(self.config, salvage):
-            return
-        cause = self._damage if salvage.is_removed else "its data is damaged or outdated"
-        if not salvage.is_removed:
-            log.error(
-                "this node can't trust its data, and asks the others to replace it; check its disk: %s",
-                self._damage,
-                extra={"event": "repair"},
-            )
-
-        def report(reason: str) -> None:
-            on_waiting(f"{cause}; {reason}")
-
-        report("asking the other nodes for a new id")
-        rejoining = Rejoining(
-            self.config, path, salvage, self._transport, random=self._environment.random, on_waiting=report
-        )
-        await rejoining.run(repairs_ms, self._maybe_resume)
-        if self._damage:
-            self._began_ns = self._environment.clock.now_ns()
-            self._try_to_open()
 
     def _make_resources(self, settings: RuntimeSettings) -> Resources:
         """Return what an `Engine` is built on. Raises StorageFailure."""
@@ -378,6 +236,163 @@ class Node:
             loop=self.loop,
             random=environment.random,
         )
+
+    # -- opening, verifying and repairing the files -----------------------------------------
+    #
+    # This happens only at startup. A running node writes a marker file and restarts to get here.
+    # `__aenter__` makes the first attempt to open them. If it fails, `start` continues by the kind of error:
+    #
+    #   I/O error in a read                  retry; after a grace period, also ask the leader for a new id
+    #   corruption, lost state or removal    ask for a new id at once, or exit if `may_repair` forbids that
+    #
+    # A damaged state is not such an error: `open_state` returns a placeholder, and the node keeps its id.
+
+    def _try_to_open(self) -> None:
+        """Open the files, or set `_open_error` and the retry time. Raises errors that need an operator."""
+        try:
+            self._open_files()
+            self._open_error = ""
+        except (DataDirRefused, StorageFailure) as failure:
+            self._files.close()
+            self._is_unreadable = is_read_error(failure)
+            if not (self._is_unreadable or is_damage(failure)):
+                raise
+            lock_for_writing(self._handle)  # an unreadable FORMAT is refused before the lock is taken
+            with suppress(ReadFailed):  # the next attempt decides
+                if not (self._is_unreadable or may_repair(self.config, read_salvage(self._handle.path))):
+                    raise
+            self._open_error = failure.reason if isinstance(failure, DataDirRefused) else str(failure)
+            now_ns = self._environment.clock.now_ns()
+            self._retry_ns = now_ns + retry_pause_ns(now_ns - self._began_ns)
+
+    def _open_files(self) -> None:
+        """Open the directory, the log and the state, and reconcile them after a crash.
+
+        Raises DataDirRefused, StorageFailure.
+        """
+        config = self.config
+        environment = self._environment
+        files = self._files
+        data_dir = self._data_dir = DataDir(self._handle, None)
+        if data_dir.diverged:
+            raise DataDirRefused(data_dir.path, data_dir.diverged)
+        identity = open_identity(data_dir, config, nonce=environment.random.randbytes(16))
+        if data_dir.lost:
+            raise DataDirRefused(data_dir.path, data_dir.lost, is_damage=True)
+        # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
+        is_new = data_dir.is_being_replaced or (identity.cluster_id is None and not identity.restored)
+        suspicion = read_mark(data_dir.path / SUSPECT_FILE)
+        is_relapse = suspicion and (data_dir.path / VERIFIED_FILE).exists()
+        if is_relapse and environment.clock.now_ns() < self._began_ns + HEAD_START_NS:
+            raise ReadFailed("resuming after a verification", suspicion)
+        clear_leftovers(data_dir)
+        self._log_store = files.enter_context(closing(environment.open_log(data_dir.log_path, is_new)))
+        group_log = self._log_store.log()
+        if suspicion:  # read all entries, because opening the log has checked only the newest ones
+            index = group_log.first_index
+            while index <= group_log.last_index:
+                index += len(group_log.read(index, group_log.last_index + 1, 1 << 20))
+            mark_verified(data_dir.path)
+        self._kv_store = open_state(
+            data_dir,
+            group_log,
+            lambda path, create: environment.open_state(path, create, config),
+            is_new=is_new,
+        )
+        files.callback(self._kv_store.close)
+        if data_dir.is_being_replaced:
+            if group_log.last_index:
+                raise DataDirRefused(data_dir.path, "its old log is stored elsewhere; move that log away")
+            data_dir.end_replacement()
+        if data_dir.installed:  # once the log is reset, nothing shows that MEMBERS predates the snapshot
+            data_dir.save_members(self._kv_store.applied)
+        try:
+            recover_log(group_log, self._kv_store.applied, data_dir.installed)
+        except LogCorrupted as loss:
+            if not is_read_error(loss):  # only the state proves this loss, and it may become unreadable
+                data_dir.mark_lost(str(loss))
+            raise
+        self._has_replaced_files = data_dir.has_replaced_files()
+
+    async def _reopen_or_repair(self, on_waiting: Callable[[str], None]) -> None:
+        """Wait until the files can be opened, or are replaced under a new id; see `health.verification`."""
+        clock = self._environment.clock
+        wait_log = WaitLog(on_waiting)
+        while self._open_error:
+            if not self._is_unreadable or clock.now_ns() - self._began_ns >= GRACE_NS:
+                await self._repair(on_waiting)
+            if self._open_error:
+                reason = f"it retries reading its files; check the disk: {self._open_error}"
+                wait_log.note(reason, logging.ERROR)
+                await asyncio.sleep((self._retry_ns - clock.now_ns()) / 1e9)
+                self._try_to_open()
+
+    async def _repair(self, on_waiting: Callable[[str], None]) -> None:
+        """Wait for a new id from the leader, then set the old files aside and open empty ones.
+
+        Return early, with the old id, if the old files can be opened meanwhile, or if no repair is possible
+        now but a retry may help. Raises DataDirRefused, StorageFailure.
+        """
+        path = self._handle.path
+        try:
+            salvage = read_salvage(path)
+            repairs_ms = repairs_after(self._open_error, path, salvage, self._environment.clock.wall_ms())
+        except (DataDirRefused, ReadFailed) as obstacle:
+            if self._is_unreadable or isinstance(obstacle, ReadFailed):
+                return
+            raise
+        if not may_repair(self.config, salvage):
+            return
+        cause = self._open_error if salvage.is_removed else "its data is damaged or outdated"
+        if not salvage.is_removed:
+            log.error(
+                "this node can't trust its data, and asks the others to replace it; check its disk: %s",
+                self._open_error,
+                extra={"event": "repair"},
+            )
+
+        def report(reason: str) -> None:
+            on_waiting(f"{cause}; {reason}")
+
+        report("asking the other nodes for a new id")
+        rejoining = Rejoining(
+            self.config, path, salvage, self._transport, random=self._environment.random, on_waiting=report
+        )
+        await rejoining.run(repairs_ms, self._maybe_resume)
+        if self._open_error:
+            self._began_ns = self._environment.clock.now_ns()
+            self._try_to_open()
+
+    def _maybe_resume(self, is_last_chance: bool) -> bool:
+        """Try to open the files if a retry is due, or before they are set aside. Return True on success."""
+        if is_last_chance or self._environment.clock.now_ns() >= self._retry_ns:
+            self._try_to_open()
+        return not self._open_error
+
+    def _note_failure(self, error: BaseException) -> BaseException:
+        """Return the exception with which the node ends after `error`. Any thread may call this.
+
+        If a read of the log has failed, mark the log as suspect, and return RestartNeeded.
+        """
+        if isinstance(error, StorageFailure | RestartNeeded):
+            try:
+                self._handle.check_path()
+            except DataDirRefused as refusal:
+                return refusal
+        if not isinstance(error, LogCorrupted | ReadFailed):
+            return error
+        try:
+            with self._marking:
+                write_mark(self._handle.path / SUSPECT_FILE, str(error))
+        except StorageFailure as failure:
+            return failure
+        return RestartNeeded(str(error))
+
+    def _forget_verification(self) -> None:
+        """Remove the VERIFIED markers, so that the next failed read does not count as a relapse."""
+        with disk_failures(f"removing the marker {VERIFIED_FILE}"):
+            for path in (self._data_dir.path, self._data_dir.state_path):
+                (path / VERIFIED_FILE).unlink(missing_ok=True)
 
     # -- ticks and peer messages ------------------------------------------------------------
 
@@ -419,7 +434,7 @@ class Node:
         engine = self.engine
         application = self._application
         application.before_tick()
-        if self._has_replaced_files and _has_its_place(engine.group.core, self.config.node_id):
+        if self._has_replaced_files and _has_final_role(engine.group.core, self.config.node_id):
             self._has_replaced_files = False
             engine.snapshots.remove_replaced_files()
         self._log_store.mark_synced()
@@ -476,14 +491,14 @@ def make_transport(config: EngineConfig, secrets: Secrets, environment: Environm
     return transport
 
 
-def _has_its_place(core: RaftCore, node_id: int) -> bool:
-    """True if this node's own log shows it as a committed voter, or as a learner that stays one."""
+def _has_final_role(core: RaftCore, node_id: int) -> bool:
+    """True if this node's own log shows it as a committed voter, or as a permanent learner."""
     membership = core.committed_membership
     return node_id in membership.member_ids and membership.staging_of(node_id) is None
 
 
 def _as_input(ticker: Ticker, handle: Callable[[int, bytes], None]) -> Callable[[int, bytes], None]:
-    """Return a function that ends a rest, then passes a peer's frame to `handle`."""
+    """Return a function that wakes an idle node, then passes a peer's frame to `handle`."""
 
     def on_frame(sender: int, body: bytes) -> None:
         ticker.on_input()

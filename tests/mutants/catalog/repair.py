@@ -63,7 +63,7 @@ MUTANTS = (
     ),
     Mutant(
         "old_files_are_deleted_at_once",
-        returning(node, "_has_its_place", True),
+        returning(node, "_has_final_role", True),
         killed_by=f"{_TESTS}::test_old_files_are_kept_until_the_new_id_votes",
         failure="AssertionError: the old files are deleted before the new id votes",
     ),

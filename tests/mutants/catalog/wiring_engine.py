@@ -40,7 +40,7 @@ MUTANTS = [
     ),
     Mutant(
         "replaced_files_are_deleted_before_the_node_has_caught_up",
-        edited(node._has_its_place, " and membership.staging_of(node_id) is None", ""),
+        edited(node._has_final_role, " and membership.staging_of(node_id) is None", ""),
         killed_by="simulation/test_repair.py::test_old_files_are_kept_while_the_new_id_is_a_learner",
     ),
     # Corruption of the last acknowledged entries passes for a torn write.
