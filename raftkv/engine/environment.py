@@ -97,6 +97,7 @@ class Environment:
     """The outside world of one run of a node."""
 
     clock: Clock = field(default_factory=Clock)
+    #: Other clocks, against which the node checks `clock` for drift.
     references: Sequence[Reference] = REFERENCES
     #: Empty if a sync protects against a loss of power.
     durability_warning: str = DURABILITY_WARNING

@@ -1,6 +1,6 @@
 """Tracks the writes of this node's clients from their submission until they are applied, or fail.
 
-The way of a write: `submit` queues it. At the end of the turn, `advance` has the `Proposer` run it or the
+The write path: `submit` queues it. At the end of the turn, `advance` has the `Proposer` run it or the
 `Forwarder` send it to the leader. Once its entry is committed, `apply` returns the result, which the
 `Applier` delivers. A write outlasts changes of the node's role, so retries and deadlines are handled here.
 

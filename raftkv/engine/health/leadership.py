@@ -1,7 +1,7 @@
 """Decides when a leader gives up its role. The detectors only report faults, each as a `Priority`.
 
 Leadership goes only to a follower with a higher priority. All faults share that one order, so nodes with
-different faults never take turns. A fault that all nodes share must not cause a transfer either:
+different faults never pass it back and forth. A fault that all nodes share must cause no transfer either:
 
 * Nodes notice its start and its end at different times. So the follower must stay better for a while.
 * An idle follower may not notice it at all. So if the leader's storage stalls, only time in which the
@@ -28,7 +28,7 @@ from raftkv.raft.types import EMPTY, NOBODY, PeerStatus
 
 log = logging.getLogger(__name__)
 
-#: By the leader's fault: how long a follower must be better. Other faults cause a transfer at once.
+#: The leader's fault -> how long a follower must be free of it. Other faults cause a transfer at once.
 CONFIRMATION_NS: Final = {
     Priority.SLOW_DISK: 1_000_000_000,
     Priority.STARVED: 25_000_000_000,
@@ -37,7 +37,7 @@ CONFIRMATION_NS: Final = {
     Priority.NO_PROGRESS: 2_000_000_000,
     Priority.STALLED_DISK: 500_000_000,
 }
-#: That time takes at least this many observations, because nothing is known about a long gap between two.
+#: Minimum number of observations within that time, so that one long pause does not count as evidence.
 _OBSERVATIONS_MIN: Final = 5
 #: Election timeouts between two attempts. Each one delays writes, so a leader that still serves waits longer.
 _RETRY_TIMEOUTS: Final = 2
@@ -113,7 +113,7 @@ class Leadership:
                 )
 
     def _better_peers(self, fault: Priority) -> list[PeerStatus]:
-        """Return the followers whose last report is better than this fault."""
+        """Return the followers that have reported a higher priority than `fault`."""
         group = self._group
         peers = group.core.status(group.clock.now_ns()).peers
         better = [peer for peer in peers if peer.is_voter and peer.health and peer.priority > fault]

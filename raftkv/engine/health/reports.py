@@ -17,7 +17,9 @@ class Priority(IntEnum):
 
     HEALTHY = PRIORITY_MAX
     SLOW_DISK = 90
+    #: It gets too little CPU time.
     STARVED = 80
+    #: It is low on disk space.
     SHORT_DISK = 70
     #: It has permission to stop. It does not report that, because the leader knows it first.
     DRAINING = 60

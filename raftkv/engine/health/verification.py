@@ -39,7 +39,7 @@ def retry_pause_ns(failing_ns: int) -> int:
 
 
 class StateVerifier:
-    """Verifies the state behind a placeholder, read-only and on a thread. Retries only the failed file."""
+    """Verifies a suspect state, read-only and on a thread, while the node runs on a placeholder."""
 
     def __init__(
         self, node_id: int, disks: Disks, group: Group, snapshots: SnapshotManager, loop: Loop
@@ -58,7 +58,7 @@ class StateVerifier:
         self._tables: list[Path] | None = None
 
     def start(self) -> None:
-        """Verify until a snapshot is installed, or the loop fails: with RestartNeeded if all is intact."""
+        """Verify in the background until a snapshot is installed. An intact state restarts the node."""
         self._loop.call_later(HEAD_START_NS / 1e9 if self._is_relapse else 0, self._continue)
 
     def _verify_next(self) -> None:
@@ -71,6 +71,7 @@ class StateVerifier:
             self._tables = verify_table_list(self._path, self._durable_index)
 
     def _continue(self, failure: StorageFailure | None = None) -> None:
+        """Handle the result of `_verify_next`: give up, retry later, verify the next file, or restart."""
         group = self._group
         if not self._disks.kv_store.damage:
             return

@@ -7,9 +7,9 @@ A node that has missed membership changes must still accept its new leader. Ther
 
 * While it has no leader, it asks at the trusted addresses (`moves`). If a member there has committed more
   entries, the addresses in that member's log are trusted too, until this node has caught up.
-* All members that it knows may be gone. So after some seconds without a leader, it accepts a member that is
-  newer than its log, if that member still has the address at which it was admitted. The older members must
-  have had trusted addresses at that admission, or else their clones may have admitted it.
+* All members that it knows may be gone. So after some seconds without a leader, it accepts a member whose id
+  is newer than its log. That member's `Hello.origin` lists all members' addresses at its admission. It must
+  not have moved since, and the older members' addresses must be trusted, or clones may have admitted it.
 
 A peer's own log is no evidence for its address, because a majority of clones can commit anything.
 """
@@ -42,7 +42,7 @@ class Peers:
         self._address_book = book
         self._links = links
         self._listed = {(each.peer_host, each.peer_port) for each in config.members}
-        #: The members' addresses at this node's admission. They count until its log has that admission.
+        #: The members' addresses at this node's admission. They are trusted until its log has that entry.
         self.origin = tuple((node_id, split_address(address)) for node_id, address in identity.members)
         #: The highest commit index that another member has reported, and the addresses at that index.
         self._reported_index = 0

@@ -1,4 +1,4 @@
-"""Notices that this node was removed from its cluster, and restarts it to wait outside (`repair`)."""
+"""Notices that this node was removed from its cluster, and restarts it to wait for a new id (`repair`)."""
 
 from __future__ import annotations
 

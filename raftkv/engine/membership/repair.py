@@ -1,4 +1,4 @@
-"""Gets a new id for a node that can't use its old one, so that it begins anew without an operator.
+"""Gets a new id for a node that can't use its old one, so that it rejoins without an operator.
 
 A node with a damaged log, or on an old copy of its directory, may have forgotten votes and entries. It must
 never vote under its old id again. So it asks the leader for a new one, as an empty node does
@@ -123,7 +123,7 @@ class Rejoining:
         After each attempt, `maybe_resume` is told whether the node was admitted. If it returns True, the node
         keeps its old id. That is as safe as a crash here: the new id has never run, and the leader drops it.
 
-        The next `DataDir.open` sets the old files aside. Raises StorageFailure, and DataDirRefused if the
+        The next `DataDir` sets the old files aside. Raises StorageFailure, and DataDirRefused if the
         cluster has lost entries that this directory has.
         """
         admitted = None

@@ -1,11 +1,11 @@
 """Everything that a node keeps on disk: the Raft log, the state machine's rows, and snapshots.
 
-Start with `directory`, which draws the data directory and locks it. `log/` stores the Raft log, and `state/`
-the rows and their snapshots. `row_store` is the interface through which a state machine sees its rows.
+Start with `directory`, which shows the layout of the data directory; `handle` locks it. `log/` stores the
+Raft log, and `state/` the rows and their snapshots. `row_store` is the state machine's interface to its rows.
 `space` watches the free disk space. `threads` keeps blocking calls off the event loop, and `loader` reads
 rows on threads while the disk is slow.
 
 A failed write or fsync raises `errors.StorageFailure` and is never retried: the node stops. A damaged state
 raises `errors.StateDamaged`, and `healing` describes how the node recovers. After other damage the node
-needs a new id, and `replacement` sets its files aside.
+needs a new id, and `replacement` sets its files aside. After a failed read, see `health.verification`.
 """

@@ -24,7 +24,7 @@ from raftkv.engine.transport.network import Context
 from raftkv.engine.transport.sockets import PeerTimer
 from raftkv.raft.membership import MEMBERS_MAX
 
-#: A process that was accepted this long ago does not isolate itself: one peer must not take out a member.
+#: A process isolates itself only this soon after its first connection, so one peer can't disable a member.
 _PROBATION_SECONDS: Final = 10
 
 
@@ -34,7 +34,7 @@ class DuplicateDetector:
     def __init__(
         self, context: Context, ping: Callable[[int], bool], keep_only: Callable[[int, bytes], None]
     ) -> None:
-        """`ping` returns False if a peer is gone. `keep_only` disconnects its processes but for one."""
+        """`ping` returns False if a peer is gone. `keep_only` disconnects all its run ids except one."""
         self._context = context
         self._ping = ping
         self._keep_only = keep_only

@@ -121,7 +121,7 @@ METRICS: Final = {
                lambda s: s.status.cluster_version),
         Metric(
             "raftkv_state_damaged", "gauge",
-            "1 if the state of this node is damaged, until a snapshot has replaced it.",
+            "1 if the state of this node is damaged, until it is verified or a snapshot has replaced it.",
             lambda s: is_corruption(s.health.damage),
         ),
         Metric("redis_up", "gauge", "Always 1.", lambda _: 1),
