@@ -8,6 +8,10 @@ until the owner's connections end or a ping times out. The watchdog answers ping
 A peer that has just restarted, or is partitioned from the owner, would accept the duplicate, and the two
 could form a second quorum. So a rejected process also isolates itself from all peers. It only sends probes,
 until every peer that has rejected it reports that the id is vacant.
+
+Such a peer may be lost for good. Its silence alone proves nothing, because it may be in a partition with the
+owner. So its rejection expires only if a peer that has a leader finds the id vacant. That peer's side of a
+partition has a quorum without the owner.
 """
 
 from __future__ import annotations
@@ -26,6 +30,8 @@ from raftkv.raft.membership import MEMBERS_MAX
 
 #: A process isolates itself only this soon after its first connection, so one peer can't disable a member.
 _PROBATION_SECONDS: Final = 10
+#: A rejection may expire if it was not repeated for this long. That is enough for several probes.
+_EXPIRY_SECONDS: Final = 10
 
 
 class DuplicateDetector:
@@ -45,8 +51,8 @@ class DuplicateDetector:
         #: Run ids of the latest processes that are proven to have run at the same time as an owner.
         self._duplicates: deque[bytes] = deque(maxlen=MEMBERS_MAX)
         self._probation_end_s = math.inf
-        #: The peers that have rejected this process. It is isolated while there are any.
-        self.rejected_by: set[int] = set()
+        #: node id -> when that peer last rejected this process, which is isolated while there are any.
+        self.rejected_by: dict[int, float] = {}
 
     @property
     def isolation(self) -> PeerRefusal | None:
@@ -90,13 +96,17 @@ class DuplicateDetector:
 
     def on_refusal(self, node_id: int, refusal: PeerRefusal) -> None:
         """Begin or end the isolation of this process, if a peer's refusal calls for that."""
-        if refusal.code is RefusalCode.VACANT:
-            self.rejected_by.discard(node_id)
+        now_s = asyncio.get_running_loop().time()
+        if refusal.code is RefusalCode.VACANT_WITH_LEADER:
+            since_s = now_s - _EXPIRY_SECONDS
+            self.rejected_by = {peer: time_s for peer, time_s in self.rejected_by.items() if time_s > since_s}
+        if refusal.code in (RefusalCode.VACANT, RefusalCode.VACANT_WITH_LEADER):
+            self.rejected_by.pop(node_id, None)
         elif refusal.code is RefusalCode.DUPLICATE:
             self._report(f"node {node_id} has rejected this process as a duplicate: {refusal.reason}")
-            if asyncio.get_running_loop().time() < self._probation_end_s:
+            if now_s < self._probation_end_s:
                 self._probation_end_s = math.inf
-                self.rejected_by.add(node_id)
+                self.rejected_by[node_id] = now_s
 
     def _release(self, node_id: int, new_run_id: bytes) -> None:
         del self._owners[node_id]

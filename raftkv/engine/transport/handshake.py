@@ -131,6 +131,8 @@ class RefusalCode(IntEnum):
     DUPLICATE = 4
     #: No other process with the dialer's id is answering. Only sent in reply to a probe.
     VACANT = 5
+    #: The same, from a node that has a leader.
+    VACANT_WITH_LEADER = 6
 
     @classmethod
     def _missing_(cls, value: object) -> RefusalCode | None:

@@ -84,6 +84,8 @@ class Callbacks:
     #: (node id, address): an accepted node listens at an address that `peers` doesn't have. May call
     #: `set_peers`.
     on_peer_address: Callable[[int, Address], None]
+    #: Returns True if this node leads, or follows a leader.
+    has_leader: Callable[[], bool] = lambda: False
 
 
 class Listener:
@@ -193,7 +195,10 @@ class Listener:
             or self.duplicates.check(hello.sender, connection.host)
         )
         if refusal is None and hello.is_probe:
-            refusal = PeerRefusal("the dialer was rejected as a duplicate earlier", RefusalCode.VACANT)
+            refusal = PeerRefusal(
+                "the dialer was rejected as a duplicate earlier; restart it if the original has stopped",
+                RefusalCode.VACANT_WITH_LEADER if self.started.has_leader() else RefusalCode.VACANT,
+            )
         if refusal is not None:
             self.log_problem(connection, f"refused: {refusal.reason}")
             return refusal

@@ -30,6 +30,12 @@ MUTANTS = (
         failure=_FAILURE,
     ),
     Mutant(
+        "rejection_expires_without_a_leader",
+        edited(Listener.on_hello, "self.started.has_leader()", "True"),
+        killed_by="simulation/nodes/test_replacements.py::test_a_rejected_process_forms_no_second_quorum_in_a_partition",
+        failure="the duplicate has left its isolation",
+    ),
+    Mutant(
         "one_peer_isolates_a_working_member",
         edited(DuplicateDetector.on_reached, "_PROBATION_SECONDS", "math.inf"),
         killed_by=f"{_TESTS}::test_one_peer_that_prefers_the_duplicate_does_not_isolate_the_original",

@@ -100,3 +100,39 @@ async def test_a_clone_next_to_its_original_changes_nothing(world: World, positi
     assert (leader.engine.group.core.current_term, leader.membership) == before
     assert clone.engine.group.core.last_index == last_index
     assert clone.server.unready_reason()
+
+
+async def start_rejected_copy(world: World, original: Machine, peers: list[Machine]) -> Machine:
+    """Start a copy that takes over the host name of its running original, as a rescheduled pod does."""
+    copy = world.clone(original, "x", announce_host=original.name)
+    world.network.names[original.name] = copy.ip
+    copy.start()
+    await world.until(
+        lambda: all(world.logged(text=f"node {each.id} has rejected", on=copy) for each in peers)
+    )
+    return copy
+
+
+@scenario
+async def test_a_rejected_process_does_not_wait_for_a_peer_that_was_replaced(world: World) -> None:
+    leader, original, replaced = group = await world.form()
+    copy = await start_rejected_copy(world, original, [leader, replaced])
+    replaced.wipe()
+    replaced.start()
+    await world.until(
+        lambda: all(4 in each.membership.voters and not each.membership.is_joint for each in group)
+    )
+    original.crash()
+    await world.until_healthy([leader, copy, replaced])
+
+
+@scenario
+async def test_a_rejected_process_forms_no_second_quorum_in_a_partition(world: World) -> None:
+    leader, original, peer = group = await world.form()
+    (learner,) = world.start("d", "abc")
+    await world.cli("member", "add", "--learner", learner.address, node=leader)
+    await world.until_healthy(group, [learner])
+    copy = await start_rejected_copy(world, original, [leader, peer])
+    world.network.cut([leader, original], [copy, peer, learner])
+    await asyncio.sleep(20)
+    assert not world.logged(text="is up", on=copy), "the duplicate has left its isolation"
