@@ -19,6 +19,7 @@ from raftkv.engine.membership.address_book import decode_address, id_of
 from raftkv.engine.membership.admission import Admission, AlreadyMember, Invitation, Invite, InviteAccepted
 from raftkv.engine.membership.moves import Moves
 from raftkv.engine.status import NO_NEWCOMER, Failed, Operation, Outcome, Succeeded, Waiting
+from raftkv.engine.transport.duplicates import ISOLATED
 from raftkv.engine.transport.handshake import INVITE, Address, decode_struct
 from raftkv.raft.membership import (
     ChangeDeferred,
@@ -32,6 +33,10 @@ from raftkv.raft.membership import (
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
 
 _LEAD_WAS_LOST = Failed("this node lost leadership before the change began", is_temporary=True)
+_IS_CLONE = Failed(
+    "the node at this address is a clone of a running member. To add a new member, empty the clone's data"
+    " directory; to move the member, stop the original first"
+)
 _OTHER_CHANGE = Waiting("another membership change is in progress")
 _STILL_REMOVING = Waiting("the leader is still applying writes or removing expired keys")
 _NOT_SERVING = Waiting("the leader does not accept writes at the moment")
@@ -212,7 +217,7 @@ class _Addition:
     def on_answer(self, payload: bytes | str) -> None:
         """Handle the node's answer, or the reason why there is none."""
         if isinstance(payload, str):
-            self._answer = Failed(f"{NO_NEWCOMER}: {payload}")
+            self._answer = _IS_CLONE if ISOLATED in payload else Failed(f"{NO_NEWCOMER}: {payload}")
             return
         try:
             answer: InviteAccepted | AlreadyMember = decode_struct(InviteAccepted | AlreadyMember, payload)
@@ -229,6 +234,8 @@ class _Addition:
                 f"the node at this address has not noticed its removal as node {answer.node_id} yet",
                 is_temporary=True,
             )
+        elif self._admission.links.running_address(answer.node_id) not in (None, answer.address):
+            self._answer = _IS_CLONE
         else:
             self._answer = answer
             self._moves.approve(answer.node_id, answer.address)

@@ -28,6 +28,8 @@ from raftkv.engine.transport.network import Context
 from raftkv.engine.transport.sockets import PeerTimer
 from raftkv.raft.membership import MEMBERS_MAX
 
+#: Why an isolated process refuses its peers.
+ISOLATED: Final = "this process was rejected as a duplicate"
 #: A process isolates itself only this soon after its first connection, so one peer can't disable a member.
 _PROBATION_SECONDS: Final = 10
 #: A rejection may expire if it was not repeated for this long. That is enough for several probes.
@@ -57,7 +59,7 @@ class DuplicateDetector:
     @property
     def isolation(self) -> PeerRefusal | None:
         """Why this process refuses all peers. None if it does not."""
-        return PeerRefusal("this process was rejected as a duplicate") if self.rejected_by else None
+        return PeerRefusal(ISOLATED) if self.rejected_by else None
 
     def check(self, process: Endpoint, host: str) -> PeerRefusal | None:
         """Return why this node must not talk to a peer's process at `host`, or None. May ping the owner."""

@@ -150,6 +150,11 @@ class Listener:
         connection = self._identified.get((node_id, channel))
         return 0 if connection is None else connection.incomplete_bytes
 
+    def announced_by(self, node_id: int) -> Address | None:
+        """Return the peer address that an accepted peer has announced. None if it is not connected."""
+        connection = self._identified.get((node_id, Channel.URGENT))
+        return connection.hello.address if connection and connection.hello else None
+
     def _maybe_ping(self, node_id: int) -> bool:
         """Ping a peer on all channels. Return False if it is not connected, or only its watchdog is left."""
         channels = [channel for channel in Channel if (node_id, channel) in self._identified]

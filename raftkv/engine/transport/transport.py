@@ -355,6 +355,12 @@ class Transport:
         """True if both message channels to that node are connected."""
         return self.status(node_id).is_connected
 
+    def running_address(self, node_id: int) -> Address | None:
+        """Return the address that this node or a peer announces. None unless it is connected both ways."""
+        if node_id == self.node_id:
+            return self._announced
+        return self._listener.announced_by(node_id) if self.is_connected(node_id) else None
+
     def moved_peers(self) -> list[int]:
         """Return the peers whose host name has lately got another IP address. The newest move is last."""
         resolver = self._context.network.resolver

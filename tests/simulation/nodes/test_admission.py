@@ -349,6 +349,36 @@ async def test_a_listed_clone_does_not_move_its_running_original(world: World) -
     await world.write(original)
 
 
+@pytest.mark.parametrize(("place", "is_listed"), [(0, False), (1, False), (1, True)])
+@scenario
+async def test_adding_the_clone_of_a_running_member_fails(world: World, place: int, is_listed: bool) -> None:
+    leader, _, other = group = await form(world)
+    if is_listed:
+        other.restart(members="abcx")
+        await world.until_healthy(group)
+    membership = leader.membership
+    clone = world.clone(group[place], "x")
+    clone.start()
+    await asyncio.sleep(1)
+    began = world.now
+    result = await world.cli("member", "add", clone.address, node=leader, code=1)
+    assert "clone of a running member" in result.stderr
+    assert world.now - began < 1
+    group[place].crash()
+    await asyncio.sleep(QUIET_SECONDS)
+    assert other.membership == membership, "the move was approved"
+
+
+@scenario
+async def test_a_renamed_member_that_answers_at_its_old_name_is_no_clone(world: World) -> None:
+    leader, renamed, _ = group = await form(world)
+    world.network.names["x"] = renamed.ip
+    renamed.restart(announce_host="x")
+    await asyncio.sleep(3)
+    await world.cli("member", "add", renamed.address, node=leader)
+    await check_whole(world, group)
+
+
 @scenario
 async def test_a_follower_that_missed_all_changes_accepts_the_new_members_but_no_clone(world: World) -> None:
     leader, other, away = await form(world)

@@ -108,6 +108,12 @@ class Links:
     def is_connected(self, node_id: int) -> bool:
         return self._cluster.reaches(self._node_id, node_id)
 
+    def running_address(self, node_id: int) -> Address | None:
+        if node_id != self._node_id and not self.is_connected(node_id):
+            return None
+        member = self._cluster[node_id].settings.config.member
+        return member.peer_host, member.peer_port
+
     def moved_peers(self) -> list[int]:
         return []
 
