@@ -221,9 +221,10 @@ class NodeClient:
             raise PasswordRefused(address, f"{verb} password: {error}")
         if error.startswith("NOPERM"):
             raise NotPermitted(address, f"refuses the user: {error}")
+        if is_login and error.startswith("LOADING"):
+            raise UsersNotLoaded(address, f"can't check the login yet: {error}")
         if is_login:
-            failure = UsersNotLoaded if error.startswith("LOADING") else NodeUnavailable
-            raise failure(address, f"refuses the user: {error}")
+            raise NodeUnavailable(address, f"refuses the user: {error}")
 
 
 def _referred_port(replies: list[object]) -> int | None:

@@ -13,6 +13,7 @@ from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.status import NodeStatus
 from raftkv.engine.storage.loader import Loader
+from raftkv.raft.types import NOBODY
 from raftkv.server.core.acl.permissions import User
 from raftkv.server.core.acl.users import Users
 from raftkv.server.core.clients.context import ServerContext, run_for_script
@@ -217,6 +218,16 @@ class CoreServer:
     @property
     def lacks_users(self) -> bool:
         return not (self._had_users or self._group.is_current)
+
+    @property
+    def catch_up_phase(self) -> str:
+        if transfer := self.engine.snapshots.progress().get(self.settings.config.node_id):
+            return f"receiving a snapshot, {transfer.percent} %"
+        if self._group.leader_id == NOBODY:
+            return "waiting for a leader"
+        if self.is_damaged or not self._group.core.last_applied:
+            return "waiting for the leader's data"
+        return "waiting for the users of shard 1" if self._group.is_current else "applying the log"
 
     @property
     def is_damaged(self) -> bool:

@@ -8,6 +8,7 @@ import shutil
 
 import pytest
 
+from raftkv.cli.client import UsersNotLoaded
 from raftkv.engine.storage.state.damage import DamageRecorder
 from raftkv.server.monitoring.metrics import render_metrics
 from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
@@ -79,6 +80,22 @@ async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(worl
     await asyncio.sleep(2)  # the users are copied once a second
     world.isolate(victim)
     assert not await error_after_restart("fresh")
+
+
+@scenario
+async def test_status_shows_the_progress_of_a_node_that_lacks_the_current_password(world: World) -> None:
+    world.password = "leaked"
+    leader, victim, other = await world.form(requirepass="leaked", snapshot_rate_bytes_max=1 << 20)
+    await leader.call("CONFIG", "SET", "requirepass", "fresh", password="leaked")
+    world.password = "fresh"
+    await leader.call("SET", "large", world.random.randbytes(4 << 20), password="fresh")
+    await world.compact([leader, other])
+    victim.wipe()
+    victim.start()
+    await world.event(text="offering snapshot")
+    await asyncio.sleep(1.5)
+    with pytest.raises(UsersNotLoaded, match=r"catching up \(receiving a snapshot, [1-9]\d %\)"):
+        await world.status(victim)
 
 
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])

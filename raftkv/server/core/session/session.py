@@ -84,6 +84,10 @@ class NodeView(Protocol):
         """
 
     @property
+    def catch_up_phase(self) -> str:
+        """How far this node is in catching up. Anybody may read it, so it has no sizes or addresses."""
+
+    @property
     def is_damaged(self) -> bool:
         """True while this node waits for a snapshot to replace its damaged state."""
 

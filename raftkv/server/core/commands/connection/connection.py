@@ -38,7 +38,6 @@ from raftkv.server.core.session.session import Queued, ReplyMode, Session
 _NO_SUCH_PROTOCOL = Error("NOPROTO unsupported protocol version")
 _PROTOCOL_NOT_AN_INTEGER = Error("ERR Protocol version is not an integer or out of range")
 _WRONG_PASSWORD = Error("WRONGPASS invalid username-password pair or user is disabled.")
-_UNKNOWN_USERS = loading("this node is catching up, and may not know the user or its password yet")
 _NO_PASSWORD_SET = Error(
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
@@ -125,9 +124,16 @@ def on_auth(session: Session, args: list[bytes]) -> Reply:
     if _is_open_sentinel(session):
         return OK
     if len(args) == 2 and with_passwords(session.node, default_user(session.node)).is_nopass:
-        return _UNKNOWN_USERS if session.node.lacks_users or session.node.is_damaged else _NO_PASSWORD_SET
+        may_lack_password = session.node.lacks_users or session.node.is_damaged
+        return _unknown_users(session) if may_lack_password else _NO_PASSWORD_SET
     user = DEFAULT_USER.name if len(args) == 2 else args[1]
     return OK if _authenticate(session, user, args[-1]) else _WRONG_PASSWORD
+
+
+def _unknown_users(session: Session) -> Error:
+    """Return the reply to a login that can't be checked. It is all that `raftkv status` gets to show."""
+    phase = session.node.catch_up_phase
+    return loading(f"this node is catching up ({phase}), and may not know the user or its password yet")
 
 
 def _is_open_sentinel(session: Session) -> bool:
@@ -147,7 +153,7 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
     if user is None or not accepts(session, user, password):
         node = session.node
         if node.lacks_users or node.is_damaged or (name != DEFAULT_USER.name and not node.has_caught_up):
-            raise CommandError(_UNKNOWN_USERS)
+            raise CommandError(_unknown_users(session))
         note_denial(session, Denial("auth", b"AUTH"), name)
         session.node.note_failed_login(session.connection.address, user)
         return False
