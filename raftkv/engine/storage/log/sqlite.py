@@ -14,14 +14,15 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Generator, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure
+from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure, reading
 from raftkv.engine.storage.files import (
     decode_fields,
     encode_fields,
+    file_exists,
     make_directory,
     read_file,
     sync_directory,
@@ -53,9 +54,9 @@ class SqliteLog:
         with self._failures("opening"), ExitStack() as stack:
             if create:
                 make_directory(path.parent)
-            elif not path.exists() or not path.stat().st_size:
+            elif not file_exists(path) or not path.stat().st_size:
                 raise StorageFailure("opening the Raft log", f"there is no database at {path}")
-            elif not Path(f"{path}-synced").exists():
+            elif not file_exists(Path(f"{path}-synced")):
                 raise LogCorrupted(None, f"{path}-synced, which says how far it was synced, is missing")
             self._resolved = path.parent.resolve() / path.name
             if not create:
@@ -164,6 +165,10 @@ class SqliteLog:
     def _check_synced_writes(self) -> None:
         """Raise LogCorrupted if any is missing. Read-only: a writer deletes the WAL when it closes."""
         path = self._path
+        # SQLITE_CANTOPEN does not tell an I/O error from wrong permissions, so try the files first.
+        for file in (path, f"{path}-wal", f"{path}-shm"):
+            with suppress(FileNotFoundError), reading(file):
+                os.close(os.open(file, os.O_RDONLY))
         with closing(self._connect("ro")) as reader:
             count, _ = self._read_summary(reader)
         try:

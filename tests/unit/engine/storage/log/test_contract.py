@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import sqlite3
@@ -17,7 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
+from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure
 from raftkv.engine.storage.log.pluggable import BufferedLog, LogChange, MemoryLog
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.sqlite import SqliteLog
@@ -263,3 +264,24 @@ def test_sqlite_refuses_a_database_without_the_files_beside_it(tmp_path: Path) -
         shutil.copy(tmp_path / "live" / "log", tmp_path / "log")
     with pytest.raises(StorageFailure, match="log-synced"):
         SqliteLog(tmp_path / "log", create=False)
+
+
+@pytest.mark.parametrize("name", ["log", "log-wal", "log-shm"])
+@pytest.mark.parametrize("code", [errno.EIO, errno.EACCES])
+def test_sqlite_reports_only_an_io_error_at_opening_as_a_failed_read(
+    name: str, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node retries after a failed read, and stops after other failures."""
+    filled_sqlite_log(tmp_path / "log").close()
+    real_open = os.open
+
+    def faulty_open(file: Path | str, *args: int) -> int:
+        if Path(file).name == name:
+            raise OSError(code, os.strerror(code))
+        return real_open(file, *args)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", faulty_open)
+        with pytest.raises(StorageFailure) as failure:
+            SqliteLog(tmp_path / "log", create=False)
+    assert isinstance(failure.value, ReadFailed) == (code == errno.EIO)
