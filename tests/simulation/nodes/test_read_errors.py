@@ -285,3 +285,43 @@ async def test_a_verification_that_can_not_run_does_not_report_corruption(world:
     assert "restore a backup" not in line.text
     world.heal()
     await check_recovery(world, group, {1})
+
+
+@scenario
+async def test_all_nodes_stop_during_read_errors_and_keep_their_ids(world: World) -> None:
+    """The leader fails a read while it hands over. One follower is already retrying its files."""
+    leader, retrying, other = group = await formed(world)
+    retrying.disk.fail("read")
+    await read_state(retrying)
+    await world.event(text="retries reading", on=retrying)
+    other.disk.slow(0.1, "sync")
+    wire = await leader.connect()
+    wire.send([("SET", "pending", "1")])
+    await asyncio.sleep(0.02)
+    leader.terminate()
+    for machine in group:
+        machine.disk.fail("read")
+    await read_state(leader)
+    for machine in group:
+        await machine.stop()
+    assert leader.failures, "no read has failed during the shutdown"
+    world.heal()
+    for machine in group:
+        machine.start()
+    await check_recovery(world, group, {1, 2, 3})
+
+
+@scenario
+async def test_a_node_that_waits_to_join_survives_read_errors(world: World) -> None:
+    """It is admitted while they last."""
+    leader, victim, other = group = await formed(world)
+    ids = {leader.id, other.id, 4}
+    other.kill()
+    victim.wipe()
+    victim.start()
+    await world.event("no_cluster", on=victim)
+    victim.disk.fail("read")
+    other.start()
+    await world.event(text="retries reading", on=victim)
+    world.heal()
+    await check_recovery(world, group, ids)
