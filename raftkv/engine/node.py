@@ -57,7 +57,7 @@ from raftkv.engine.transport.listener import Callbacks
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import own_cluster_version
 from raftkv.raft.core import RaftCore
-from raftkv.raft.types import NOBODY, ProtocolError
+from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
 
@@ -419,7 +419,7 @@ class Node:
             on_snapshot=self._received(_as_input(ticker, engine.snapshots.on_frame)),
             on_pubsub=self._received(_as_input(ticker, application.on_pubsub)),
             on_peer_address=engine.peers.on_peer_address,
-            has_leader=lambda: core.leader_id != NOBODY,
+            has_leader=engine.peers.has_leader,
         )
         announced = (own.peer_host, own.peer_port)
         self._transport.start(admission.cluster_id, announced, callbacks, origin=engine.peers.origin)

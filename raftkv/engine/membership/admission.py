@@ -248,7 +248,7 @@ class Admission:
         """Tell an inviting leader that this node is a member. Raises ProtocolError."""
         invite = decode_struct(Invite, question)
         check_addresses((invite.host, invite.peer_port))
-        if self.group.leader_id == NOBODY:  # it may have moved, or missed its removal
+        if not self._peers.has_leader():  # it may have moved, or missed its removal
             self._moves.report_to((invite.host, invite.peer_port))
         own = self._settings.config.member
         answer = AlreadyMember(self.cluster_id, own.node_id, (own.peer_host, own.peer_port))

@@ -86,6 +86,13 @@ class Peers:
                 return None
         return PeerRefusal(unlisted_reason(join_address(*hello.address), self._address_book.node_id))
 
+    def has_leader(self) -> bool:
+        """True if this node leads, or hears its leader. A learner keeps the id of a leader that is gone."""
+        group = self._group
+        core = group.core
+        silent_ns = group.clock.now_ns() - core.leader_message_ns - core.leader_busy_ns
+        return group.is_leader or (group.leader_id != NOBODY and silent_ns < core.election_timeout_ns)
+
     def is_running(self, node_id: int) -> bool:
         """True for this node, and for members that it is connected to."""
         return node_id == self._address_book.node_id or self._links.is_connected(node_id)
@@ -102,8 +109,7 @@ class Peers:
 
     def on_second(self) -> None:
         """Try the other address of each unreachable peer."""
-        has_leader = self._group.leader_id != NOBODY
-        self._leaderless_seconds = 0 if has_leader else self._leaderless_seconds + 1
+        self._leaderless_seconds = 0 if self.has_leader() else self._leaderless_seconds + 1
         for node_id in sorted(self._group.core.peers):
             link = self._links.status(node_id)
             if link.conn_errors and not link.is_connected:

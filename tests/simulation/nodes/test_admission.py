@@ -396,6 +396,22 @@ async def test_a_follower_that_missed_all_changes_accepts_the_new_members_but_no
     await world.write(away)
 
 
+@scenario
+async def test_a_learner_that_was_partitioned_during_all_changes_accepts_the_new_leader(world: World) -> None:
+    (old,) = await form(world, "a")
+    learner, new = world.start("bc", "a")
+    await world.cli("member", "add", "--learner", learner.address, node=old)
+    await check_whole(world, [old], [learner])
+    world.isolate(learner)
+    world.network.reset(learner)
+    await world.cli("member", "add", new.address, node=old)
+    await world.cli("transfer-leader", node=old)
+    await world.cli("member", "remove", old.id, node=new)
+    old.crash()
+    world.heal()
+    await check_whole(world, [new], [learner])
+
+
 # -- addresses change, or mislead --
 
 
