@@ -40,9 +40,9 @@ from raftkv.engine.membership.upgrade import raise_cluster_version
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.status import NO_PORTS, MemberStatus, NodeStatus, Operation, Succeeded, suffrage_of
 from raftkv.engine.storage.directory import Identity
+from raftkv.engine.storage.errors import DROPPED_TEXT, is_corruption
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import Disks
-from raftkv.engine.storage.state.damage import DROPPED_TEXT, is_corruption
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import FIRST_CLUSTER_VERSION, encode_cluster_version, own_cluster_version

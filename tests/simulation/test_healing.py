@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
+from raftkv.engine.storage.errors import DROPPED_TEXT
 from raftkv.engine.storage.state import incoming
-from raftkv.engine.storage.state.damage import DROPPED_TEXT, read_damage
+from raftkv.engine.storage.state.damage import read_damage
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Table, command
 from raftkv.replica.testing import SimulatedCluster, Simulation
 from tests.unit.engine.storage.states import flip_bit, largest_table

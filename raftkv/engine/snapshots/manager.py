@@ -33,6 +33,7 @@ from raftkv.engine.snapshots.receiver import SnapshotReceiver
 from raftkv.engine.snapshots.sender import SnapshotSender
 from raftkv.engine.status import TransferStatus
 from raftkv.engine.storage.errors import (
+    DROPPED_TEXT,
     NoRoomForSnapshot,
     RestartNeeded,
     SnapshotDamaged,
@@ -42,7 +43,6 @@ from raftkv.engine.storage.errors import (
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.rocks import SLACK_BYTES, directory_bytes
 from raftkv.engine.storage.space import Disks
-from raftkv.engine.storage.state.damage import DROPPED_TEXT
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot

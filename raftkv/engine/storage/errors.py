@@ -6,6 +6,7 @@ import errno
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Final
 
 from rocksdict import DbClosedError
 
@@ -13,6 +14,8 @@ from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.system import real_paths
 
 _STALL_TEXT = "Result incomplete: Write stall"
+#: The reason in the marker of a state that the node gave up itself; see `SnapshotManager._make_room`.
+DROPPED_TEXT: Final = "the node dropped its outdated data to make room for a snapshot"
 
 
 class StorageFailure(RowStoreFailure):
@@ -138,3 +141,8 @@ class NoRoomForSnapshot(SnapshotRefused):
             f" {free_bytes} are free"
         )
         self.lacking_bytes = missing_bytes + reserved_bytes - free_bytes
+
+
+def is_corruption(damage: str | None) -> bool:
+    """True if this reason for running without a state deserves an alert. A dropped state does not."""
+    return bool(damage) and damage != DROPPED_TEXT

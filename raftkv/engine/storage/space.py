@@ -31,10 +31,10 @@ from typing import Final
 
 from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import StateDamaged, disk_failures
+from raftkv.engine.storage.errors import DROPPED_TEXT, StateDamaged, disk_failures
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.rocks import SLACK_BYTES
-from raftkv.engine.storage.state.damage import DROPPED_TEXT, read_damage
+from raftkv.engine.storage.state.damage import read_damage
 from raftkv.engine.storage.state.store import KvStore
 
 #: The floor is at most the disk's size divided by this.

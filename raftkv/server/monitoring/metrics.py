@@ -16,7 +16,7 @@ from functools import lru_cache
 from typing import Any, Final, Literal
 
 from raftkv import __version__
-from raftkv.engine.storage.state.damage import is_corruption
+from raftkv.engine.storage.errors import is_corruption
 from raftkv.engine.system import open_files_count, resident_bytes
 from raftkv.server.core.config.settings import REDIS_VERSION
 from raftkv.server.core.stats import BOUNDS_NS, Histogram

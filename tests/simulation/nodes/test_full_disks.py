@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from raftkv.engine.storage.state.damage import DROPPED_TEXT
+from raftkv.engine.storage.errors import DROPPED_TEXT
 from raftkv.server.monitoring.metrics import render_metrics
 from tests.simulation.nodes.disk import outside
 from tests.simulation.nodes.machine import Machine

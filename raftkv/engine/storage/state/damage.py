@@ -27,13 +27,6 @@ log = logging.getLogger(__name__)
 DAMAGED_FILE: Final = "DAMAGED"
 SUSPECT_FILE: Final = "SUSPECT"
 VERIFIED_FILE: Final = "VERIFIED"
-#: The reason in the marker of a state that the node gave up itself; see `SnapshotManager._make_room`.
-DROPPED_TEXT: Final = "the node dropped its outdated data to make room for a snapshot"
-
-
-def is_corruption(damage: str | None) -> bool:
-    """True if this reason for running without a state deserves an alert. A dropped state does not."""
-    return bool(damage) and damage != DROPPED_TEXT
 
 
 def read_mark(file: Path) -> str:

@@ -15,11 +15,11 @@ import pytest
 from raftkv.engine.snapshots.manager import CatchUps, SnapshotManager
 from raftkv.engine.snapshots.messages import Decline, Offer, decode, encode
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import RestartNeeded, StateDamaged
+from raftkv.engine.storage.errors import DROPPED_TEXT, RestartNeeded, StateDamaged
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state import snapshots
-from raftkv.engine.storage.state.damage import DROPPED_TEXT, read_damage
+from raftkv.engine.storage.state.damage import read_damage
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.driver import Driver
