@@ -15,6 +15,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from raftkv.engine.health.reports import Priority
 from raftkv.engine.storage.directory import REPAIRS
 from raftkv.server.core.keyspace.slots import slot_of
 from tests.simulation.nodes.invariants import Invariants
@@ -191,8 +192,11 @@ class FaultInjector:
         if self._with_corruption():
             return  # a leader that finds corruption has a reason to step down
         await world.until(
-            lambda: len({machine.engine.group.core.priority for machine in self._group}) == 1,
-            "the nodes have forgotten earlier faults",
+            lambda: any(
+                machine.is_leader and machine.engine.group.core.priority == Priority.HEALTHY
+                for machine in self._group
+            ),
+            "the leader has forgotten earlier faults",
         )
         await asyncio.sleep(3)
         kind = self._random.choice(("slow sync", "hanging sync", "slow write", "hanging write", "starvation"))
