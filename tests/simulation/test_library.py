@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.health.disk_space import DiskSpaceMonitor
+from raftkv.engine.storage.space import DiskSpace
 from raftkv.replica import (
     ByteReplica,
     LockLost,
@@ -322,7 +322,13 @@ def test_machine_that_is_not_deterministic_is_named() -> None:
 async def test_bytes_that_the_disks_have_no_room_for_are_refused_at_each_replica(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(DiskSpaceMonitor, "_group_write_bytes_max", lambda *_: 100)
+    sample = DiskSpace.sample
+
+    def find_little_space(space: DiskSpace, *args: int) -> None:
+        sample(space, *args)
+        space.write_bytes_max = 100
+
+    monkeypatch.setattr(DiskSpace, "sample", find_little_space)
     cluster = await simulation.start_bytes(Journal)
     assert await cluster[1].propose(b"first") == b"0"
     await asyncio.sleep(1)  # virtual time: until the next sample
