@@ -12,6 +12,7 @@ import logging
 import os
 import signal
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, NoReturn
@@ -52,6 +53,9 @@ log = logging.getLogger(__name__)
 _SETUP_NS: Final = 100_000_000
 #: Replaces `_SETUP_NS` while the node is idle.
 _IDLE_SETUP_NS: Final = 1_000_000_000
+
+#: They stay pending during a restart, until the new program has its handlers.
+_HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 #: No full collections: with 600,000 keys in the cache each one stopped the loop for 0.17 s. Objects that are
 #: freed in cycles here (connections, tasks) are young, and cached ones don't refer back. While keys are
@@ -118,9 +122,18 @@ class _NodeProcess(RunningNode):
         #: When the watchdog's setup was last checked.
         self._setup_ns = 0
         self._loop = asyncio.get_running_loop()
+        self._is_signaled = False
         for signal_number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(signal_number, self.stop)
+            signal.signal(signal_number, self._on_stop_signal)
+            signal.siginterrupt(signal_number, False)
         self._loop.add_signal_handler(signal.SIGHUP, self.secrets.read_again)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)
+
+    def _on_stop_signal(self, *_: object) -> None:
+        """Record the signal at once, because a restart may come before the event loop's next callback."""
+        self._is_signaled = True
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self.stop)
 
     def stop(self) -> None:
         self._notifier.stopping()
@@ -174,15 +187,20 @@ class _NodeProcess(RunningNode):
 
     def _exit_or_restart(self, error: BaseException) -> None:
         """Handle an engine failure, on any thread: restart the process if that repairs it, else exit."""
-        if not isinstance(error, RestartNeeded) or self._stop.is_set():
+        if not isinstance(error, RestartNeeded):
             _die(error)
-        self._loop.call_soon_threadsafe(_start_again, error, self._watchdog)
+        self._loop.call_soon_threadsafe(
+            _start_again, error, self._watchdog, lambda: self._is_signaled or self._stop.is_set()
+        )
 
 
-def _start_again(reason: RestartNeeded, watchdog: Watchdog) -> NoReturn:
+def _start_again(
+    reason: RestartNeeded, watchdog: Watchdog, is_stopping: Callable[[], bool] = lambda: False
+) -> NoReturn:
     """Restart the node by `exec` of the same command line, so that the start repairs its data.
 
     For the data and the clients this is like a crash. The process id stays, so no supervisor is needed.
+    If the node `is_stopping`, for example right after its removal, exit and leave the rest to the next start.
     """
     if isinstance(reason, StateDamaged):
         log_before_exit(log.error, "the node starts again: %s", reason, extra={"event": "state_damaged"})
@@ -190,6 +208,9 @@ def _start_again(reason: RestartNeeded, watchdog: Watchdog) -> NoReturn:
         log_before_exit(log.warning, "the node starts again: %s", reason)
     try:
         watchdog.close()
+        signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED_SIGNALS)
+        if is_stopping():
+            os._exit(0)
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     except OSError as failure:
         _die(failure)

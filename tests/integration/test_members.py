@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from pathlib import Path
 
 from tests.integration.steps import check, put
@@ -46,6 +47,19 @@ def test_a_node_joins_by_snapshot_and_the_first_one_is_removed(tmp_path: Path) -
         assert cluster.wait_for_leader() is second
         check(second, 10)
         assert first.terminate() == 0
+
+
+def test_a_removed_node_stops_cleanly_while_it_restarts(cluster: Cluster) -> None:
+    """After `exec`, the node has no signal handlers until it has imported its modules."""
+    leader = cluster.wait_until_whole()
+    node = cluster.followers()[0]
+    result = raftkv(
+        "member", "remove", str(node.node_id), "--node", f"127.0.0.1:{leader.port}", cwd=cluster.directory
+    )
+    assert result.returncode == 0, result.stderr
+    cluster.wait_for(lambda: "the node starts again" in node.log_text(), "the node restarts")
+    node.signal(signal.SIGHUP)
+    assert node.terminate() == 0
 
 
 def test_a_drained_node_with_a_damaged_log_is_replaced_only_with_auto_repair(cluster: Cluster) -> None:
