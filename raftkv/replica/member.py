@@ -535,7 +535,7 @@ class ClusterMember(ABC):
     async def transfer_leadership(self, to: int = NOBODY) -> int:
         """Make the voter `to` the leader, by default the most up-to-date other one. Return its id.
 
-        A voter that has just started cannot take over yet, which raises OutcomeUnknown.
+        A voter that has just started cannot take over yet, which raises NotDone or OutcomeUnknown.
         """
         return await self._change(b"transfer", b"%d" % to)
 

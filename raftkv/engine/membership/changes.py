@@ -116,8 +116,10 @@ def transfer_leadership(group: Group, leadership: Leadership, own_id: int, node_
             group.transfer_to(node_id)
         elif not group.is_leader:
             return lambda: _LEAD_WAS_LOST
-        elif leadership.hand_over() == NOBODY:
+        elif group.core.membership.voter_ids == {own_id}:
             raise ValueError("there is no other voter to transfer leadership to")
+        elif leadership.hand_over() == NOBODY:
+            return lambda: Failed("no other voter is ready to take over", is_temporary=True)
     except ValueError as refusal:
         failed = Failed(str(refusal))
         return lambda: failed

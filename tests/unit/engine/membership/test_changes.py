@@ -322,6 +322,12 @@ def test_leadership_goes_to_nobody_who_cannot_lead() -> None:
     assert ask(single_node(), "RAFT TRANSFER") == "ERR there is no other voter to transfer leadership to"
 
 
+def test_a_transfer_may_be_retried_if_no_voter_is_ready() -> None:
+    cluster = three_nodes()
+    cluster.isolate(1)
+    assert ask(cluster[1], "RAFT TRANSFER").startswith("TRYAGAIN no other voter is ready to take over")
+
+
 def test_a_forced_failover_asks_the_voters_at_once() -> None:
     """CLUSTER FAILOVER FORCE skips the election timeout, but not promises to the leader (thesis §4.2.3)."""
     cluster = three_nodes()
