@@ -20,7 +20,6 @@ from raftkv.cli.restore.main import restore_node
 from raftkv.cli.restore.moments import choose_moment
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.offline.findings import OnProgress
-from raftkv.engine.storage import directory
 from raftkv.engine.storage.directory import RESTORING, DataDir, read_identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.format_file import read_format
@@ -300,7 +299,7 @@ def test_directory_that_another_restore_has_just_finished_is_left_alone(
         restore(moment, path)
         fcntl.flock(*args)
 
-    monkeypatch.setattr(directory.fcntl, "flock", restore_before)
+    monkeypatch.setattr(fcntl, "flock", restore_before)
     with pytest.raises(DataDirRefused, match="needs an empty directory"):
         restore(moment, path)
     assert_is_restored(path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -60,11 +61,11 @@ def children_of(node: NodeProcess) -> list[int]:
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
-            words = path.read_bytes()
+            export = re.search(rb"rdb.export_process\0/proc/self/(fd/\d+)", path.read_bytes())
+            if export and node.data_dir.samefile(path.parent / export[1].decode()):
+                found.append(int(path.parent.name))
         except OSError:  # it has ended
             continue
-        if b"raftkv.server.rdb" in words and bytes(node.data_dir) in words:
-            found.append(int(path.parent.name))
     return found
 
 
