@@ -20,8 +20,8 @@ _REMOVAL = "unit/engine/group/test_removal.py"
 
 
 def _follow_own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    def own(self: LogClock, now_ns: int) -> tuple[int, int]:
-        return (self._clock_offsets(now_ns)[self._node_id],) * 2
+    def own(self: LogClock, offsets: dict[int, int]) -> tuple[int, int]:
+        return (offsets[self._node_id],) * 2
 
     monkeypatch.setattr(LogClock, "_majority_offsets", own)
 

@@ -51,7 +51,7 @@ MUTANTS = [
     ),
     Mutant(
         "failed_fsync_does_not_stop_the_node",
-        edited(GuardedLoop.start_writer, "on_failure=self.fail", "on_failure=log.error"),
+        edited(GuardedLoop.start_writer, "on_failure=self.fail", "on_failure=print"),
         killed_by="unit/engine/test_node.py::test_a_failed_fsync_stops_the_node",
     ),
     # A node whose clock has jumped votes while the leader's lease still runs.
