@@ -98,9 +98,10 @@ class Loader(CheckingClient):
         recorder: Recorder,
         tag: bytes,
     ) -> None:
-        """All keys begin with the hash tag `tag`."""
+        """All keys begin with the hash tag `tag`. Only runs with shards have one, and they move its slot."""
         super().__init__(name, face, nodes, source, recorder, patience_seconds=(ANSWER_SECONDS_MAX,))
         self._keys = (f"{tag.decode()}{name}:{number}" for number in itertools.count(1))
+        self._may_slot_move = bool(tag)
         self._endings = itertools.cycle(source.sample(ENDINGS, len(ENDINGS)))
         self._unchecked = deque[Load]()
         #: (ending, True if only a part took effect) -> number of checked loads.
@@ -191,9 +192,10 @@ class Loader(CheckingClient):
         # The cluster port goes on after an error, so a refusal that the client has not seen can leave a gap.
         # If the kill follows only acknowledgements, that takes an election: a node that loses and regains
         # leadership queues MOVED behind the pending replies of earlier writes, and then runs later writes.
+        # A slot move does it without an election: the writes get MOVED, while PUBLISH still runs.
         has_errors = bool(load.refused or load.doubtful)
         may_have_gaps = not self._face.is_standalone and (
-            has_errors or not is_killed or term is None or term != await _term_of(node)
+            has_errors or not is_killed or self._may_slot_move or term is None or term != await _term_of(node)
         )
         for number, way in enumerate(ways):
             # A script reaches its time limit if the node is paused.
