@@ -190,6 +190,7 @@ def start_on_full_disks(bench: Bench) -> str:
     """Another program fills the disks of a new cluster to the last byte, and all nodes start again."""
     cluster = bench.cluster
     assert ask_standalone(cluster.wait_for_leader(), ("SET", "a", "kept")) == [b"OK"]
+    cluster.wait_for_equal_digests()  # a follower that lacks the write would have no room to catch up
     for node in cluster.nodes:
         node.kill()
         bench.occupy(node, spare_mb=0)
