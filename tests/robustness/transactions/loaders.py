@@ -53,6 +53,8 @@ class Load:
     count: int
     ending: str = COMPLETE
     ended_ns: int = 0
+    #: After a slot move, the remaining writes get MOVED, which the client may not read. PUBLISH still runs.
+    may_slot_move: bool = False
     #: The reply to each acknowledged write.
     lengths: dict[int, int] = field(default_factory=dict)
     refused: set[int] = field(default_factory=set)
@@ -67,6 +69,8 @@ def check(load: Load, values: Sequence[int]) -> list[str]:
     lengths = {value: length for length, value in enumerate(values, 1)}
     missing = set(range(load.count)) - lengths.keys() - load.refused - load.doubtful
     last = max(values, default=0)
+    if load.may_slot_move:
+        missing = {value for value in missing if value < last}
     found = {
         "duplicate": [value for value, count in Counter(values).items() if count > 1],
         "wrong order": [second for first, second in itertools.pairwise(values) if second < first],
@@ -101,7 +105,7 @@ class Loader(CheckingClient):
         """All keys begin with the hash tag `tag`. Only runs with shards have one, and they move its slot."""
         super().__init__(name, face, nodes, source, recorder, patience_seconds=(ANSWER_SECONDS_MAX,))
         self._keys = (f"{tag.decode()}{name}:{number}" for number in itertools.count(1))
-        self._may_slot_move = bool(tag)
+        self._may_slot_move = bool(tag) and not face.is_standalone
         self._endings = itertools.cycle(source.sample(ENDINGS, len(ENDINGS)))
         self._unchecked = deque[Load]()
         #: (ending, True if only a part took effect) -> number of checked loads.
@@ -135,7 +139,12 @@ class Loader(CheckingClient):
             client_id = await self._ask(loading, "CLIENT", "ID")
             if error_prefix(client_id) or error_prefix(await self._ask(listening, "SUBSCRIBE", key)):
                 return False
-            load = Load(key, self._source.choice(_WRITES_COUNTS), next(self._endings))
+            load = Load(
+                key,
+                self._source.choice(_WRITES_COUNTS),
+                next(self._endings),
+                may_slot_move=self._may_slot_move,
+            )
             listener = asyncio.create_task(self._listen(listening, load))
             await self._send(load, loading, wire, client_id)
         await listener
@@ -192,10 +201,9 @@ class Loader(CheckingClient):
         # The cluster port goes on after an error, so a refusal that the client has not seen can leave a gap.
         # If the kill follows only acknowledgements, that takes an election: a node that loses and regains
         # leadership queues MOVED behind the pending replies of earlier writes, and then runs later writes.
-        # A slot move does it without an election: the writes get MOVED, while PUBLISH still runs.
         has_errors = bool(load.refused or load.doubtful)
         may_have_gaps = not self._face.is_standalone and (
-            has_errors or not is_killed or self._may_slot_move or term is None or term != await _term_of(node)
+            has_errors or not is_killed or term is None or term != await _term_of(node)
         )
         for number, way in enumerate(ways):
             # A script reaches its time limit if the node is paused.

@@ -22,6 +22,13 @@ from tests.robustness.transactions.loaders import Load, check
         (Load("k", 2, refused={1}), [0, 1, 2], ["refused or unsent write: [1, 2]"]),
         (Load("k", 4, messages=[1, 1, 0]), [0, 1], ["message out of order: [1, 0]"]),
         (Load("k", 4, messages=[0, 1]), [0], ["message without its write: [1]"]),
+        (Load("k", 4, messages=[0, 1], may_slot_move=True), [0], []),
+        (
+            Load("k", 4, messages=[1], may_slot_move=True),
+            [0, 2],
+            ["gap: [1]", "message without its write: [1]"],
+        ),
+        (Load("k", 4, lengths={1: 2}, may_slot_move=True), [0], ["lost append: [1]"]),
     ],
 )
 def test_list_must_be_a_prefix_except_for_errors(load: Load, values: list[int], expected: list[str]) -> None:
