@@ -47,7 +47,7 @@ class GuardedLoop:
         if self.is_running:
             try:
                 callback(*args)
-            except BaseException as error:  # noqa: BLE001 - whatever it is, the node must not go on
+            except BaseException as error:  # noqa: BLE001 - any exception must stop the node
                 self.fail(error)
 
     def fail(self, error: BaseException) -> None:

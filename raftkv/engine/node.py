@@ -463,7 +463,7 @@ class Node:
                     handle(sender, content)
             except ProtocolError:
                 raise
-            except BaseException as error:  # noqa: BLE001 - whatever it is, the node must not go on
+            except BaseException as error:  # noqa: BLE001 - any exception must stop the node
                 loop.fail(error)
 
         return on_received

@@ -4,7 +4,7 @@ Raft assumes that this never happens, and can't prevent the consequences. But th
 follower, and each is a proof:
 
 * The leader relies on an entry that this node has acknowledged to it, and the node doesn't have it. It may
-  have forgotten votes too. It raises `StateLost`, and its driver must stop it for good.
+  have forgotten votes too. It raises `StateLost`, and its driver must stop it permanently.
 * The leader has committed another entry than one that this node knows to be committed. So a majority has
   lost that entry, and this node may have the only copy. It raises `HistoryDiverged` and changes nothing.
 * The leader has another entry than this node with the same index and term. So a node has forgotten its vote,

@@ -359,7 +359,7 @@ class SimulatedCluster(Generic[_Member]):
         while True:
             leader = self[await self.leader()]
             waiting = {each._config.member.peer_address for each in self if each.id is None}
-            if waiting.isdisjoint(each.address for each in leader.members):  # removed replicas wait for good
+            if waiting.isdisjoint(each.address for each in leader.members):  # removed replicas wait forever
                 break
             await asyncio.sleep(TICK_SECONDS)
         goal = leader._engine.group.commit_index

@@ -1,7 +1,7 @@
 """Tells `raftkv status` what a node waits for, while the node is not a member of a cluster.
 
 Such a node has no data and no users. It answers only RAFT INFO, MEMBERS and DRAIN, and closes the connection
-at any other command, so that clients go on to another node.
+at any other command, so that clients try another node.
 """
 
 from __future__ import annotations

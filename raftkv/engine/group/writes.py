@@ -266,9 +266,9 @@ class Writes:
         self._forwarder.on_tick()
 
     def _shortening_ns(self) -> int | None:
-        """Return by how much the deadlines of queued writes are earlier now. None if they can go on.
+        """Return by how much the deadlines of queued writes are earlier now. None if they can proceed.
 
-        Writes that can't be proposed or forwarded wait for `leader_wait_ms` only, anew for each leader.
+        Writes that can't be proposed or forwarded wait for `leader_wait_ms` only, again for each leader.
         """
         core = self._core
         config = self._settings.config

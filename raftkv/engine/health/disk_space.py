@@ -10,7 +10,7 @@ The state machine may still remove expired data, which could not be read as miss
 * Each node refuses its own clients' writes according to the group's disk pressure, and all of them if it is
   FULL itself. A command with unknown effects can still be refused when the leader runs it.
 * Disk pressure lowers the `Priority`, so a leader hands over to a follower with more space. Its own pressure
-  causes no refusals meanwhile: writes go on if it is SHORT, and wait if it is FULL.
+  causes no refusals meanwhile: writes continue if it is SHORT, and wait if it is FULL.
 * A follower whose space is exhausted takes no entries, so it stays up while the majority goes on. It can't
   learn of deletions from the log then. So the leader offers it snapshots, until one is small enough.
 * Followers also report the largest write that they have room for. The leader undoes a write that is too large

@@ -82,7 +82,7 @@ class HealthMonitor:
         self.leadership.on_tick(now_ns, faults if group.is_leader else [])
 
     def on_stopping(self) -> None:
-        """Give this node the lowest priority for good."""
+        """Give this node the lowest priority until it exits."""
         self._is_stopping = True
 
     def _faults(self, now_ns: int) -> list[Priority]:

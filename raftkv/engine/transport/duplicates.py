@@ -9,7 +9,7 @@ A peer that has just restarted, or is partitioned from the owner, would accept t
 could form a second quorum. So a rejected process also isolates itself from all peers. It only sends probes,
 until every peer that has rejected it reports that the id is vacant.
 
-Such a peer may be lost for good. Its silence alone proves nothing, because it may be in a partition with the
+Such a peer may never return. Its silence alone proves nothing, because it may be in a partition with the
 owner. So its rejection expires only if a peer that has a leader finds the id vacant. That peer's side of a
 partition has a quorum without the owner.
 """

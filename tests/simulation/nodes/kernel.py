@@ -209,7 +209,7 @@ class Process:
 
 
 class Thread(greenlet):
-    """A thread of a process. It starts by itself."""
+    """A thread of a process. It starts when it is created."""
 
     def __init__(self, process: Process, target: Callable[[], object]) -> None:
         super().__init__()
