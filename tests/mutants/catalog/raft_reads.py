@@ -8,10 +8,14 @@ from raftkv.raft import read_index
 from raftkv.raft.core import RaftCore
 from raftkv.raft.state import PendingRead, RaftState
 from raftkv.raft.types import LEADER
+from raftkv.server.core.clients.client import Client
+from raftkv.server.core.clients.tasks import Task
 from tests.mutants.mutant import Mutant, edited, replaced, returning, wrapped
 from tests.mutants.raft_simulator import ROUGH_RUNS, scenario, violation
 from tests.simulation.raft.operations import Outcome
 from tests.simulation.raft.process import Process
+
+_PIPELINES = "unit/server/core/clients/test_pipelined_reads.py"
 
 
 def _refuse_pending_writes(take_turn: Callable[..., None], process: Process, *args: object) -> None:
@@ -98,5 +102,25 @@ MUTANTS = (
         wrapped(Process, "answer_once_applied", lambda answer, process, _, read: answer(process, 0, read)),
         killed_by=scenario("leases", "test_a_read_waits_until_committed_entries_are_applied"),
         failure=violation("LinearizableReads"),
+    ),
+    Mutant(
+        "task_reads_without_a_leadership_check",
+        edited(Task.read, "self._is_confirmed() and not is_fresh", "True"),
+        killed_by=f"{_PIPELINES}::test_an_isolated_follower_does_not_answer_from_an_earlier_check",
+    ),
+    Mutant(
+        "new_request_shares_an_earlier_check",
+        edited(Client.receive, "self.is_confirmed = False", "pass"),
+        killed_by=f"{_PIPELINES}::test_an_isolated_follower_does_not_answer_from_an_earlier_check",
+    ),
+    Mutant(
+        "buffered_request_shares_an_earlier_check",
+        edited(Client._run_backlog, "self.is_confirmed = False", "pass"),
+        killed_by=f"{_PIPELINES}::test_a_request_does_not_share_a_check_that_began_before_it_arrived",
+    ),
+    Mutant(
+        "failed_check_is_shared",
+        edited(Task.reject_read, "self._on_step(FOR_TASK)", "pass"),
+        killed_by=f"{_PIPELINES}::test_a_failed_check_is_not_shared",
     ),
 )

@@ -145,7 +145,7 @@ async def _wait(
             if type(ending) is Error:
                 return ending
             is_last = ending is not None and not session.connection.has_ended
-            if is_last and not await task.read(partial(_may_succeed, wanted)):
+            if is_last and not await task.read(partial(_may_succeed, wanted), is_fresh=True):
                 return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
             if is_last and is_write:
                 await task.wait_for_leader()

@@ -57,6 +57,7 @@ from raftkv.server.core.clients.waiting import (
     BLOCKED,
     FOR_READ,
     FOR_REPLIES,
+    FOR_TASK_READ,
     NODE,
     ORDER,
     BlockedReason,
@@ -120,6 +121,7 @@ class Client:
             self._timer,
             answer=self._end_task,
             on_step=self._on_task_step,
+            is_confirmed=lambda: self.is_confirmed,
         )
         self._multi = Multi(self._task, self._lookup, self.replies, self._router)
         self._compound = CompoundCommands(self._task, self._multi, self._lookup, self.replies, self._router)
@@ -275,7 +277,7 @@ class Client:
         """Start no more requests until `resume`."""
         self.blocked_reason = wait.reason
         if wait.reason is not ORDER:
-            self.is_confirmed = False
+            self.is_confirmed = wait is FOR_TASK_READ
         if wait.reason is BLOCKED:  # this does not count as waiting for the cluster
             self._timer.reset()
         if wait.until is not None:

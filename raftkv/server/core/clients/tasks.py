@@ -37,7 +37,7 @@ from raftkv.server.core.clients.context import ServerContext
 from raftkv.server.core.clients.request_queue import RequestQueue
 from raftkv.server.core.clients.requests import size_of
 from raftkv.server.core.clients.router import ClusterTimer
-from raftkv.server.core.clients.waiting import FOR_TASK, FOR_UNBLOCK, Trigger, Wait
+from raftkv.server.core.clients.waiting import FOR_TASK, FOR_TASK_READ, FOR_UNBLOCK, Trigger, Wait
 from raftkv.server.core.command_table import CommandSpec, Suspended, advance
 from raftkv.server.core.commands.connection.config import replicated_change
 from raftkv.server.core.executor.waiting_read import WaitingRead
@@ -109,10 +109,12 @@ class Task:
         *,
         answer: Callable[[Reply], None],
         on_step: Callable[[Wait | None], None],
+        is_confirmed: Callable[[], bool],
     ) -> None:
         """`answer` is called with the reply when a task ends.
 
         `on_step` is called after each `resume`: with the task's next `Wait`, or with None if it has ended.
+        `is_confirmed` returns `Client.is_confirmed`.
         """
         self.context = context
         self.session = session
@@ -121,6 +123,7 @@ class Task:
         self._timer = timer
         self._answer = answer
         self._on_step = on_step
+        self._is_confirmed = is_confirmed
         #: True during a blocking pop. The socket is still read then, so that no pop serves a closed client.
         self.is_popping = False
         #: True while the task waits for the reply to a write.
@@ -187,6 +190,7 @@ class Task:
         self.requests = ()
         self._answer = lambda _reply: None
         self._on_step = lambda _wait: None
+        self._is_confirmed = lambda: False
 
     def _check_rights(self) -> None:
         """Raise CommandError if the user has lost a right that the task needs."""
@@ -207,8 +211,11 @@ class Task:
         if moved := self.context.redirect(self.session, slot_of(key)):
             raise CommandError(moved)
 
-    async def read(self, read: Callable[[Keyspace], Reply]) -> Any:
-        """Call `read` on a state that includes every write committed so far, and return its result.
+    async def read(self, read: Callable[[Keyspace], Reply], *, is_fresh: bool = False) -> Any:
+        """Call `read` on a state with all writes committed before the request arrived. Return its result.
+
+        Pipelined requests share one leadership check. With `is_fresh`, the read gets its own check, so the
+        state also includes the writes committed since the request arrived.
 
         Raises CommandError if the result is an error, if no such state is confirmed in time, or if the user
         has lost a right that the task needs.
@@ -216,8 +223,8 @@ class Task:
         if self._timer.has_waited(self.context.config.leader_wait_ms):
             raise CommandError(errors.NOT_CONFIRMED)
         waiting = WaitingRead(self, 0, _READ, [[]], function=read, task_requests=self.requests)
-        self.context.group.submit_read(waiting, False)
-        if type(result := await FOR_TASK) is Error:
+        self.context.group.submit_read(waiting, self._is_confirmed() and not is_fresh)
+        if type(result := await FOR_TASK_READ) is Error:
             raise CommandError(result)
         self._check_rights()
         return result
@@ -391,5 +398,6 @@ class Task:
         self._timer.reset()
 
     def reject_read(self, read: WaitingRead) -> None:
+        self._on_step(FOR_TASK)  # clears `Client.is_confirmed`: later reads can't rely on a failed check
         self._timer.expire()
         self.resume(errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED)

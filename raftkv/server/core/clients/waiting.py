@@ -51,6 +51,8 @@ FOR_REPLIES: Final = Wait(ORDER)
 FOR_READ: Final = Wait(ORDER)
 #: Until the client's `Task` ends.
 FOR_TASK: Final = Wait(NODE)
+#: Until the read that the client's `Task` has just submitted has run.
+FOR_TASK_READ: Final = Wait(NODE)
 #: Until a blocking command is served, times out or is unblocked.
 FOR_UNBLOCK: Final = Wait(BLOCKED)
 
