@@ -22,6 +22,8 @@ _KEEPALIVE_S_MAX: Final = 32767
 #: A client without a login is closed if it has left more than this unread when its next reply is due.
 ANONYMOUS_UNREAD_BYTES_MAX: Final = 16 << 10
 _TIMER_STEPS_COUNT: Final = 10
+#: Maximum number of bytes that are still read from a socket after a reset.
+_REMAINING_BYTES_MAX: Final = 1 << 20
 
 
 def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
@@ -62,6 +64,15 @@ def unsent_bytes_of(transport: asyncio.WriteTransport) -> int:
     if transport.is_closing():
         return 0  # its socket may be closed already
     return transport.get_write_buffer_size() + _tcp_info(transport, NOTSENT_BYTES)
+
+
+def read_remaining(transport: asyncio.BaseTransport) -> bytes:
+    """Return the input that the kernel still holds after a reset. Call this only in `connection_lost`."""
+    sock = transport.get_extra_info("socket")
+    try:
+        return b"" if sock is None else os.read(sock.fileno(), _REMAINING_BYTES_MAX)
+    except OSError:  # there is none
+        return b""
 
 
 def _tcp_info(transport: asyncio.BaseTransport, field: slice) -> int:

@@ -17,6 +17,8 @@ import ssl
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
+from raftkv.engine.transport.sockets import read_remaining
+
 #: Maximum plain text in one TLS record (RFC 8446 §5.1).
 _RECORD_BYTES: Final = 16 << 10
 #: A record begins with its type (1 byte), a version (2) and the length of the rest (2).
@@ -25,7 +27,9 @@ _HEADER_BYTES: Final = 5
 _RECORD_TYPES: Final = (21, 23)
 #: Per read from the socket, which can hold 11000 records. Further ones wait for the next turn of the loop.
 _RECORDS_PER_TURN: Final = 128
-#: Per read as well: records without plain text, such as key updates. One more closes the connection.
+#: After a reset there is no next turn, so further records are dropped.
+_RECORDS_AFTER_RESET: Final = 2048
+#: Per read: records without plain text, such as key updates. One more closes the connection.
 _EMPTY_RECORDS_MAX: Final = 8
 #: OpenSSL's answers to key updates wait for the next write. More than this closes the connection.
 _ANSWER_BYTES_MAX: Final = 4 << 10
@@ -91,13 +95,15 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         # The data that came with the end of the handshake. No turns, because uvloop can't pause reading yet.
         self.data_received(b"", records_max=len(self._unread))
 
-    def data_received(self, data: bytes, records_max: int = _RECORDS_PER_TURN) -> None:
+    def data_received(
+        self, data: bytes, records_max: int = _RECORDS_PER_TURN, is_reset: bool = False
+    ) -> None:
         """Decrypt the complete records, and pass their plain text to the application in one call.
 
         After `records_max` records with plain text, reading pauses until the next turn of the loop. A forged
         record, a renegotiation or too many empty records abort the connection.
         """
-        if self._has_input_ended or self._raw.is_closing():
+        if self._has_input_ended or (self._raw.is_closing() and not is_reset):
             return
         data = self._unread + data
         pieces: list[bytes] = []
@@ -166,11 +172,15 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the application, and drop the reference to its protocol."""
-        # The protocol refers to this layer. Without the cycle, both are freed at once.
-        protocol = self._protocol
-        self._protocol = asyncio.Protocol()
-        protocol.connection_lost(exc)
+        """Pass on the input that arrived before a reset, tell the application, and drop its protocol."""
+        try:
+            if isinstance(exc, OSError):
+                self.data_received(read_remaining(self._raw), _RECORDS_AFTER_RESET, is_reset=True)
+        finally:
+            # The protocol refers to this layer. Without the cycle, both are freed at once.
+            protocol = self._protocol
+            self._protocol = asyncio.Protocol()
+            protocol.connection_lost(exc)
 
     # -- called by the application ----------------------------------------------------------
 
@@ -195,6 +205,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
 
     def close(self) -> None:
         """Send close_notify after the written data, and close without waiting for that of the other side."""
+        self._has_input_ended = True
         if not self._raw.is_closing():
             with contextlib.suppress(ssl.SSLError):  # raised unless the other side has sent its own
                 self._tls.unwrap()
@@ -203,6 +214,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
 
     def abort(self) -> None:
         """Close at once, without close_notify. Buffered bytes are lost."""
+        self._has_input_ended = True
         self._raw.abort()
 
     def is_closing(self) -> bool:

@@ -330,7 +330,13 @@ class Socket(asyncio.Transport):
         self.unread.clear()
         self._loop.call_soon(self._lose)
 
-    def _lose(self) -> None:
+    def reset(self) -> None:
+        """Let the client disconnect without reading its replies."""
+        self._is_closing = True
+        self.unread.clear()
+        self._loop.call_soon(lambda: self._lose(ConnectionResetError()))
+
+    def _lose(self, error: OSError | None = None) -> None:
         if not self.is_lost:
             self.is_lost = True
-            self._connection.connection_lost(None)
+            self._connection.connection_lost(error)

@@ -18,6 +18,7 @@ from raftkv.engine.transport.sockets import (
     acknowledged_bytes,
     end_address,
     probe_when_silent,
+    read_remaining,
     unsent_bytes_of,
 )
 from raftkv.server.core.clients import errors
@@ -56,6 +57,8 @@ _SUBSCRIBER_BYTES_MAX: Final = 32 << 20
 _SUBSCRIBER_SOFT_BYTES_MAX: Final = 8 << 20
 _SUBSCRIBER_SOFT_S: Final = 60
 _NS_PER_S: Final = 1_000_000_000
+#: Time for which the requests of a client still run after it has disconnected.
+_ABANDONED_NS: Final = 3 * _NS_PER_S
 
 
 class Connection(asyncio.Protocol):
@@ -100,6 +103,8 @@ class Connection(asyncio.Protocol):
         self._on_buffered = on_buffered
         self._on_overdue = on_overdue
         self._transport: asyncio.Transport | None = None
+        #: When the remaining requests of a disconnected client are dropped. 0 for other clients.
+        self.drop_ns = 0
         self.is_reading_paused = False
         self.is_slow = False
         #: True while the output limit for unauthenticated clients applies: until the first reply after a
@@ -157,8 +162,29 @@ class Connection(asyncio.Protocol):
         else:
             self.client.confirm_login()
 
-    def connection_lost(self, _exc: Exception | None) -> None:
+    def connection_lost(self, exc: Exception | None) -> None:
+        """End the client. If it has disconnected by itself, first run the requests that it has sent.
+
+        The connection stays registered meanwhile, so CLIENT KILL, ACL changes and limits still apply to it.
+        """
+        transport = self._transport
         self._transport = None
+        is_reset = isinstance(exc, OSError) and not self.state.is_lost
+        is_blocked = self.client_id in self._context.blocked_keys.slots  # its pop may be queued already
+        if transport is None or not is_reset or is_blocked:
+            self._end()
+            return
+        self.drop_ns = self._context.clock.now_ns() + _ABANDONED_NS
+        self.session.hides_outages = True  # no request may run after one that an outage has dropped
+        self._end_input()
+        if not self.state.is_tls and (data := read_remaining(transport)):
+            self.data_received(data)
+        self.resume_writing()  # replies are discarded from now on
+        if self.client.is_idle:
+            self._end()
+
+    def _end(self) -> None:
+        self.drop_ns = 0
         self.state.is_lost = True
         self.client.end()
         self._on_lost(self)
@@ -280,8 +306,9 @@ class Connection(asyncio.Protocol):
 
     def _close_transport(self) -> None:
         if self._transport is None:
-            return
-        if self._is_resuming:  # asyncio would call `connection_lost` twice, and log an error
+            if self.drop_ns:
+                self._context.defer(self.client_id, self._end)  # not while the client's own code runs
+        elif self._is_resuming:  # asyncio would call `connection_lost` twice, and log an error
             self._context.defer(self.client_id, self._close_transport)
         elif self.state.is_lost:
             self._transport.abort()
@@ -296,6 +323,8 @@ class Connection(asyncio.Protocol):
         """
         transport = self._transport
         if transport is None:
+            if 0 < self.drop_ns < now_ns:
+                self._end()
             return
         if self.is_slow:
             self._check_output(transport)
@@ -337,6 +366,8 @@ class Connection(asyncio.Protocol):
         """
         transport = self._transport
         if transport is None:
+            if self.client.is_idle:
+                self.close()
             return
         if data:
             if self._is_anonymous and self._maybe_close_anonymous(transport):
@@ -449,13 +480,15 @@ class Connection(asyncio.Protocol):
     @property
     def buffered_bytes(self) -> int:
         """Upper bound of the memory of waiting requests and unsent replies."""
-        if self._transport is None or self.state.is_lost:
+        if self.state.is_lost:
             return 0
         input_bytes = self.client.request_bytes + self.session.transaction_bytes
         if self.session.queued:
             input_bytes += ARG_MEMORY_BYTES * self.session.queued.args_count
         reply_bytes = self.client.reply_bytes + len(self._coalesced)
-        return input_bytes + reply_bytes + self._transport_bytes(self._transport)
+        if self._transport is not None:
+            reply_bytes += self._transport_bytes(self._transport)
+        return input_bytes + reply_bytes
 
     def _transport_bytes(self, transport: asyncio.Transport) -> int:
         """Return the memory of the replies that `transport` holds.

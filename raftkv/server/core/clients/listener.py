@@ -272,7 +272,7 @@ class Clients:
         now_ns = self.context.tick_ns
         buffers = ClientBuffers()
         for connection in list(self._connections.values()):
-            if connection.is_slow or self.context.config.idle_timeout_s:
+            if connection.is_slow or connection.drop_ns or self.context.config.idle_timeout_s:
                 connection.check(now_ns)
             state = connection.state
             may_have_grown = connection.active_ns >= self._checked_ns or state.is_backed_up
