@@ -174,12 +174,16 @@ class Node:
 
     async def prepare_to_stop(self) -> None:
         """Wait up to 2 s for a leadership transfer, then up to 1 s for pending writes."""
+        await self.hand_over()
+        await _until(lambda: not self.engine.group.has_pending, _DRAIN_SECONDS)
+
+    async def hand_over(self) -> None:
+        """Announce that this node stops, and wait up to 2 s for a leadership transfer."""
         group = self.engine.group
         self.engine.health.on_stopping()
         if successor := self.engine.leadership.hand_over():
             log.info("stopping, transferring leadership to node %s", successor)
             await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
-        await _until(lambda: not group.has_pending, _DRAIN_SECONDS)
 
     # -- startup ----------------------------------------------------------------------------
 

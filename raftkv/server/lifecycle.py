@@ -99,8 +99,9 @@ class RunningNode:
             if await self._unless_stopped(self._start(node, serve_http)):
                 await self._stop.wait()
                 self._server.is_stopping = True
-                await node.prepare_to_stop()
+                await node.hand_over()
                 self.server = self.reports = None
+                await self._server.clients.drain()
         log.info("stopped", extra={"event": "stop"})
 
     def stop(self) -> None:

@@ -164,7 +164,7 @@ class Caller(asyncio.Transport):
         for first in range(0, len(data), _STEP_BYTES):
             if first:
                 await self.http.take_turn()
-            if self._end is not None:
+            if self._end is not None or self.session.is_closing:
                 raise HttpRefusal("TRYAGAIN the node has closed the connection, nothing was done")
             self._connection.data_received(data[first : first + _STEP_BYTES])
         try:

@@ -264,6 +264,11 @@ class Client:
         return is_change and self._task.is_writing
 
     @property
+    def owes_replies(self) -> bool:
+        """True if a request has started, and has no reply yet."""
+        return bool(self.replies.pending or self._task.requests or self._task.is_writing)
+
+    @property
     def is_idle(self) -> bool:
         """True if nothing is left to run or to answer."""
         queue = self.request_queue

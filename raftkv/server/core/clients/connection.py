@@ -105,6 +105,7 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         #: When the remaining requests of a disconnected client are dropped. 0 for other clients.
         self.drop_ns = 0
+        self._is_draining = False
         self.is_reading_paused = False
         self.is_slow = False
         #: True while the output limit for unauthenticated clients applies: until the first reply after a
@@ -304,6 +305,21 @@ class Connection(asyncio.Protocol):
         self._end_input()  # closing can take time, in which no pop may take an element
         self.close()
 
+    def drain(self) -> None:
+        """Start no more requests, and discard further input. Stay open, and answer the started requests."""
+        if self._transport is not None:
+            self._is_draining = True
+            self.session.close()
+            self._end_input()
+            self.throttle()
+
+    @property
+    def is_drained(self) -> bool:
+        """True if the replies to all started requests have left the kernel."""
+        if self._transport is None or self.session.is_http:  # these end by themselves
+            return False
+        return not (self.client.owes_replies or unsent_bytes_of(self._transport))
+
     def _close_transport(self) -> None:
         if self._transport is None:
             if self.drop_ns:
@@ -378,7 +394,7 @@ class Connection(asyncio.Protocol):
             else:
                 transport.write(data)
                 self._output_bytes += size_bytes
-        is_ending = self.session.is_closing or self.state.has_ended
+        is_ending = (self.session.is_closing or self.state.has_ended) and not self._is_draining
         if is_ending and (self.client.is_idle or (self.session.is_closing and not self.replies.pending)):
             self.close()
         elif data is None or self.is_reading_paused:
@@ -532,7 +548,7 @@ class Connection(asyncio.Protocol):
             return
         queue = self.request_queue
         is_full = queue.unparsed_bytes > (_UNPARSED_BYTES_MAX if self.is_slow else _READ_AHEAD_BYTES)
-        if self.client.is_popping and not self.is_slow:
+        if self._is_draining or (self.client.is_popping and not self.is_slow):
             is_full = False
         elif not (is_full or self.is_slow or self.client.blocked_reason is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX

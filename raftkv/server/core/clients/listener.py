@@ -25,7 +25,11 @@ from raftkv.server.core.session.session import SentinelView, Session
 from raftkv.server.core.status import ClientBuffers
 
 #: Time that clients have to take their last replies when the node stops.
-_PATIENCE_SECONDS: Final = 1.0
+_PATIENCE_NS: Final = 5_000_000_000
+#: Time for which a stopping node still runs queued writes, and waits for clients to stop sending.
+_GRACE_NS: Final = 1_000_000_000
+#: Time without input after which a client has stopped sending.
+_QUIET_SECONDS: Final = 0.05
 #: Interval of the checks for clients that are idle or take their replies slowly.
 _CHECK_NS: Final = 1_000_000_000
 #: INFO leaves out a silent client with buffers up to this size, such as one that waits in BLPOP.
@@ -55,13 +59,10 @@ class Clients:
         #: Client ids by "host:port". A client can reach several of this node's ports from one address.
         self._ids_by_address: dict[str, list[int]] = {}
         self._listeners: list[Acceptor] = []
-        self._is_closing = False
         #: Connections that are paused until the next tick.
         self._paused: list[Connection] = []
         #: Time at which reading from all clients pauses. None until input arrives while the tick is overdue.
         self._reading_end_ns: int | None = None
-        #: Set when the last connection is gone while closing.
-        self._emptied = asyncio.Event()
         self._shard_number = context.executor.keyspace.shard_number
         self.accepted_count = 0
         self.rejected_count = 0
@@ -109,20 +110,38 @@ class Clients:
         limits = AcceptLimits(backlog=backlog(), opening_max=max(1, backlog() // 2))
         self._listeners.append(bound.listen(factory, current_context, limits))
 
-    async def close(self, *, patience_seconds: float = _PATIENCE_SECONDS) -> None:
-        """Stop accepting, and close all connections. Kill those that do not take their replies in time."""
+    async def drain(self) -> None:
+        """Stop accepting and starting requests, and close each connection after its last reply.
+
+        Closing a socket while input arrives causes a reset, which can destroy replies. So a connection stays
+        open until its replies are sent, and its client is quiet or has had time to read them.
+        """
+        while self._listeners:
+            await self._listeners.pop().close()
+        for connection in list(self._connections.values()):
+            connection.drain()
+        began_ns = busy_ns = now_ns = self.context.clock.now_ns()
+        busy_end_ns = began_ns + self.context.config.busy_ms_max * 1_000_000
+        while self._connections and now_ns < min(busy_ns, busy_end_ns) + _PATIENCE_NS:
+            is_busy = any(each.client.owes_replies for each in self._connections.values())
+            drained = {each: each.input_bytes for each in self._connections.values() if each.is_drained}
+            await asyncio.sleep(_QUIET_SECONDS)
+            now_ns = self.context.clock.now_ns()
+            busy_ns = now_ns if is_busy else busy_ns
+            is_late = now_ns > began_ns + _GRACE_NS
+            for connection in list(self._connections.values()):
+                if connection in drained and (is_late or drained[connection] == connection.input_bytes):
+                    connection.close()
+                elif is_late:
+                    connection.client.stop()
+
+    async def close(self) -> None:
+        """Stop accepting, and close all connections at once."""
         for listener in self._listeners:
             await listener.close()
         for connection in list(self._connections.values()):
-            connection.close()
-        self._is_closing = True
-        try:
-            async with asyncio.timeout(patience_seconds):
-                if self._connections:
-                    await self._emptied.wait()
-        except TimeoutError:
-            for connection in list(self._connections.values()):
-                connection.kill()
+            connection.kill()
+        await asyncio.sleep(0)  # the transports call `connection_lost`
 
     def connect(self, transport: asyncio.Transport) -> Connection:
         """Add a standalone client for an HTTP request. HTTP has its own limit instead of `clients_max`."""
@@ -172,8 +191,6 @@ class Clients:
             self._ids_by_address[address].remove(connection.client_id)
             if not self._ids_by_address[address]:
                 del self._ids_by_address[address]
-        if self._is_closing and not self._connections:
-            self._emptied.set()
         self.context.forget(connection.client_id)
 
     def _limit_buffers(self, grown_bytes: int) -> None:

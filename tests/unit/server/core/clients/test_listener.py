@@ -47,14 +47,13 @@ def test_requests_are_served_through_a_real_socket() -> None:
         socket.create_connection(address)
 
 
-def test_closing_lets_written_replies_leave_and_cuts_off_who_does_not_take_them() -> None:
-    """`Clients.close`"""
+def test_closing_cuts_off_clients_that_have_not_taken_their_replies() -> None:
     node = single_node()
     stuck, reading = node.connect(), node.connect()
     stuck.socket.is_stuck = stuck.socket.keeps_closing = True
     stuck.send("PING")
     reading.send("PING")
-    asyncio.run(node.clients.close(patience_seconds=0))
+    asyncio.run(node.clients.close())
     assert stuck.is_closed
     assert reading.is_closed
     assert stuck.socket.unread == b""
