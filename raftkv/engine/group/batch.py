@@ -30,6 +30,15 @@ def memory_of(args: list[bytes]) -> int:
     return sum(map(len, args)) + ARG_MEMORY_BYTES * len(args)
 
 
+def write_size_of(args: list[bytes]) -> int:
+    """Return the size of a command as `command_bytes_max` counts it, in bytes.
+
+    That limit allows for many copies of the data. The objects around the data are not copied with it, so only
+    a quarter of their memory counts.
+    """
+    return sum(map(len, args)) + ARG_MEMORY_BYTES // 4 * len(args)
+
+
 class SubBatch(Struct, array_like=True):
     """Consecutive commands that run in the same context."""
 

@@ -36,8 +36,9 @@ from raftkv.engine.storage.splices import (
 POINT_DELETES_MAX: Final = 256
 #: After reading this many bytes of values, `delete_range` stops counting rows and deletes them as a range.
 _SCANNED_BYTES_MAX: Final = 4 << 20
-#: Memory of a changed row besides its key and value.
-ROW_BYTES: Final = 256
+#: What a changed row adds to the size of a write, besides its key and value. Its objects take four times as
+#: much memory. But they exist only once, whereas keys and values are copied many times.
+ROW_BYTES: Final = 64
 #: Sorting a list again takes at least as long as inserting one key for every so many of its keys.
 _SORTED_PER_INSERT: Final = 512
 
@@ -145,7 +146,7 @@ class WriteBatch(Layer):
         self.undo: Undo = {}
         #: Long rows that are probably similar to what they were before the entry. True for pages.
         self.edited: dict[bytes, bool] = {}
-        #: Memory of the changes, and of what `hold` has added. Exceeding the maximum raises TooLarge.
+        #: Size of the changes, and of what `hold` has added. Exceeding the maximum raises TooLarge.
         self.size_bytes = 0
         self.size_bytes_max = sys.maxsize
 

@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from raftkv.server.core.command_table import CommandSpec, Handler, KeySpec, Sliced, integer_of
 from raftkv.server.core.commands.data.steps import (
-    ITEM_BYTES,
     WORK_PER_STEP,
     ReadHandler,
     ReplyBuilder,
@@ -37,6 +36,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace, finish
 from raftkv.server.core.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.core.resp.replies import (
     HELD_ITEM_BYTES,
+    ITEM_BYTES,
     OK,
     REPLY_TOO_LONG,
     SYNTAX_ERROR,

@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec import msgpack
 
-from raftkv.engine.group.batch import memory_of
+from raftkv.engine.group.batch import write_size_of
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.transport.handshake import Address
@@ -103,7 +103,7 @@ class SettingsSync:
             return needs_repair(ownership.repair_reason), None
         if ownership.is_first_shard:
             outcome = self._outcome_of(await task.write(command))
-        elif memory_of(command) > self._node.settings.config.command_bytes_max:
+        elif write_size_of(command) > self._node.settings.config.command_bytes_max:
             return TOO_LARGE, None
         else:
             passed = await task.retry(lambda: self._pass_to_first_shard(task, command))

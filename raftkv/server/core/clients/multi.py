@@ -127,14 +127,14 @@ class Multi:
                 spec, args = as_queued(spec, self._context.run_local(spec, self._session, args))
             if self._context.config.maxmemory and self._is_out_of_memory(spec, args):
                 raise CommandError(OUT_OF_MEMORY)
-            if not queued.is_broken:
+            if queued.abort_reply is None:
                 queued.add(spec, args)
-            if queued.memory_bytes > self._context.config.command_bytes_max:
+            if queued.write_size_bytes > self._context.config.command_bytes_max:
                 raise CommandError(_TOO_LONG)
             reply: Reply = _QUEUED
         except CommandError as refused:
             self._context.count_rejected(args)
-            self._session.break_transaction()
+            self._session.break_transaction(_ABORTED)
             reply = refused.reply
             if args[0].lower() == b"exec":  # it has arguments, or is denied
                 self._end_transaction()
@@ -206,8 +206,8 @@ class Multi:
         task = self._task
         watch = self._session.watch
         try:
-            if queued.is_broken:
-                return _ABORTED
+            if queued.abort_reply is not None:
+                return queued.abort_reply
             if len(queued.slots) > 1:
                 return self._context.with_standalone_hint(self._session, CROSS_SLOT)
             if queued.slots:

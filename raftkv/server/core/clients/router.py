@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import groupby
 from typing import Final, Protocol
 
-from raftkv.engine.group.batch import memory_of
+from raftkv.engine.group.batch import write_size_of
 from raftkv.engine.group.pending import NoSpace
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.core.clients import errors
@@ -194,7 +194,7 @@ class Router:
         if size_bytes > context.long_bytes:
             specs = specs[:1]
             requests = requests[:1]
-            if memory_of(requests[0]) > context.config.command_bytes_max:
+            if write_size_of(requests[0]) > context.config.command_bytes_max:
                 return self._answer_all(requests, errors.TOO_LARGE)
             size_bytes = size_of(requests)
         return self._submit(specs, requests, size_bytes)

@@ -27,7 +27,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import closing
 from typing import Any, Final, TypeVar
 
-from raftkv.engine.group.batch import memory_of
+from raftkv.engine.group.batch import write_size_of
 from raftkv.engine.group.pending import NoSpace
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.core.acl.users import RIGHTS_CHANGED
@@ -254,7 +254,7 @@ class Task:
         """
         context = self.context
         size_bytes = size_of([command])
-        if memory_of(command) > context.config.command_bytes_max:
+        if write_size_of(command) > context.config.command_bytes_max:
             return errors.TOO_LARGE
         while self._timer.must_wait_for_queue():
             self._timer.start()

@@ -274,8 +274,10 @@ LONG_BYTES: Final = 16 << 10
 _JOINED_BYTES_PER_STEP: Final = 2 << 20
 
 
-#: Memory of an element that a write holds, or of an item of its reply, besides its bytes.
+#: Memory of a parsed element, such as a JSON value, besides its bytes.
 HELD_ITEM_BYTES: Final = 100
+#: Memory of an item of a reply, besides its bytes.
+ITEM_BYTES: Final = 32
 
 
 def held_bytes_of(reply: Reply) -> int:
@@ -289,7 +291,7 @@ def held_bytes_of(reply: Reply) -> int:
     if type(reply) not in SEQUENCES:
         return len(reply.text) if isinstance(reply, Error | Simple | Verbatim) else 0
     items = list(_header_and_items(reply, RESP2)[1])
-    return HELD_ITEM_BYTES * len(items) + sum(map(held_bytes_of, items))
+    return ITEM_BYTES * len(items) + sum(map(held_bytes_of, items))
 
 
 def is_long(reply: Reply) -> bool:

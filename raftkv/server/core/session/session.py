@@ -19,6 +19,7 @@ from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.keyspace.watch import KeyListeners, Watch
+from raftkv.server.core.resp.replies import Error
 from raftkv.server.core.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.core.session.tracking import TrackedKeys, Tracker
 
@@ -28,6 +29,9 @@ _PROTOCOL_UNIT: Final = 32
 _CAN_REDIRECT: Final = 128
 TRACKS_SCRIPTS: Final = 256
 _ACL_VERSION_UNIT: Final = 512
+
+#: Memory of a request that is queued behind MULTI, besides its arguments.
+_QUEUED_REQUEST_BYTES: Final = 160
 
 #: The client name with which `raftkv up` logs in for each of its polls.
 SUPERVISOR_NAME: Final = b"raftkv-up"
@@ -175,8 +179,8 @@ class Queued:
     size_bytes: int = 0
     args_count: int = 0
     may_write: bool = False
-    #: True if a request was refused. No requests are kept then, and EXEC fails.
-    is_broken: bool = False
+    #: The reply to EXEC if the transaction has failed already. No requests are kept then.
+    abort_reply: Error | None = None
     #: Only on the cluster port: the slots of all keys, and one of the keys.
     slots: set[int] = field(default_factory=set)
     key: bytes = b""
@@ -195,8 +199,15 @@ class Queued:
 
     @property
     def memory_bytes(self) -> int:
-        """Memory of the requests, as `command_bytes_max` counts it."""
-        return self.size_bytes + ARG_MEMORY_BYTES * self.args_count
+        """Memory of the requests."""
+        return (
+            self.size_bytes + ARG_MEMORY_BYTES * self.args_count + _QUEUED_REQUEST_BYTES * len(self.requests)
+        )
+
+    @property
+    def write_size_bytes(self) -> int:
+        """Size of the requests as `command_bytes_max` counts it; see `write_size_of`."""
+        return self.size_bytes + (self.memory_bytes - self.size_bytes) // 4
 
 
 @dataclass(slots=True)
@@ -365,7 +376,7 @@ class Session:
     @property
     def transaction_bytes(self) -> int:
         """Memory of the queued requests and the watched keys."""
-        queued_bytes = self.queued.size_bytes + 200 * len(self.queued.requests) if self.queued else 0
+        queued_bytes = self.queued.memory_bytes if self.queued else 0
         return queued_bytes + (self.watch.size_bytes if self.watch else 0)
 
     def close(self) -> None:
@@ -401,9 +412,9 @@ class Session:
         self.watch = self.watch or Watch(listeners)
         return self.watch
 
-    def break_transaction(self) -> None:
-        """Drop the queued requests, and let EXEC fail."""
-        self.queued = Queued(is_broken=True)
+    def break_transaction(self, abort_reply: Error) -> None:
+        """Drop the queued requests, and let EXEC fail with `abort_reply`."""
+        self.queued = Queued(abort_reply=abort_reply)
 
     def end_transaction(self) -> None:
         """Forget the queued requests and the watched keys."""

@@ -13,7 +13,6 @@ from raftkv.server.core.commands.data.set_operations import store
 from raftkv.server.core.commands.data.sorted_sets import on_zadd, read_score
 from raftkv.server.core.commands.data.steps import (
     ELEMENT_WORK,
-    ITEM_BYTES,
     SORTED_ITEM_BYTES,
     ReplyBuilder,
     Steps,
@@ -28,7 +27,15 @@ from raftkv.server.core.commands.data.steps import (
 )
 from raftkv.server.core.commands.specs import RW_UPDATE_KEY
 from raftkv.server.core.keyspace.keyspace import Keyspace, finish
-from raftkv.server.core.resp.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, Error, Reply, fixed_double
+from raftkv.server.core.resp.replies import (
+    ITEM_BYTES,
+    NULL_ARRAY,
+    SYNTAX_ERROR,
+    CommandError,
+    Error,
+    Reply,
+    fixed_double,
+)
 from raftkv.server.core.types.collections import SCORE_BYTES, SortedSet, score_of
 from raftkv.server.core.types.geohash import (
     LATITUDE_MAX,

@@ -13,7 +13,6 @@ from raftkv.server.core.commands.data.steps import (
     DELETE_KEY,
     ELEMENT_WORK,
     INSERT_KEY,
-    ITEM_BYTES,
     POP_KEY,
     PartialReply,
     ReplyBuilder,
@@ -33,6 +32,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.pages import Reference, target_of
 from raftkv.server.core.resp.integers import INT64_MAX, INT64_MIN
 from raftkv.server.core.resp.replies import (
+    ITEM_BYTES,
     NOT_A_FLOAT,
     OK,
     OVERFLOW,

@@ -43,7 +43,7 @@ from raftkv.server.core.commands.data.steps import (
 )
 from raftkv.server.core.commands.specs import RO_KEY
 from raftkv.server.core.keyspace.keyspace import Keyspace, finish
-from raftkv.server.core.resp.replies import HELD_ITEM_BYTES, SYNTAX_ERROR, Error, Reply, ReplySet
+from raftkv.server.core.resp.replies import ITEM_BYTES, SYNTAX_ERROR, Error, Reply, ReplySet
 from raftkv.server.core.types.collections import Set
 from raftkv.server.core.types.elements import find_collection, set_element, set_elements
 
@@ -93,7 +93,7 @@ def _pop(keyspace: Keyspace, key: bytes, count: int) -> list[bytes]:
         return []
     members = Set(keyspace, key)
     count = min(count, len(members))
-    keyspace.rows.check_room(count * (HELD_ITEM_BYTES + members.size_bytes() // len(members)))
+    keyspace.rows.check_room(count * (ITEM_BYTES + members.size_bytes() // len(members)))
     popped = members.pop_at(keyspace.random.sample(range(len(members)), count))
     members.save()
     return popped

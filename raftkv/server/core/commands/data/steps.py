@@ -35,6 +35,7 @@ from raftkv.server.core.keyspace.errors import WrongType
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.replies import (
     HELD_ITEM_BYTES,
+    ITEM_BYTES,
     REPLY_TOO_LONG,
     SYNTAX_ERROR,
     WRONG_TYPE,
@@ -52,8 +53,7 @@ WORK_PER_STEP = 512 << 10  # not Final, so that tests can lower it in the compil
 _YIELD_WORK: Final = 512
 #: The cost of an element that is handled together with others, between two yields.
 ELEMENT_WORK: Final = 256
-#: Memory overhead of one item in a read's reply, and of one element that is held with a score for sorting.
-ITEM_BYTES: Final = 32
+#: Memory overhead of one element that is held with a score for sorting.
 SORTED_ITEM_BYTES: Final = 256
 
 NOT_POSITIVE: Final = Error("ERR value is out of range, must be positive")
@@ -134,12 +134,12 @@ class ReplyBuilder:
     def __init__(self, keyspace: Keyspace, item_bytes: int = ITEM_BYTES) -> None:
         """Start with no items.
 
-        In a read, each item counts towards the memory limit with its length plus `item_bytes`. In a write, a
-        fixed overhead replaces `item_bytes`.
+        Each item counts towards the memory limit with its length plus `item_bytes`. A write counts at most
+        `HELD_ITEM_BYTES` of that overhead, because its limit allows for copies.
         """
         self._keyspace = keyspace
         self._is_write = keyspace.is_writing
-        self._item_bytes = HELD_ITEM_BYTES if self._is_write else item_bytes
+        self._item_bytes = min(item_bytes, HELD_ITEM_BYTES) if self._is_write else item_bytes
         self.size_bytes = 0
         self.items: list[Any] = []
 
