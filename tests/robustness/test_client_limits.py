@@ -235,50 +235,28 @@ def test_a_client_may_send_all_requests_before_it_takes_a_reply() -> None:
     assert client.owes_nothing
 
 
-def _send_without_reading(client: Client, cluster: Cluster) -> int:
-    """Send requests of 1 MB with equally long replies until the node stops reading. Return their number."""
+def _send_without_reading(client: Client, count: int) -> None:
+    """Send `count` requests of 1 MB with equally long replies. The node must not stop reading them."""
     client.socket.is_stuck = True
-    sent_count = 0
-    while client.socket.is_reading():
+    for _ in range(count):
+        assert client.socket.is_reading()
         client.send([b"ECHO", bytes(1 << 20)])
-        sent_count += 1
-        if client.socket.is_paused:
-            cluster.run(2100)
-    return sent_count
 
 
 @pytest.mark.parametrize(
     ("settings", "unread_mb"),
-    [
-        ({"clients_bytes_max": 0}, 128),
-        ({"output_buffer_bytes_max": 16 << 20}, 8),
-        ({"output_buffer_soft_bytes_max": 16 << 20}, 8),
-        ({"clients_bytes_max": 64 << 20}, 16),
-    ],
+    [({}, 30), ({"output_buffer_bytes_max": 16 << 20}, 8), ({"output_buffer_soft_bytes_max": 16 << 20}, 8)],
 )
 def test_a_long_pipeline_runs_before_its_replies_are_read(settings: dict[str, Any], unread_mb: int) -> None:
-    """It hung beyond 32 MB. The replies stay below the limits, because the client may just be slow."""
+    """The replies stay below the limits, because the client may just be slow."""
     node = single_node(**settings)
     client = node.connect()
-    sent_count = _send_without_reading(client, node.cluster)
-    assert 32 <= sent_count - unread_mb < 40
+    _send_without_reading(client, 60)
+    assert unread_mb <= len(client.socket.unread) >> 20 <= unread_mb + 2
     while client.socket.unread:
         client.socket.read_all()
         node.cluster.run(100)
-    assert client.replies() == [bytes(1 << 20)] * sent_count
-
-
-def test_a_client_that_only_sends_is_closed_in_the_end() -> None:
-    """It would wait forever for the node to read on. A client that reads slowly stays."""
-    node = single_node(output_buffer_bytes_max=16 << 20)
-    stuck, slow = node.connect(), node.connect()
-    _send_without_reading(stuck, node.cluster)
-    _send_without_reading(slow, node.cluster)
-    node.cluster.run(50_000)
-    assert not stuck.is_closed
-    slow.socket.read_some(1)
-    node.cluster.run(15_000)
-    assert (stuck.is_closed, slow.is_closed) == (True, False)
+    assert client.replies() == [bytes(1 << 20)] * 60
 
 
 @pytest.mark.parametrize("last", ["QUIT", [b"ECHO", bytes(200_000)]], ids=["quit", "long reply"])
@@ -300,7 +278,7 @@ def test_a_subscriber_with_a_long_pipeline_stays_below_its_own_limits() -> None:
     node = single_node()
     client = node.connect()
     client.ask("HELLO 3", "SUBSCRIBE news")
-    _send_without_reading(client, node.cluster)
+    _send_without_reading(client, 40)
     assert not client.is_closed
     assert len(client.socket.unread) < 8 << 20
 
@@ -317,19 +295,6 @@ def test_a_long_pipeline_runs_that_arrived_during_a_blocking_pop() -> None:
     node.ask("RPUSH queue a")
     node.cluster.run(2100)
     assert client.socket.is_reading()
-
-
-def test_replies_do_not_pile_up_for_a_client_that_reads_slowly() -> None:
-    """A few such clients would reach clients_bytes_max, and be closed."""
-    node = single_node()
-    client = node.connect()
-    client.socket.is_stuck = True
-    while client.socket.is_reading():
-        client.send([b"ECHO", bytes(1 << 20)])
-    for _ in range(6):
-        client.socket.read_some(1000)
-        node.cluster.run(500)
-    assert client.socket.peak_bytes < 3 << 20
 
 
 def test_a_client_that_only_drains_the_kernels_buffer_is_not_closed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -436,10 +401,10 @@ def test_tiny_chunks_count_with_the_memory_that_they_take() -> None:
     node = single_node()
     client = node.connect()
     client.send("WAIT 9 0")
-    before_bytes = client.connection.buffered_bytes
+    before_bytes = client.held_bytes
     for _ in range(100):
         client.send_bytes(b"\r\n")
-    assert client.connection.buffered_bytes - before_bytes == 100 * (2 + 40)
+    assert client.held_bytes - before_bytes == 100 * (2 + 40)
 
 
 def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None:
@@ -447,16 +412,6 @@ def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None
     client = single_node().connect()
     client.send_bytes(b"*2\r\n$3\r\nGET\r\n$%d\r\n" % (65 << 20))
     assert client.take() == b"-ERR Protocol error: invalid bulk length\r\n"
-
-
-def test_a_request_of_several_long_arguments_is_limited_by_default() -> None:
-    client, argument = single_node().connect(), b"$%d\r\n%b\r\n" % (1 << 20, bytes(1 << 20))
-    client.send_bytes(b"*200\r\n$4\r\nMGET\r\n")
-    sent_mb = 0
-    while sent_mb < 199 and not client.is_closed:
-        client.send_bytes(argument)
-        sent_mb += 1
-    assert 128 <= sent_mb <= 144  # the size is checked whenever it has grown by an eighth
 
 
 def test_a_busy_client_is_not_taken_for_one_whose_requests_pile_up() -> None:
@@ -511,7 +466,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
     source = random.Random(seed)
     choose = source.choice
     requests = [each for _ in range(40) for each in [choose(_REQUESTS)] * choose([1, 1, 2, 20])]
-    cluster = three_nodes()
+    cluster = three_nodes(in_flight_bytes_max=choose([6 << 20, 600 << 20]), reply_bytes_max=64 << 20)
     node = cluster[choose([1, 2])]
     patient, expected = node.connect_standalone(), b""
     waited_bytes = 0  # the client ends its side only after these replies, because that would cancel a WAIT
@@ -531,9 +486,9 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
         (router, "QUEUED_READS_MAX", (1, 64)),
         (client_module, "SHORT_CHUNK_BYTES", (10, 4 << 10)),
         (connection, "_REQUESTS_MAX", (4, 100)),
-        (connection, "_UNPARSED_BYTES_MAX", (1000, 100_000)),
+        (connection, "_READ_AHEAD_BYTES", (1000, 100_000)),
         (connection, "_SLOW_BYTES", (100, 60_000)),
-        (connection, "_PIPELINE_SLOW_BYTES", (100, 100_000)),
+        (reads, "SMALL_BYTES_MAX", (1000, 64 << 10)),
         (connection, "_CHECK_BYTES", (1, 1000)),
     ):
         monkeypatch.setattr(module, name, choose(values))

@@ -75,6 +75,44 @@ def read_remaining(transport: asyncio.BaseTransport) -> bytes:
         return b""
 
 
+def limit_reads(transport: asyncio.BaseTransport, bytes_max: Callable[[], int], buffer: memoryview) -> None:
+    """From now on, read at most `bytes_max()` bytes from a socket at a time. Does nothing without a socket.
+
+    The event loops otherwise read 256 KB, before a protocol can pause. `buffer` is scratch space, which all
+    connections of an event loop can share.
+    """
+    raw = transport.get_extra_info("raw_transport", transport)
+    if raw.get_extra_info("socket") is not None and not raw.is_closing():
+        raw.set_protocol(_LimitedReader(raw.get_protocol(), bytes_max, buffer))
+
+
+class _LimitedReader(asyncio.BufferedProtocol):
+    """Stands between a socket's transport and its protocol, and chooses the size of each read."""
+
+    def __init__(self, protocol: asyncio.Protocol, bytes_max: Callable[[], int], buffer: memoryview) -> None:
+        self._protocol = protocol
+        self._bytes_max = bytes_max
+        self._buffer = buffer
+
+    def get_buffer(self, _sizehint: int) -> memoryview:
+        return self._buffer[: self._bytes_max()]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._protocol.data_received(self._buffer[:nbytes].tobytes())
+
+    def eof_received(self) -> bool | None:
+        return self._protocol.eof_received()
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._protocol.connection_lost(exc)
+
+
 def _tcp_info(transport: asyncio.BaseTransport, field: slice) -> int:
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):

@@ -257,7 +257,12 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._raw.set_write_buffer_limits(high=high, low=low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return "sslcontext", "ssl_object" and "peercert" as asyncio does. The socket has the rest."""
+        """Return "sslcontext", "ssl_object" and "peercert" as asyncio does, and "raw_transport".
+
+        That transport, which has the socket, answers all other names.
+        """
+        if name == "raw_transport":
+            return self._raw
         if name == "sslcontext":
             return self._tls.context
         if name == "ssl_object":

@@ -14,7 +14,7 @@ from raftkv.engine.engine import Engine
 from raftkv.engine.status import MemberStatus, NodeStatus, Operation
 from raftkv.raft.types import NOBODY
 from raftkv.server.admin.backup import on_backup
-from raftkv.server.core.command_table import CommandSpec, Needs, Sliced, integer_of
+from raftkv.server.core.command_table import CommandSpec, Needs, Sliced, SlicedWork, integer_of
 from raftkv.server.core.commands.connection.config import on_raft_config
 from raftkv.server.core.commands.specs import command, container
 from raftkv.server.core.executor.executor import Executor
@@ -44,7 +44,10 @@ _TRANSFER_ELECTION_TIMEOUTS = 2
 
 
 def on_digest(executor: Executor, _session: Session, _args: list[bytes]) -> Sliced | Error:
-    return executor.digest()
+    def work() -> SlicedWork:  # its view of the rows is taken late; see `LongReads.enqueue`
+        return (yield from executor.digest().work)
+
+    return Sliced(work())
 
 
 async def on_add(engine: Engine, session: Session, args: list[bytes]) -> Reply:

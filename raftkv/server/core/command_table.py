@@ -34,6 +34,7 @@ from typing import Any, Final, Generic, Literal, TypeVar, cast
 from raftkv.server.core.keyspace.layout import Found
 from raftkv.server.core.resp.integers import INT64_MIN, parse_integer
 from raftkv.server.core.resp.replies import (
+    ITEM_BYTES,
     NOT_AN_INTEGER,
     NULL_ARRAY,
     REPLY_TOO_LONG,
@@ -107,6 +108,10 @@ ROWS_PER_STEP: Final = 256
 _BYTES_PER_STEP: Final = 1 << 20
 
 
+#: The steps of a long read. Each yields the bytes of memory that it has added to the result, or None.
+SlicedWork = Generator[int | None, None, Reply]
+
+
 @dataclass(slots=True)
 class Sliced:
     """The result of a long read, such as KEYS, whose reply is computed in steps between other requests.
@@ -121,18 +126,11 @@ class Sliced:
             return Sliced(_collect(rows, args[1]))   # the work, later
     """
 
-    work: Generator[None, None, Reply]
+    work: SlicedWork
     #: The reply. It is set once `steps` is exhausted.
     result: Reply = None
-    #: Size of the arguments and long values that `work` holds while it waits for its turn.
-    held_bytes: int = 0
-    #: True if the first step of `work` has run already, so that `work` holds its results in memory.
-    has_begun: bool = False
 
-    def hold(self, size_bytes: int) -> None:
-        self.held_bytes += size_bytes
-
-    def steps(self) -> Iterator[None]:
+    def steps(self) -> Iterator[int | None]:
         """Do the work, one small piece per step. Then set `result`."""
         self.result = yield from self.work
 
@@ -171,7 +169,7 @@ def in_slices(
     reply. The reply is an error if the items exceed `bytes_max`.
     """
 
-    def work() -> Generator[None, None, Reply]:
+    def work() -> SlicedWork:
         taken: list[Any] = []
         taken_bytes = 0
         has_more = True
@@ -182,11 +180,12 @@ def in_slices(
                 return refused.reply
             items = take(some)
             taken += items
-            taken_bytes += sum([len(item) for item in items if type(item) is bytes])
+            step_bytes = sum([len(item) for item in items if type(item) is bytes])
+            taken_bytes += step_bytes
             if taken_bytes > bytes_max:
                 return REPLY_TOO_LONG
             if has_more and len(taken) < count_max:
-                yield
+                yield step_bytes + ITEM_BYTES * len(items)
         del taken[count_max:]
         return reply_of(taken)
 

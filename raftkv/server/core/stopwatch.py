@@ -15,11 +15,10 @@ LOCAL commands that a script calls, such as INFO, always count as part of the sc
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from typing import Final
 
 from raftkv.engine.group.clock import Clock
-from raftkv.server.core.command_table import CommandSpec, HandlerResult, Sliced, goes_on_waiting
+from raftkv.server.core.command_table import CommandSpec, HandlerResult, Sliced, SlicedWork, goes_on_waiting
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.resp.replies import Error, Reply
 from raftkv.server.core.session.session import Session
@@ -92,10 +91,10 @@ class Stopwatch:
         self,
         spec: CommandSpec,
         args: list[bytes],
-        work: Generator[None, None, Reply],
+        work: SlicedWork,
         duration_ns: int,
         session: Session | None,
-    ) -> Generator[None, None, Reply]:
+    ) -> SlicedWork:
         """Run the steps of a long command, add their times to `duration_ns`, and record the total.
 
         The pauses between the steps, in which other clients run, are not counted.
@@ -103,13 +102,13 @@ class Stopwatch:
         while True:
             began_ns = self.now_ns()
             try:
-                next(work)
+                collected_bytes = next(work)
             except StopIteration as stop:
                 reply: Reply = stop.value
                 self.record(spec, args, reply, duration_ns + self.now_ns() - began_ns, session)
                 return reply
             duration_ns += self.now_ns() - began_ns
-            yield
+            yield collected_bytes
 
     def _report_slow(
         self,

@@ -373,12 +373,14 @@ async def _read_body(request: web.BaseRequest, caller: Caller, bytes_max: int) -
         raise HttpRefusal("ERR the body must be whole, without Content-Range")
     if (request.content_length or 0) > bytes_max:
         raise HttpRefusal(too_large, 413)
+    await caller.reserve(request.content_length or 0)
     body = bytearray()
     try:
         async for chunk in caller.http.body(request):
             if len(body) + len(chunk) > bytes_max:
                 raise HttpRefusal(too_large, 413)
-            caller.hold(len(chunk))
+            if request.content_length is None:
+                await caller.reserve(len(chunk))
             body += chunk
     except web.RequestPayloadError:
         raise HttpRefusal("ERR the body is malformed, nothing was done") from None
@@ -427,6 +429,7 @@ async def _stream(
         data += piece
         if len(data) >= _STEP_BYTES or not count % _STEP_COUNT:
             await response.write(bytes(data))
+            http.count_handled(len(data))
             await http.take_turn()
             data.clear()
     await response.write_eof(bytes(data))

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import hiredis
 
+from raftkv.server.core.budget import Usage
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.access import check_rights, is_too_early
 from raftkv.server.core.clients.requests import first_slot_of
@@ -20,8 +21,11 @@ from raftkv.server.core.resp.replies import NO_SPACE, RESP2, CommandError, encod
 from raftkv.server.http.connections import REQUEST_SECONDS, HttpConnection
 from raftkv.server.server import Server
 
-#: Bytes that are passed to the connection, or parsed, in one step. Shorter replies are never dropped.
+#: Bytes that are passed to the connection, or parsed, in one step.
 _STEP_BYTES: Final = 64 << 10
+#: A body or reply counts this many times its size, because it is in memory as received, in a parser's buffer,
+#: and as a value.
+_COPIES: Final = 3
 #: hiredis returns this while a reply is incomplete.
 _INCOMPLETE: Final = object()
 _OVERLOADED: Final = "TRYAGAIN this node has too many or too large HTTP requests, nothing was done"
@@ -72,7 +76,10 @@ class Elsewhere(HttpRefusal):
 
 
 class Caller(asyncio.Transport):
-    """The Redis client of one HTTP request. It acts as the socket of a `Connection`."""
+    """The Redis client of one HTTP request. It acts as the socket of a `Connection`.
+
+    It is also the budget's `Holder` for that connection, because the copies of the body and reply count too.
+    """
 
     def __init__(self, server: Server, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
         # The client has the address of the HTTP connection.
@@ -88,6 +95,12 @@ class Caller(asyncio.Transport):
         self._end: str | None = None
         self._connection = server.clients.connect(self)
         self.session = self._connection.session
+        #: Memory of the request's body, and of its replies. Both count until the request ends.
+        self._body_bytes = 0
+        self._reply_bytes = 0
+        self._awaits_memory = False
+        self._budget = server.clients.context.budget
+        self._budget.add(self.session.client_id, self)
 
     async def log_in(self, credentials: tuple[bytes, bytes] | None) -> None:
         """Log in with `credentials`, a user name and a password, or without a password if they are None.
@@ -103,7 +116,8 @@ class Caller(asyncio.Transport):
                 raise HttpRefusal("NOAUTH send a user and its password with Basic authentication") from None
             raise
         self._connection.client.set_ignores_pause(False)
-        self.hold(0)
+        if not self.http.maybe_admit():
+            raise HttpRefusal(_OVERLOADED)
         # A command may wait this long behind long work; see `DeadlineClock`.
         self.http.allow(REQUEST_SECONDS + 2 * self.server.settings.config.busy_ms_max / 1000)
 
@@ -122,13 +136,44 @@ class Caller(asyncio.Transport):
         spec = self.server.commands.resolve([*args])
         return self.session.user.allows(spec, [*args]) and not is_too_early(self.session, spec)
 
-    def hold(self, size_bytes: int) -> None:
-        """Charge `size_bytes` to the memory limit of all HTTP requests, until this request ends.
+    async def reserve(self, size_bytes: int) -> None:
+        """Wait until the memory budget has room for `size_bytes` of the request's body.
 
-        Raises HttpRefusal if the requests would be too large or too many.
+        Raises HttpRefusal if the request fails meanwhile, because nothing can proceed or the node stops.
         """
-        if not self.http.maybe_hold(size_bytes):
+
+        def on_granted() -> None:
+            self._body_bytes += _COPIES * size_bytes
+            self._awaits_memory = False
+            self._has_news.set()
+
+        self._awaits_memory = True
+        client_id = self.session.client_id
+        if self._end is None and self._budget.maybe_grant_input(client_id, _COPIES * size_bytes, on_granted):
+            on_granted()
+        while self._awaits_memory and self._end is None:
+            self._has_news.clear()
+            await self._has_news.wait()
+        if self._end is not None:
             raise HttpRefusal(_OVERLOADED)
+
+    def measure(self) -> Usage:
+        """Return the memory and the progress of this request, for the budget."""
+        usage = self._connection.measure()
+        if self._end is None:
+            usage.request_bytes = max(usage.request_bytes, self._body_bytes)
+            usage.reply_bytes += self._reply_bytes
+            usage.transferred_bytes += self.http.progress_bytes
+        return usage
+
+    def release_memory(self) -> None:
+        """End the request with an error response if it can still get one. Otherwise abort its connection."""
+        if self._awaits_memory or self._unparsed:
+            self._unparsed.clear()
+            self._finish(_OVERLOADED if self._is_reading else _DROPPED)
+        else:
+            self.http.abort()
+        self._connection.cut_off("total", "its HTTP request holds memory that other clients need")
 
     async def call(self, *args: bytes) -> Any:
         """Run a command, and return its reply. Raises HttpRefusal if that is an error."""
@@ -221,11 +266,12 @@ class Caller(asyncio.Transport):
     async def _next_reply(self) -> Any:
         while (reply := self._reader.gets()) is _INCOMPLETE:
             if self._unparsed:
-                await self.http.take_turn()
                 data = self._unparsed.popleft()
                 self._reader.feed(bytes(data[:_STEP_BYTES]))
+                self.http.count_handled(min(len(data), _STEP_BYTES))
                 if rest := data[_STEP_BYTES:]:
                     self._unparsed.appendleft(rest)
+                await self.http.take_turn()
             elif self._end is not None:
                 raise HttpRefusal(self._end)
             else:
@@ -238,13 +284,10 @@ class Caller(asyncio.Transport):
     # -- the socket, as `Connection` sees it ------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if self._end is not None:
-            return
-        if len(data) <= _STEP_BYTES or self.http.maybe_hold(len(data)):
+        if self._end is None:
+            self._reply_bytes += _COPIES * len(data)
             self._unparsed.append(memoryview(data))
             self._has_news.set()
-        else:
-            self._finish(_OVERLOADED if self._is_reading else _DROPPED)
 
     def close(self) -> None:
         self._finish("UNKNOWN the node closed the connection before the command's reply")
@@ -261,11 +304,11 @@ class Caller(asyncio.Transport):
         return self._end is not None
 
     def get_write_buffer_size(self) -> int:
-        """Report an empty write buffer. No flow control is needed, since `write` limits reply memory."""
+        """Report an empty write buffer. No flow control is needed, since `measure` counts the replies."""
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Ignore the limits for flow control, because `write` itself limits the memory of replies."""
+        """Ignore the limits for flow control, because `measure` counts the replies."""
 
     def pause_reading(self) -> None:
         """Do nothing: the request is in memory already."""

@@ -1,4 +1,4 @@
-"""Limits the number of HTTP connections, their time and their memory. aiohttp limits none of these.
+"""Limits the number of HTTP connections, their time and their input buffers. aiohttp limits none of these.
 
 Attackers can open connections and never finish a request. So a new connection replaces the one that has been
 idle for longest, and health checks always find room.
@@ -17,16 +17,18 @@ from typing import Final, cast
 from aiohttp import web
 
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.transport.sockets import ANONYMOUS_UNREAD_BYTES_MAX, PeerTimer, unsent_bytes_of
+from raftkv.engine.transport.sockets import (
+    ANONYMOUS_UNREAD_BYTES_MAX,
+    PeerTimer,
+    acknowledged_bytes,
+    unsent_bytes_of,
+)
 
 #: Maximum number of open HTTP connections. A process with a low limit of open files allows fewer.
 HTTP_CONNECTIONS_MAX: Final = 128
 #: Maximum number of running requests that have logged in. The remaining connections are kept for health
 #: checks and logins.
 BUSY_MAX: Final = HTTP_CONNECTIONS_MAX - 16
-#: A body or reply is charged this many times its size, because it is in memory as received, in a parser's
-#: buffer, and as a value.
-COPIES: Final = 3
 #: Maximum size of a request's whole header, including the request line.
 HEADER_BYTES_MAX: Final = 32 << 10
 #: Time for the header of a connection's first request.
@@ -51,15 +53,13 @@ _TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection
 class HttpConnections:
     """The open HTTP connections of a node."""
 
-    def __init__(self, bytes_max: int, open_max: int = HTTP_CONNECTIONS_MAX) -> None:
-        #: Limit for the bodies and replies that all requests together hold in memory.
-        self._bytes_max = bytes_max
+    def __init__(self, open_max: int = HTTP_CONNECTIONS_MAX) -> None:
         self._open_max = open_max
         self._busy_max = open_max * BUSY_MAX // HTTP_CONNECTIONS_MAX
         #: The open connections, the least recently used one first.
         self.open: dict[HttpConnection, None] = {}
-        #: By connection: the bytes that its running request holds. Only requests with a login are here.
-        self.busy: dict[HttpConnection, int] = {}
+        #: The connections whose running request has logged in.
+        self.busy: set[HttpConnection] = set()
         #: When the time budget for HTTP ends in this turn of the event loop. None before the turn's first
         #: step.
         self._turn_end_ns: int | None = None
@@ -94,15 +94,11 @@ class HttpConnections:
         for next_turn in self._waiting:
             next_turn.set()
 
-    def maybe_hold(self, connection: HttpConnection, size_bytes: int) -> bool:
-        """Count the request of `connection` as running, and charge `size_bytes` of memory to it.
-
-        Return False and change nothing if the running requests would be too many or too large.
-        """
-        is_too_many = connection not in self.busy and len(self.busy) >= self._busy_max
-        if is_too_many or sum(self.busy.values()) + size_bytes > self._bytes_max:
+    def maybe_admit(self, connection: HttpConnection) -> bool:
+        """Count the request of `connection` as running. Return False instead if there are too many."""
+        if len(self.busy) >= self._busy_max:
             return False
-        self.busy[connection] = self.busy.get(connection, 0) + size_bytes
+        self.busy.add(connection)
         return True
 
     def make_room(self) -> None:
@@ -137,17 +133,31 @@ class HttpConnection(asyncio.Protocol):
         #: True while the rest of a request body is discarded after the response. Such a connection is closed
         #: first when there are too many.
         self.is_discarding = False
+        #: Total bytes of bodies and replies that were received, parsed or sent.
+        self._handled_bytes = 0
         self.take_turn = connections.take_turn
 
-    def maybe_hold(self, size_bytes: int) -> bool:
-        """Reserve memory for a body or reply until the request ends. Return False if there is no room."""
-        return self._connections.maybe_hold(self, COPIES * size_bytes)
+    def maybe_admit(self) -> bool:
+        """Count the request as running until it ends. Return False instead if there are too many."""
+        return self._connections.maybe_admit(self)
+
+    def count_handled(self, size_bytes: int) -> None:
+        """Count bytes of a body or reply as progress, which the memory budget requires."""
+        self._handled_bytes += size_bytes
+
+    @property
+    def progress_bytes(self) -> int:
+        """A byte count that grows while a request makes progress, also if only the kernel sends for it."""
+        return self._handled_bytes + (
+            0 if self._transport.is_closing() else acknowledged_bytes(self._transport)
+        )
 
     # -- input ------------------------------------------------------------------------------
 
     def next_request(self) -> None:
-        """Free the memory quota of the finished request, if any, and let aiohttp read the next header."""
-        if self._connections.busy.pop(self, None) is not None:
+        """End the running request, if any, and let aiohttp read the next header."""
+        if self in self._connections.busy:
+            self._connections.busy.remove(self)
             self._has_logged_in = True
         if self in self._connections.open and not self._is_malformed:  # else aiohttp closes the connection
             self._body_bytes = 0
@@ -185,6 +195,7 @@ class HttpConnection(asyncio.Protocol):
             self._after_parsing()
             if data:
                 framing_bytes = 0
+                self.count_handled(len(data))
                 yield data
 
     async def _feed(self, bytes_max: int, *, stops_at_empty_line: bool = False) -> bytes:

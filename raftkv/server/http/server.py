@@ -68,7 +68,7 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
     # A node that can't open a file has to stop. So HTTP gets the same share of a low limit as a listener.
     open_max = max(2, min(HTTP_CONNECTIONS_MAX, backlog()))
     config = node.config
-    connections = HttpConnections(node.config.http_bytes_max, open_max)
+    connections = HttpConnections(open_max)
     host = config.http_bind or config.bind
     with (
         closing(await node.environment.bind_port(host, config.http_port, "http_bind and http_port")) as bound,

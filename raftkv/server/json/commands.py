@@ -193,12 +193,10 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     keys = args[1:-1]
     _path_of(args[-1])
     found: Iterable[layout.Found]
-    held_bytes = 0
     if (records := keyspace.find_few(keys, touches=True)) is None:
         found = keyspace.find_many(keys, joins=False)
     else:
         found = [(record.value, record.kind, 0) if record else (b"", layout.ABSENT, 0) for record in records]
-        held_bytes = sum([len(record.value) for record in records if record])
 
     def steps() -> Steps:
         texts = ReplyBuilder(keyspace)
@@ -211,9 +209,7 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
             yield
         return texts.items
 
-    if isinstance(reply := in_steps(keyspace, args[1], steps()), Sliced):
-        reply.hold(held_bytes)
-    return reply
+    return in_steps(keyspace, steps())
 
 
 def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], white_space: _Layout) -> Steps:
@@ -405,7 +401,7 @@ def on_memory(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     path = _optional_path(args, 3)
     if (text := find_text(keyspace, args[2])) is None:
         return 0 if path.is_legacy else []
-    return in_steps(keyspace, args[2], _describe(keyspace, text, path, size_of, no_match=_NO_PATH))
+    return in_steps(keyspace, _describe(keyspace, text, path, size_of, no_match=_NO_PATH))
 
 
 def on_fields(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
@@ -427,7 +423,7 @@ def _measure(keyspace: Keyspace, args: list[bytes], measure: Callable[[Value], R
     if (text := find_text(keyspace, args[2])) is None:
         return None
     steps = _describe(keyspace, text, path, measure, no_match=_NO_PATH, is_deep=True)
-    return in_steps(keyspace, args[2], steps)
+    return in_steps(keyspace, steps)
 
 
 def _level_sizes(keyspace: Keyspace, value: Value) -> list[int]:

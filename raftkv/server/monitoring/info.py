@@ -113,6 +113,7 @@ def _clients(report: InfoReport) -> Fields:
     yield "client_recent_max_input_buffer", report.probe.clients.buffers.input_bytes_max
     yield "client_recent_max_output_buffer", report.probe.clients.buffers.output_bytes_max
     yield "blocked_clients", report.counters.blocked_clients
+    yield "clients_waiting_for_memory", report.probe.clients.context.budget.waiting_count
     yield "tracking_clients", len(report.node.tracked.trackers)
     yield "pubsub_clients", len(report.node.pubsub.subscriptions.client_ids)
     yield "watching_clients", report.probe.executor.listeners.watching_count

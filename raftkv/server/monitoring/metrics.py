@@ -190,6 +190,10 @@ METRICS: Final = {
         ),
         Metric("redis_connected_clients", "gauge", "Open connections.", lambda s: s.clients.connected_count),
         Metric(
+            "raftkv_clients_waiting_for_memory", "gauge",
+            "Clients that wait for the memory budget.", lambda s: s.context.budget.waiting_count,
+        ),
+        Metric(
             "redis_config_maxclients", "gauge",
             "The limit for open connections.", lambda s: s.context.config.clients_max,
         ),

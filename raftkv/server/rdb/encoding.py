@@ -434,6 +434,7 @@ class PayloadWriter:
         if len(self.data) + len(data) > self._keyspace.reply_bytes_max:
             raise CommandError(REPLY_TOO_LONG)
         self._keyspace.work += len(data) + 64
+        self._keyspace.collected_bytes += len(data)
         self.data += data
 
     def lengths(self, *numbers: int) -> None:

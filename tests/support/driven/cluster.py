@@ -99,6 +99,12 @@ class Client:
         return self.socket.is_closing()
 
     @property
+    def held_bytes(self) -> int:
+        """Memory of this connection's requests and replies, as the budget measures it."""
+        usage = self.connection.measure()
+        return usage.request_bytes + usage.reply_bytes
+
+    @property
     def owes_nothing(self) -> bool:
         """True if no request or reply of this connection is pending."""
         connection = self.connection

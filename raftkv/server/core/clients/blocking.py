@@ -5,17 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import filterfalse
-from typing import Final
+from typing import Any, Final
 
 from raftkv.engine.group.batch import memory_of
 from raftkv.server.core.acl.users import RIGHTS_CHANGED
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.blocked_keys import BlockedClient, Wanted
 from raftkv.server.core.clients.tasks import Task, Work
-from raftkv.server.core.clients.waiting import FOR_TASK
 from raftkv.server.core.command_table import (
     CommandSpec,
-    Sliced,
 )
 from raftkv.server.core.commands.data.blocking import BlockingPop, read_pop
 from raftkv.server.core.commands.data.stream_groups import (
@@ -208,18 +206,13 @@ async def _try_read(
 ) -> Reply:
     """Call `prepare`, then run the read command `spec` on the same state. Return the command's reply."""
 
-    def read(keyspace: Keyspace) -> Reply:
+    def read(keyspace: Keyspace) -> Any:
         prepare(keyspace)
         stopwatch = task.context.executor.stopwatch
         began_ns = stopwatch.now_ns()
         result = spec.handler(keyspace, args)
         stopwatch.record(spec, args, result, stopwatch.now_ns() - began_ns)
-        return [result]
+        return result
 
-    replies: list[Reply | Sliced] = await task.read(read)
-    reply = replies[0]
-    if isinstance(reply, Sliced):
-        reply.hold(memory_of(args))
-        task.context.callbacks.run_sliced(reply, task, 0)
-        return await FOR_TASK
+    reply: Reply = await task.read(read)
     return reply

@@ -131,7 +131,7 @@ class Client:
         #: True if the whole backlog had arrived when an earlier read was submitted. A state that is recent
         #: enough for that read is then recent enough for the reads in the backlog. It is cleared if that
         #: read is refused, or more bytes are parsed.
-        self.is_confirmed = False
+        self.is_confirmed: bool = False
         #: True if the last batch of reads was cut short, mostly by long replies. The next one then avoids
         #: the bulk handler, which would load and count all remaining keys again for each long reply.
         #: Without this, pipelines of 16 and 256 GETs of 100 kB run 17 % and 73 % more bytecodes.
@@ -215,6 +215,19 @@ class Client:
         self._lookup.end()
         self._router.end()
         self._write = lambda _data: None
+
+    def fail_requests(self, reply: Error) -> None:
+        """Drop the requests that have not started. Send `reply` after the earlier replies, and then close."""
+        self.request_queue.fail(reply)
+        if self.blocked_reason is None and not self._is_running:
+            self._defer()
+
+    def maybe_abort_transaction(self, reply: Error) -> bool:
+        """Drop the requests behind MULTI, unless EXEC has started. True if so: EXEC then answers `reply`."""
+        if self.session.queued is None or self._task.requests:
+            return False
+        self.session.break_transaction(reply)
+        return True
 
     def adopt_user(self) -> None:
         """Update the allowed commands and the parser's limits after a login, a logout or an ACL change."""

@@ -1,30 +1,34 @@
 """Manages the socket of one client connection: buffer limits, idle time, and when to read from it.
 
-The connection's `Client` runs the requests.
+The connection's `Client` runs the requests. The node's `MemoryBudget` decides how much it may buffer.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Final, cast
 
-from raftkv.engine.group.batch import ARG_MEMORY_BYTES
 from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.transport.certificates import common_name
 from raftkv.engine.transport.sockets import (
     ANONYMOUS_UNREAD_BYTES_MAX,
     acknowledged_bytes,
     end_address,
+    limit_reads,
     probe_when_silent,
     read_remaining,
     unsent_bytes_of,
 )
+from raftkv.server.core.budget import UNCOUNTED_BYTES_MAX, Usage
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.client import Client
 from raftkv.server.core.clients.context import ServerContext
-from raftkv.server.core.clients.waiting import BLOCKED
+from raftkv.server.core.clients.waiting import BLOCKED, NODE
+from raftkv.server.core.resp.replies import Error
 from raftkv.server.core.session.auth import log_out
 from raftkv.server.core.session.session import ConnectionState, SentinelView, Session
 from raftkv.server.core.status import BufferLimit
@@ -34,19 +38,13 @@ log = logging.getLogger(__name__)
 #: Queued and unanswered requests of one connection at which it stops reading. This is not checked for every
 #: chunk, so there can be a few more.
 _REQUESTS_MAX: Final = 20_000
-#: Unparsed bytes to buffer for a client that does not take its replies. Many clients send all their requests
-#: before they read the first reply.
-_UNPARSED_BYTES_MAX: Final = 32 << 20
-#: Unparsed bytes to buffer for a client that reads its replies, but whose requests have to wait.
+#: Unparsed bytes to buffer for a client whose requests have to wait. This does not apply if it has logged in
+#: and does not read its replies: many clients send a whole pipeline before they read.
 _READ_AHEAD_BYTES: Final = 1 << 20
-#: Minimum number of received bytes between two checks of the input buffers.
+#: Received bytes between two checks of the input buffers, unless the memory budget is tight.
 _CHECK_BYTES: Final = 64 << 10
-#: Unsent reply bytes at which a client counts as slow, unless an output limit is lower.
+#: Unsent reply bytes at which a client usually counts as slow; see `_slow_bytes`.
 _SLOW_BYTES: Final = 1 << 20
-#: Replaces `_SLOW_BYTES` if a client does not read before it has sent more than `_UNPARSED_BYTES_MAX`.
-_PIPELINE_SLOW_BYTES: Final = 128 << 20
-#: A slow client is closed if the node has stopped reading from it, and it takes no replies for this long.
-_DEADLOCK_S: Final = 60
 #: While the socket's buffer is full, short replies are joined into writes of up to this size. uvloop needs
 #: about 800 bytes for each queued write, twenty times the size of an invalidation, and no limit counts them.
 _COALESCED_BYTES_MAX: Final = 8 << 10
@@ -57,6 +55,7 @@ _SUBSCRIBER_BYTES_MAX: Final = 32 << 20
 _SUBSCRIBER_SOFT_BYTES_MAX: Final = 8 << 20
 _SUBSCRIBER_SOFT_S: Final = 60
 _NS_PER_S: Final = 1_000_000_000
+_MEMORY_NEEDED: Final = "its buffers hold memory that other clients need"
 #: Time for which the requests of a client still run after it has disconnected.
 _ABANDONED_NS: Final = 3 * _NS_PER_S
 
@@ -74,14 +73,12 @@ class Connection(asyncio.Protocol):
         hides_outages: bool = False,
         on_made: Callable[[Connection], bool],
         on_lost: Callable[[Connection], None],
-        on_buffered: Callable[[int], None],
         on_overdue: Callable[[], None],
     ) -> None:
         """The callbacks report to the listener, which enforces the limits for all clients together.
 
         `on_made` registers the connection, and returns False if there are too many. `on_lost` unregisters it.
-        `on_buffered` gets the number of bytes by which a buffer has grown. `on_overdue` is called when input
-        arrives while the node's tick is overdue.
+        `on_overdue` is called when input arrives while the node's tick is overdue.
         """
         self.client_id = client_id
         self.state = ConnectionState()
@@ -100,12 +97,13 @@ class Connection(asyncio.Protocol):
         self._context = context
         self._on_made = on_made
         self._on_lost = on_lost
-        self._on_buffered = on_buffered
+        self._budget = context.budget
         self._on_overdue = on_overdue
         self._transport: asyncio.Transport | None = None
         #: When the remaining requests of a disconnected client are dropped. 0 for other clients.
         self.drop_ns = 0
-        self._is_draining = False
+        #: True if further input is discarded, and the connection stays open so that replies are not lost.
+        self.is_draining = False
         self.is_reading_paused = False
         self.is_slow = False
         #: True while the output limit for unauthenticated clients applies: until the first reply after a
@@ -113,13 +111,16 @@ class Connection(asyncio.Protocol):
         self._is_anonymous = True
         #: True if reading is paused until the next tick, whatever the buffers hold.
         self.awaits_tick = False
-        #: True from the detection of a long pipeline until the client has read most of its replies.
-        self._has_long_pipeline = False
+        #: True if reading is paused until the budget grants memory for more input.
+        self._awaits_memory = False
+        #: True once the size of each read from the socket follows the grants; see `read_sparingly`.
+        self._has_limited_reads = False
         #: True while `resume_writing` runs.
         self._is_resuming = False
         #: Replies that the transport has not been given yet. They follow all bytes in its buffer.
         self._coalesced = bytearray()
-        #: Value of `input_bytes` at which the input buffers are checked next.
+        #: Value of `input_bytes` at which the input buffers are checked next. The budget has granted
+        #: the input up to there.
         self._next_check_bytes = _CHECK_BYTES
         self.active_ns = context.tick_ns
         #: A byte count that grows while the client takes replies, and when `check` last saw it change.
@@ -214,6 +215,19 @@ class Connection(asyncio.Protocol):
         self._next_check_bytes = 0
         self._update_flow()
 
+    def read_sparingly(self, buffer: memoryview) -> None:
+        """Read only granted input from the socket, because the budget is tight. `buffer` is scratch space."""
+        if not self.request_queue.missing_bytes:
+            self._next_check_bytes = min(self._next_check_bytes, self.input_bytes)
+        if self._transport is not None and not self._has_limited_reads:
+            self._has_limited_reads = True
+            limit_reads(self._transport, self._read_bytes_max, buffer)
+
+    def _read_bytes_max(self) -> int:
+        if not self._budget.is_tight or self.is_draining:
+            return sys.maxsize
+        return max(UNCOUNTED_BYTES_MAX, self._next_check_bytes - self.input_bytes)
+
     def _update_flow(self) -> None:
         """Mark the client as slow if too many replies are unsent, and set the transport's water marks.
 
@@ -240,16 +254,14 @@ class Connection(asyncio.Protocol):
 
     def _slow_bytes(self) -> int:
         """Return the size of unsent replies above which the client counts as slow, and its requests wait."""
+        if self._budget.is_tight:
+            return _OUTPUT_BYTES_MIN
         hard, soft, _ = self._output_limits()
         limits = [limit for limit in (hard, soft) if limit]
-        usual_bytes = min([_SLOW_BYTES, *limits])
-        if not self._has_long_pipeline:
-            return usual_bytes
+        # If a client sends a pipeline before it reads, buffer the smaller of its requests and their replies.
         # Stay well below the limits that close a connection, because the client may only be pausing.
-        shares = [limit // 2 for limit in limits]
-        if clients_bytes_max := self._context.config.clients_bytes_max:
-            shares.append(clients_bytes_max // 4)
-        return max(usual_bytes, min([_PIPELINE_SLOW_BYTES, *shares]))
+        pipeline_bytes = min([self.request_queue.unparsed_bytes, *[limit // 2 for limit in limits]])
+        return max(pipeline_bytes, min([_SLOW_BYTES, *limits]))
 
     def eof_received(self) -> bool:
         """Return True, which keeps the connection open, if the client is still to receive replies."""
@@ -270,7 +282,6 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.state.is_backed_up = False
-        self._has_long_pipeline = False
         self._above_since_ns = None
         self._context.group.ticker.tick_by(NOW_NS)  # the requests may begin to wait
         self._is_resuming = True
@@ -308,7 +319,7 @@ class Connection(asyncio.Protocol):
     def drain(self) -> None:
         """Start no more requests, and discard further input. Stay open, and answer the started requests."""
         if self._transport is not None:
-            self._is_draining = True
+            self.is_draining = True
             self.session.close()
             self._end_input()
             self.throttle()
@@ -332,11 +343,7 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
     def check(self, now_ns: int) -> None:
-        """Close the connection if the client reads its replies too slowly, or has been idle for too long.
-
-        A client that sends a long pipeline before it reads any reply would be stuck at the usual buffer
-        limits. Such a client first gets a larger output buffer.
-        """
+        """Close the connection if the client reads its replies too slowly, or has been idle for too long."""
         transport = self._transport
         if transport is None:
             if 0 < self.drop_ns < now_ns:
@@ -344,28 +351,29 @@ class Connection(asyncio.Protocol):
             return
         if self.is_slow:
             self._check_output(transport)
-        may_deadlock = self.is_slow and self.is_reading_paused
+        is_finished = self.is_draining and self.session.is_closing and self.is_drained
+        if is_finished and now_ns - self.active_ns > _NS_PER_S:
+            self.close()
         is_listener = self.session.is_subscribed or self.session.is_monitor
         timeout_s = 0 if is_listener else self._context.config.idle_timeout_s
-        if not (may_deadlock or timeout_s):
+        if not timeout_s:
             return
-        unsent_bytes = transport.get_write_buffer_size()
-        taken_bytes = self._output_bytes - unsent_bytes
-        if unsent_bytes:  # the kernel's buffer holds megabytes, and a slow reader may drain it for minutes
-            taken_bytes += acknowledged_bytes(transport)
-        if taken_bytes != self._taken_bytes:
+        if (taken_bytes := self._count_taken(transport)) != self._taken_bytes:
             self._taken_bytes = taken_bytes
             self._taken_ns = now_ns
         silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._context.stall_end_ns)) / _NS_PER_S
-        waits_for_reply = not (unsent_bytes or self.client.is_idle)
-        if may_deadlock and silent_s >= 1 and not self._has_long_pipeline and self.session.is_authenticated:
-            self._has_long_pipeline = True
-            self._resume_requests()
-        elif may_deadlock and silent_s > _DEADLOCK_S:
-            self.cut_off("output", "it reads no replies, and too many of its requests wait")
-        elif 0 < timeout_s < silent_s and not waits_for_reply:  # redis clientsCronHandleTimeout
+        is_waiting = self._awaits_memory or not (transport.get_write_buffer_size() or self.client.is_idle)
+        if timeout_s < silent_s and not is_waiting:  # redis clientsCronHandleTimeout
             log.debug("closing client %s: idle for too long", self.state.address)
             self.kill()
+
+    def _count_taken(self, transport: asyncio.Transport) -> int:
+        """Return a byte count that changes while the client reads replies."""
+        unsent_bytes = transport.get_write_buffer_size()
+        taken_bytes = self._output_bytes - unsent_bytes
+        if unsent_bytes:  # the kernel's buffer holds megabytes, and a slow reader may drain it for minutes
+            return acknowledged_bytes(transport) or taken_bytes
+        return taken_bytes
 
     def kill(self) -> None:
         """Close the connection at once. Run no more of its requests, and drop unsent replies."""
@@ -394,16 +402,15 @@ class Connection(asyncio.Protocol):
             else:
                 transport.write(data)
                 self._output_bytes += size_bytes
-        is_ending = (self.session.is_closing or self.state.has_ended) and not self._is_draining
+        is_ending = (self.session.is_closing or self.state.has_ended) and not self.is_draining
         if is_ending and (self.client.is_idle or (self.session.is_closing and not self.replies.pending)):
             self.close()
         elif data is None or self.is_reading_paused:
             if self.replies.waiting_bytes != self._checked_bytes:
                 # Enforce the limits on replies that can't be sent yet, because an earlier one is missing.
-                before = self._checked_bytes
                 self._checked_bytes = self.replies.waiting_bytes
                 self._check_output(transport)
-                self._on_buffered(max(0, self._checked_bytes - before))
+                self._budget.update(self.client_id)
             self.throttle()
 
     def _maybe_close_anonymous(self, transport: asyncio.Transport) -> bool:
@@ -438,7 +445,8 @@ class Connection(asyncio.Protocol):
                 self._long_writes.append((self._output_bytes - len(data), self._output_bytes))
         self._update_flow()
         self._check_output(transport)
-        self._on_buffered(len(data))
+        if len(data) > _COALESCED_BYTES_MAX:  # the listener notices the growth by short replies
+            self._budget.update(self.client_id)
 
     def _write_coalesced(self) -> None:
         if self._coalesced and self._transport is not None and not self.state.is_lost:
@@ -474,17 +482,108 @@ class Connection(asyncio.Protocol):
             self.cut_off("output", "too many unread replies for too long")
 
     def _check_input(self) -> None:
-        """Stop reading, or close the connection, if too much is queued (redis client-query-buffer-limit).
+        """Ask the budget for more input, and stop reading until it is granted. Enforce the input limits.
 
         This does not run for every chunk, because the queue grows no faster than bytes arrive.
         """
-        waiting_bytes = self.request_queue.size_bytes + self.session.transaction_bytes
-        step_bytes = max(_CHECK_BYTES, waiting_bytes // 8)
-        self._next_check_bytes = self.input_bytes + step_bytes
-        if waiting_bytes > self._context.config.query_buffer_bytes_max:
+        queue = self.request_queue
+        config = self._context.config
+        held_bytes = self.client.request_bytes + self.session.transaction_bytes
+        limit_bytes = config.query_buffer_bytes_max  # redis client-query-buffer-limit
+        if held_bytes > limit_bytes and queue.size_bytes + self.session.transaction_bytes > limit_bytes:
             self.cut_off("query", "too many pending requests")
-        self._on_buffered(step_bytes)
+        elif queue.incomplete_bytes > config.in_flight_bytes_max // 3:
+            self._fail_requests(errors.TOO_LARGE_REQUEST)
+        elif self.is_slow and not self.state.is_lost:
+            self._resume_requests()  # `_slow_bytes` grows with the input
+        missing_bytes = min(queue.missing_bytes, limit_bytes - held_bytes)
+        is_sparing = self._budget.is_tight and held_bytes < _CHECK_BYTES
+        step_bytes = max(UNCOUNTED_BYTES_MAX if is_sparing else _CHECK_BYTES, missing_bytes)
+        has_input = held_bytes > UNCOUNTED_BYTES_MAX or step_bytes > _CHECK_BYTES
+        is_exempt = (
+            self.is_draining or self.session.is_closing or self.session.is_http or self._transport is None
+        )
+        self._next_check_bytes = self.input_bytes
+        resume = partial(self._on_granted, step_bytes)
+        if is_exempt or not has_input or self._budget.maybe_grant_input(self.client_id, step_bytes, resume):
+            resume()
+        else:
+            self._awaits_memory = True
+            self.throttle()
+
+    def _on_granted(self, size_bytes: int) -> None:
+        self._next_check_bytes = self.input_bytes + size_bytes
+        self._awaits_memory = False
         self.throttle()
+
+    @property
+    def _is_trusted(self) -> bool:
+        """True if the client has logged in at a data port, and so may use the budget."""
+        return self.session.is_authenticated and self.session.sentinel is None
+
+    def measure(self) -> Usage:
+        """Return the memory and the progress of this client, for the budget."""
+        session = self.session
+        client = self.client
+        transport = self._transport
+        is_anonymous = not self._is_trusted
+        if self.state.is_lost:
+            return Usage(0, 0, 0, False, is_anonymous, True)
+        request_bytes = client.request_bytes + self._context.callbacks.long_reads.held_bytes(self.client_id)
+        if session.queued is not None:
+            request_bytes += session.queued.memory_bytes
+        if not is_anonymous:
+            granted_bytes = max(0, self._next_check_bytes - self.input_bytes)
+            request_bytes += min(granted_bytes, self.request_queue.missing_bytes)
+        reply_bytes = client.reply_bytes + len(self._coalesced)
+        transferred_bytes = self.input_bytes
+        if transport is not None:
+            reply_bytes += self._transport_bytes(transport)
+            transferred_bytes += self._count_taken(transport)
+        is_paused = client.blocked_reason is BLOCKED and self._context.pause.end_ns > 0
+        awaits_node = (
+            is_paused or client.blocked_reason is NODE or self.replies.pending > 0 or self.awaits_tick
+        )
+        return Usage(
+            request_bytes, reply_bytes, transferred_bytes, awaits_node, is_anonymous, session.is_evictable
+        )
+
+    def release_memory(self) -> None:
+        """Free at least half of this client's memory. Close the connection only if nothing less does that."""
+        usage = self.measure()
+        half_bytes = (usage.request_bytes + usage.reply_bytes) // 2
+        queued = self.session.queued
+        if usage.is_anonymous:
+            self.kill()  # without a log line, which anybody could provoke
+            self._context.count_cut_off("total")
+        elif self._context.config.clients_bytes_max:
+            self.cut_off("total", "the buffers of all clients exceed their limit")
+        elif (
+            queued
+            and queued.memory_bytes > half_bytes
+            and self.client.maybe_abort_transaction(errors.EXEC_NO_MEMORY)
+        ):
+            log.warning("aborting the transaction of client %s: %s", self.state.address, _MEMORY_NEEDED)
+            self._on_granted(0)
+        elif (
+            self.request_queue.size_bytes + self.request_queue.missing_bytes > half_bytes
+            and not self.is_draining
+        ):
+            log.warning("failing the requests of client %s: %s", self.state.address, _MEMORY_NEEDED)
+            self._fail_requests(errors.NO_MEMORY)
+        else:
+            self.cut_off("total", _MEMORY_NEEDED)
+
+    def _fail_requests(self, reply: Error) -> None:
+        """Answer the requests that have not started with one error, and then close the connection.
+
+        The client may still be sending, and reads the error only afterwards. So discard its input meanwhile.
+        """
+        self._context.count_cut_off("query")
+        self.is_draining = True
+        self.client.fail_requests(reply)
+        self._end_input()
+        self._on_granted(_CHECK_BYTES)
 
     def cut_off(self, limit: BufferLimit, reason: str) -> None:
         """Close the connection at once because of `limit`, and log the reason."""
@@ -492,19 +591,6 @@ class Connection(asyncio.Protocol):
             log.warning("closing client %s: %s", self.state.address, reason)
             self._context.count_cut_off(limit)
             self.kill()
-
-    @property
-    def buffered_bytes(self) -> int:
-        """Upper bound of the memory of waiting requests and unsent replies."""
-        if self.state.is_lost:
-            return 0
-        input_bytes = self.client.request_bytes + self.session.transaction_bytes
-        if self.session.queued:
-            input_bytes += ARG_MEMORY_BYTES * self.session.queued.args_count
-        reply_bytes = self.client.reply_bytes + len(self._coalesced)
-        if self._transport is not None:
-            reply_bytes += self._transport_bytes(self._transport)
-        return input_bytes + reply_bytes
 
     def _transport_bytes(self, transport: asyncio.Transport) -> int:
         """Return the memory of the replies that `transport` holds.
@@ -547,13 +633,14 @@ class Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         queue = self.request_queue
-        is_full = queue.unparsed_bytes > (_UNPARSED_BYTES_MAX if self.is_slow else _READ_AHEAD_BYTES)
-        if self._is_draining or (self.client.is_popping and not self.is_slow):
+        is_full = queue.unparsed_bytes > _READ_AHEAD_BYTES and not (self.is_slow and self._is_trusted)
+        if self.is_draining or (self.client.is_popping and not self.is_slow):
             is_full = False
         elif not (is_full or self.is_slow or self.client.blocked_reason is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(queue.backlog) + self.replies.pending
             is_full = self._context.is_deferred(self.client_id) or waiting_count > requests_max
+        is_full = is_full or (self._awaits_memory and not self.is_draining)
         self.state.is_unread = is_full
         is_full = is_full or self.awaits_tick
         if is_full is not self.is_reading_paused:

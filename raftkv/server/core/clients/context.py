@@ -85,6 +85,7 @@ class ServerContext:
         "audit",
         "blocked_keys",
         "blocking",
+        "budget",
         "callbacks",
         "calls",
         "clock",
@@ -133,6 +134,7 @@ class ServerContext:
         self.group = group
         self.executor = executor
         self.callbacks = callbacks
+        self.budget = callbacks.budget
         self.clock = clock
         self.node = node
         self._slowlog = slowlog
@@ -371,6 +373,8 @@ class ServerContext:
 
     def forget(self, client_id: int) -> None:
         """Forget a client that has disconnected."""
+        self.budget.remove(client_id)
+        self.callbacks.long_reads.forget(client_id)
         self.pubsub.forget(client_id)
         self._end_monitor(client_id)
         self._watched.pop(client_id, None)
@@ -382,7 +386,7 @@ class ServerContext:
     @property
     def tick_due_ns(self) -> int:
         """The monotonic time at which the node's tick must next run, to check or resume a waiting client."""
-        if self._watched or self._deferred:
+        if self._watched or self._deferred or self.budget.needs_ticks:
             return NOW_NS
         return min(self.blocking.tick_due_ns, self.blocked_keys.tick_due_ns, self.pause.end_ns or NEVER_NS)
 
@@ -396,7 +400,7 @@ class ServerContext:
         self.pause.on_tick(now_ns)
         self.blocking.on_tick(now_ns)
         self.blocked_keys.on_tick()
-        self.callbacks.long_replies.release()
+        self.budget.on_tick()
         if self.blocked_keys.redirectable and self.other_leader() is not None:
             for client_id in list(self.blocked_keys.redirectable):
                 self.blocking.unblock(client_id, errors.LEADER_CHANGED)  # usually it gets MOVED instead

@@ -35,6 +35,17 @@ TOO_LARGE: Final = Error(
     "ERR the request is larger than command-bytes-max, nothing was done;"
     " send it in parts, or give the nodes more memory"
 )
+_NO_MEMORY: Final = (
+    "the node has too little memory for the buffered requests; send less at a time, read replies sooner,"
+    " or give the nodes more memory"
+)
+#: The last reply of a connection whose buffered requests were dropped to free memory.
+NO_MEMORY: Final = Error(f"ERR this request and the following ones were not run, because {_NO_MEMORY}")
+TOO_LARGE_REQUEST: Final = Error(
+    "ERR the request is too large for this node's memory, nothing was done;"
+    " send it in parts, or give the nodes more memory"
+)
+EXEC_NO_MEMORY: Final = Error(f"EXECABORT Transaction discarded because of: {_NO_MEMORY}")
 UNBLOCKED: Final = Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
 NOT_AUTHENTICATED: Final = Error("NOAUTH Authentication required.")
 #: Encoded as RESP2, because the client's protocol is not known yet.

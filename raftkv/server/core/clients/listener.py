@@ -39,8 +39,10 @@ _PAUSE_AFTER_NS: Final = 120_000_000
 #: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
 _READING_NS_MIN: Final = 10_000_000
 
-#: Growth of buffers after which their total size is computed again. Nodes below 2 GB do that sooner.
-_SUM_AFTER_BYTES: Final = 64 << 20
+#: All clients are measured whenever the traffic has reached this fraction of the memory budget.
+_MEASURING_DIVISOR: Final = 16
+#: Size of the longest read from a socket, as in asyncio and uvloop.
+_READ_BYTES_MAX: Final = 256 << 10
 
 
 class Clients:
@@ -51,9 +53,10 @@ class Clients:
         self._checked_ns = -_CHECK_NS
         #: The sizes of all clients' buffers at the last check, for INFO.
         self.buffers = ClientBuffers()
-        self._grown_bytes = 0
-        #: Sum of the context's byte counters at the last tick.
-        self._last_total_bytes = 0
+        #: Sum of the context's byte counters when all clients were last measured.
+        self._measured_total_bytes = 0
+        self._read_buffer = memoryview(bytearray(_READ_BYTES_MAX))
+        context.budget.add_tight_listener(self._read_sparingly)
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
         #: Client ids by "host:port". A client can reach several of this node's ports from one address.
@@ -151,7 +154,6 @@ class Clients:
             is_standalone=True,
             on_made=self._add,
             on_lost=self._remove,
-            on_buffered=self._limit_buffers,
             on_overdue=self._limit_reading,
         )
         connection.session.is_http = True
@@ -169,7 +171,6 @@ class Clients:
             hides_outages=is_standalone,
             on_made=self._add,
             on_lost=self._remove,
-            on_buffered=self._limit_buffers,
             on_overdue=self._limit_reading,
         )
 
@@ -182,6 +183,9 @@ class Clients:
             self.accepted_count += 1
         self._connections[connection.client_id] = connection
         self._ids_by_address.setdefault(connection.state.address, []).append(connection.client_id)
+        self.context.budget.add(connection.client_id, connection)
+        if self.context.budget.is_tight:
+            connection.read_sparingly(self._read_buffer)
         return True
 
     def _remove(self, connection: Connection) -> None:
@@ -193,23 +197,21 @@ class Clients:
                 del self._ids_by_address[address]
         self.context.forget(connection.client_id)
 
-    def _limit_buffers(self, grown_bytes: int) -> None:
-        """Close the connections with the largest buffers until all fit (redis maxmemory-clients).
+    def _read_sparingly(self) -> None:
+        for connection in self._connections.values():
+            connection.read_sparingly(self._read_buffer)
 
-        Clients with CLIENT NO-EVICT are closed last.
+    def _maybe_measure_all(self) -> None:
+        """Have the budget measure all clients if there was much traffic since the last time.
+
+        Connections report only large growth of their buffers, but small growth of many clients adds up.
         """
-        self._grown_bytes += grown_bytes
-        config = self.context.config
-        if self._grown_bytes < min(_SUM_AFTER_BYTES, config.memory // 32) or not config.clients_bytes_max:
-            return
-        self._grown_bytes = 0
-        total_bytes = 0
-        sizes = {connection: connection.buffered_bytes for connection in self._connections.values()}
-        for connection in sorted(sizes, key=lambda each: (each.session.is_evictable, sizes[each])):
-            if total_bytes + sizes[connection] <= config.clients_bytes_max:
-                total_bytes += sizes[connection]
-            else:
-                connection.cut_off("total", "the buffers of all clients exceed clients_bytes_max")
+        context = self.context
+        total_bytes = context.input_bytes + context.output_bytes + context.allocated_bytes
+        if total_bytes - self._measured_total_bytes > context.budget.bytes_max // _MEASURING_DIVISOR:
+            self._measured_total_bytes = total_bytes
+            for client_id in list(self._connections):
+                context.budget.update(client_id)
 
     def _limit_reading(self) -> None:
         """Stop reading from all clients until the node's next tick, if the tick is long overdue.
@@ -273,10 +275,7 @@ class Clients:
         self._resume_reading()
         if context.maybe_change_availability():
             self._on_availability()
-        # Connections report only large growth. Small growth of many clients adds up, so count it here.
-        before = self._last_total_bytes
-        self._last_total_bytes = context.input_bytes + context.output_bytes + context.allocated_bytes
-        self._limit_buffers(self._last_total_bytes - before)
+        self._maybe_measure_all()
         context.on_tick()
         if context.tick_ns >= self._checked_ns + _CHECK_NS:
             self._check_connections()
@@ -289,7 +288,8 @@ class Clients:
         now_ns = self.context.tick_ns
         buffers = ClientBuffers()
         for connection in list(self._connections.values()):
-            if connection.is_slow or connection.drop_ns or self.context.config.idle_timeout_s:
+            is_ending = connection.drop_ns or connection.is_draining
+            if connection.is_slow or is_ending or self.context.config.idle_timeout_s:
                 connection.check(now_ns)
             state = connection.state
             may_have_grown = connection.active_ns >= self._checked_ns or state.is_backed_up

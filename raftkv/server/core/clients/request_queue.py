@@ -9,6 +9,7 @@ from raftkv.engine.group.batch import ARG_MEMORY_BYTES, memory_of
 from raftkv.server.core.clients.context import ServerContext
 from raftkv.server.core.clients.requests import size_of
 from raftkv.server.core.resp.parser import GuardedParser, RequestParser
+from raftkv.server.core.resp.replies import CommandError, Error
 
 #: Memory for an unparsed chunk, besides its bytes. A client can send a few bytes at a time.
 _CHUNK_OVERHEAD_BYTES: Final = 40
@@ -39,6 +40,7 @@ class RequestQueue:
         #: Upper bound of the memory of the backlog and of the running read or `Task`. These come from the
         #: last parsed chunk, because nothing is parsed while the client is blocked. Only EXEC holds more.
         self._parsed_memory_bytes = 0
+        self._has_failed = False
 
     @property
     def _buffered_bytes(self) -> int:
@@ -62,9 +64,28 @@ class RequestQueue:
         """Drop all requests, because the connection is closed."""
         self.backlog.clear()
         self.unparsed.clear()
+        self.unparsed_bytes = 0
+
+    @property
+    def incomplete_bytes(self) -> int:
+        """Memory of the incomplete request."""
+        return self.parser.buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count
+
+    @property
+    def missing_bytes(self) -> int:
+        """Bytes that an incomplete request is known to need still."""
+        return max(0, self.parser.missing_bytes - self.unparsed_bytes)
+
+    def fail(self, reply: Error) -> None:
+        """Drop the requests that have not started, and all later input. They get `reply`, once for all."""
+        self.end()
+        self.parser.fail(CommandError(reply))
+        self._has_failed = True
 
     def postpone(self, data: bytes) -> None:
         """Buffer received bytes without parsing them. `parse_next` parses them later."""
+        if self._has_failed:
+            return
         for first in range(0, len(data), PARSE_BYTES_MAX):
             self.unparsed.append(data[first : first + PARSE_BYTES_MAX])
         self.unparsed_bytes += len(data)

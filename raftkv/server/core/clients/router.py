@@ -139,6 +139,8 @@ class Router:
         requests = requests[: QUEUED_READS_MAX - self._queued_reads_count]
         size_bytes = size_of(requests)
         may_queue = is_worthwhile and session.is_touching and not specs[0].keys.has_none
+        if self._context.budget.is_tight:  # the reply of a queued read can't wait for memory
+            may_queue = False
         if not (requests and may_queue and self._maybe_make_room(size_bytes)):
             return 0, FOR_REPLIES
         self._queued_reads_count += len(requests)

@@ -40,8 +40,7 @@ from raftkv.server.core.clients.router import ClusterTimer
 from raftkv.server.core.clients.waiting import FOR_TASK, FOR_TASK_READ, FOR_UNBLOCK, Trigger, Wait
 from raftkv.server.core.command_table import CommandSpec, Suspended, advance
 from raftkv.server.core.commands.connection.config import replicated_change
-from raftkv.server.core.executor.waiting_read import WaitingRead
-from raftkv.server.core.keyspace.keyspace import Keyspace
+from raftkv.server.core.executor.waiting_read import ReadFunction, WaitingRead
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import NO_SPACE, CommandError, Encoded, Error, Reply
 from raftkv.server.core.session.session import Session
@@ -211,7 +210,7 @@ class Task:
         if moved := self.context.redirect(self.session, slot_of(key)):
             raise CommandError(moved)
 
-    async def read(self, read: Callable[[Keyspace], Reply], *, is_fresh: bool = False) -> Any:
+    async def read(self, read: ReadFunction, *, is_fresh: bool = False) -> Any:
         """Call `read` on a state with all writes committed before the request arrived. Return its result.
 
         Pipelined requests share one leadership check. With `is_fresh`, the read gets its own check, so the

@@ -61,9 +61,10 @@ class SmallestNode:
 def node_sizes(memory: int) -> dict[str, int]:
     """Return the cache and buffer sizes for a node with `memory` bytes, by field name in `ServerConfig`.
 
-    The request and reply limits fit the largest write that this memory can ever allow. So a stored value
-    stays readable after `bulk_bytes_max` was lowered.
+    The budget for requests and replies fits the largest write that this memory can ever allow. So a stored
+    value stays readable after `bulk_bytes_max` was lowered.
     """
+    in_flight_bytes = min(memory * 3 // 8, (memory - _FIXED_BYTES) // 2)
     return {
         "cache_bytes_max": max(memory // 16, (memory - _GB) // 4),
         "block_cache_bytes": memory // 32,
@@ -71,11 +72,8 @@ def node_sizes(memory: int) -> dict[str, int]:
         "write_buffer_bytes": min(memory // 32, 64 * _MB),
         "uncommitted_bytes_max": min(memory // 32, 64 * _MB),
         "log_cache_bytes_max": min(memory // 64, 32 * _MB),
-        "query_buffer_bytes_max": min(max(memory // 16, 24 * _MB), _GB),  # an import sends 16 MB at once
-        "reply_bytes_max": min(memory // 16, _GB),
-        "output_buffer_bytes_max": memory // 8,
-        "clients_bytes_max": memory // 8,
-        "http_bytes_max": memory // 8,  # three copies of the largest value
+        "in_flight_bytes_max": in_flight_bytes,
+        "reply_bytes_max": min(in_flight_bytes // 3, _GB),
         # These stop growing, because they also limit the pause if all clients leave at once.
         "watched_bytes_max": min(memory // 32, 48 * _MB),
         "tracked_bytes_max": min(memory // 32, 64 * _MB),

@@ -205,13 +205,13 @@ class ServerConfig(EngineConfig):
         scope=Scope.CLUSTER,
     )
     query_buffer_bytes_max: int = _setting(
-        _DERIVED,
+        1024 * _MB,
         Size(_MB, _TB),
-        "requests of one client that were received and have not started",
+        "buffered requests of a client, in bytes, above which it is disconnected",
         scope=Scope.CLUSTER,
     )
     clients_bytes_max: int = _setting(
-        _DERIVED,
+        0,
         Size(0, _TB),
         "buffered requests and replies of all clients, above which the largest are closed; 0 for no limit",
         scope=Scope.CLUSTER,
@@ -223,7 +223,7 @@ class ServerConfig(EngineConfig):
         scope=Scope.CLUSTER,
     )
     output_buffer_bytes_max: int = _setting(
-        _DERIVED,
+        0,
         Size(0, _TB),
         "unread replies of a client, in bytes, above which it is disconnected; 0: no limit",
         scope=Scope.CLUSTER,
@@ -256,12 +256,12 @@ class ServerConfig(EngineConfig):
     write_buffer_bytes: int = _DERIVED
     #: Size of the cache of keys and values.
     cache_bytes_max: int = _DERIVED
-    #: The largest reply that is not a single string. Its bytes are in memory two or three times.
+    #: The memory budget for the requests and replies of all clients; see `MemoryBudget`.
+    in_flight_bytes_max: int = _DERIVED
+    #: The largest reply that is not a single string. Its bytes are in memory twice while it is encoded.
     reply_bytes_max: int = _DERIVED
     #: Memory that a script may keep in use. With garbage, it may take twice as much for a moment.
     script_bytes_max: int = _DERIVED
-    #: Memory limit for the bodies and replies of all HTTP requests together.
-    http_bytes_max: int = _DERIVED
     #: Memory limits for keys that clients watch or block on, for keys that they cache, and for subscriptions.
     watched_bytes_max: int = _DERIVED
     tracked_bytes_max: int = _DERIVED
@@ -426,7 +426,9 @@ class ServerConfig(EngineConfig):
 
     @property
     def peer_queue_bytes_max(self) -> int:
-        return self.reply_bytes_max + _MB  # `command_bytes_max` may rise that far while the node runs
+        return (
+            min(self.memory // 16, 1024 * _MB) + _MB
+        )  # `command_bytes_max` may rise that far while the node runs
 
     @property
     def has_password(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import filterfalse
 from typing import Any, Final, cast
 
@@ -10,12 +11,12 @@ from raftkv.engine.group.batch import SubBatch
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.pending import BatchResult, PendingBatch
 from raftkv.engine.group.state_machine import GroupCallbacks
+from raftkv.server.core.budget import MemoryBudget
 from raftkv.server.core.command_table import CommandSpec, LateReply, Sliced
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.answers import UNCOUNTED
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.executor.long_reads import LongReads
-from raftkv.server.core.executor.long_replies import LongReplies
 from raftkv.server.core.executor.prefetch import Prefetcher
 from raftkv.server.core.executor.reads import ReadRunner
 from raftkv.server.core.executor.transactions import EXEC, MAY_HAVE_CHANGED, TOO_LATE, decode_transaction
@@ -60,9 +61,9 @@ class ServerCallbacks(GroupCallbacks):
         self._loader = prefetcher.loader
         self._group = group
         self._durations = statistics.durations
-        self.long_reads = LongReads(group.clock, executor.stored_bytes, settings.config.reply_bytes_max)
-        self.long_replies = LongReplies(settings, group)
-        self._runner = ReadRunner(group, executor, self.long_reads, self.long_replies, statistics)
+        self.budget = MemoryBudget(settings, group.deadline_clock)
+        self.long_reads = LongReads(group, self.budget, settings.config.reply_bytes_max)
+        self._runner = ReadRunner(group, executor, self.long_reads, self.budget, statistics)
         self.used_keys = UsedKeys(settings, executor, group)
         self._write_times = WriteTimes(settings, statistics, group.clock)
         #: Numbers of applied commands and of expired or evicted items at the last `take_sole_writer`.
@@ -191,11 +192,14 @@ class ServerCallbacks(GroupCallbacks):
                 return
 
     def run_sliced(self, sliced: Sliced, sink: ReplySink, seq: int) -> None:
-        """Queue a long read, which runs in short time slices between the group's other work.
+        """Queue a long LOCAL command, which runs in short time slices between the group's other work.
 
         The client's connection `sink` gets the reply under the sequence number `seq`.
         """
-        self.long_reads.begin(sliced, sink, seq)
+        if self.long_reads.has_place:
+            self.long_reads.begin(sliced, sink, seq)
+        else:
+            self.long_reads.enqueue(sink, partial(self.long_reads.begin, sliced, sink, seq))
         self._group.wake()
 
     def continue_long_reads(self) -> None:

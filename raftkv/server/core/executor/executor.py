@@ -27,8 +27,8 @@ from operator import itemgetter
 from random import Random
 from typing import Any, Final
 
-from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch, memory_of
-from raftkv.engine.storage.overlay import Layer, Overlay, WriteBatch
+from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch
+from raftkv.engine.storage.overlay import Layer, Overlay, TooLarge, WriteBatch
 from raftkv.engine.storage.row_store import (
     CLUSTER_VERSION_ROW,
     AppliedState,
@@ -62,6 +62,7 @@ from raftkv.server.core.executor.interfaces import NO_HOOKS, NO_SCRIPTING, NodeH
 from raftkv.server.core.executor.runner import Runner, error_at_limit
 from raftkv.server.core.executor.script_calls import MonitoredCalls, ReadKeys, TrackedRead
 from raftkv.server.core.executor.transactions import EXEC, Transaction
+from raftkv.server.core.executor.waiting_read import ReadFunction
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import RecordCache
 from raftkv.server.core.keyspace.errors import ReadsDueKey, WrongType
@@ -70,7 +71,7 @@ from raftkv.server.core.keyspace.keyspace import UNSHARDED, Keyspace, Lookups, S
 from raftkv.server.core.keyspace.ownership import SlotRanges, decode_ranges, minus, union
 from raftkv.server.core.keyspace.records import UNLIMITED
 from raftkv.server.core.keyspace.watch import KeyListeners, MovedSlots
-from raftkv.server.core.resp.replies import CommandError, Error, Reply
+from raftkv.server.core.resp.replies import REPLY_TOO_LONG, CommandError, Error, Reply
 from raftkv.server.core.session.session import TRACKS_SCRIPTS, Session, split_context
 from raftkv.server.core.stats import CallCounts
 from raftkv.server.core.stopwatch import Stopwatch
@@ -504,32 +505,10 @@ class Executor:
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
             reply = error_of(failure, args)
         duration_ns = stopwatch.now_ns() - began_ns
-        if type(reply) is Sliced:
-            reply.hold(memory_of(args))
-            stopwatch.record(spec, args, reply, duration_ns)
-        elif duration_ns >= stopwatch.threshold_ns:
+        if type(reply) is Sliced or duration_ns >= stopwatch.threshold_ns:
             stopwatch.record(spec, args, reply, duration_ns)
         self.lookups.count += 1 if spec.has_one_key else len(keys_of(spec, args))
         return reply  # type: ignore[return-value]  # reads never return a `Suspended`
-
-    def read_again(
-        self, spec: CommandSpec, args: list[bytes], *, db: int, clock_ms: int, touches: bool
-    ) -> Reply | Sliced:
-        """Restart a read command that turned out to be long, and make it pause as early as possible.
-
-        Long reads wait in a queue. Pausing early keeps them from holding large partial results meanwhile.
-        Return the paused read, or the reply if the command finishes. Its keys are not counted again in the
-        statistics. Raises ReadsDueKey and RowStoreFailure.
-        """
-        lookups_count = self.lookups.count
-        missed_count = self.lookups.missed_count
-        self.keyspace.pauses_early = True
-        try:
-            return self.read(spec, args, db=db, clock_ms=clock_ms, touches=touches)
-        finally:
-            self.keyspace.pauses_early = False
-            self.lookups.count = lookups_count
-            self.lookups.missed_count = missed_count
 
     def read_keys(
         self, spec: CommandSpec, keys: list[bytes], *, db: int, clock_ms: int
@@ -561,7 +540,7 @@ class Executor:
                 stopwatch.record(spec, [spec.name.upper(), keys[0]], replies[0], average_ns)
         return replies
 
-    def read_with(self, read: Callable[[Keyspace], Reply], *, db: int, clock_ms: int) -> Reply:
+    def read_with(self, read: ReadFunction, *, db: int, clock_ms: int) -> Reply | Sliced:
         """Call the function `read` with the keyspace of committed data, and return its reply.
 
         The function may call `read_transaction` and `read_script`. Most of its exceptions become error
@@ -570,6 +549,8 @@ class Executor:
         keyspace = self.begin_read(db, clock_ms)
         try:
             return read(keyspace)
+        except TooLarge:
+            return REPLY_TOO_LONG
         except LimitExceeded as exceeded:
             return error_at_limit(exceeded)
         except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
@@ -605,7 +586,7 @@ class Executor:
         return replies
 
     def _make_reader(self) -> Runner:
-        self.keyspace.rows.size_bytes_max = self._settings.config.command_bytes_max  # until `read_with` ends
+        self.keyspace.rows.size_bytes_max = self.keyspace.reply_bytes_max  # until `read_with` ends
         return Runner(
             self.keyspace,
             self.commands,

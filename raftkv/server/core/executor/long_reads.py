@@ -1,39 +1,39 @@
 """Runs long reads, such as KEYS, in slices of a few milliseconds, so they don't block other requests.
 
-Each long read works on a snapshot that was taken when the command began, so it sees no later write.
+Each long read works on a snapshot that was taken when the command began, so it sees no later write. Only
+a few run at a time, because each one holds its partial result, and its snapshot keeps old write buffers in
+memory. A read pauses while the memory budget has no room for its result to grow.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
-from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.group import Group
 from raftkv.engine.storage.row_store import RowStoreFailure
-from raftkv.server.core.command_table import Sliced
+from raftkv.server.core.budget import SMALL_BYTES_MAX, MemoryBudget
+from raftkv.server.core.command_table import Sliced, SlicedWork
 from raftkv.server.core.executor.waiting_read import ReplySink
 from raftkv.server.core.resp.replies import (
-    LONG_BYTES,
     SEQUENCES,
     Encoded,
     Error,
     Reply,
     encode_in_steps,
+    held_bytes_of,
     outage,
     try_again,
 )
 
 log = logging.getLogger(__name__)
 
-#: Maximum number of long reads that run in turns. The others are queued.
-_TURNS_MAX: Final = 4
-#: Maximum number of queued reads.
-_WAITING_MAX: Final = 1024
-#: Approximate memory of the result of a read's first step.
-_FIRST_STEP_BYTES: Final = 1 << 20
+#: Maximum number of long reads that have begun. The others are queued.
+_PLACES_COUNT: Final = 4
 #: A read ends once it has run this long for a client that `may_have_left`, because a read may take hours.
 _UNATTENDED_MS_MAX: Final = 30_000
 #: A shorter limit for such a read, which applies while the reads of other clients wait. A client that has
@@ -42,152 +42,162 @@ _CONTENDED_MS_MAX: Final = 1000
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
 _ABANDONED: Final = outage(try_again("the data was replaced by a snapshot while it was read"))
-_TOO_MANY: Final = outage(try_again("too many long reads are waiting"))
-_OUTDATED: Final = outage(try_again("too much was written while this long read waited for its turn"))
 _DISPLACED: Final = outage(try_again("other long reads were waiting, and this client seemed to have left"))
 _UNATTENDED: Final = outage(try_again("the read took long, and this client seemed to have left"))
 
 
 @dataclass(slots=True, eq=False)
 class _LongRead:
-    steps: Generator[None, None, Reply]
+    steps: SlicedWork
     sink: ReplySink
     seq: int
     sliced: Sliced
-    #: Total bytes that had been written to the store when the read was queued.
-    stored_bytes: int
+    #: Memory of its partial result.
+    held_bytes: int = 0
     #: Time that the read has run while its client may have been disconnected.
     unattended_ms: int = 0
 
-    def done(self, reply: Reply) -> None:
-        self.sink.resolve(self.seq, [reply])
-
 
 class LongReads:
-    """Schedules reads that take many time slices, such as KEYS.
+    """Schedules reads that take many time slices, such as KEYS. Each client has at most one."""
 
-    Only a few run at a time, because each one holds its partial result. The others wait in a queue.
-    """
-
-    def __init__(self, clock: Clock, stored_bytes: Callable[[], int], reply_bytes_max: int) -> None:
-        """Create an empty queue. `reply_bytes_max` limits each reply, and the memory of waiting reads.
-
-        `stored_bytes` returns the total number of bytes that were written to the store so far.
-        """
-        self._clock = clock
-        self._stored_bytes = stored_bytes
+    def __init__(self, group: Group, budget: MemoryBudget, reply_bytes_max: int) -> None:
+        """`reply_bytes_max` limits each reply."""
+        self._group = group
+        self._clock = group.clock
+        self._budget = budget
         self._reply_bytes_max = reply_bytes_max
-        #: Limit for the sum of `Sliced.held_bytes` of the queued reads.
-        self._held_bytes_max = reply_bytes_max
-        #: A queued read is refused once this much was stored after it. Its view keeps old write buffers.
-        self._written_bytes_max = 2 * reply_bytes_max
-        self._reads: deque[_LongRead] = deque()
-        self._waiting: deque[_LongRead] = deque()
-        #: Sink and seq of each refused read. `run` answers them, because callers of `begin` expect no reply.
-        self._refused: list[tuple[ReplySink, int]] = []
+        #: By client id: the reads that have begun.
+        self._begun: dict[int, _LongRead] = {}
+        #: Those of them that do not wait for memory, in the order of their next time slices.
+        self._runnable: deque[_LongRead] = deque()
+        #: By client id, oldest first: each client that waits for a place, and what begins its read.
+        self._queued: dict[int, tuple[ReplySink, Callable[[], None]]] = {}
 
     def __len__(self) -> int:
-        return len(self._reads) + len(self._waiting) + len(self._refused)
+        """Return the number of reads for which `run` has work."""
+        return len(self._runnable) + (len(self._queued) if len(self._begun) < _PLACES_COUNT else 0)
 
     @property
-    def is_crowded(self) -> bool:
-        """True if so many long reads are queued that their partial results may reach the memory limit.
+    def has_place(self) -> bool:
+        """True if a new read may begin at once."""
+        return len(self._begun) < _PLACES_COUNT and not self._queued
 
-        A new read must then be queued before it has collected anything; see `Executor.read_again`.
-        """
-        return len(self._waiting) * _FIRST_STEP_BYTES >= self._held_bytes_max
+    def held_bytes(self, client_id: int) -> int:
+        """Return the memory of the partial result of a client's long read. 0 if it has none."""
+        read = self._begun.get(client_id)
+        return 0 if read is None else read.held_bytes
 
     def begin(self, sliced: Sliced, sink: ReplySink, seq: int) -> None:
-        """Queue the long read `sliced`. If the queue is full, the next `run` answers it with -TRYAGAIN.
+        """Run the long read `sliced` from now on. `sink` gets the reply under the sequence number `seq`."""
+        read = _LongRead(_steps(sliced, sink.session.protocol, self._reply_bytes_max), sink, seq, sliced)
+        self._begun[sink.session.client_id] = read
+        self._runnable.append(read)
 
-        `sink` gets the reply under the sequence number `seq`, unless its connection is lost.
-        """
-        if len(self._waiting) >= _WAITING_MAX or (
-            sliced.held_bytes > LONG_BYTES
-            and sum(read.sliced.held_bytes for read in self._waiting) > self._held_bytes_max
-        ):
-            sliced.work.close()  # frees what it holds, even if the caller keeps `sliced`
-            self._refused.append((sink, seq))
-            return
-        steps = _steps(sliced, sink.session.protocol, self._reply_bytes_max)
-        self._waiting.append(_LongRead(steps, sink, seq, sliced, self._stored_bytes()))
+    def enqueue(self, sink: ReplySink, begin: Callable[[], None]) -> None:
+        """Call `begin` once a client's read has a place. Until then, it must hold no result and no view."""
+        self._queued[sink.session.client_id] = sink, begin
+
+    def forget(self, client_id: int) -> None:
+        """Drop the read of a client that has disconnected."""
+        self._queued.pop(client_id, None)
+        if (read := self._begun.pop(client_id, None)) is not None:
+            if read in self._runnable:
+                self._runnable.remove(read)
+            self._group.wake()
 
     def abandon(self) -> None:
-        """Answer all long reads with -TRYAGAIN, because a snapshot has replaced the data."""
-        abandoned = [*self._reads, *self._waiting]
-        self._reads.clear()
-        self._waiting.clear()
-        for read in abandoned:
-            read.done(_ABANDONED)  # the connection may begin its next long read at once
+        """Answer the reads that have begun with -TRYAGAIN, because a snapshot has replaced the data."""
+        self._runnable.clear()
+        for read in list(self._begun.values()):
+            self._end(read, _ABANDONED)
 
-    def _choose(self) -> _LongRead | None:
-        """Remove and return the long read that gets the next time slice. None if there is no read.
+    def _end(self, read: _LongRead, reply: Reply) -> None:
+        self._begun.pop(read.sink.session.client_id, None)
+        read.steps.close()  # frees the partial result, although the budget may still refer to the read
+        read.sink.resolve(read.seq, [reply])
 
-        Reads of lost connections are dropped, and queued reads fail if too much was written meanwhile. Reads
-        of clients that may have disconnected start last, and fail early if other clients wait.
+    def _resume(self, read: _LongRead, held_bytes: int) -> None:
+        if self._begun.get(read.sink.session.client_id) is read:
+            read.held_bytes = held_bytes
+            self._runnable.append(read)
+            self._group.wake()
+
+    def _admit(self) -> None:
+        """Begin the next queued read if there is a place.
+
+        Reads of clients that may have disconnected begin last, and fail early if other clients wait.
         """
-        reads = self._reads = deque(read for read in self._reads if not read.sink.session.connection.is_lost)
-        waiting = self._waiting = deque(
-            read for read in self._waiting if not read.sink.session.connection.is_lost
-        )
-        while waiting and self._stored_bytes() - waiting[0].stored_bytes > self._written_bytes_max:
-            waiting.popleft().done(_OUTDATED)
-        if (
-            len(reads) == _TURNS_MAX
-            and (reads[0].sink.session.connection.has_ended or reads[0].unattended_ms > _CONTENDED_MS_MAX)
-            and not all(read.sink.session.connection.may_have_left for read in waiting)
-        ):
-            reads.popleft().done(_DISPLACED)
-        while waiting and len(reads) < _TURNS_MAX:
-            first = next(
-                (read for read in waiting if not read.sink.session.connection.may_have_left), waiting[0]
-            )
-            waiting.remove(first)
-            reads.append(first)
-        return reads.popleft() if reads else None
+        queued = self._queued
+        present = (key for key, (sink, _) in queued.items() if not sink.session.connection.may_have_left)
+        client_id = next(present, None)
+        if client_id is not None and len(self._begun) >= _PLACES_COUNT and self._runnable:
+            read = self._runnable[0]
+            if read.sink.session.connection.has_ended or read.unattended_ms > _CONTENDED_MS_MAX:
+                self._end(self._runnable.popleft(), _DISPLACED)
+        if queued and len(self._begun) < _PLACES_COUNT:
+            _, begin = queued.pop(client_id if client_id in queued else next(iter(queued)))
+            begin()
 
     def run(self, slice_ms: int) -> None:
         """Run one of the reads for a time slice. Raises RowStoreFailure."""
-        refused = self._refused
-        self._refused = []
-        for sink, seq in refused:
-            sink.resolve(seq, [_TOO_MANY])
-        read = self._choose()
-        if read is None:
+        if self._queued:
+            self._admit()
+        if not self._runnable:
             return
+        read = self._runnable.popleft()
         if read.sink.session.connection.may_have_left:
             read.unattended_ms += slice_ms
             if read.unattended_ms > _UNATTENDED_MS_MAX:
-                read.done(_UNATTENDED)
+                self._end(read, _UNATTENDED)
                 return
         end_ns = self._clock.now_ns() + slice_ms * 1_000_000
         try:
-            next(read.steps)
-            while self._clock.now_ns() <= end_ns:
-                next(read.steps)
-            if read.sliced.result is None:
-                self._reads.append(read)
-            else:  # encoding copies the result, so only one read at a time may do that
-                self._reads.appendleft(read)
-            return
+            while self._maybe_step(read):
+                if self._clock.now_ns() <= end_ns:
+                    continue
+                if read.sliced.result is None:
+                    self._runnable.append(read)
+                else:  # encoding copies the result, so only one read at a time may do that
+                    self._runnable.appendleft(read)
+                break
         except StopIteration as end:
-            reply: Reply = end.value
+            self._end(read, end.value)
         except (MemoryError, RowStoreFailure):
             raise
         except Exception:  # a bug, but it affects only this command
             log.exception("a long read failed")
-            reply = _INTERNAL_ERROR
-        read.done(reply)
+            self._end(read, _INTERNAL_ERROR)
+
+    def _maybe_step(self, read: _LongRead) -> bool:
+        """Run one step of a read. Return False if it must pause until the budget has room for its growth.
+
+        Raises StopIteration, whose value is the reply, if the read has ended.
+        """
+        grown_bytes = next(read.steps) or 0
+        # Intermediate results count too, although the read may have dropped them.
+        held_bytes = min(read.held_bytes + grown_bytes, self._reply_bytes_max)
+        if held_bytes > max(read.held_bytes, SMALL_BYTES_MAX):
+            resume = partial(self._resume, read, held_bytes)
+            if not self._budget.maybe_grant_reply(read.sink.session.client_id, grown_bytes, resume):
+                return False
+        read.held_bytes = held_bytes
+        return True
 
 
-def _steps(sliced: Sliced, protocol: int, bytes_max: int) -> Generator[None, None, Reply]:
+def _steps(sliced: Sliced, protocol: int, bytes_max: int) -> SlicedWork:
     """Run the long read `sliced` to its end, yielding wherever it may pause, and return its reply.
 
     An array reply is also encoded as RESP in steps, because encoding a million items takes as long as
     computing them. `bytes_max` limits the encoded size.
     """
-    yield from sliced.steps()
+    counted_bytes = 0
+    for grown_bytes in sliced.steps():
+        counted_bytes += grown_bytes or 0
+        yield grown_bytes
     reply = sliced.result
-    if type(reply) not in SEQUENCES:
-        return reply
-    return Encoded((yield from encode_in_steps(reply, protocol, bytes_max)))
+    if type(reply) in SEQUENCES:
+        reply = Encoded((yield from encode_in_steps(reply, protocol, bytes_max)))
+    if (rest_bytes := held_bytes_of(reply) - counted_bytes) > 0:  # the first and last steps report nothing
+        yield rest_bytes
+    return reply

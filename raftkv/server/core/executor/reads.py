@@ -8,15 +8,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from functools import partial
 from itertools import accumulate, cycle, pairwise, repeat, starmap
 from operator import length_hint
 from typing import Final
 
 from raftkv.engine.group.group import Group
+from raftkv.server.core.budget import SMALL_BYTES_MAX, MemoryBudget
 from raftkv.server.core.command_table import CommandSpec, Sliced
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.executor.long_reads import LongReads
-from raftkv.server.core.executor.long_replies import LongReplies
 from raftkv.server.core.executor.waiting_read import WaitingRead
 from raftkv.server.core.keyspace.errors import ReadsDueKey
 from raftkv.server.core.resp.replies import (
@@ -28,6 +29,7 @@ from raftkv.server.core.resp.replies import (
     encode,
     encode_many,
     encode_run,
+    held_bytes_of,
 )
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.stats import Statistics
@@ -52,14 +54,14 @@ class ReadRunner:
         group: Group,
         executor: Executor,
         long_reads: LongReads,
-        long_replies: LongReplies,
+        budget: MemoryBudget,
         statistics: Statistics,
     ) -> None:
         self._group = group
         self._executor = executor
         self._clock = group.clock
         self._long_reads = long_reads
-        self._long_replies = long_replies
+        self._budget = budget
         #: Replies of the current call of `run`, by database, protocol, time and request. The state does not
         #: change during that call, so clients that request the same part of a collection share the work.
         self._shared: dict[tuple[object, ...], Encoded] = {}
@@ -130,6 +132,8 @@ class ReadRunner:
             return repeat(None)
         if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
             return encode_many(replies, protocol)
+        if self._budget.is_tight:  # the replies of one pipeline can add up to a megabyte
+            return repeat(None)
         ends = accumulate([len(read.requests) for read in alike], initial=0)
         return starmap(lambda first, end: encode_run(replies[first:end], protocol), pairwise(ends))
 
@@ -149,6 +153,7 @@ class ReadRunner:
             return
         replies: list[Reply] = []
         size_bytes = 0
+        bytes_max = SMALL_BYTES_MAX if self._budget.is_tight else _RUN_BYTES_MAX
         long_count = 0
         is_sharded = self._executor.keyspace.ownership is not None
         reply: Reply | Sliced
@@ -167,20 +172,54 @@ class ReadRunner:
                 self._group.read_after_next_entry(read)
                 return
             if isinstance(reply, Sliced):
-                self._long_reads.begin(reply, sink, read.first_seq + len(replies))
-                long_count = 1
+                if self._maybe_begin_long(read, reply, len(replies)):
+                    long_count = 1
+                elif not replies:
+                    return
                 break
-            reply_bytes = len(reply.data) if type(reply) is Encoded else length_hint(reply)
-            is_long = reply_bytes > _RUN_BYTES_MAX and read.function is None
-            if is_long and self._long_replies.maybe_delay(read, reply_bytes):
-                return  # all its requests run again
+            if type(reply) is Encoded:
+                reply_bytes = len(reply.data)
+            else:
+                reply_bytes = length_hint(reply) if read.function is None else held_bytes_of(reply)
+            if reply_bytes > SMALL_BYTES_MAX and not self._maybe_keep(read, reply_bytes, len(replies)):
+                if not replies:
+                    return
+                break
             replies.append(reply)
             size_bytes += reply_bytes
-            if size_bytes > _RUN_BYTES_MAX or now_ns() > end_ns:
+            if size_bytes > bytes_max or now_ns() > end_ns:
                 break
         self._unanswered_count -= len(replies) + long_count
         sink.end_read(read, len(replies) + long_count)
         sink.resolve(read.first_seq, replies)
+
+    def _maybe_keep(self, read: WaitingRead, size_bytes: int, position: int) -> bool:
+        """Return True if the budget has room for the large reply to the request at `position` in `read`.
+
+        Otherwise the reply must be dropped. If it is the first, the read runs again once there is room.
+        """
+        if read.is_admitted and not position:
+            return True
+        retry = None if position else partial(self._retry, read)
+        return self._budget.maybe_grant_reply(read.sink.session.client_id, size_bytes, retry)
+
+    def _maybe_begin_long(self, read: WaitingRead, sliced: Sliced, position: int) -> bool:
+        """Continue the request at `position` in `read` as a long read, if there is a place. True if so.
+
+        Otherwise its partial result and its view must be dropped. If it is the first request, the read runs
+        again once there is a place.
+        """
+        if self._long_reads.has_place or (read.is_admitted and not position):
+            self._long_reads.begin(sliced, read.sink, read.first_seq + position)
+            return True
+        if not position:
+            self._long_reads.enqueue(read.sink, partial(self._retry, read))
+        return False
+
+    def _retry(self, read: WaitingRead) -> None:
+        """Run a read again. It stays confirmed: a later state has all writes that ended before it began."""
+        read.is_admitted = True
+        self._group.submit_read(read, True)
 
     def _shard_refusal(self, read: WaitingRead, spec: CommandSpec, args: list[bytes]) -> Error | None:
         requests = [(spec, args)] if read.function is None else read.task_requests
@@ -202,10 +241,6 @@ class ReadRunner:
         if type(reply) not in SEQUENCES:
             if type(reply) is Error:
                 self._executor.counts.failed[spec.name] += 1
-            elif type(reply) is Sliced and reply.has_begun and self._long_reads.is_crowded:
-                return self._executor.read_again(
-                    spec, args, db=session.db, clock_ms=clock_ms, touches=session.is_touching
-                )
             return reply
         bytes_max = self._executor.keyspace.reply_bytes_max
         encoded = Encoded(encode(reply, session.protocol, bytes_max))  # type: ignore[arg-type]  # it is not `Sliced`

@@ -8,7 +8,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from raftkv.engine.group.pending import WriteSink
-from raftkv.server.core.command_table import CommandSpec
+from raftkv.server.core.command_table import CommandSpec, Sliced
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.replies import Reply
 from raftkv.server.core.session.session import Session
@@ -42,6 +42,8 @@ class ReplySink(WriteSink, Protocol):
 
 #: The commands of a batch of requests: one for each request, or a single one for all.
 Specs = tuple[CommandSpec, ...]
+#: A read that is not a single command. It may run again, if its result has to be dropped.
+ReadFunction = Callable[[Keyspace], Reply | Sliced]
 
 
 class WaitingRead(Struct, eq=False):
@@ -61,11 +63,13 @@ class WaitingRead(Struct, eq=False):
     #: keys that expire later can't delay them.
     due_ms: int = 0
     #: If set, this function runs instead of the only request, as for a read-only transaction or script.
-    function: Callable[[Keyspace], Reply] | None = None
+    function: ReadFunction | None = None
     #: The client's requests for which `function` runs. Their rows are prefetched, and their slots checked.
     task_requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
     #: True once prefetching its rows from disk was tried. That happens at most once per read.
     has_begun_prefetch: bool = False
+    #: True if it has waited for memory or for a place among the long reads, and now has its turn.
+    is_admitted: bool = False
 
     # The group uses only these; see `Read`.
 

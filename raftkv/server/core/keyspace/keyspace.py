@@ -203,6 +203,7 @@ class Keyspace:
         "_version_offset",
         "cache",
         "clock_ms",
+        "collected_bytes",
         "database_map",
         "db_cache",
         "events",
@@ -217,7 +218,6 @@ class Keyspace:
         "opened",
         "ownership",
         "page_view",
-        "pauses_early",
         "random",
         "reply_bytes_max",
         "rows",
@@ -274,8 +274,8 @@ class Keyspace:
         self.db = 0
         #: During a step of a long read: looks up pages as they were when the read began.
         self.page_view: Callable[[bytes], bytes | None] | None = None
-        #: True if a read in steps must end its first step as soon as it has opened its keys.
-        self.pauses_early = False
+        #: Memory that the running step of a long read has added to its result.
+        self.collected_bytes = 0
         self.opened = OpenCollections()
         self.history = History(self.version)
         #: None while keyspace notifications are off.
@@ -1104,7 +1104,7 @@ class Keyspace:
         return counts
 
 
-def finish(keyspace: Keyspace, steps: Generator[None, None, _Result]) -> _Result:
+def finish(keyspace: Keyspace, steps: Generator[object, None, _Result]) -> _Result:
     """Run the generator `steps` to its end without pausing, and return its result.
 
     The deadline is checked after each step. Raises TooSlow, or ScriptAborted within a script.

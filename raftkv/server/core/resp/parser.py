@@ -118,7 +118,7 @@ class RequestParser:
         #: Complete requests, not yet drained.
         self._requests: list[list[bytes]] = []
         #: The error that ended the parsing. The requests before it are valid, also those not yet drained.
-        self.error: MalformedRequest | None = None
+        self.error: Exception | None = None
         #: The unfinished request: its complete arguments, their bytes, and the number of missing arguments.
         self._args: list[bytes] = []
         self._args_bytes = 0
@@ -168,6 +168,21 @@ class RequestParser:
     def args_count(self) -> int:
         """Number of complete arguments of the unfinished request."""
         return len(self._args)
+
+    @property
+    def missing_bytes(self) -> int:
+        """Bytes that the unfinished argument still needs, according to its header."""
+        return max(0, self._wanted_bytes - self._pieces_bytes)
+
+    def fail(self, error: Exception) -> None:
+        """Drop the unfinished request, and parse nothing more. The text of `error` is the reply to send."""
+        self.error = error
+        self._args = []
+        self._args_bytes = 0
+        self._args_missing = 0
+        self._pieces = []
+        self._wanted_bytes = 0
+        self._note_held(0)
 
     def drain(self) -> list[list[bytes]]:
         """Return the complete requests and forget them. None of them is empty."""
@@ -258,11 +273,8 @@ class RequestParser:
         try:
             rest = buffer[self._read_buffer(buffer) :]
         except MalformedRequest as error:
-            self.error = error.with_traceback(None)  # its frames would keep the connection alive
-            self._args = []
-            self._args_bytes = 0
-            self._args_missing = 0
-            rest = b""
+            self.fail(error.with_traceback(None))  # its frames would keep the connection alive
+            return
         self._pieces = [rest] if rest else []
         self._note_held(len(rest))
 

@@ -381,9 +381,10 @@ def _read_order(words: list[bytes]) -> tuple[int, int]:
 
 
 def _keys_in(session: Session, slots: range) -> Iterator[Found]:
+    """Yield the keys of `slots`. The view of the rows is taken at the first one; see `LongReads.enqueue`."""
     keyspace = session.node.keyspace
     keyspace.db = 0  # the only database of a Redis cluster (redis cluster spec)
-    return keyspace.scans().keys_in_slots(slots)
+    yield from keyspace.scans().keys_in_slots(slots)
 
 
 def on_replicas(shards: Shards, session: Session, args: list[bytes]) -> Reply:

@@ -354,8 +354,7 @@ def test_reads_of_many_keys_run_in_slices_by_the_rows_of_their_beginning(protoco
 def test_long_reads_take_turns() -> None:
     """LongReads: a short read does not wait for an earlier long one."""
     node = single_node()
-    sink = Sink()
-    answers = sink.replies
+    answers: list[Reply] = []
 
     def work(steps_count: int) -> Generator[None, None, Reply]:
         for _ in range(steps_count):
@@ -364,6 +363,9 @@ def test_long_reads_take_turns() -> None:
         return steps_count
 
     for steps_count in (5, 1, 3):
+        sink = Sink()
+        sink.session.client_id = steps_count
+        sink.replies = answers
         node.group.callbacks.run_sliced(Sliced(work(steps_count)), sink, 0)
     node.cluster.settle()
     assert answers == [1, 3, 5]

@@ -32,7 +32,7 @@ def test_a_write_whose_reply_does_not_fit_has_an_unknown_outcome(tmp_path: Path)
 
     async def run() -> None:
         async with (
-            running_node(tmp_path, http_port=http_port, http_bytes_max=1 << 20) as node,
+            running_node(tmp_path, http_port=http_port, in_flight_bytes_max=2 << 20) as node,
             ClientSession() as session,
         ):
             assert await call(node.config.port, "SET", "big", bytes(1 << 20)) == b"OK"

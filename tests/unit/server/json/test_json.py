@@ -401,15 +401,6 @@ def test_mget_of_many_keys_sees_one_state() -> None:
 # -- documents among other keys -----------------------------------------------------------------
 
 
-def test_a_waiting_mget_declares_the_memory_of_all_its_documents() -> None:
-    replica = Replica()
-    replica.write(b"JSON.SET", b"long", b"$", b'["%b"]' % (b"x" * (2 << 20)))
-    args = [b"JSON.MGET", b"missing", b"long", b"$[0]"]
-    read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
-    assert isinstance(read, Sliced)
-    assert read.held_bytes >= 2 << 20
-
-
 def test_generic_commands_treat_a_document_like_any_key() -> None:
     replica = holding(b'{"a":1}')
     replica.write(b"SET", b"text", b"1")

@@ -343,8 +343,10 @@ def test_long_looks_at_a_slot_come_in_slices_of_what_there_was() -> None:
     count, keys = on_countkeysinslot(session, args), on_getkeysinslot(session, [*args, b"1000"])
     assert isinstance(count, Sliced)
     assert isinstance(keys, Sliced)
+    next(count.work)
+    next(keys.work)
     node.ask([b"FLUSHALL"])
-    assert len(list(count.steps())) >= 3
-    assert len(list(keys.steps())) >= 3
+    assert len(list(count.steps())) >= 2
+    assert len(list(keys.steps())) >= 2
     assert count.result == 1000
     assert len(set(keys.result)) == 1000  # type: ignore[arg-type]  # a list of keys

@@ -104,7 +104,7 @@ def on_locate(
 ) -> Reply | Sliced:
     """redis GEOPOS, GEOHASH"""
     scores = map(SortedSet(keyspace, args[1]).find, args[2:])
-    return read_pages(keyspace, args[1], ([describe(score)] for score in scores))
+    return read_pages(keyspace, ([describe(score)] for score in scores))
 
 
 def on_geodist(keyspace: Keyspace, args: list[bytes]) -> Reply:

@@ -158,7 +158,7 @@ def on_httl(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply | 
             return [_NO_FIELD]
         return [(max(0, expires_ms - base_ms) + factor - 1) // factor if expires_ms else _NEVER]
 
-    return read_pages(keyspace, args[1], map(time_of, read_field_names(args)))
+    return read_pages(keyspace, map(time_of, read_field_names(args)))
 
 
 @dataclass(slots=True)

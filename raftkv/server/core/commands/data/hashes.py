@@ -87,7 +87,7 @@ def on_get_many(kind: type[NamedElements[Any]], keyspace: Keyspace, args: list[b
     if table.tree.rows is None and len(args) <= _NAMES_AT_ONCE_MAX:
         values = list(map(table.get, args[2:]))
         return [int(value is not None) for value in values] if kind is Set else values
-    return in_steps(keyspace, args[1], _get_many(keyspace, table, args))
+    return in_steps(keyspace, _get_many(keyspace, table, args))
 
 
 def _get_many(keyspace: Keyspace, table: NamedElements[Any], args: list[bytes]) -> Steps:
@@ -350,15 +350,15 @@ def on_hstrlen(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def on_hgetall(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     if (page := small_page(Hash, keyspace, args[1])) is not None:
         return ReplyMap(flat(page))
-    return read_pages(keyspace, args[1], map(flat, Hash(keyspace, args[1]).pages()), ReplyMap)
+    return read_pages(keyspace, map(flat, Hash(keyspace, args[1]).pages()), ReplyMap)
 
 
 def on_hkeys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    return read_pages(keyspace, args[1], map(list, _open(Hash, keyspace, args[1], with_values=False).pages()))
+    return read_pages(keyspace, map(list, _open(Hash, keyspace, args[1], with_values=False).pages()))
 
 
 def on_hvals(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    return read_pages(keyspace, args[1], map(list, map(dict.values, Hash(keyspace, args[1]).pages())))
+    return read_pages(keyspace, map(list, map(dict.values, Hash(keyspace, args[1]).pages())))
 
 
 _read: Final = partial(read_command, "hash")

@@ -40,7 +40,7 @@ def on_lcs(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     cells_count = (len(first) + 1) * (len(second) + 1)
     if cells_count > _CELLS_MAX:
         return _TOO_LARGE
-    work = Sliced(_answer(_Table(first, second), options), held_bytes=len(first) + len(second))
+    work = Sliced(_answer(_Table(first, second), options))
     return work.run() if cells_count <= _CELLS_OF_ONE_STEP else work
 
 

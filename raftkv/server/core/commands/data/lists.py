@@ -135,7 +135,7 @@ def on_lrange(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     if (page := small_page(List, keyspace, args[1])) is not None:
         return list(page[slice(*ranks_of(first, last, len(page)))])
     items = List(keyspace, args[1])
-    return read_pages(keyspace, args[1], items.tree.slices(*ranks_of(first, last, len(items))))
+    return read_pages(keyspace, items.tree.slices(*ranks_of(first, last, len(items))))
 
 
 def on_ltrim(keyspace: Keyspace, args: list[bytes]) -> Reply:

@@ -62,7 +62,7 @@ def on_many_sadds(keyspace: Keyspace, keys: Sequence[bytes], names: Sequence[byt
 
 
 def on_smembers(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    return read_pages(keyspace, args[1], map(list, Set(keyspace, args[1]).pages()), ReplySet)
+    return read_pages(keyspace, map(list, Set(keyspace, args[1]).pages()), ReplySet)
 
 
 def on_spop(keyspace: Keyspace, args: list[bytes]) -> Reply:

@@ -346,7 +346,7 @@ def on_zrange(
             pairs = sorted(zip(page.values(), page, strict=True))[slice(*ranks_of(first, last, len(page)))]
             return _reply_of(pairs, with_scores=len(args) == 5)
     selection = _select(keyspace, args[1:], by, backwards)
-    return read_pages(keyspace, args[1], selection.pages(), Pairs if selection.with_scores else list)
+    return read_pages(keyspace, selection.pages(), Pairs if selection.with_scores else list)
 
 
 def _reply_of(pairs: list[tuple[float, bytes]], *, with_scores: bool) -> Reply:

@@ -27,6 +27,7 @@ from raftkv.server.core.command_table import (
     Handler,
     KeySpec,
     Sliced,
+    SlicedWork,
     Trait,
     integer_of,
 )
@@ -60,32 +61,24 @@ NOT_POSITIVE: Final = Error("ERR value is out of range, must be positive")
 NO_KEYS_COUNT: Final = Error("ERR numkeys should be greater than 0")
 
 
-def in_steps(keyspace: Keyspace, key: bytes, steps: Steps) -> Reply | Sliced:
+def in_steps(keyspace: Keyspace, steps: Steps) -> Reply | Sliced:
     """Start the read generator `steps`, and return its reply if it ends within one step's work budget.
 
-    Otherwise return a `Sliced`, which continues the read on a snapshot while other commands run. `key` is the
-    key being read, and serves to estimate the memory that the paused read holds. During the first step,
-    CommandError and WrongType are raised. In later steps they become the reply.
+    Otherwise return a `Sliced`, which continues the read on a snapshot while other commands run. During the
+    first step, CommandError and WrongType are raised. In later steps they become the reply.
     """
-    work_end = keyspace.work + WORK_PER_STEP
     try:
-        if keyspace.pauses_early:
-            next(steps)
-        else:
-            _step(keyspace, steps)
+        _step(keyspace, steps)
     except StopIteration as end:
         reply: Reply = end.value
         return reply
-    # A cached value counts as no work, but the read keeps it in memory even if the cache drops it.
-    # Slow look-ups count as work too, so the memory may be overestimated.
-    cached = keyspace.db_cache.get(key)
-    held_bytes = max(keyspace.work - work_end, len(cached.value) if cached else 0)
-    return Sliced(_read_on(keyspace, steps, keyspace.view_pages()), held_bytes=held_bytes, has_begun=True)
+    return Sliced(_read_on(keyspace, steps, keyspace.view_pages()))
 
 
-def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | None]) -> Steps:
+def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | None]) -> SlicedWork:
     while True:
         keyspace.page_view = view
+        keyspace.collected_bytes = 0
         try:
             _step(keyspace, steps)
         except StopIteration as end:
@@ -97,7 +90,7 @@ def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | N
             return WRONG_TYPE
         finally:
             keyspace.page_view = None
-        yield
+        yield keyspace.collected_bytes
 
 
 def _step(keyspace: Keyspace, steps: Steps) -> None:
@@ -112,9 +105,9 @@ def _step(keyspace: Keyspace, steps: Steps) -> None:
 
 
 def read_pages(
-    keyspace: Keyspace, key: bytes, pages: Iterable[list[Any]], reply_of: Callable[[list[Any]], Reply] = list
+    keyspace: Keyspace, pages: Iterable[list[Any]], reply_of: Callable[[list[Any]], Reply] = list
 ) -> Reply | Sliced:
-    """Collect the items of all `pages` of `key` in one list, and return `reply_of(items)`.
+    """Collect the items of all `pages` in one list, and return `reply_of(items)`.
 
     If that takes more than one step, return a `Sliced` that finishes the read later; see `in_steps`. Raises
     CommandError or TooLarge if the items need too much memory.
@@ -123,7 +116,7 @@ def read_pages(
     def steps() -> Steps:
         return reply_of((yield from ReplyBuilder(keyspace).add_pages(pages)))
 
-    return in_steps(keyspace, key, steps())
+    return in_steps(keyspace, steps())
 
 
 class ReplyBuilder:
@@ -153,10 +146,13 @@ class ReplyBuilder:
             size_bytes = sum(map(len, items))
         except TypeError:
             size_bytes = sum([len(item) for item in items if type(item) is bytes])
-        self._keyspace.work += size_bytes
-        self.size_bytes += size_bytes + self._item_bytes * len(items) + extra_bytes
-        self._keyspace.rows.check_room(self.size_bytes)  # also limits reads in transactions and scripts
-        if self.size_bytes > self._keyspace.reply_bytes_max and not self._is_write:
+        keyspace = self._keyspace
+        keyspace.work += size_bytes
+        size_bytes += self._item_bytes * len(items) + extra_bytes
+        keyspace.collected_bytes += size_bytes
+        self.size_bytes += size_bytes
+        keyspace.rows.check_room(self.size_bytes)  # also limits reads in transactions and scripts
+        if self.size_bytes > keyspace.reply_bytes_max and not self._is_write:
             raise CommandError(REPLY_TOO_LONG)
         self.items += items
 
@@ -306,7 +302,7 @@ def stepwise(read: Callable[[Keyspace, list[bytes]], Steps]) -> ReadHandler:
 
     Otherwise the handler returns a `Sliced`, which continues the read on a snapshot, between other commands.
     """
-    return lambda keyspace, args: in_steps(keyspace, args[1], read(keyspace, args))
+    return lambda keyspace, args: in_steps(keyspace, read(keyspace, args))
 
 
 def write_command(

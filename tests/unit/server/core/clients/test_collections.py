@@ -56,37 +56,24 @@ def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
             node.clock.advance(10)
             yield
 
-    gone = Sink()
-    answers = gone.replies
-    for _ in range(4):
+    sinks = [Sink() for _ in range(4)]
+    for client_id, gone in enumerate(sinks, 100):
+        gone.session.client_id = client_id
         node.group.callbacks.run_sliced(Sliced(endless()), gone, 0)
-    node.cluster.turn()
-    gone.session.connection.has_ended = True
+        node.cluster.turn()
+        gone.session.connection.has_ended = True
     client = node.connect()
     client.send("KEYS *")
     for _ in range(10):
         node.cluster.turn()
     assert client.replies() == [[b"a"]]
-    assert [str(answer).count("TRYAGAIN") for answer in answers] == [1]
-
-
-def test_waiting_reads_hold_a_limited_amount_of_long_pages() -> None:
-    node = single_node()
-    node.server.callbacks.long_reads._held_bytes_max = 2 << 20
-    node.ask([b"SADD", b"s", bytes(2 << 20)])
-    clients = [node.connect() for _ in range(4)]
-    for client in clients:
-        client.send("SSCAN s 0 MATCH a")
-    node.cluster.settle()
-    assert [client.take()[:9] for client in clients] == [b"*2\r\n$1\r\n0"] * 2 + [b"-TRYAGAIN"] * 2
+    assert [str(answer).count("TRYAGAIN") for gone in sinks for answer in gone.replies] == [1]
 
 
 @pytest.mark.slow
 def test_reads_in_a_long_queue_do_not_hold_their_first_step() -> None:
     """1,000 clients that read a hash of 50,000 short fields exhausted a node of 512 MB."""
     node = single_node()
-    long_reads = node.server.callbacks.long_reads
-    long_reads._held_bytes_max = 1 << 20
     items = [b"%0100d" % number for number in range(6000)]
     node.ask([b"RPUSH", b"list", *items])
     clients = [node.connect() for _ in range(20)]
@@ -98,9 +85,8 @@ def test_reads_in_a_long_queue_do_not_hold_their_first_step() -> None:
         held_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert len(long_reads) >= 18
-    assert held_bytes < 3 << 20
-    node.ask("LSET list -1 later")
+    assert sum(client.owes_nothing for client in clients) <= 2
+    assert held_bytes < 5 << 20
     node.cluster.settle()
     assert all(client.replies() == [items] for client in clients)
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from raftkv.server.core.clients import listener, router
+from raftkv.server.core.clients import router
 from raftkv.server.core.clients.context import ServerContext
 from raftkv.server.core.keyspace.glob import compile_glob
 from raftkv.server.core.session.subscriptions import CHANNEL, Subscriptions
@@ -14,59 +14,8 @@ from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.parts import Socket
 
 
-def test_the_largest_buffers_are_closed_when_all_together_are_too_large(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """clients_bytes_max counts requests and replies."""
-    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 0)
-    node = single_node(clients_bytes_max=4 << 20)
-    node.ask([b"SET", b"a", bytes(2 << 20)])
-    sender, reader, other = node.connect(), node.connect(), node.connect()
-    sender.send_bytes(b"*1\r\n$9000000\r\n" + bytes(3 << 20))
-    assert not sender.is_closed
-    reader.socket.is_stuck = True
-    reader.send("GET a")
-    node.cluster.settle()
-    assert [client.is_closed for client in (sender, reader, other)] == [True, False, False]
-
-
-def test_clients_that_fetch_a_large_value_at_once_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Together the replies exceed clients_bytes_max. A later write of the client waits for its read."""
-    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 0)
-    node = single_node(clients_bytes_max=4 << 20)
-    value = bytes(1 << 20)
-    node.ask([b"SET", b"a", value])
-    clients = [node.connect() for _ in range(12)]
-    for number, client in enumerate(clients):
-        client.socket.is_stuck = True
-        client.send(f"GET {number}", "GET a", f"INCR {number}")
-    for _ in range(40):
-        node.cluster.run(20)
-        for client in clients:
-            client.socket.read_some(1 << 19)
-    expected = b"$-1\r\n$%d\r\n%b\r\n:1\r\n" % (len(value), value)
-    assert [client.socket.received == expected for client in clients] == [True] * 12
-
-
-def test_a_client_that_does_not_read_delays_only_long_replies_and_only_once() -> None:
-    node = single_node(clients_bytes_max=4 << 20)
-    node.ask([b"SET", b"a", bytes(2 << 20)])
-    stuck, early, short, late = [node.connect() for _ in range(4)]
-    stuck.socket.is_stuck = True
-    stuck.send("GET a")
-    early.send("GET a")
-    short.send("STRLEN a")
-    node.cluster.run(20)
-    assert (len(early.socket.received), short.socket.received) == (0, b":2097152\r\n")
-    node.cluster.run(4100)
-    late.send("GET a")
-    node.cluster.settle()
-    assert len(early.socket.received) == len(late.socket.received) > 2 << 20
-
-
 def test_the_replies_of_an_unfinished_exec_count_towards_the_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     """16 transactions with thousands of ACL LIST took 2.4 GB."""
-    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)
     node = single_node(clients_bytes_max=1 << 20)
     client = node.connect()
     node.ask("ACL SETUSER large ~" + "x" * 40_000)
@@ -81,12 +30,11 @@ def test_the_replies_of_an_unfinished_exec_count_towards_the_buffers(monkeypatch
 def test_the_replies_of_a_finished_exec_no_longer_count() -> None:
     client = single_node().connect()
     client.ask("MULTI", "ACL LIST", "EXEC")
-    assert client.connection.buffered_bytes == 0
+    assert client.held_bytes == 0
 
 
-def test_short_unread_messages_count_towards_the_buffers_of_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_unread_messages_count_towards_the_buffers_of_all() -> None:
     """Nothing was counted until one client had 1 MB, so 10,000 clients could take 10 GB."""
-    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)
     node = single_node(clients_bytes_max=1 << 20)
     clients = [node.connect() for _ in range(3)]
     for client in clients:
@@ -96,19 +44,6 @@ def test_short_unread_messages_count_towards_the_buffers_of_all(monkeypatch: pyt
         node.ask([b"SET", bytes(40_000), b"1"])
     node.cluster.run(20)
     assert sorted(client.is_closed for client in clients) == [False, False, True]
-
-
-def test_no_evict_clients_are_closed_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Redis never closes them, but then the limit would not bound the node's memory."""
-    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 0)
-    node = single_node(clients_bytes_max=4 << 20)
-    protected, other, idle = clients = [node.connect() for _ in range(3)]
-    protected.send("CLIENT NO-EVICT ON")
-    protected.send_bytes(b"*1\r\n$9000000\r\n" + bytes(3 << 20))
-    other.send_bytes(b"*1\r\n$9000000\r\n" + bytes(2 << 20))
-    assert [client.is_closed for client in clients] == [False, True, False]
-    protected.send_bytes(bytes(2 << 20))
-    assert (protected.is_closed, idle.is_closed) == (True, False)
 
 
 def test_pipelined_gets_of_many_clients_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,17 +201,7 @@ def test_short_arguments_count_with_the_memory_that_they_take(is_queued: bool) -
         client.ask("MULTI", "MGET" + " ab" * 10_000)
     else:
         client.send_bytes(b"*20000\r\n" + b"$2\r\nab\r\n" * 10_000)
-    assert client.connection.buffered_bytes > 10_000 * 40
-
-
-def test_a_blocked_read_counts_its_arguments_while_it_is_queued() -> None:
-    node = single_node()
-    node.ask([b"XADD", b"s", b"1", b"f", bytes(600_000)])
-    node.connect_standalone().send([b"XREAD", b"BLOCK", b"0", b"STREAMS", b"s", bytes(2 << 20), b"0", b"0"])
-    held: list[int] = []
-    node.group.callbacks.long_reads.begin = lambda sliced, *_: held.append(sliced.held_bytes)  # type: ignore[method-assign, assignment]
-    node.cluster.run(20)
-    assert held[0] > 2 << 20
+    assert client.held_bytes > 10_000 * 40
 
 
 def test_a_blocked_pop_counts_the_text_of_its_timeout() -> None:
@@ -311,7 +236,7 @@ def test_requests_that_wait_for_the_leader_count_until_their_client_is_closed(
         client.send(request)
     cluster.run(20)
     assert cluster[2].group.reads.waiting()
-    assert 1 << 20 < client.connection.buffered_bytes < 2 << 20
+    assert 1 << 20 < client.held_bytes < 2 << 20
     client.connection.kill()
     cluster.run(20)
     assert not cluster[2].group.reads.waiting()
@@ -321,9 +246,9 @@ def test_requests_that_wait_for_the_leader_count_until_their_client_is_closed(
 def test_answered_requests_no_longer_count(behind: str) -> None:
     client = single_node().connect_standalone()
     client.ask([b"SET", b"a", *_LONG], behind)
-    assert client.connection.buffered_bytes < 1000
+    assert client.held_bytes < 1000
     client.connection._set_output_full(True)
-    assert client.connection.buffered_bytes < 1000
+    assert client.held_bytes < 1000
 
 
 def test_answered_writes_and_the_reads_behind_them_are_freed() -> None:
@@ -336,11 +261,8 @@ def test_answered_writes_and_the_reads_behind_them_are_freed() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("count", [2000, 20_000])
-def test_many_short_requests_trigger_the_check_of_all_buffers(
-    monkeypatch: pytest.MonkeyPatch, count: int
-) -> None:
+def test_many_short_requests_trigger_the_check_of_all_buffers(count: int) -> None:
     """Short requests take forty times their size after parsing."""
-    monkeypatch.setattr(listener, "_SUM_AFTER_BYTES", 1 << 20)
     node = single_node(clients_bytes_max=1 << 20)
     clients = [node.connect() for _ in range(20_000 // count)]
     for client in clients:
@@ -391,7 +313,7 @@ def test_requests_behind_quit_count_until_the_connection_is_closed() -> None:
     client.socket.is_stuck = client.socket.keeps_closing = True
     client.send_bytes(b"GET a\nQUIT\n" + b"a\n" * 20_000)
     node.cluster.settle()
-    assert client.connection.buffered_bytes > 900_000 + 20_000 * 88
+    assert client.held_bytes > 900_000 + 20_000 * 88
 
 
 @pytest.mark.slow
@@ -510,16 +432,3 @@ def test_a_read_is_answered_while_other_clients_fill_each_slice(requests: list[s
             if other.owes_nothing:
                 other.send(*requests)
     assert client.take() == b"$1\r\nv\r\n"
-
-
-@pytest.mark.slow
-def test_a_small_node_adds_up_the_buffers_sooner() -> None:
-    """They could exceed their limit by 64 MB, which exhausted a node of 256 MB."""
-    node = single_node(memory=256 << 20)
-    node.ask([b"SET", b"a", bytes(3 << 20)])
-    clients = [node.connect() for _ in range(15)]
-    for client in clients:
-        client.socket.is_stuck = True
-        client.send("GET a")
-    node.cluster.run(4100)  # until the delayed reads have run
-    assert 30 << 20 <= sum(client.connection.buffered_bytes for client in clients) <= 40 << 20

@@ -79,7 +79,7 @@ def test_a_refused_command_aborts_the_transaction(wrong: list[str]) -> None:
 
 def test_a_transaction_that_writes_too_much_is_undone_on_all_nodes() -> None:
     cluster = three_nodes(command_bytes_max=20_000)
-    writes = [f"INCR {{a}}{number}" for number in range(100)]
+    writes = [f"SETRANGE {{a}}{number} 199 x" for number in range(100)]
     error = cluster[1].ask("SET a 0", "MULTI", "FLUSHALL", *writes, "EXEC")[-1]
     assert str(error) == TOO_LARGE.text
     assert [node.ask("READONLY", "GET a")[1] for node in cluster.nodes.values()] == [b"0"] * 3

@@ -54,8 +54,8 @@ def test_the_largest_write_fits_into_all_buffers(memory_mb: int) -> None:
     """So a write whose reply is too long is undone, instead of getting an error after its commit."""
     config = ServerConfig(memory=memory_mb * MB, bulk_bytes_max=512 * MB)
     assert config.bulk_bytes_max <= config.command_bytes_max <= config.reply_bytes_max
-    assert config.reply_bytes_max <= config.query_buffer_bytes_max < config.clients_bytes_max
-    assert config.reply_bytes_max < min(config.output_buffer_bytes_max, config.peer_queue_bytes_max)
+    assert config.reply_bytes_max <= config.in_flight_bytes_max // 3
+    assert config.command_bytes_max < config.peer_queue_bytes_max
 
 
 def test_a_derived_size_is_refused_with_the_setting_to_use() -> None:
@@ -89,7 +89,7 @@ def test_config_set_changes_values_and_writes_and_old_values_stay_readable() -> 
     assert client.ask("CONFIG SET proto-max-bulk-len 1mb") == [b"OK"]
     cluster.run_until(lambda: limits_mb(cluster) == {1})
     assert client.ask("MGET k") == [[value]]
-    assert "too long for this node's memory" in str(client.ask("MGET k k"))
+    assert "too long for this node's memory" in str(client.ask("MGET k k k k"))
     assert client.ask("DEL k", "RAFT CONFIG RESET proto-max-bulk-len") == [1, b"OK"]
     cluster.run_until(lambda: limits_mb(cluster) == {19})
 

@@ -52,7 +52,7 @@ def test_config_set_takes_units_and_classes() -> None:
     settings = ServerSettings(ServerConfig())
     settings.set("client-query-buffer-limit", "2mb")
     settings.set("client-output-buffer-limit", "")
-    assert settings.config.output_buffer_bytes_max == 256 << 20
+    assert settings.config.output_buffer_bytes_max == 0
     settings.set("client-output-buffer-limit", "NORMAL 4mb 1kb 60 pubsub 1mb 0 0 replica 2mb 0 0")
     shown = settings.shown("client-output-buffer-limit")
     assert shown == "normal 4194304 1024 60 slave 0 0 0 pubsub 33554432 8388608 60"

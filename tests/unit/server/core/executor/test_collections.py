@@ -208,7 +208,7 @@ def test_a_long_read_sees_the_collection_of_its_beginning(large: Callable[[], Re
     ],
 )
 def test_a_write_that_changes_too_many_pages_does_nothing(large: Callable[[], Replica], line: str) -> None:
-    replica = Replica(large().store, command_bytes_max=100_000)
+    replica = Replica(large().store, command_bytes_max=30_000)
     before = replica.all_rows()
     assert run(replica, line) is TOO_LARGE
     assert replica.all_rows() == before
@@ -268,7 +268,7 @@ def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) ->
     assert "at most 1 MB" in repr(replica.write(b"ZADD", b"z", b"1", bytes((1 << 20) + 1)))
     assert run(replica, "SRANDMEMBER s -1000000000") == REPLY_TOO_LONG
     replica.write(b"HSET", b"h", b"long", bytes(1 << 20))
-    assert run(replica, "HMGET h" + " long" * 200) == REPLY_TOO_LONG
+    assert run(replica, "HMGET h" + " long" * 300) == REPLY_TOO_LONG
 
 
 @pytest.mark.slow
@@ -355,7 +355,7 @@ def test_nodes_with_long_separators_count_as_changed() -> None:
 
 def test_new_long_separators_count_as_changed() -> None:
     """The pages count as 250 KB. Members that differ only at their ends also put 90 KB into nodes."""
-    replica = Replica(command_bytes_max=300_000)
+    replica = Replica(command_bytes_max=260_000)
     early = [word for name in names(100) for word in (b"0", name + bytes(900))]
     late = [word for name in names(100) for word in (b"0", bytes(900) + name)]
     assert replica.write(b"ZADD", b"early", *early) == 100

@@ -58,7 +58,7 @@ def test_sliced_reads_give_the_same_replies(replica: Replica) -> None:
 
 def test_a_read_ends_when_its_reply_is_too_long(replica: Replica) -> None:
     """MGET with 3,000 times the key of a 15 MB value took 15 GB before it looked at the limit."""
-    assert replica.read(b"MGET", *KEYS * 3) is REPLY_TOO_LONG
+    assert replica.read(b"MGET", *KEYS * 6) is REPLY_TOO_LONG
 
 
 def test_gets_of_large_values_are_not_run_together(replica: Replica) -> None:

@@ -19,7 +19,7 @@ from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.executor.runner import TOO_LARGE, TOO_SLOW
 from raftkv.server.core.executor.transactions import decode_transaction
 from raftkv.server.core.keyspace.watch import Watch
-from raftkv.server.core.resp.replies import OK, REPLY_TOO_LONG, STRING_TOO_LONG, Error, Reply
+from raftkv.server.core.resp.replies import OK, REPLY_TOO_LONG, STRING_TOO_LONG, Reply
 from raftkv.server.scripting.runner import Scripts
 from tests.support.executor import Replica, check_cache, check_rows, transaction
 from tests.unit.server.core.executor.large_collections import clear_all, filled, names
@@ -77,7 +77,7 @@ def stocked(**settings: Any) -> Replica:
             words,
             ["COPY wide new", "COPY long new", "SETBIT long 0 1", "BITOP NOT new long"],
         ),
-        *map(words, ["SPOP wide 100", "LPOP l 15000", "ZPOPMIN z 15000", "ZRANGESTORE new z 0 -1"]),
+        *map(words, ["SPOP wide 100", "ZPOPMIN z 15000", "ZRANGESTORE new z 0 -1"]),
         *map(words, ["SUNIONSTORE new wide", "ZUNIONSTORE new 1 wide", "SORT wide ALPHA STORE new"]),
         *map(words, ["SMEMBERS wide", "GET long", "SRANDMEMBER s -4000000", "SRANDMEMBER wide -1000"]),
         *map(words, ["HRANDFIELD h -4000000 WITHVALUES", "ZRANDMEMBER z -4000000"]),
@@ -85,7 +85,7 @@ def stocked(**settings: Any) -> Replica:
         words("SINTERSTORE new" + " small" * 2000),
         words("XREAD STREAMS" + " x" * 2000 + " 0" * 2000),
         words("XREADGROUP GROUP g c STREAMS" + " x" * 2000 + " >" * 2000),
-        [b"MSET", *names(7900)],
+        [b"MSET", *[name + bytes(100) for name in names(7900)]],
         [b"RESTORE", b"new", b"0", sealed(b"\1\x3f" + bomb(1000) * 63)],
     ],
     ids=lambda args: b" ".join(args[:3]).decode(),
@@ -123,7 +123,7 @@ def test_a_command_beyond_the_limit_frees_its_memory_without_the_garbage_collect
 @pytest.mark.slow
 def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
     replica = stocked(command_bytes_max=MB)
-    most = [b"SET", b"most", bytes(MB - 1000)]
+    most = [b"SET", b"most", bytes(MB - 400)]
     refused = transaction(INCR, [b"DEL", b"most"], [b"FLUSHALL"], most, [b"COPY", b"most", b"new"])
     assert replica.apply(INCR, most, refused, INCR, [b"COPY", b"most", b"new"]) == [1, OK, TOO_LARGE, 2, 1]
     assert replica.read(b"LLEN", b"l") == 15_000
@@ -154,12 +154,12 @@ def test_an_undone_script_publishes_nothing() -> None:
     assert [each.message for each in answer.side_effects] == [b"kept"]
 
 
-def test_the_limit_holds_for_read_only_transactions_too() -> None:
-    replica = stocked(command_bytes_max=MB)
-    executor = replica.executor
+@pytest.mark.parametrize(("reply_mb", "fits"), [(1, False), (12, True)])
+def test_a_read_only_transaction_has_the_limit_of_a_reply(reply_mb: int, fits: bool) -> None:
+    executor = stocked(command_bytes_max=MB, reply_bytes_max=reply_mb * MB).executor
     reads = decode_transaction(transaction([b"GET", b"a"], words("SMEMBERS wide"))[1])
-    assert executor.read_with(lambda _: executor.read_transaction(reads), db=0, clock_ms=0) is TOO_LARGE
-    assert not isinstance(replica.read(b"SMEMBERS", b"wide"), Error), "a single read has the limit of a reply"
+    reply = executor.read_with(lambda _: executor.read_transaction(reads), db=0, clock_ms=0)
+    assert type(reply) is list if fits else reply is REPLY_TOO_LONG
 
 
 def test_a_row_that_a_script_changes_many_times_counts_once() -> None:

@@ -100,7 +100,7 @@ def test_list_describes_each_connection_once(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.slow
 def test_repeated_ids_do_not_make_a_list_longer_than_other_replies() -> None:
-    assert ask(open_session(), "CLIENT", "LIST", "ID", *["1"] * 600_000) == REPLY_TOO_LONG
+    assert ask(open_session(), "CLIENT", "LIST", "ID", *["1"] * 1_200_000) == REPLY_TOO_LONG
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,397 @@
+"""Bounds the memory of the requests and replies of all clients, by backpressure.
+
+A connection asks the budget before it reads more of a request, and a read asks before it keeps a large reply.
+If the memory is not available, the client waits, and TCP slows it down. The budget has four parts:
+
+    1/3   shared by large requests and replies
+    1/3   only for the oldest request, so that it can finish when half-received ones have used up the first
+    1/6   only for small requests, so that they never queue behind large ones
+    1/6   for memory that can't wait, such as the replies to executed writes, and published messages
+
+No single request or reply may exceed a third, so the oldest one always fits. Clients that have not logged in
+never wait, and have a separate limit.
+
+Memory is taken away from a client in three cases:
+
+* It has stalled: it neither sends nor reads, while other clients wait for its memory.
+* Nothing can proceed, because the waiting clients hold the memory themselves. For example, each of them sends
+  a long pipeline before it reads any reply. The largest one fails.
+* Memory that can't wait exceeds the whole budget.
+
+Clients take no part in the bookkeeping of small changes. The budget measures a client when it asks, or when
+`update` is called. At each tick it measures the clients that it knows to hold memory.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Literal, Protocol
+
+from raftkv.engine.group.clock import DeadlineClock
+from raftkv.server.core.config.runtime import ServerSettings
+
+#: A client may hold this much without being counted. Its connection takes more than that anyway.
+UNCOUNTED_BYTES_MAX: Final = 4 << 10
+#: The largest request or reply that counts as small.
+SMALL_BYTES_MAX: Final = 64 << 10
+
+#: A client has stalled if it has transferred less than `_PROGRESS_BYTES_MIN` in this time.
+_STALL_NS: Final = 3_000_000_000
+_PROGRESS_BYTES_MIN: Final = 16 << 10
+#: If the client of the oldest request sends nothing for this long, the next request counts as the oldest.
+_SILENCE_NS: Final = 1_000_000_000
+#: A client that never stops sending would stay the oldest. So it becomes the newest once it has transferred
+#: this many times the memory that it has held.
+_TURNOVER_MAX: Final = 4
+#: No more replies are granted in a tick once they have this size. Building them would delay small requests.
+_REPLY_BYTES_PER_TICK: Final = 8 << 20
+#: Time between two measurements of all counted clients, per client. A quarter of it is spent measuring.
+_MEASURING_INTERVAL_NS: Final = 20_000
+
+_Pool = Literal["small", "large", "anonymous"]
+
+
+@dataclass(slots=True)
+class Usage:
+    """A measurement of one client."""
+
+    #: Memory of requests that have not finished, including partial results and granted input.
+    request_bytes: int
+    #: Memory of replies that are not completely sent.
+    reply_bytes: int
+    #: Total bytes that the client has sent and read.
+    transferred_bytes: int
+    #: True if the client waits for the node, for example for a commit.
+    awaits_node: bool
+    #: True if the client has not logged in.
+    is_anonymous: bool
+    #: False after CLIENT NO-EVICT ON.
+    is_evictable: bool
+
+
+class Holder(Protocol):
+    """A client, as the budget sees it."""
+
+    def measure(self) -> Usage:
+        """Return the client's current memory and progress."""
+
+    def release_memory(self) -> None:
+        """Free at least half of the client's memory at once: fail its requests, or close its connection."""
+
+
+@dataclass(slots=True)
+class _Wait:
+    size_bytes: int
+    resume: Callable[[], None]
+
+
+@dataclass(slots=True, eq=False)
+class _Account:
+    """The memory of one client that holds some, or waits for some."""
+
+    client_id: int
+    usage: Usage
+    #: When the client last made progress or was granted memory, and `transferred_bytes` at its last progress.
+    active_ns: int
+    progress_bytes: int
+    #: `transferred_bytes` when the client got its place in the order, and its largest size since then.
+    placed_bytes: int
+    peak_bytes: int = 0
+    #: When the client was last seen waiting for the node.
+    served_ns: int = 0
+    #: The memory that is counted in `pool`. Until the next measurement, that includes a new grant.
+    size_bytes: int = 0
+    pool: _Pool = "small"
+    #: The size after the last grant.
+    granted_bytes: int = 0
+    input_wait: _Wait | None = None
+    reply_wait: _Wait | None = None
+
+    @property
+    def wait(self) -> _Wait | None:
+        """What the client waits for. A reply comes first, because it lets buffered requests run."""
+        return self.reply_wait or self.input_wait
+
+
+class MemoryBudget:
+    """Grants memory to a node's clients, in the order of their requests' age."""
+
+    def __init__(self, settings: ServerSettings, clock: DeadlineClock) -> None:
+        """`clock` almost stops during long work, so a busy node does not blame its clients for silence."""
+        self._settings = settings
+        self._clock = clock
+        self._third_bytes = settings.config.in_flight_bytes_max // 3
+        self._holders: dict[int, Holder] = {}
+        #: By client id, oldest first.
+        self._accounts: dict[int, _Account] = {}
+        self._pool_bytes: dict[_Pool, int] = {"small": 0, "large": 0, "anonymous": 0}
+        #: Size of the replies that were granted since the last tick.
+        self._replied_bytes = 0
+        self._measured_ns = 0
+        #: When a waiting client was last resumed, or none was waiting.
+        self._moved_ns = 0
+        self._is_releasing = False
+        #: True from when the shared part is used up until half of it is free. Clients buffer less meanwhile.
+        self.is_tight = False
+        self._tight_listeners: list[Callable[[], None]] = []
+
+    @property
+    def bytes_max(self) -> int:
+        """The whole budget, or `clients_bytes_max` (redis maxmemory-clients) if that is set and lower."""
+        return min(self._settings.config.clients_bytes_max or sys.maxsize, 3 * self._third_bytes)
+
+    @property
+    def used_bytes(self) -> int:
+        """Memory of the clients that have logged in."""
+        return self._pool_bytes["small"] + self._pool_bytes["large"]
+
+    @property
+    def waiting_count(self) -> int:
+        """Number of clients that wait for memory."""
+        return sum(account.wait is not None for account in self._accounts.values())
+
+    @property
+    def needs_ticks(self) -> bool:
+        return any(account.wait for account in self._accounts.values())
+
+    def add_tight_listener(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever `is_tight` becomes True."""
+        self._tight_listeners.append(listener)
+
+    def add(self, client_id: int, holder: Holder) -> None:
+        """Register a client, or replace its holder."""
+        self._holders[client_id] = holder
+
+    def remove(self, client_id: int) -> None:
+        """Forget a client and its waits, because its connection is closed."""
+        self._holders.pop(client_id, None)
+        if (account := self._accounts.pop(client_id, None)) is not None:
+            self._pool_bytes[account.pool] -= account.size_bytes
+
+    # -- granting ---------------------------------------------------------------------------
+
+    def maybe_grant_input(self, client_id: int, size_bytes: int, resume: Callable[[], None]) -> bool:
+        """Return True if a client may receive `size_bytes` more. Otherwise call `resume` once it may."""
+        account = self._measure(client_id)
+        account.input_wait = None
+        if account.usage.is_anonymous or self._fits(account, size_bytes):
+            self._grant(account, size_bytes)
+        else:
+            account.input_wait = _Wait(size_bytes, resume)
+        self._enforce_limits()
+        return account.input_wait is None
+
+    def maybe_grant_reply(self, client_id: int, size_bytes: int, resume: Callable[[], None] | None) -> bool:
+        """Return True if a reply of `size_bytes` fits. Otherwise call `resume`, if given, once it does."""
+        account = self._measure(client_id)
+        has_time = self._replied_bytes < _REPLY_BYTES_PER_TICK or len(self._accounts) == 1
+        if has_time and self._fits(account, size_bytes):
+            self._replied_bytes += size_bytes
+            self._grant(account, size_bytes)
+            return True
+        if resume is not None:
+            account.reply_wait = _Wait(size_bytes, resume)
+        return False
+
+    def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None = None) -> bool:
+        """True if a client may grow by `size_bytes` now. Pass `oldest` if it is known."""
+        third_bytes = self._third_bytes
+        total_bytes = account.size_bytes + size_bytes
+        if total_bytes <= 2 * UNCOUNTED_BYTES_MAX or self.used_bytes + size_bytes <= third_bytes:
+            return True
+        if total_bytes <= SMALL_BYTES_MAX and self._pool_bytes["small"] + size_bytes <= third_bytes // 2:
+            return True
+        has_room = self._has_room_for_oldest(self._pool_bytes["large"], size_bytes)
+        return has_room and account is (oldest or self._find_oldest(account))
+
+    def _has_room_for_oldest(self, large_bytes: int, size_bytes: int) -> bool:
+        return large_bytes + min(size_bytes, self._third_bytes) <= 2 * self._third_bytes
+
+    def _find_oldest(self, asking: _Account) -> _Account:
+        """Return the oldest client that needs more memory, or soon may. `asking` is one that needs some."""
+        silent_ns = self._clock.now_ns - _SILENCE_NS
+        for account in self._accounts.values():
+            is_growing = account.usage.request_bytes > UNCOUNTED_BYTES_MAX and account.active_ns > silent_ns
+            if account is asking or account.wait or (is_growing and not account.usage.is_anonymous):
+                return account
+        return asking
+
+    def _grant(self, account: _Account, size_bytes: int) -> None:
+        account.active_ns = self._clock.now_ns
+        if not account.usage.is_anonymous:
+            self._book(account, account.size_bytes + size_bytes)
+            account.granted_bytes = account.size_bytes
+
+    def on_tick(self) -> None:
+        """Measure the clients that hold memory, resume the waiting ones that fit, and resolve stalls."""
+        self._replied_bytes = 0
+        now_ns = self._clock.now_ns
+        if not self._accounts:
+            self.is_tight = False
+            self._moved_ns = now_ns
+            return
+        if now_ns < self._measured_ns + _MEASURING_INTERVAL_NS * len(self._accounts):
+            return
+        self._measure_all()
+        self.is_tight &= self.used_bytes > self._third_bytes // 2
+        waiting = [account for account in self._accounts.values() if account.wait]
+        if not waiting or self._maybe_resume(waiting) or self._maybe_break_deadlock(waiting):
+            self._moved_ns = now_ns
+        elif now_ns - self._moved_ns > _STALL_NS:
+            self._resolve_stall(waiting)
+        self._enforce_limits()
+
+    def _maybe_resume(self, waiting: list[_Account]) -> bool:
+        """Resume those of the `waiting` clients that fit, oldest first. Return True if there were any."""
+        has_resumed = False
+        oldest = None
+        for account in waiting:
+            oldest = oldest or self._find_oldest(account)
+            wait = account.wait
+            has_time = wait is account.input_wait or self._replied_bytes < _REPLY_BYTES_PER_TICK
+            if wait is not None and has_time and self._fits(account, wait.size_bytes, oldest):
+                self._resume(account, wait)
+                has_resumed = True
+                if account is oldest:
+                    oldest = None
+        return has_resumed
+
+    def _maybe_break_deadlock(self, waiting: list[_Account]) -> bool:
+        """If the `waiting` clients block the oldest of them, try to lend it a spare sixth. True if so."""
+        oldest = waiting[0]
+        wait = oldest.wait
+        if wait is None or self._has_room_for_oldest(_large_bytes_of(waiting), wait.size_bytes):
+            return False
+        if self.used_bytes + wait.size_bytes > 2 * self._third_bytes + self._third_bytes // 2:
+            return False
+        self._resume(oldest, wait)
+        return True
+
+    def _resume(self, account: _Account, wait: _Wait) -> None:
+        if wait is account.input_wait:
+            account.input_wait = None
+        else:
+            account.reply_wait = None
+            self._replied_bytes += wait.size_bytes
+        self._grant(account, wait.size_bytes)
+        wait.resume()
+
+    # -- measuring --------------------------------------------------------------------------
+
+    def update(self, client_id: int) -> None:
+        """Measure a client whose memory has grown without a grant. This may close any client."""
+        if client_id in self._holders:
+            self._drop_if_empty(self._measure(client_id))
+            self._enforce_limits()
+
+    def _measure_all(self) -> None:
+        self._measured_ns = self._clock.now_ns
+        for client_id in list(self._accounts):
+            self._drop_if_empty(self._measure(client_id))
+
+    def _measure(self, client_id: int) -> _Account:
+        """Bring a client's account up to date, and return it. Open one if there is none."""
+        now_ns = self._clock.now_ns
+        usage = self._holders[client_id].measure()
+        transferred_bytes = usage.transferred_bytes
+        account = self._accounts.get(client_id)
+        if account is None:
+            account = _Account(client_id, usage, now_ns, transferred_bytes, transferred_bytes)
+            self._accounts[client_id] = account
+        account.usage = usage
+        self._book(account, usage.request_bytes + usage.reply_bytes)
+        if abs(transferred_bytes - account.progress_bytes) >= _PROGRESS_BYTES_MIN:
+            account.progress_bytes = transferred_bytes
+            account.active_ns = now_ns
+        if usage.awaits_node and account.reply_wait is None:
+            account.served_ns = now_ns
+        if transferred_bytes - account.placed_bytes > _TURNOVER_MAX * account.peak_bytes:
+            account.placed_bytes = transferred_bytes
+            account.peak_bytes = account.size_bytes
+            self._accounts[client_id] = self._accounts.pop(client_id)
+        return account
+
+    def _book(self, account: _Account, size_bytes: int) -> None:
+        """Set the size of an account."""
+        self._pool_bytes[account.pool] -= account.size_bytes
+        if account.usage.is_anonymous:
+            account.pool = "anonymous"
+        else:
+            account.pool = "large" if size_bytes > SMALL_BYTES_MAX else "small"
+        self._pool_bytes[account.pool] += size_bytes
+        account.size_bytes = size_bytes
+        account.peak_bytes = max(account.peak_bytes, size_bytes)
+        if not self.is_tight and self.used_bytes > self._third_bytes:
+            self.is_tight = True
+            for listener in self._tight_listeners:
+                listener()
+
+    def _drop_if_empty(self, account: _Account) -> None:
+        if account.size_bytes <= UNCOUNTED_BYTES_MAX and account.wait is None:
+            self._pool_bytes[account.pool] -= account.size_bytes
+            del self._accounts[account.client_id]
+
+    # -- taking memory away -----------------------------------------------------------------
+
+    def _is_stalled(self, account: _Account) -> bool:
+        return self._clock.now_ns - max(account.active_ns, account.served_ns) > _STALL_NS
+
+    def _resolve_stall(self, waiting: list[_Account]) -> None:
+        """Make room for the `waiting` clients, of which none has been resumed for a while."""
+        needs = [account.wait.size_bytes for account in waiting if account.wait]
+        stalled = [
+            each for each in self._accounts.values() if each.pool == "large" and self._is_stalled(each)
+        ]
+        stalled.sort(key=lambda each: (each.usage.is_evictable, each.size_bytes), reverse=True)
+        for account in stalled:
+            if account.wait is None and not self._has_room_for_oldest(self._pool_bytes["large"], sum(needs)):
+                self._release(account)
+        # The waiting clients have stalled only because of the budget. Fail them only if they are deadlocked.
+        deadlocked = [account for account in stalled if account.wait]
+        while not self._has_room_for_oldest(_large_bytes_of(deadlocked), needs[0]):
+            self._release(deadlocked.pop(0))
+
+    def _enforce_limits(self) -> None:
+        """Release the memory of clients until the whole budget, and `clients_bytes_max`, are kept."""
+        if self._is_releasing:
+            return
+        while self._pool_bytes["anonymous"] > self._third_bytes // 2:
+            anonymous = [account for account in self._accounts.values() if account.pool == "anonymous"]
+            self._release(max(anonymous, key=lambda account: account.size_bytes))
+        bytes_max = self.bytes_max
+        if self.used_bytes > bytes_max and self._measured_ns < self._clock.now_ns:
+            self._measure_all()
+        while self.used_bytes > bytes_max:
+            rank = self._rank_for_eviction if bytes_max < 3 * self._third_bytes else self._rank_by_overdraft
+            self._release(
+                max((each for each in self._accounts.values() if each.pool != "anonymous"), key=rank)
+            )
+
+    @staticmethod
+    def _rank_for_eviction(account: _Account) -> tuple[bool, bool, int]:
+        """Rank a client as Redis does for maxmemory-clients: the largest first, and NO-EVICT last."""
+        return account.size_bytes > UNCOUNTED_BYTES_MAX, account.usage.is_evictable, account.size_bytes
+
+    def _rank_by_overdraft(self, account: _Account) -> tuple[bool, bool, int]:
+        """Rank stalled clients first, and then those that hold the most memory without a grant."""
+        if account.wait is None and self._is_stalled(account):
+            return True, account.usage.is_evictable, account.size_bytes
+        overdraft_bytes = account.size_bytes - account.granted_bytes
+        return False, account.usage.is_evictable and overdraft_bytes > 0, overdraft_bytes
+
+    def _release(self, account: _Account) -> None:
+        """Have a client free its memory. It may write an error reply meanwhile, which calls `update`."""
+        account.input_wait = None  # it discards its input, or asks again
+        self._is_releasing = True
+        try:
+            self._holders[account.client_id].release_memory()
+        finally:
+            self._is_releasing = False
+        if account.client_id in self._accounts:
+            self._drop_if_empty(self._measure(account.client_id))
+
+
+def _large_bytes_of(accounts: list[_Account]) -> int:
+    return sum(account.size_bytes for account in accounts if account.pool == "large")

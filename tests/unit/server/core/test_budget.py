@@ -1,0 +1,337 @@
+"""The memory budget: clients wait for memory, and lose it only if they stall or nothing can proceed.
+
+The nodes have a budget of 3 MB, so the shared part and the part of the oldest request have 1 MB each.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from raftkv.server.core.clients import errors
+from tests.support.driven.cluster import Client, Node, single_node, three_nodes
+from tests.support.effort import seeds
+from tests.support.wire import packed
+
+KB = 1 << 10
+BUDGET_BYTES = 3 << 20
+VALUE = bytes(300 * KB)
+GET_SCRIPT = b"return redis.call('GET', 'large')"
+Request = str | list[bytes]
+
+
+def store_values(node: Node) -> None:
+    node.connect_standalone().ask([b"SET", b"large", VALUE], "SET small 1", [b"SCRIPT", b"LOAD", GET_SCRIPT])
+    node.cluster.run(20)
+
+
+def small_node(**settings: Any) -> Node:
+    node = single_node(in_flight_bytes_max=BUDGET_BYTES, **settings)
+    store_values(node)
+    return node
+
+
+class Peer:
+    """A client that sends only while the node reads, and takes its replies at a limited rate."""
+
+    def __init__(self, node: Node, requests: Sequence[Request], *, reads_early: bool = True) -> None:
+        """Without `reads_early`, it sends all requests before it reads a reply, as redis-py does."""
+        self.client = node.connect_standalone()
+        self.client.socket.is_stuck = True
+        self.client.socket.keeps_closing = True
+        self.unsent = memoryview(packed(requests))
+        self._reads_early = reads_early
+
+    def step(self, size_bytes: int = 32 * KB) -> None:
+        socket = self.client.socket
+        if self.unsent and socket.is_reading():
+            self.client.send_bytes(bytes(self.unsent[:size_bytes]))
+            self.unsent = self.unsent[size_bytes:]
+        if self._reads_early or not self.unsent:
+            socket.read_some(2 * size_bytes)
+
+    @property
+    def is_done(self) -> bool:
+        client = self.client
+        is_answered = client.connection.client.is_idle and not client.socket.unread
+        return client.is_closed or (is_answered and not self.unsent)
+
+
+def serve(node: Node, peers: Sequence[Peer]) -> int:
+    """Let all `peers` finish. Return the most memory that they have held together."""
+    peak_bytes = 0
+
+    def are_done() -> bool:
+        nonlocal peak_bytes
+        for peer in peers:
+            peer.step()
+        peak_bytes = max(peak_bytes, sum(peer.client.held_bytes for peer in peers))
+        return all(peer.is_done for peer in peers)
+
+    node.cluster.run_until(are_done, 60_000)
+    return peak_bytes
+
+
+def fill_with_unread_replies(node: Node) -> list[Client]:
+    """Return clients that do not read, and whose replies leave no room for another large one."""
+    clients = [node.connect_standalone() for _ in range(6)]
+    for client in clients:
+        client.socket.is_stuck = True
+        client.ask("GET large")
+    return clients
+
+
+# -- waiting ------------------------------------------------------------------------------------
+
+TRANSACTION: list[Request] = ["MULTI", *[[b"SET", b"k", bytes(10 * KB)]] * 50, "EXEC"]
+BURSTS: dict[str, tuple[list[Request], list[Any]]] = {
+    "upload": ([[b"SET", b"k", VALUE]], [b"OK"]),
+    "many arguments": ([[b"EXISTS", *[bytes(10 * KB)] * 50]], [0]),
+    "transaction": (TRANSACTION, [b"OK", *[b"QUEUED"] * 50, [b"OK"] * 50]),
+    "script": ([[b"EVAL", b"return #ARGV[1]", b"0", VALUE]], [len(VALUE)]),
+    "download": (["GET small", "GET large", "SET small 1", "PING"], [b"1", VALUE, b"OK", b"PONG"]),
+    "read-only transaction": (["MULTI", "GET large", "EXEC"], [b"OK", b"QUEUED", [VALUE]]),
+    "read-only script": ([[b"EVAL_RO", GET_SCRIPT, b"0"]], [VALUE]),
+    "long read": (["MGET large large"], [[VALUE, VALUE]]),
+}
+
+
+@pytest.mark.parametrize("name", BURSTS)
+@pytest.mark.parametrize("node_id", [1, pytest.param(2, marks=pytest.mark.slow)], ids=["leader", "follower"])
+def test_a_burst_beyond_the_budget_is_served_within_it(name: str, node_id: int) -> None:
+    requests, replies = BURSTS[name]
+    node = three_nodes(in_flight_bytes_max=BUDGET_BYTES)[node_id]
+    store_values(node)
+    peers = [Peer(node, requests) for _ in range(14)]
+    assert serve(node, peers) <= BUDGET_BYTES
+    assert [peer.client.replies() == replies for peer in peers] == [True] * 14
+    assert not any(peer.client.is_closed for peer in peers)
+
+
+def test_pipelines_that_are_sent_before_any_reply_is_read_take_turns() -> None:
+    node = small_node()
+    peers = [Peer(node, [[b"ECHO", bytes(8 * KB)]] * 80, reads_early=False) for _ in range(8)]
+    assert serve(node, peers) <= BUDGET_BYTES
+    assert [peer.client.replies() == [bytes(8 * KB)] * 80 for peer in peers] == [True] * 8
+
+
+def test_a_read_behind_a_write_waits_for_memory_too() -> None:
+    node = small_node()
+    fill_with_unread_replies(node)
+    assert node.connect_standalone().ask("INCR n", "GET large", "INCR n") == [1]
+
+
+def test_small_commands_do_not_wait_behind_large_ones() -> None:
+    node = small_node()
+    fill_with_unread_replies(node)
+    large, small = node.connect_standalone(), node.connect_standalone()
+    assert large.ask("GET large") == []
+    medium = bytes(20 * KB)
+    assert small.ask([b"SET", b"k", medium], "GET k", "EVAL return(1) 0") == [b"OK", medium, 1]
+    assert b"clients_waiting_for_memory:1\r" in small.ask("INFO clients")[0]
+
+
+def test_a_client_that_never_stops_sending_does_not_starve_the_others() -> None:
+    node = small_node()
+    endless = Peer(node, [[b"SET", b"k", bytes(200 * KB)]] * 60)
+    for _ in range(3):
+        endless.step()
+    others = [Peer(node, TRANSACTION) for _ in range(6)]
+
+    def are_served() -> bool:
+        for peer in endless, *others:
+            peer.step()
+        return all(peer.is_done for peer in others)
+
+    node.cluster.run_until(are_served)
+    assert endless.unsent
+
+
+def test_a_read_may_wait_for_memory_for_longer_than_the_timeouts() -> None:
+    node = small_node(idle_timeout_s=2)
+    readers = fill_with_unread_replies(node)
+    downloading, uploading = Peer(node, ["GET large"]), Peer(node, [[b"SET", b"k", VALUE]])
+    for _ in range(16):
+        for peer in downloading, uploading:
+            peer.step(70 * KB)
+        for reader in readers:
+            reader.socket.read_some(10 * KB)
+        node.cluster.run(500)
+    assert (downloading.client.take(), uploading.client.take()) == (b"", b"")
+    assert not any(reader.is_closed for reader in readers)
+    for reader in readers:
+        reader.socket.read_all()
+    serve(node, [downloading, uploading])
+    assert (downloading.client.replies(), uploading.client.replies()) == ([VALUE], [b"OK"])
+
+
+def test_a_waiting_read_of_a_cluster_client_is_redirected_after_a_failover() -> None:
+    cluster = three_nodes(in_flight_bytes_max=BUDGET_BYTES)
+    cluster[1].ask([b"SET", b"large", VALUE])
+    readers = fill_with_unread_replies(cluster[1])
+    client = cluster[1].connect()
+    assert client.ask("GET large") == []
+    cluster.elect(2)
+    readers[0].socket.read_all()
+    cluster.run(50)
+    assert client.take().startswith(b"-MOVED ")
+
+
+def test_a_follower_applies_entries_while_its_budget_is_used_up() -> None:
+    cluster = three_nodes(in_flight_bytes_max=BUDGET_BYTES)
+    cluster[1].ask([b"SET", b"large", VALUE])
+    fill_with_unread_replies(cluster[2])
+    assert cluster[1].ask([b"SET", b"other", VALUE]) == [b"OK"]
+    assert cluster[2].connect_standalone().ask("STRLEN other") == [len(VALUE)]
+
+
+def test_long_reads_wait_for_a_place_however_much_is_written() -> None:
+    node = small_node()
+    items = [b"%0100d" % number for number in range(5000)]
+    node.ask([b"RPUSH", b"list", *items[:2500]], [b"RPUSH", b"list", *items[2500:]])
+    readers = [Peer(node, ["LRANGE list 0 -1"]) for _ in range(12)]
+    serve(node, [*readers, Peer(node, [[b"SET", b"k", VALUE]] * 10)])
+    assert [peer.client.replies() == [items] for peer in readers] == [True] * 12
+
+
+def test_clients_that_disconnect_while_they_wait_leave_nothing_behind() -> None:
+    node = small_node()
+    clients = fill_with_unread_replies(node)
+    for request in ["MGET large large large"] * 6 + ["GET large"]:
+        clients.append(node.connect_standalone())
+        clients[-1].ask(request)
+    for client in clients:
+        client.connection.kill()
+    node.cluster.run(20)
+    assert (node.clients.context.budget.used_bytes, node.clients.context.budget.is_tight) == (0, False)
+    assert node.connect_standalone().ask("MGET large large large") == [[VALUE] * 3]
+
+
+# -- stalls and deadlocks -----------------------------------------------------------------------
+
+
+def test_a_stalled_reader_is_closed_only_when_its_memory_is_needed() -> None:
+    node = small_node()
+    readers = fill_with_unread_replies(node)
+    node.cluster.run(10_000)
+    assert not any(reader.is_closed for reader in readers)
+    client = node.connect_standalone()
+    client.send("GET large")
+    node.cluster.run_until(client.replies, 4000)
+    assert sum(reader.is_closed for reader in readers) == 1
+
+
+def test_a_stalled_transaction_is_aborted_as_a_whole_and_its_connection_stays() -> None:
+    node = small_node()
+    stalled = [node.connect_standalone() for _ in range(2)]
+    for client in stalled:
+        client.ask("MULTI", "INCR n", *[[b"SET", b"k", bytes(10 * KB)]] * 90)
+        node.cluster.run(1100)
+    serve(node, [reader := Peer(node, ["GET large"])])
+    assert reader.client.replies() == [VALUE]
+    outcomes = [client.ask("INCR n", "EXEC", "GET n") for client in stalled]
+    assert [str(outcomes[0][1]), outcomes[0][2]] == [errors.EXEC_NO_MEMORY.text, None]
+    assert outcomes[1][2] == b"2"
+
+
+def test_a_stalled_upload_gets_an_error() -> None:
+    node = small_node()
+    stalled = [node.connect_standalone() for _ in range(2)]
+    for client in stalled:
+        client.send_bytes(packed(["INCR n", [b"SET", b"k", bytes(900 * KB)]])[: 100 * KB])
+    serve(node, [Peer(node, ["GET large"])])
+    node.cluster.run(3000)
+    assert [str(reply) for reply in stalled[0].replies()] == ["1", errors.NO_MEMORY.text]
+    assert [client.is_closed for client in stalled] == [True, False]
+
+
+def test_clients_that_wait_for_the_node_have_not_stalled() -> None:
+    node = small_node()
+    node.ask("CLIENT PAUSE 8000 WRITE")
+    peers = [Peer(node, [[b"SET", b"k", VALUE]]) for _ in range(10)]
+    serve(node, peers)
+    assert [peer.client.replies() for peer in peers] == [[b"OK"]] * 10
+
+
+def test_a_deadlock_fails_the_largest_pipeline_without_a_gap() -> None:
+    """Its last reply is the error. No later request runs, and no part of an unfinished transaction."""
+    node = small_node()
+    unit: list[Request] = ["MULTI", "INCR a", [b"ECHO", bytes(8 * KB)], "INCR b", "EXEC"]
+    large = Peer(node, unit * 500, reads_early=False)
+    modest = Peer(node, [[b"ECHO", bytes(8 * KB)]] * 40, reads_early=False)
+    assert serve(node, [large, modest]) <= BUDGET_BYTES
+    assert modest.client.replies() == [bytes(8 * KB)] * 40
+    *replies, error = large.client.replies()
+    assert str(error) == errors.NO_MEMORY.text
+    done = [reply[0] for reply in replies if type(reply) is list]
+    assert done == list(range(1, len(done) + 1))
+    assert node.connect_standalone().ask("MGET a b") == [[b"%d" % len(done)] * 2]
+    node.cluster.run_until(lambda: large.client.is_closed)
+
+
+def test_a_request_that_cannot_fit_is_answered_with_an_error_after_it_is_sent() -> None:
+    node = small_node()
+    peer = Peer(node, ["INCR n", [b"MGET", *[VALUE] * 20], "INCR n"], reads_early=False)
+    assert serve(node, [peer]) < BUDGET_BYTES // 2
+    assert not peer.unsent
+    assert [str(reply) for reply in peer.client.replies()] == ["1", errors.TOO_LARGE_REQUEST.text]
+    assert node.ask("GET n") == [b"1"]
+
+
+# -- memory that can't wait ---------------------------------------------------------------------
+
+
+def test_a_connection_is_closed_if_the_reply_of_its_write_cannot_be_kept() -> None:
+    """An error would say that nothing was done. Replies that the budget has granted are safe."""
+    node = small_node()
+    readers = fill_with_unread_replies(node)
+    writer = node.connect_standalone()
+    writer.socket.is_stuck = True
+    writer.ask(*[[b"EVAL", b"redis.call('INCR', 'n') return redis.call('GET', 'large')", b"0"]] * 5)
+    assert (writer.is_closed, writer.take()) == (True, b"")
+    assert not any(reader.is_closed for reader in readers)
+    assert node.ask("GET n") == [b"5"]
+
+
+@pytest.mark.parametrize("port", ["data", "sentinel"])
+def test_clients_without_a_login_cannot_take_the_budget(port: str) -> None:
+    node = single_node(in_flight_bytes_max=BUDGET_BYTES, requirepass="secret", with_sentinel=True)
+    strangers = [node.connect() if port == "data" else node.connect_sentinel() for _ in range(40)]
+    for stranger in strangers:
+        stranger.send_bytes(b"*10\r\n" + b"$16000\r\n%b\r\n" % bytes(16000) * 9)
+    assert sum(stranger.held_bytes for stranger in strangers) <= BUDGET_BYTES // 6
+    assert node.ask("AUTH secret", [b"SET", b"k", VALUE], "GET k") == [b"OK", b"OK", VALUE]
+    assert node.clients.context.budget.waiting_count == 0
+
+
+def test_maxmemory_clients_closes_the_largest_client_and_no_evict_clients_last() -> None:
+    """Redis never closes those, but then the limit would not bound the node's memory."""
+    node = single_node(clients_bytes_max=4 << 20)
+    protected, large, small = clients = [node.connect() for _ in range(3)]
+    protected.send("CLIENT NO-EVICT ON")
+    for client, size_kb in (protected, 2500), (large, 1200), (small, 500):
+        client.send_bytes(b"*2\r\n$%d\r\n%b\r\n" % (size_kb * KB, bytes(size_kb * KB)))
+    assert [client.is_closed for client in clients] == [False, True, False]
+    protected.send_bytes(b"$3000000\r\n" + bytes(2 << 20))
+    assert protected.is_closed
+
+
+# -- everything at once -------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(4))
+def test_random_clients_that_keep_moving_get_all_replies(seed: int) -> None:
+    source = random.Random(seed)
+    node = three_nodes(in_flight_bytes_max=BUDGET_BYTES)[source.choice([1, 2])]
+    store_values(node)
+    plans = [source.choices(list(BURSTS.values()), k=3) for _ in range(12)]
+    # A read behind a pending write runs at the leader, so its reply can't wait. PING prevents that.
+    peers = [Peer(node, [each for requests, _ in plan for each in [*requests, "PING"]]) for plan in plans]
+    assert serve(node, peers) <= BUDGET_BYTES
+    for peer, plan in zip(peers, plans, strict=True):
+        is_right = peer.client.replies() == [each for _, replies in plan for each in [*replies, b"PONG"]]
+        assert is_right
