@@ -267,9 +267,6 @@ class CoreServer:
     def client_ids_at(self, address: str) -> list[int]:
         return self.clients.ids_at(address)
 
-    def has_client(self, client_id: int) -> bool:
-        return client_id in self.pubsub.push_buffers
-
     def set_monitor(self, session: Session, *, is_on: bool) -> None:
         self.clients.context.set_monitor(session, is_on=is_on)
 

@@ -21,7 +21,16 @@ from raftkv.server.core.command_table import CommandSpec, CommandTable, decode_t
 from raftkv.server.core.commands.connection import client, connection, pubsub
 from raftkv.server.core.commands.specs import command, container, unsupported
 from raftkv.server.core.config.settings import REDIS_VERSION
-from raftkv.server.core.resp.replies import NULL_ARRAY, CommandError, Error, Reply, Simple, Verbatim, loading
+from raftkv.server.core.resp.replies import (
+    NULL_ARRAY,
+    OK,
+    CommandError,
+    Error,
+    Reply,
+    Simple,
+    Verbatim,
+    loading,
+)
 from raftkv.server.core.session.session import SentinelView, Session
 from raftkv.server.core.session.subscriptions import CHANNEL, PATTERN, TopicKind
 from raftkv.server.core.status import master_of, member_name
@@ -29,7 +38,12 @@ from raftkv.server.monitoring.info import Fields, section_text
 
 #: The commands, and the subcommands of CLIENT, that are the same as on the data ports.
 _SHARED: Final = (b"ping", b"hello", b"auth", b"quit", b"unsubscribe", b"punsubscribe")
-_SHARED_OF_CLIENT: Final = (b"id", b"setname", b"getname", b"setinfo", b"info")
+#: Clients use one handshake for all their connections, so each option that Redis Sentinel accepts is needed.
+#: The subcommands about other connections are left out, because they would reach those of the data ports.
+_SHARED_OF_CLIENT: Final = (
+    *(b"id", b"setname", b"getname", b"setinfo", b"info", b"reply"),
+    *(b"tracking", b"caching", b"trackinginfo", b"getredir"),
+)
 
 #: Limits of one client, far below those of the data ports. Sentinel has about 40 channels with short names.
 _SUBSCRIPTIONS_MAX: Final = 64
@@ -261,6 +275,12 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
     return pubsub.on_subscribe(kind, session, args)
 
 
+def on_no_evict(_session: Session, args: list[bytes]) -> Reply:
+    """Accept CLIENT NO-EVICT without effect, so that a stranger can't outlast clients of the data ports."""
+    client.read_switch(args)
+    return OK
+
+
 def _refused(words: str, reason: str) -> list[CommandSpec]:
     """Return the specs of subcommands that always answer with the reason why they are not supported."""
     return [unsupported(f"sentinel|{word}", -2, reason) for word in words.split()]
@@ -318,7 +338,11 @@ def build_sentinel_table() -> CommandTable:
             command("role", 1, on_role),
             command("raft", -1, on_raft),
             command("info", -1, on_info),
-            container("client", *[client_spec.subcommands[word] for word in _SHARED_OF_CLIENT]),
+            container(
+                "client",
+                *[client_spec.subcommands[word] for word in _SHARED_OF_CLIENT],
+                command("client|no-evict", 3, on_no_evict, categories="connection"),
+            ),
             *[spec for spec in (*connection.COMMANDS, *pubsub.COMMANDS) if spec.name in _SHARED],
         )
     )

@@ -120,9 +120,6 @@ class NodeView(Protocol):
     def client_ids_at(self, address: str) -> list[int]:
         """Return the ids of the clients that have connected from "host:port", oldest first."""
 
-    def has_client(self, client_id: int) -> bool:
-        """True if this client is connected."""
-
     def set_monitor(self, session: Session, *, is_on: bool) -> None:
         """Begin or end MONITOR for a client. Raises CommandError."""
 
@@ -297,7 +294,7 @@ class Session:
     queued: Queued | None = None
     #: None if no keys are watched.
     watch: Watch | None = None
-    #: None unless CLIENT TRACKING is on.
+    #: None unless CLIENT TRACKING is on. On a Sentinel port it only holds the options, and tracks nothing.
     tracker: Tracker | None = None
     #: True after MONITOR.
     is_monitor: bool = False
@@ -424,9 +421,9 @@ class Session:
         self.watch = None
 
     def end_tracking(self) -> None:
-        if self.tracker is not None:
+        if self.tracker is not None and self.sentinel is None:
             self.node.tracked.remove(self.tracker)
-            self.tracker = None
+        self.tracker = None
 
     def may_read_at_follower(self, spec: CommandSpec) -> bool:
         """True if a follower answers this READ command instead of redirecting the client."""

@@ -231,8 +231,32 @@ def test_no_command_of_the_port_reaches_the_data(cluster: Cluster) -> None:
     assert texts(client, "RAFT REMOVE 2") == [
         "ERR RAFT is not supported on this port: use this node's cluster port 7001"
     ]
-    for word in ("LIST", "KILL", "PAUSE", "UNBLOCK", "TRACKING"):
+    for word in ("LIST", "KILL", "PAUSE", "UNPAUSE", "UNBLOCK"):
         assert texts(client, f"CLIENT {word} 1")[0].startswith("ERR unknown subcommand")
+
+
+def test_tracking_reveals_neither_keys_nor_clients_of_the_data_ports(cluster: Cluster) -> None:
+    node = cluster[1]
+    application = node.connect_standalone()
+    stranger = node.connect_sentinel()
+    stranger.ask("HELLO 3")
+    assert stranger.ask("CLIENT TRACKING ON BCAST") == [b"OK"]
+    application_id, *written = application.ask("CLIENT ID", "SET secret 1", "FLUSHALL")
+    assert written == [b"OK", b"OK"]
+    cluster.run(10)
+    assert stranger.take() == b""
+    assert texts(stranger, f"CLIENT TRACKING ON BCAST REDIRECT {application_id}") == [
+        "ERR The client ID you want redirect to does not exist"
+    ]
+    stranger.end()
+    cluster.run(10)
+    assert stranger.is_closed
+
+
+def test_a_stranger_cannot_exempt_itself_from_eviction(cluster: Cluster) -> None:
+    stranger = cluster[1].connect_sentinel()
+    assert stranger.ask("CLIENT NO-EVICT ON") == [b"OK"]
+    assert b" flags=N " in stranger.ask("CLIENT INFO")[0]
 
 
 @pytest.mark.slow
@@ -326,6 +350,18 @@ def test_hello_and_info_say_that_this_is_a_sentinel(cluster: Cluster) -> None:
     hello: dict[bytes, Any] = client.ask("HELLO 3")[0]
     assert (hello[b"mode"], hello[b"proto"], b"role" in hello) == (b"sentinel", 3, False)
     assert client.ask("SENTINEL master mymaster")[0][b"port"] == b"6001"
+
+
+def test_the_handshake_of_a_caching_client_is_accepted(cluster: Cluster) -> None:
+    """rueidis sends the same options on its Sentinel connections as on the others."""
+    client = cluster[2].connect_sentinel()
+    client.ask("HELLO 3")
+    assert client.ask("CLIENT TRACKING ON OPTIN", "CLIENT NO-EVICT ON", ADDRESS) == [
+        b"OK",
+        b"OK",
+        address_of(1),
+    ]
+    assert client.ask("CLIENT TRACKING OFF", "CLIENT GETREDIR") == [b"OK", -1]
 
 
 def test_the_data_ports_refuse_sentinel_and_name_its_port(cluster: Cluster) -> None:

@@ -353,17 +353,18 @@ def on_reply(session: Session, args: list[bytes]) -> Reply:
 
 def on_no_evict(session: Session, args: list[bytes]) -> Reply:
     """CLIENT NO-EVICT: if ON, other clients are closed first when client buffers use too much memory."""
-    session.is_evictable = not _switch_in(args)
+    session.is_evictable = not read_switch(args)
     return OK
 
 
 def on_no_touch(session: Session, args: list[bytes]) -> Reply:
     """CLIENT NO-TOUCH: if ON, this client's reads do not update the access time of keys, except TOUCH."""
-    session.is_touching = not _switch_in(args)
+    session.is_touching = not read_switch(args)
     return OK
 
 
-def _switch_in(args: list[bytes]) -> bool:
+def read_switch(args: list[bytes]) -> bool:
+    """Return True if a subcommand's argument is ON, and False if it is OFF. Otherwise raise CommandError."""
     word = args[2].lower()
     if word not in (b"on", b"off"):
         raise CommandError(SYNTAX_ERROR)

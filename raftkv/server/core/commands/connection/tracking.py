@@ -39,7 +39,7 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
             prefixes.append(value)
         elif redirect_id:
             return Error("ERR A client can only redirect to a single other client")
-        elif not session.node.has_client(redirect_id := integer_of(value)):
+        elif not _can_redirect_to(session, redirect_id := integer_of(value)):
             return Error("ERR The client ID you want redirect to does not exist")
     if args[2].lower() == b"off":
         session.end_tracking()
@@ -60,12 +60,18 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
     if options.union(tracker.options) >= choices:
         return Error(_NO_SWITCH.format("OPTIN/OPTOUT mode"))
     _check_prefixes(prefixes, tracker.prefixes)
-    session.node.tracked.add(tracker, [b""] if is_bcast and not prefixes else prefixes)
+    if session.sentinel is None:  # the Sentinel port needs no login, so it must not reveal changed keys
+        session.node.tracked.add(tracker, [b""] if is_bcast and not prefixes else prefixes)
     tracker.options = options
     tracker.redirect_id = redirect_id
     tracker.is_redirect_broken = False
     session.tracker = tracker
     return OK
+
+
+def _can_redirect_to(session: Session, client_id: int) -> bool:
+    """True if that client is connected. A Sentinel port and the data ports don't see each other's clients."""
+    return any(other.sentinel is session.sentinel for other in session.node.sessions([client_id]))
 
 
 def _check_prefixes(new: list[bytes], old: tuple[bytes, ...]) -> None:

@@ -1,0 +1,93 @@
+"""Compares the connection commands of the Sentinel port with those of a real Sentinel.
+
+`tests/integration/test_sentinel.py` compares the replies of SENTINEL.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftkv.server.sentinel.commands import build_sentinel_table
+from tests.support.driven.cluster import three_nodes
+from tests.support.programs import running_redis
+from tests.support.wire import Wire
+
+#: These would let a client without a login see or disturb the clients of the data ports.
+ABOUT_OTHER_CLIENTS = {b"client|list", b"client|kill", b"client|pause", b"client|unpause", b"client|unblock"}
+
+OPTIONS = (
+    "PING",
+    "PING hello",
+    "CLIENT GETNAME",
+    "CLIENT SETNAME app",
+    "CLIENT GETNAME",
+    "CLIENT SETINFO LIB-NAME library",
+    "CLIENT SETINFO LIB-VER 1.0",
+    "CLIENT SETINFO other x",
+    "CLIENT NO-EVICT ON",
+    "CLIENT NO-EVICT OFF",
+    "CLIENT NO-EVICT maybe",
+    "CLIENT REPLY ON",
+    "CLIENT REPLY maybe",
+    "CLIENT TRACKINGINFO",
+    "CLIENT CACHING YES",
+    "CLIENT TRACKING ON OPTIN",
+    "CLIENT GETREDIR",
+    "CLIENT CACHING YES",
+    "CLIENT TRACKINGINFO",
+    "CLIENT CACHING NO",
+    "CLIENT TRACKING ON BCAST",
+    "CLIENT TRACKING OFF",
+    "CLIENT GETREDIR",
+    "CLIENT TRACKING ON OPTOUT NOLOOP",
+    "CLIENT TRACKINGINFO",
+    "CLIENT TRACKING OFF",
+    "CLIENT TRACKING ON PREFIX a",
+    "CLIENT TRACKING ON BCAST PREFIX a PREFIX b",
+    "CLIENT TRACKING OFF",
+    "CLIENT TRACKING ON REDIRECT 999999",
+    "CLIENT TRACKING maybe",
+)
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(program, marks=pytest.mark.needs_tool(program))
+        for program in ("redis-server", "redis-server-8.8", "valkey-server")
+    ],
+)
+def real_port(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    """The port of a real Sentinel that monitors nothing."""
+    directory = tmp_path_factory.mktemp("sentinel")
+    config = directory / "sentinel.conf"
+    config.touch()
+    with running_redis(directory, "--sentinel", config=config, program=request.param) as port:
+        yield port
+
+
+def test_the_port_has_the_connection_commands_of_a_real_sentinel(real_port: int) -> None:
+    with Wire(real_port, protocol=3) as real:
+        commands = real.call("COMMAND", "DOCS")
+    real_names = {
+        name
+        for command, docs in commands.items()
+        if docs[b"group"] == b"connection"
+        for name in (command, *docs.get(b"subcommands", ()))
+    }
+    own_names = {each.name for spec in build_sentinel_table() for each in (spec, *spec.subcommands.values())}
+    assert real_names - own_names == ABOUT_OTHER_CLIENTS
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_connection_options_get_the_replies_of_a_real_sentinel(real_port: int, protocol: int) -> None:
+    node = three_nodes(with_sentinel=True)[2]
+    own = node.connect_sentinel()
+    own.ask(f"HELLO {protocol}")
+    with Wire(real_port, protocol=protocol) as real:
+        for line in OPTIONS:
+            own.send(line)
+            node.cluster.settle()
+            assert own.take() == real.raw_reply(line), line
