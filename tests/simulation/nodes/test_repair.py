@@ -104,15 +104,23 @@ async def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(
         maps = [await each.call("CLUSTER", "SLOTS") for each in (leader, other, d)]
         return f"b'{node.name}', {CLUSTER_PORT}" not in str(maps)
 
+    async def flags() -> set[bytes]:
+        lines = [
+            line for each in (leader, other, d) for line in (await each.call("CLUSTER", "NODES")).splitlines()
+        ]
+        return {line.split()[2] for line in lines if f" {node.name}:{CLUSTER_PORT}@".encode() in line}
+
     await world.cli("shard", "move", 0, "--to", 2, node=leader)
     await fill(world, group, count=3)
     assert not await is_unlisted()
+    assert await flags() == {b"slave"}
     restart_with_corrupt_state(node, **settings)
     await world.until(lambda: node.server and node.engine.group.leader_id)
     for request in ("CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES", "RAFT SHARDS"):
         assert "LOADING this node is damaged" in str(await node.call(*request.split()))
     assert error_prefix(await node.call("GET", "key:0")) == "MOVED"
     await world.until(is_unlisted)
+    assert await flags() == {b"slave,fail"}
     assert node.server.is_damaged
 
 

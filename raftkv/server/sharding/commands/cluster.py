@@ -237,7 +237,9 @@ def _node_lines(
         is_master = member is report.master
         flags = ["myself"] if (report.cluster_id, node.node_id) == (status.cluster_id, status.node_id) else []
         flags.append("master" if is_master else "slave")
-        if not member.is_reachable:
+        if member.has_failed and not is_master:  # Redisson keeps reading from a replica with only "fail?"
+            flags.append("fail")
+        elif not member.is_reachable:
             flags.append("fail?")
         if not member.is_voter:
             flags.append("nofailover")

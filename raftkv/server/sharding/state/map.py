@@ -40,8 +40,9 @@ class NodeState(Struct, frozen=True, array_like=True):
     is_ready: bool = True
     #: The member's replication progress as a log index. 0 if that is unknown.
     offset: int = 0
-    #: This field and `memory` are copied from `MemberStatus`, which explains them.
+    #: True if clients should stop using it: it has been unreachable for a while, or its state is corrupt.
     has_failed: bool = False
+    #: See `MemberStatus.memory`.
     memory: int = 0
 
 
@@ -104,7 +105,7 @@ def report_of(status: NodeStatus) -> ShardReport:
             member.is_voter,
             member.is_ready,
             offset,
-            member.has_failed,
+            member.has_failed or member.is_damaged,
             member.memory,
         )
 

@@ -111,6 +111,25 @@ def test_an_unreachable_node_is_shown_as_such() -> None:
     assert line == f"{N3} 127.0.0.1:7003@17003 master,fail? - 0 0 1 disconnected 0-16383"
 
 
+@pytest.mark.slow
+def test_a_dead_replica_is_marked_as_failed_until_it_returns() -> None:
+    """redis CLUSTER NODES: fail. Redisson ignores `fail?` for replicas."""
+    cluster = three_nodes()
+
+    def flags_of_node_3() -> set[str]:
+        lines = [text(ask_node(cluster[node_id], "NODES")).splitlines()[2] for node_id in (1, 2)]
+        lines += [ask_node(cluster[node_id], "REPLICAS", N1)[1].decode() for node_id in (1, 2)]
+        return {line.split()[2] for line in lines}
+
+    cluster[3].is_stopped = True
+    cluster.run_seconds(14)
+    assert flags_of_node_3() == {"slave,fail?"}
+    cluster.run_seconds(1)
+    assert flags_of_node_3() == {"slave,fail"}
+    cluster.heal()
+    assert flags_of_node_3() == {"slave"}
+
+
 def test_without_a_leader_the_last_one_stays_master_but_the_state_is_fail() -> None:
     """With an empty slot map, clients raise errors."""
     node = node_without_leader()
