@@ -80,6 +80,13 @@ class ClientPorts:
     http: int = 0
     https: int = 0
 
+    def standalone_for(self, *, is_tls: bool) -> int:
+        """Return the standalone port to which a client is sent, or 0 if there is none.
+
+        A client that uses TLS is never sent to a port without TLS.
+        """
+        return self.tls_standalone if is_tls else self.standalone or self.tls_standalone
+
 
 NO_PORTS = ClientPorts()
 #: The name of an availability zone, which appears in replies. Any label value of Kubernetes fits.

@@ -133,7 +133,7 @@ class Server(CoreServer):
         #: The Sentinel emulations, by the port that each one serves.
         self.sentinels = {
             port: Sentinel(
-                config,
+                self,
                 is_tls=is_tls,
                 group=self._group,
                 address_book=self.engine.address_book,
@@ -201,6 +201,8 @@ class Server(CoreServer):
 
     def on_second(self) -> None:
         self.probe.on_second()
+        for each in self.sentinels.values():
+            each.on_second()
         if self._flushed_shared_version != self.shards.stored.shared_version:
             self._flushed_shared_version = self.shards.stored.shared_version
             self._must_flush = True

@@ -1,6 +1,6 @@
-"""Compares the connection commands of the Sentinel port with those of a real Sentinel.
+"""Compares the connection commands of the Sentinel port, and its replicas, with those of a real Sentinel.
 
-`tests/integration/test_sentinel.py` compares the replies of SENTINEL.
+`tests/integration/test_sentinel.py` compares the other replies of SENTINEL.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import pytest
 
 from raftkv.server.sentinel.commands import build_sentinel_table
 from tests.support.driven.cluster import three_nodes
+from tests.support.ports import free_ports
 from tests.support.programs import running_redis
-from tests.support.wire import Wire
+from tests.support.waiting import wait_until
+from tests.support.wire import LOOPBACK, Wire
 
 #: These would let a client without a login see or disturb the clients of the data ports.
 ABOUT_OTHER_CLIENTS = {b"client|list", b"client|kill", b"client|pause", b"client|unpause", b"client|unblock"}
@@ -60,10 +62,15 @@ OPTIONS = (
     ],
 )
 def real_port(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """The port of a real Sentinel that monitors nothing."""
+    """The port of a real Sentinel that monitors a master and a replica, both of which are down."""
     directory = tmp_path_factory.mktemp("sentinel")
     config = directory / "sentinel.conf"
-    config.touch()
+    master_port, replica_port = free_ports(2)
+    config.write_text(
+        f"sentinel monitor mymaster {LOOPBACK} {master_port} 2\n"
+        "sentinel down-after-milliseconds mymaster 100\n"
+        f"sentinel known-replica mymaster {LOOPBACK} {replica_port}\n"
+    )
     with running_redis(directory, "--sentinel", config=config, program=request.param) as port:
         yield port
 
@@ -91,3 +98,18 @@ def test_connection_options_get_the_replies_of_a_real_sentinel(real_port: int, p
             own.send(line)
             node.cluster.settle()
             assert own.take() == real.raw_reply(line), line
+
+
+def test_a_dead_replica_has_the_fields_and_flags_of_a_real_sentinel(real_port: int) -> None:
+    cluster = three_nodes(with_sentinel=True, report_replicas=True)
+    cluster[3].is_stopped = True
+    _, (_, own) = cluster[2].connect_sentinel().ask("HELLO 3", "SENTINEL replicas mymaster")
+    with Wire(real_port, protocol=3) as wire:
+
+        def when_down() -> dict[bytes, bytes] | None:
+            (replica,) = wire.call("SENTINEL", "replicas", "mymaster")
+            return replica if b"s_down" in replica[b"flags"] else None
+
+        real = wait_until(when_down, "the real Sentinel finds the replica down")
+    assert own.keys() == real.keys()
+    assert (own[b"flags"], own[b"master-link-status"]) == (real[b"flags"], real[b"master-link-status"])

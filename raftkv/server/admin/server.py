@@ -47,26 +47,19 @@ def on_time(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_role(session: Session, _args: list[bytes]) -> Reply:
-    """Return the role in replication: the leader is a master, other nodes are replicas (redis ROLE).
-
-    On the standalone port, a node that serves is a master without replicas. One that can't is a replica
-    without a link, so that proxies and Sentinel clients avoid it.
-    """
-    status = session.cluster_status()
-    if session.is_standalone and session.node.reports_loading:
-        master = master_of(status)
-        return [b"slave", master.host.encode(), master.ports.standalone, b"connect", -1]
-    if session.is_standalone:
-        return [b"master", status.raft.commit_index, []]
-    if status.is_leader:
+    """Return the node's role in replication (redis ROLE). `Session.is_at_master` has the rules."""
+    status = session.node.status()
+    if session.is_at_master:
         replicas = [
-            [member.host.encode(), b"%d" % member.port, b"%d" % member.match_index]
-            for member in status.heard_others(session.node.settings.config.election_timeout_ms)
+            [member.host.encode(), b"%d" % session.port_of(member), b"%d" % member.match_index]
+            for member in session.listed_replicas(status)
         ]
         return [b"master", status.raft.commit_index, replicas]
-    state = b"connected" if status.has_leader else b"connect"
     master = master_of(status)
-    return [b"slave", master.host.encode(), master.port, state, status.raft.last_applied]
+    address = master.host.encode(), session.port_of(master)
+    if session.is_standalone and session.node.reports_loading:
+        return [b"slave", *address, b"connect", -1]
+    return [b"slave", *address, b"connected" if status.has_leader else b"connect", status.raft.last_applied]
 
 
 async def on_wait(engine: Engine, session: Session, args: list[bytes]) -> Reply:

@@ -43,6 +43,7 @@ class InfoReport:
 
     def __init__(self, probe: NodeProbe, session: Session) -> None:
         self.probe = probe
+        self.session = session
         self.node = session.node
         #: True if the client uses the standalone listener.
         self.is_standalone = session.is_standalone
@@ -231,26 +232,27 @@ def _stats(report: InfoReport) -> Fields:
 
 def _replication(report: InfoReport) -> Fields:
     status = report.status
-    is_master = not report.node.reports_loading if report.is_standalone else status.is_leader
-    if is_master:
+    session = report.session
+    if session.is_at_master:
         yield "role", "master"
-        # Every standalone port acts as a master, so none of them is another one's replica.
-        replicas = [] if report.is_standalone else status.heard_others(report.config.election_timeout_ms)
+        replicas = session.listed_replicas(status)
         yield "connected_slaves", len(replicas)
         for position, member in enumerate(replicas):
+            port = session.port_of(member)
             heard_s = (member.heard_ms_ago or 0) // 1000
             state = "online" if member.snapshot is None else "send_bulk"
             yield (
                 f"slave{position}",
-                f"ip={member.host},port={member.port},state={state},offset={member.match_index},lag={heard_s}",
+                f"ip={member.host},port={port},state={state},offset={member.match_index},lag={heard_s}",
             )
     else:
         master = master_of(status)
         heard_ms_ago = master.heard_ms_ago
+        is_loading = report.is_standalone and report.node.reports_loading
         yield "role", "slave"
         yield "master_host", master.host
-        yield "master_port", master.ports.standalone if report.is_standalone else master.port
-        yield "master_link_status", "up" if status.has_leader and not report.is_standalone else "down"
+        yield "master_port", session.port_of(master)
+        yield "master_link_status", "up" if status.has_leader and not is_loading else "down"
         yield "master_last_io_seconds_ago", -1 if heard_ms_ago is None else heard_ms_ago // 1000
         yield "master_sync_in_progress", int(status.myself.snapshot is not None)
         yield "slave_read_repl_offset", status.raft.last_index

@@ -1,8 +1,8 @@
 """The commands of the Sentinel port, which tells clients where the leader's standalone port is.
 
-Each node plays one Sentinel that monitors one master without replicas. The port has a command table of its
-own, so no request can reach the data or the application's channels. Clients may use it without a login, so
-every command here takes little time, and reveals only the nodes' addresses.
+Each node plays one Sentinel that monitors one master, which has replicas only with `report_replicas`. The
+port has a command table of its own, so no request can reach the data or the application's channels. Clients
+may use it without a login, so every command here takes little time, and reveals only the nodes' addresses.
 
 The replies have the fields of Redis Sentinel 7.2. Fields about its pings and failovers are constant.
 
@@ -68,7 +68,7 @@ GET-MASTER-ADDR-BY-NAME <name>, GET-PRIMARY-ADDR-BY-NAME <name>
 MASTER <name>, PRIMARY <name>, MASTERS, PRIMARIES
     Describe the leader.
 REPLICAS <name>, SLAVES <name>
-    Return an empty list, because every standalone port acts as a master.
+    Describe the followers if report_replicas is set. Otherwise return an empty list.
 SENTINELS <name>
     Describe the Sentinel ports of the other nodes.
 CKQUORUM <name>
@@ -157,7 +157,7 @@ def _describe_master(session: Session) -> Reply:
             "role-reported": "master",
             "role-reported-time": 0,
             "config-epoch": status.raft.current_term,
-            "num-slaves": 0,
+            "num-slaves": len(sentinel.replicas()),
             "num-other-sentinels": len(_other_sentinels(session, status)),
             "quorum": _quorum(status),
             "failover-timeout": config.leader_wait_ms,
@@ -167,12 +167,38 @@ def _describe_master(session: Session) -> Reply:
 
 
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
-    """Answer SENTINEL REPLICAS with an empty list.
+    """Answer SENTINEL REPLICAS. The list is empty without `report_replicas`.
 
-    Every node's standalone port reports the role master, and some clients refuse such a replica.
+    Every standalone port reports the role master then, and some clients refuse such a replica.
     """
     _check_name(session, args[2])
-    return []
+    sentinel = _sentinel_of(session)
+    master = sentinel.master or sentinel.last_master
+    cluster_id = session.node.status().cluster_id
+    described = []
+    for replica in sentinel.replicas():
+        member = replica.member
+        fields = {
+            "name": f"{member.host}:{replica.port}",
+            "ip": member.host,
+            "port": replica.port,
+            "runid": member_name(cluster_id, member.node_id),
+            "flags": "s_down,slave,disconnected" if replica.is_down else "slave",
+            **_link_fields(session, member.heard_ms_ago),
+            **({"s-down-time": 0} if replica.is_down else {}),  # rueidis looks for this, not for the flag
+            "info-refresh": 0,
+            "role-reported": "slave",
+            "role-reported-time": 0,
+            "master-link-down-time": 0,
+            "master-link-status": "err" if replica.is_down else "ok",
+            "master-host": master.host,
+            "master-port": master.port,
+            "slave-priority": 100,
+            "slave-repl-offset": member.match_index,
+            "replica-announced": 1,
+        }
+        described.append(_as_texts(fields))
+    return described
 
 
 def on_sentinels(session: Session, args: list[bytes]) -> Reply:
@@ -260,7 +286,7 @@ def _sentinel_fields(session: Session, status: NodeStatus) -> Fields:
         "name": session.node.settings.config.sentinel_name,
         "status": "sdown" if sentinel.master is None else "ok",
         "address": f"{master.host}:{master.port}",
-        "slaves": 0,
+        "slaves": len(sentinel.replicas()),
         "sentinels": 1 + len(_other_sentinels(session, status)),
     }
     yield "master0", ",".join(f"{name}={value}" for name, value in fields.items())
@@ -300,8 +326,8 @@ def build_sentinel_table() -> CommandTable:
         command("sentinel|primary", 3, on_master, traits=["needs_master"]),
         command("sentinel|masters", 2, on_masters, traits=["needs_master"]),
         command("sentinel|primaries", 2, on_masters, traits=["needs_master"]),
-        command("sentinel|replicas", 3, on_replicas),
-        command("sentinel|slaves", 3, on_replicas),
+        command("sentinel|replicas", 3, on_replicas, traits=["needs_master"]),
+        command("sentinel|slaves", 3, on_replicas, traits=["needs_master"]),
         command("sentinel|sentinels", 3, on_sentinels),
         command("sentinel|ckquorum", 3, on_ckquorum),
         command("sentinel|myid", 2, on_myid),

@@ -125,6 +125,23 @@ async def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(
 
 
 @scenario
+async def test_a_damaged_node_is_not_offered_as_a_replica(world: World) -> None:
+    settings = {"standalone_port": 6379, "sentinel_port": 26379, "report_replicas": True}
+    leader, node, other = group = await world.form(snapshot_rate_bytes_max="256kb", **settings)
+    await fill(world, group, count=3)
+    restart_with_corrupt_state(node)
+    await world.until(
+        lambda: other.engine.snapshots.damaged_followers and leader.engine.snapshots.damaged_followers
+    )
+    for asked in (leader, other):
+        replicas = await asked.call("SENTINEL", "REPLICAS", "mymaster", port=26379)
+        down = [each[each.index(b"ip") + 1] for each in replicas if b"s-down-time" in each]
+        assert down == [node.name.encode()]
+    _, _, listed = await leader.call("ROLE", port=6379)
+    assert [host for host, _, _ in listed] == [other.name.encode()]
+
+
+@scenario
 async def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(world: World) -> None:
     (node,) = await world.form("a")
     await fill(world, [node], value_bytes=10_000)

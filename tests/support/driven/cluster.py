@@ -139,6 +139,7 @@ class Node:
         self.disk = disk or DrivenDisk()
         self.rows = rows or StallingRows()
         self.links = Links(cluster, self.node_id)
+        self.links.client_ports[self.node_id] = config.client_ports
         self.shard_links = ShardLinks(self)
         self.copies = Copies(self)
         #: Free space on the disk.

@@ -109,6 +109,12 @@ class ServerConfig(EngineConfig):
     )
     sentinel_name: str = _setting("mymaster", Text(), "name of the master that Sentinel clients ask for")
     sentinel_auth: bool = _setting(False, Flag(), "Sentinel clients must log in, as on the other ports")
+    report_replicas: bool = _setting(
+        False,
+        Flag(),
+        "followers report as replicas on their standalone ports and through Sentinel; they still take writes",
+        scope=Scope.CLUSTER,
+    )
     http_port: int = _setting(
         0, _ANY_PORT, "port for health checks, metrics, the API and the console; 0: none"
     )

@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Final, Protocol
 
 from raftkv.engine.group.batch import ARG_MEMORY_BYTES
-from raftkv.engine.status import NodeStatus
+from raftkv.engine.status import MemberStatus, NodeStatus
 from raftkv.server.core.acl.permissions import DEFAULT_USER, User
 from raftkv.server.core.acl.users import Users
 from raftkv.server.core.command_table import CommandSpec, CommandTable
@@ -22,6 +22,7 @@ from raftkv.server.core.keyspace.watch import KeyListeners, Watch
 from raftkv.server.core.resp.replies import Error
 from raftkv.server.core.session.subscriptions import PubSubView, Subscriptions
 from raftkv.server.core.session.tracking import TrackedKeys, Tracker
+from raftkv.server.core.status import master_of
 
 #: Flags and multipliers with which `Session.context` packs its fields above the database number.
 _STANDALONE: Final = 16
@@ -145,6 +146,16 @@ class NamedMaster:
     port: int
 
 
+@dataclass(frozen=True, slots=True)
+class NamedReplica:
+    """A follower's standalone port, as Sentinel clients are told of it."""
+
+    member: MemberStatus
+    port: int
+    #: True if clients should not be sent to it now.
+    is_down: bool
+
+
 class SentinelView(Protocol):
     """A Sentinel port, as the handlers of its commands see it. `sentinel.sentinel.Sentinel` implements it."""
 
@@ -157,6 +168,9 @@ class SentinelView(Protocol):
     @property
     def master(self) -> NamedMaster | None:
         """The master to announce to Sentinel clients. None while this node knows no leader."""
+
+    def replicas(self) -> list[NamedReplica]:
+        """Return the replicas to announce to Sentinel clients. There are none without `report_replicas`."""
 
 
 class ReplyMode(Enum):
@@ -337,6 +351,45 @@ class Session:
         return replace(
             status, members=[replace(each, port=each.ports.tls or each.port) for each in status.members]
         )
+
+    def port_of(self, member: MemberStatus) -> int:
+        """Return the port at which `member` serves clients like this one. 0 if it has none."""
+        is_tls = self.connection.is_tls
+        if self.is_standalone:
+            return member.ports.standalone_for(is_tls=is_tls)
+        return member.ports.tls if is_tls and member.ports.tls else member.port
+
+    @property
+    def is_at_master(self) -> bool:
+        """True if the node reports itself to this client as a master, and False if as a replica.
+
+        On the cluster port, the leader is the master. On the standalone port, every node that can serve is a
+        master, unless `report_replicas` is set. A node that can't serve is a replica without a link, so that
+        proxies and Sentinel clients avoid it.
+
+        A standalone port takes writes whatever it reports. So a client that has missed a change of the leader
+        needs no -READONLY error to move it: its writes are forwarded.
+        """
+        node = self.node
+        if not self.is_standalone:
+            return node.status().is_leader
+        if node.reports_loading:
+            return False
+        if not node.settings.config.report_replicas:
+            return True
+        status = node.status()
+        # If the leader has no standalone port, the Sentinel port names this node as the master.
+        return status.is_leader or (status.has_leader and not self.port_of(master_of(status)))
+
+    def listed_replicas(self, status: NodeStatus) -> list[MemberStatus]:
+        """Return the members that a master lists to this client as its replicas, in ROLE and INFO."""
+        config = self.node.settings.config
+        heard = status.heard_others(config.election_timeout_ms)
+        if not self.is_standalone:
+            return heard
+        if not (config.report_replicas and status.is_leader):
+            return []
+        return [each for each in heard if each.is_ready and self.port_of(each)]
 
     def become(self, user: User) -> None:
         if tracker := self.tracker:

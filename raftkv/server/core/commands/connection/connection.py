@@ -109,8 +109,7 @@ def _hello_reply(session: Session) -> Reply:
         fields[b"mode"] = b"sentinel"
     else:
         fields[b"mode"] = b"standalone" if session.is_standalone else b"cluster"
-        is_master = session.is_standalone or session.node.status().is_leader
-        fields[b"role"] = b"master" if is_master else b"replica"
+        fields[b"role"] = b"master" if session.is_at_master else b"replica"
     fields[b"modules"] = module_list() if session.sentinel is None else []
     if zone := session.node.settings.config.availability_zone:
         fields[b"availability_zone"] = zone.encode()

@@ -34,6 +34,7 @@ OTHER_VALUES = {
     "availability_zone": "east",
     "sentinel_name": "orders",
     "sentinel_auth": "true",
+    "report_replicas": "true",
     "http_bind": "127.0.0.2",
     "http_hosts": "kv.example",
     "http_metrics_open": "true",
