@@ -95,8 +95,12 @@ BAD_FORMAT: Final = Error("ERR Bad data format")
 #: Widths of integers, by the byte that precedes them.
 _LISTPACK_WIDTHS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 _ZIPLIST_WIDTHS: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
-#: Each item of a listpack ends with its size. That trailer grows by one byte at each of these sizes.
-_TRAILER_STEPS: Final = (0, 128, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
+#: Each item of a listpack ends with its size, the back-length. It grows by one byte at each of these sizes.
+_BACK_LENGTH_STEPS: Final = (0, 1 << 7, 1 << 14, 1 << 21, 1 << 28)
+#: For items of these sizes, Redis before 8.8 and Valkey before 9.1 pad the back-length with a leading zero
+#: byte: 16383 is 00 ff ff there, and 7f ff in later releases. Each server reads only its own form, and such a
+#: string has no other encoding, so no listpack suits both.
+_PADDED_SIZES: Final = frozenset({(1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1})
 _UNKNOWN_COUNT: Final = 0xFFFF
 #: Widths of strings that are stored as integers, by their first byte.
 _INTEGER_WIDTHS: Final = {0xC0: 1, 0xC1: 2, 0xC2: 4}
@@ -176,7 +180,9 @@ class RdbBytes:
             else:
                 require(mark in _LISTPACK_WIDTHS)
                 yield b"%d" % self.integer(_LISTPACK_WIDTHS[mark], signed=True)
-            self._pos += bisect_right(_TRAILER_STEPS, self._pos - first)  # skip the trailer
+            size_bytes = self._pos - first
+            is_padded = size_bytes in _PADDED_SIZES and self._data.startswith(b"\0", self._pos)
+            self._pos += bisect_right(_BACK_LENGTH_STEPS, size_bytes) + is_padded
             count += 1
         require(stated_count in (count, _UNKNOWN_COUNT) and not self.has_more)
 
@@ -471,7 +477,8 @@ class PayloadWriter:
             else:
                 data = struct.pack("<BI", 0xF0, len(item)) + item
             packed += data
-            highest = 7 * (bisect_right(_TRAILER_STEPS, len(data)) - 1)
+            is_padded = len(data) in _PADDED_SIZES and self._pads_back_length()
+            highest = 7 * (bisect_right(_BACK_LENGTH_STEPS, len(data)) + is_padded - 1)
             for shift in range(highest, -1, -7):
                 packed.append(len(data) >> shift & 0x7F | (shift < highest) << 7)
             count += 1
@@ -480,6 +487,10 @@ class PayloadWriter:
         struct.pack_into("<IH", packed, 0, len(packed), min(count, _UNKNOWN_COUNT))
         self._keyspace.work += 64 * count
         self.string(packed)
+
+    def _pads_back_length(self) -> bool:
+        """True if an item with one of `_PADDED_SIZES` gets the form of older servers. DUMP never uses it."""
+        return False
 
     def finish(self, version: int) -> bytes:
         """Append the version and the checksum, and return the payload."""

@@ -30,9 +30,9 @@ from raftkv.server.rdb.file_writer import ExportProgress, ExportRefused, Loader,
 def write_answer(checkpoint: Path, form: str, out: BinaryIO) -> None:
     """Write the answer to SYNC, with an RDB file of the RocksDB `checkpoint`, to `out`.
 
-    `form` is "keys" or "functions" for redis-cli, and "both", "redis" or "valkey" for `raftkv export`. Raises
-    StorageFailure if the checkpoint can't be read, after writing an error reply if the form allows one.
-    Raises OSError if `out` fails.
+    `form` is "keys" or "functions" for redis-cli, and a `Loader` for `raftkv export`. Raises StorageFailure
+    if the checkpoint can't be read, after writing an error reply if the form allows one. Raises OSError if
+    `out` fails.
     """
     is_marked = form in ("keys", "functions")
     mark = secrets.token_hex(20).encode()

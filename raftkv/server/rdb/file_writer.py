@@ -30,13 +30,14 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import RecordCache
 from raftkv.server.core.keyspace.keyspace import Keyspace, Lookups
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, Ownership, SlotRanges
+from raftkv.server.core.resp.replies import quoted
 from raftkv.server.rdb.commands import dump_value
 from raftkv.server.rdb.encoding import REDIS_7_2, REDIS_7_4, VALKEY_9, Opcode, PayloadWriter, checksum_of
 from raftkv.server.rdb.functions import dump_libraries
 from raftkv.server.sharding.state.table import read_table
 
-#: The server that is to load the file. "both" refuses data that the two store in different ways.
-Loader = Literal["both", "redis", "valkey"]
+#: The server that is to load the file. "both" refuses data that the servers store in different ways.
+Loader = Literal["both", "redis", "valkey", "redis-before-8.8", "valkey-before-9.1"]
 
 _PART_BYTES: Final = 256 << 10
 _CACHE_BYTES: Final = 8 << 20
@@ -87,8 +88,8 @@ def write_rdb(
     have to supply slots that were being handed over. With `pattern`, only keys that match it as a whole are
     written. Makes a temporary directory inside `state_path`.
 
-    `on_share` gets the shard and its slots before the first part. Raises ExportRefused before any callback,
-    StorageFailure, and the OSErrors of the callbacks.
+    `on_share` gets the shard and its slots before the first part. Raises ExportRefused, possibly after
+    some parts, StorageFailure, and the OSErrors of the callbacks.
     """
     with opened_to_read(
         state_path, state_options(_CACHE_BYTES), what="the state", scratch=state_path
@@ -104,16 +105,16 @@ def write_rdb(
         counts = keyspace.counts_by_db() if has_keys else {}
         hashes_count = sum(count.expiring_hashes for count in counts.values())
         if not hashes_count or loader != "both":
-            version = REDIS_7_2 if not hashes_count else VALKEY_9 if loader == "valkey" else REDIS_7_4
+            version = REDIS_7_2 if not hashes_count else VALKEY_9 if "valkey" in loader else REDIS_7_4
             table = read_table(keyspace)
             if slots is None:
                 slots = ALL_SLOTS if keyspace.ownership is None else keyspace.ownership.ranges
             on_share(Share(table.shard if table else 0, slots))
-            _FileWriter(keyspace, slots, version, on_part).write_all(counts, pattern)
+            _FileWriter(keyspace, slots, loader, version, on_part).write_all(counts, pattern)
             return
     raise ExportRefused(
         f"fields expire in {hashes_count} of the hashes, which Redis and Valkey store in different ways;"
-        " add --for redis (7.4 or later) or --for valkey (9.0 or later)"
+        " add --for redis, valkey, redis-before-8.8 (7.4 or later) or valkey-before-9.1 (9.0)"
     )
 
 
@@ -137,9 +138,12 @@ class _ClosedRows:
 class _FileWriter(PayloadWriter):
     """Encodes a whole RDB file, and passes it to a callback in parts instead of keeping it in memory."""
 
-    def __init__(self, keyspace: Keyspace, slots: SlotRanges, version: int, on_part: OnPart) -> None:
+    def __init__(
+        self, keyspace: Keyspace, slots: SlotRanges, loader: Loader, version: int, on_part: OnPart
+    ) -> None:
         super().__init__(keyspace, is_for_valkey=version == VALKEY_9)
         self._slots = slots
+        self._loader = loader
         self._version = version
         self._on_part = on_part
         self._progress = ExportProgress()
@@ -185,6 +189,14 @@ class _FileWriter(PayloadWriter):
     def begin_value(self, code: int) -> None:
         super().begin_value(code)
         self.string(self._key)
+
+    def _pads_back_length(self) -> bool:
+        if self._loader == "both":
+            raise ExportRefused(
+                f"the stream {quoted(self._key)} has a value of a length that older and newer servers store"
+                " in different ways; add --for redis, valkey, redis-before-8.8 or valkey-before-9.1"
+            )
+        return "before" in self._loader
 
     def put(self, data: bytes | bytearray) -> None:
         if len(self.data) + len(data) < _PART_BYTES:

@@ -32,6 +32,8 @@ _FORMS: Final = {
     (b"export", b"both"): "both",
     (b"export", b"redis"): "redis",
     (b"export", b"valkey"): "valkey",
+    (b"export", b"redis-before-8.8"): "redis-before-8.8",
+    (b"export", b"valkey-before-9.1"): "valkey-before-9.1",
 }
 
 _NO_STREAM = (

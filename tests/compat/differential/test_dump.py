@@ -45,7 +45,7 @@ def test_values_survive_the_way_from_redis_and_back(wire: Wire, seed: int) -> No
         )
 
     def text() -> bytes:
-        return (random.randbytes(9) * 2000)[: random.choice((0, 63, 64, 122, 123, 126, 4096, 16377, 16378))]
+        return (random.randbytes(9) * 2000)[: random.choice((0, 63, 64, 122, 123, 126, 4096, 16377, 16379))]
 
     for count, word in (
         (3, number),

@@ -96,6 +96,17 @@ def test_long_values_are_exported(node: NodeProcess, tmp_path: Path) -> None:
     assert_loads_equal(node, tmp_path, "redis-server")
 
 
+def test_a_stream_value_of_16378_bytes_needs_the_name_of_the_server(
+    node: NodeProcess, tmp_path: Path
+) -> None:
+    write(node.standalone_port, [("SET", "a", bytes(300_000)), ("XADD", "s", "1", "f", bytes(16_378))])
+    done = export(node, tmp_path)
+    assert (done.returncode, os.listdir(tmp_path)) == (1, [])
+    assert "the stream 's' has a value of a length" in done.stderr
+    assert export(node, tmp_path, "--for", "redis-before-8.8").returncode == 0
+    assert_loads_equal(node, tmp_path, "redis-server")
+
+
 def test_entries_that_xnack_has_released_stay_pending(node: NodeProcess, tmp_path: Path) -> None:
     write(node.standalone_port, ["XADD s 1 a b", "XGROUP CREATE s g 0", "XNACK s g FAIL IDS 1 1 FORCE"])
     assert export(node, tmp_path).returncode == 0
