@@ -47,12 +47,12 @@ async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:
     # As in Redis, a pop that need not wait also serves a client that has closed its sending side. But after
     # an outage that client has probably given up, and the element would be lost.
     if task.session.connection.has_ended and has_element and context.clock.now_ns() < late_ns:
-        reply = await _try_pop(task, pop)
+        reply = await _try_pop(task, pop, args)
         return _hang_up(task) if reply is NULL_ARRAY else reply
     wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
     # Count every argument that is not a key: even the text of the timeout can have megabytes.
     rest = list(filterfalse(set(pop.keys).__contains__, args))
-    return await _wait(task, wanted, rest, pop.timeout_ms, partial(_try_pop, task, pop))
+    return await _wait(task, wanted, rest, pop.timeout_ms, partial(_try_pop, task, pop, args))
 
 
 async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: StreamRead) -> Reply:
@@ -173,11 +173,11 @@ def _may_succeed(wanted: list[tuple[bytes, Wanted]], keyspace: Keyspace) -> bool
     return any(kind.available(keyspace, key) for key, kind in wanted)
 
 
-async def _try_pop(task: Task, pop: BlockingPop) -> Reply:
+async def _try_pop(task: Task, pop: BlockingPop, args: list[bytes]) -> Reply:
     """Submit a pop. Return its reply, which is NULL_ARRAY if another client was faster."""
     find = task.context.executor.begin_read(task.session.db).peek
     keys = [key for key in pop.keys if (record := find(key)) is None or record.kind == pop.kind.KIND]
-    reply = await _try_write(task, pop.request(keys)) if keys else None
+    reply = await _try_write(task, pop.request(args, keys)) if keys else None
     return NULL_ARRAY if reply is None or (reply is WRONG_TYPE and not pop.is_move) else reply
 
 

@@ -65,6 +65,15 @@ def test_a_retry_of_once_is_logged_without_its_command() -> None:
     assert slow_commands(node) == ["INCR n", once, once]
 
 
+@pytest.mark.parametrize("pop", ["BLPOP a l 5", "BLMOVE l m LEFT LEFT 2.5", "BLMPOP 5 1 l LEFT"])
+def test_a_pop_that_has_waited_is_logged_as_it_was_sent(pop: str) -> None:
+    node = single_node(slowlog_slower_than_us=0)
+    assert node.connect_standalone().ask(pop) == []
+    assert slow_commands(node) == []
+    node.ask("LPUSH l x")
+    assert slow_commands(node) == ["LPUSH l x", pop]
+
+
 def test_a_blocking_read_is_logged_only_when_it_has_a_result() -> None:
     node = slow_node()
     assert node.ask("XREAD BLOCK 0 STREAMS s 0-0") == []

@@ -42,11 +42,11 @@ class BlockingPop:
     def is_move(self) -> bool:
         return self.name in _MOVES
 
-    def request(self, keys: list[bytes]) -> list[bytes]:
-        """Return the arguments of this command, rebuilt to pop only from `keys`, and with the timeout 0."""
+    def request(self, args: list[bytes], keys: list[bytes]) -> list[bytes]:
+        """Return `args`, which this pop was parsed from, with only `keys`. The slow log shows the result."""
         if self.name in _SIDES or self.is_move:
-            return [self.name, *keys, *self.rest, b"0"]
-        return [self.name, b"0", b"%d" % len(keys), *keys, *self.rest]
+            return [args[0], *keys, *self.rest, args[-1]]
+        return [*args[:2], b"%d" % len(keys), *keys, *self.rest]
 
 
 def read_pop(args: list[bytes]) -> BlockingPop:
