@@ -270,6 +270,24 @@ def test_old_commands_read_their_arguments_as_later_releases_do(
         assert twins.differences(["FLUSHALL", *requests.split(";")]) == []
 
 
+def test_info_counts_the_keys_whose_deletion_unblocks_a_client(ports: dict[str, int]) -> None:
+    node = single_node()
+    control, first, second, plain = (Twins(node, ports[REDIS]) for _ in range(4))
+
+    def both_count(expected: bytes) -> bool:
+        fields = rb"(?:blocked_clients|total_blocking_keys|total_blocking_keys_on_nokey):(\d+)"
+        return all(re.findall(fields, info) == expected.split() for info in control.ask("INFO clients"))
+
+    with control.theirs, first.theirs, second.theirs, plain.theirs:
+        assert control.differences(["FLUSHALL", "XGROUP CREATE s g 0 MKSTREAM", "XGROUP CREATE s h 0"]) == []
+        first.send("XREADGROUP GROUP g c BLOCK 0 STREAMS s >")
+        second.send("XREADGROUP GROUP h c BLOCK 0 STREAMS s >")
+        plain.send("XREAD BLOCK 0 STREAMS s t 0 0")
+        wait_until(lambda: both_count(b"3 2 1"), "the keys are counted")
+        control.agree("DEL s")
+        wait_until(lambda: both_count(b"1 2 0"), "XREADGROUP is unblocked")
+
+
 def test_info_counts_the_clients_that_subscribe_watch_and_block(ports: dict[str, int]) -> None:
     node = single_node()
     control, subscriber, watcher, blocked = (Twins(node, ports[REDIS]) for _ in range(4))

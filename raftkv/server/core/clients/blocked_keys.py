@@ -111,6 +111,11 @@ class BlockedKeys:
         """Number of keys at which clients wait."""
         return len(self._by_key)
 
+    @property
+    def group_keys_count(self) -> int:
+        """Number of keys at which XREADGROUP waits. Only that command is unblocked if its key is deleted."""
+        return len({(db, key) for db, key, wanted in self._queues if isinstance(wanted, EntriesForGroup)})
+
     def add(self, client: BlockedClient) -> None:
         self._listeners.count_memory(client.size_bytes)
         for name in client.names:
