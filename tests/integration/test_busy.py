@@ -94,7 +94,7 @@ def test_a_leader_that_does_not_work_is_replaced_at_once(cluster: Cluster, fault
 def test_a_leader_that_computes_beyond_busy_ms_max_is_replaced_and_killed(cluster: Cluster) -> None:
     leader, follower = cluster.wait_for_leader(), cluster.followers()[0]
     for node in cluster.nodes:
-        assert node.ask("RAFT", "CONFIG", "LOCAL", "busy-ms-max", 3000, "lua-time-limit", 2000) == b"OK"
+        assert node.ask("RAFT", "CONFIG", "LOCAL", "busy-ms-max", 3000) == b"OK"
     leader.expect_end()
     with connect(leader) as stalled, connect(follower) as wire:
         stalled.send(("STALL", "compute", 1000))

@@ -37,7 +37,7 @@ def wire(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Wire]:
     with connect(node) as connected, undisturbed(cluster):
         connected.call("DEL", "key")
         yield connected
-        assert connected.call("RAFT", "CONFIG", "RESET", "busy-ms-max", "lua-time-limit") == b"OK"
+        assert connected.call("RAFT", "CONFIG", "RESET", "busy-ms-max", "script-ms-max") == b"OK"
 
 
 def evaluate(wire: Wire, text: str, *argv: bytes | int, name: str = "EVAL") -> Any:
@@ -93,9 +93,11 @@ def test_an_endless_script_changes_nothing(cluster: Cluster, wire: Wire) -> None
                 assert other.call("SET", "long", bytes(12 << 20)) == b"OK"
 
     follower = cluster.followers()[1]
+    assert wire.call("CONFIG", "SET", "script-ms-max", 200) == b"OK"
+    assert "(script-ms-max), nothing was done" in str(evaluate(wire, "while true do end", name="EVAL_RO"))
+    assert wire.call("CONFIG", "SET", "script-ms-max", 0) == b"OK"
     if not IS_FULL_SIZE:  # still longer than request_timeout_ms
-        assert wire.call("CONFIG", "SET", "busy-ms-max", 9000, "lua-time-limit", 200) == b"OK"
-    assert "(lua-time-limit), nothing was done" in str(evaluate(wire, "while true do end"))
+        assert wire.call("CONFIG", "SET", "busy-ms-max", 9000) == b"OK"
     with ThreadPoolExecutor(2) as pool:
         script = pool.submit(evaluate, wire, "redis.call('SET', KEYS[1], 1) while true do end")
         by_http = pool.submit(write_by_http)

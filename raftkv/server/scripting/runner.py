@@ -289,8 +289,6 @@ class ScriptRunner:
             counts.rejected[spec.name] += 1
             return refusal
         if spec.route is READ or spec.route is WRITE:
-            if spec.route is WRITE and not self._engine.has_written:
-                self._engine.on_write()
             stopwatch = self._stopwatch
             if "fast" in spec.flags and not stopwatch.is_sampling:  # saves reading the clock twice
                 reply = run_in_script(self.keyspace, spec, args)

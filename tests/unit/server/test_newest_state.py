@@ -418,7 +418,7 @@ def test_queued_calls_of_an_endless_script_are_refused(node_id: int, ending: str
     assert [other.replies() for other in others] == [[n] for n in [*range(1, 200), 2]][: len(others)]
     if ending == "stays":
         first, *rest = map(str, client.replies())
-        assert "lua-time-limit" in first
+        assert "script-ms-max" in first
         assert ["was not run" in reply for reply in rest] == [True] * 199
     assert cluster[3].connect_standalone().ask("GET n", ENDLESS[:-1]) == [b"199", 1]
 
@@ -460,7 +460,7 @@ def test_an_endless_library_does_not_refuse_the_script_before_it() -> None:
 
 def test_a_script_that_has_timed_out_runs_again_at_once_if_nothing_is_queued() -> None:
     cluster = three_nodes(script_ms_max=20)
-    assert "lua-time-limit" in str(cluster[1].ask(ENDLESS)[0])
+    assert "script-ms-max" in str(cluster[1].ask(ENDLESS)[0])
     assert cluster[1].ask(ENDLESS[:-1]) == [1]
 
 

@@ -54,7 +54,6 @@ _FIXED: Mapping[str, str] = {
 }
 
 _OTHER_NAMES: Mapping[str, tuple[str, ...]] = {
-    "script_ms_max": ("busy-reply-threshold", "script-ms-max"),
     "slowlog_slower_than_us": ("commandlog-execution-slower-than",),
     "slowlog_count_max": ("commandlog-slow-execution-max-len",),
 }

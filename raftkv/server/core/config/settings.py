@@ -282,9 +282,9 @@ class ServerConfig(EngineConfig):
         "noeviction", Choice(EVICTION_POLICIES), "which keys are evicted at maxmemory", scope=Scope.CLUSTER
     )
     script_ms_max: int = _setting(
-        5000,
+        0,
         Integer(0, 10 * _MINUTE_MS),
-        "processor time after which a script that has not written is stopped; 0: as for any write",
+        "CPU time after which a script is stopped and undone; 0: the time limit of any write",
         scope=Scope.CLUSTER,
     )
     notify_keyspace_events: str = _setting(

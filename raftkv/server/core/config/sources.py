@@ -51,7 +51,6 @@ _REDIS_NAMES = {
     "query_buffer_bytes_max": "client-query-buffer-limit",
     "clients_bytes_max": "maxmemory-clients",
     "bulk_bytes_max": "proto-max-bulk-len",
-    "script_ms_max": "lua-time-limit",
     "slowlog_slower_than_us": "slowlog-log-slower-than",
     "slowlog_count_max": "slowlog-max-len",
     "latency_threshold_ms": "latency-monitor-threshold",

@@ -115,6 +115,8 @@ TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
     "repl-ping-replica-period": (_POSITIVE, "10"),
     "repl-timeout": (_POSITIVE, "60"),
     "replica-lazy-flush": (_FLAG, "no"),
+    # When Redis begins to answer -BUSY. It never stops a script, so this is not `script_ms_max`.
+    "busy-reply-threshold": (_LONG_COUNT, "5000"),
     # Diagnostics
     "crash-log-enabled": (_FLAG, "yes"),
     "crash-memcheck-enabled": (_FLAG, "yes"),
@@ -126,6 +128,7 @@ OLDER_NAMES: Final[Mapping[str, str]] = {
     "hash-max-ziplist-entries": "hash-max-listpack-entries",
     "hash-max-ziplist-value": "hash-max-listpack-value",
     "list-max-ziplist-size": "list-max-listpack-size",
+    "lua-time-limit": "busy-reply-threshold",
     "repl-ping-slave-period": "repl-ping-replica-period",
     "slave-ignore-maxmemory": "replica-ignore-maxmemory",
     "slave-lazy-flush": "replica-lazy-flush",

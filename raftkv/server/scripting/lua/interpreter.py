@@ -107,8 +107,6 @@ class LuaEngine:
         # The other fields belong to the current run.
         self._call: Callable[[list[bytes]], Reply] | None = None
         self._check_deadline: Callable[[], None] | None = None
-        #: True once the script has called a write command. `script_ms_max` then no longer applies.
-        self.has_written = False
         self._bytecode = b""
         self._failure: BaseException | None = None
         self._pieces: Iterator[Piece] | None = None
@@ -245,7 +243,6 @@ class LuaEngine:
         assert self._call is None, "a script is running"
         self._call = call
         self._check_deadline = check_deadline
-        self.has_written = False
         for listener in self._listeners:
             listener(name)
         # Short scripts share one reading of the processor's clock, so a limit may come a millisecond early.
@@ -255,15 +252,11 @@ class LuaEngine:
             self._processor_ns = thread_time_ns()
         self._next_check_ns = now_ns + _CHECK_NS
 
-    def on_write(self) -> None:
-        """Note that the running script calls a write command, which exempts it from `lua-time-limit`.
-
-        Redis can't kill a script that has written either. The deadline of the request still applies.
-        """
-        self.has_written = True
-
     def check_time(self) -> None:
-        """Raise ScriptAborted if the running script has used up its processor time or its real time."""
+        """Raise ScriptAborted if the running script has exceeded the time limit of all work, or a lower one.
+
+        The lower limit counts CPU time, so that a short script does not fail on an overloaded machine.
+        """
         now_ns = monotonic_ns()
         if now_ns < self._next_check_ns or self._call is None:
             return
@@ -271,9 +264,8 @@ class LuaEngine:
         limits = self._limits()
         if self._check_deadline is not None:
             self._check_deadline()
-        processor_ns_max = 0 if self.has_written else limits.script_ms_max * 1_000_000
-        if 0 < processor_ns_max <= thread_time_ns() - self._processor_ns:
-            raise _exceeded(f"time limit of {limits.script_ms_max} ms (lua-time-limit)", ScriptTimedOut)
+        if 0 < limits.script_ms_max * 1_000_000 <= thread_time_ns() - self._processor_ns:
+            raise _exceeded(f"time limit of {limits.script_ms_max} ms (script-ms-max)", ScriptTimedOut)
         if limits.work_ms_max * 1_000_000 <= now_ns - self._began_ns:
             raise _exceeded(
                 f"time limit of {limits.work_ms_max} ms (two thirds of busy-ms-max)", ScriptTimedOut

@@ -98,7 +98,7 @@ def test_a_pipeline_of_long_values_leaves_room_in_the_queue(node_id: int) -> Non
 def test_a_pipeline_that_advances_has_no_deadline(node_id: int, monkeypatch: pytest.MonkeyPatch) -> None:
     cut_entries(monkeypatch)
     monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 1)
-    cluster = three_nodes(request_timeout_ms=300, busy_ms_max=1000, script_ms_max=500)
+    cluster = three_nodes(request_timeout_ms=300, busy_ms_max=1000)
     cluster[1].disk.is_slow = True
     client = cluster[node_id].connect_standalone()
     client.send(*["INCR n"] * 50)
@@ -310,7 +310,7 @@ def test_writes_go_on_when_their_follower_is_back(leader_id: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("cut_ms", "parked_count"), [(3000, 1), (6000, 0)])
 def test_writes_that_their_follower_has_given_up_do_not_go_on(cut_ms: int, parked_count: int) -> None:
-    cluster = with_slow_scripts(80, request_timeout_ms=2000, busy_ms_max=1500, script_ms_max=500)
+    cluster = with_slow_scripts(80, request_timeout_ms=2000, busy_ms_max=1500)
     client = begin_pushes(cluster)
     cluster.isolate(2)
     step_for(cluster, cut_ms)
@@ -337,7 +337,7 @@ def test_a_follower_that_keeps_crashing_does_not_fill_the_leader() -> None:
 
 def write_after_a_freeze(frozen_ms: int) -> int:
     """Freeze node 2 with its clock, so that it gives nothing up. Return the length of the list."""
-    cluster = with_slow_scripts(80, request_timeout_ms=2000, busy_ms_max=1500, script_ms_max=500)
+    cluster = with_slow_scripts(80, request_timeout_ms=2000, busy_ms_max=1500)
     client = begin_pushes(cluster)
     frozen = cluster.nodes.pop(2)
     cluster.network.clear()

@@ -25,7 +25,7 @@ from raftkv.server.core.config.settings import ServerConfig
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.health.busy import WatchdogSetup
 from raftkv.engine.health.watchdog import Watchdog
-config = ServerConfig(loop_stall_ms=1000, busy_ms_max=1000, script_ms_max=0)
+config = ServerConfig(loop_stall_ms=1000, busy_ms_max=1000)
 dog = Watchdog(config)
 def kill_dog():
     import psutil

@@ -477,7 +477,7 @@ def test_replies_that_would_be_too_long_are_refused() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("path", [b"$" + b"..*" * 20 + b".x", b"$" + b"[?@..*" * 20 + b".x" + b"]" * 20])
 def test_an_endless_search_pauses_in_a_read_and_ends_in_a_write(path: bytes) -> None:
-    replica = _Hurried(busy_ms_max=1000, script_ms_max=0)
+    replica = _Hurried(busy_ms_max=1000)
     replica.write(b"JSON.SET", b"k", b"$", nested(120))
     args = [b"JSON.GET", b"k", path]
     read = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)

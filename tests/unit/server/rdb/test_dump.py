@@ -159,7 +159,7 @@ def test_the_options_of_restore(body: bytes) -> None:
 
 
 def test_long_values_are_copied_in_transactions_and_scripts() -> None:
-    cluster = three_nodes(script_ms_max=1000)
+    cluster = three_nodes()
     client = cluster[2].connect_standalone()
     _, payload = client.ask([b"RPUSH", b"a", *[b"x" * 99] * 2000], "DUMP a")
     copy = script("return redis.call('restore', 'c', 0, redis.call('dump', 'b'))")

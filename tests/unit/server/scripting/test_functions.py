@@ -57,7 +57,7 @@ def test_a_transaction_sees_its_own_libraries() -> None:
 
 @pytest.mark.slow
 def test_hostile_libraries_change_nothing() -> None:
-    node = single_node(script_ms_max=20, busy_ms_max=1000)
+    node = single_node(script_ms_max=20)
     _, before = node.ask(COUNTER, "FUNCTION DUMP")
     for request, complaint in (
         (load("while true do end"), "time limit"),

@@ -152,11 +152,11 @@ def test_a_script_that_reads_many_collections_does_not_keep_them_all() -> None:
 
 @pytest.mark.slow
 def test_a_timeout_discards_open_collections() -> None:
-    replica = Replica(script_ms_max=20, busy_ms_max=1000)
+    replica = Replica(script_ms_max=20)
     replica.write(*words("RPUSH l a"))
     endless = script(b"for i = 1, 3 do redis.call('rpush', 'l', i) end while true do end")
     aborted, items = replica.apply(endless, script(b"return redis.call('lrange', 'l', 0, -1)"))
-    assert "busy-ms-max" in repr(aborted)
+    assert "script-ms-max" in repr(aborted)
     assert items == [b"a"]
 
 

@@ -144,9 +144,9 @@ def test_every_failure_undoes_the_writes(caplog: pytest.LogCaptureFixture) -> No
 
 @pytest.mark.slow
 def test_the_time_limit_ends_a_loop_of_calls() -> None:
-    node = single_node(command_modules=MODULE, script_ms_max=5, busy_ms_max=1000)
+    node = single_node(command_modules=MODULE, script_ms_max=20)
     assert texts([node.ask(request)[0] for request in ("FAIL a loop", "GET a")]) == [
-        "ERR the script exceeded the time limit of 666 ms (two thirds of busy-ms-max), nothing was done",
+        "ERR the script exceeded the time limit of 20 ms (script-ms-max), nothing was done",
         None,
     ]
 

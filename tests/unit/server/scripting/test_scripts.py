@@ -54,7 +54,7 @@ def test_a_script_sees_entries_that_are_not_committed_yet() -> None:
 
 @pytest.mark.slow
 def test_an_error_keeps_earlier_writes_but_a_limit_undoes_them() -> None:
-    node = single_node(script_ms_max=20, busy_ms_max=1000, command_bytes_max=1 << 20)
+    node = single_node(script_ms_max=20, command_bytes_max=1 << 20)
     endings = (
         "error('boom')",
         "while true do end",
@@ -140,31 +140,36 @@ def test_the_replies_of_scripts_count_towards_the_limit_of_their_transaction() -
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
+@pytest.mark.parametrize("call", ["'incr', 'a'", "'get', 'a'"])
 @pytest.mark.parametrize(
-    ("call", "is_write"),
+    ("setting", "seconds", "error"),
     [
-        ("'incr', 'a'", True),
-        ("'del', 'none'", True),
-        ("'get', 'a'", False),
-        ("'incr'", False),
-        ("'publish', 'c', 1", False),
+        ("lua-time-limit 5000", 59, ""),
+        ("busy-reply-threshold 5000", 61, "60000 ms (two thirds of busy-ms-max)"),
+        ("script-ms-max 5000", 6, "5000 ms (script-ms-max)"),
     ],
 )
-def test_lua_time_limit_stops_only_scripts_that_have_not_written(
-    node_id: int, call: str, is_write: bool, monkeypatch: pytest.MonkeyPatch
+def test_a_script_has_the_same_time_limit_whether_or_not_it_has_written(
+    node_id: int, call: str, setting: str, seconds: int, error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """redis SCRIPT KILL: any write command that has begun makes a script unkillable."""
+    """Redis never stops a script at `lua-time-limit`, so a value that was copied from there has no effect."""
     cluster = three_nodes()
+    client = cluster[node_id].connect_standalone()
+    assert client.ask(f"CONFIG SET {setting}") == [b"OK"]
     calls = cluster[1].executor.counts.calls
-    # Each ECHO takes six seconds.
-    monkeypatch.setattr(interpreter, "thread_time_ns", lambda: calls[b"echo"] * 6_000_000_000)
-    monkeypatch.setattr(interpreter, "monotonic_ns", lambda: calls[b"echo"] * 6_000_000_000)
-    slow = "redis.call('echo', 1) return redis.call('ping')"
-    first, second = (
-        cluster[node_id].connect_standalone().ask(script(f"redis.pcall({call}) {slow}"), script(slow))
+    monkeypatch.setattr(interpreter, "thread_time_ns", lambda: calls[b"echo"] * seconds * 1_000_000_000)
+    monkeypatch.setattr(interpreter, "monotonic_ns", lambda: calls[b"echo"] * seconds * 1_000_000_000)
+    slow = script(
+        f"redis.call({call}) redis.call('echo', 1) redis.call('ping') return redis.call('incr', 'b')"
     )
-    assert (first == b"PONG") if is_write else ("lua-time-limit" in str(first))
-    assert "lua-time-limit" in str(second)
+    reply, count = client.ask(slow, "EXISTS a b")
+    if error:
+        assert (str(reply), count) == (
+            f"ERR the script exceeded the time limit of {error}, nothing was done",
+            0,
+        )
+    else:
+        assert reply == 1
 
 
 def test_runaway_scripts_do_not_fail_the_next_one() -> None:
@@ -183,7 +188,7 @@ def test_a_long_read_ends_at_the_time_limit_of_its_script(
     assert node.ask([*draw, b"-1"]) == [1]
     ranks = iter([0] * 2_000_000)
     monkeypatch.setattr(hashes, "drawn_ranks", lambda *_: ranks)
-    assert "lua-time-limit" in str(node.ask([*draw, b"-2000000"]))
+    assert "script-ms-max" in str(node.ask([*draw, b"-2000000"]))
     assert next(ranks, None) == 0, "the read has not reached its end"
 
 

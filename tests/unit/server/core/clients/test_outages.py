@@ -64,7 +64,7 @@ def test_clients_wait_for_busy_nodes(count: int, busy_ids: list[int]) -> None:
 @pytest.mark.slow
 def test_a_request_waits_for_twice_busy_ms_max_at_most() -> None:
     """The leader's rare heartbeats keep it in its role, but the write never reaches it."""
-    cluster = three_nodes(busy_ms_max=6000, script_ms_max=0)
+    cluster = three_nodes(busy_ms_max=6000)
     client = cluster[2].connect_like_http()
     for seconds in range(12):
         assert client.take() == b""
@@ -224,15 +224,11 @@ def test_a_node_passes_no_health_check_before_it_has_served() -> None:
     assert client.replies() == [b"PONG"]
 
 
-def test_the_limit_of_scripts_has_three_names_and_depends_on_busy_ms_max() -> None:
+def test_the_limit_of_scripts_depends_on_busy_ms_max() -> None:
     client = three_nodes()[1].connect_standalone()
-    names = ["lua-time-limit", "busy-reply-threshold", "script-ms-max"]
-    for number, name in enumerate(names, 6000):
-        assert client.ask(f"CONFIG SET {name} {number}") == [b"OK"]
-        assert client.ask("CONFIG GET " + " ".join(names))[0][1::2] == [b"%d" % number] * 3
-    (refusal,) = client.ask("CONFIG SET lua-time-limit 80000")
+    (refusal,) = client.ask("CONFIG SET script-ms-max 80000")
     assert "80000 needs a busy-ms-max of at least 120000, not 90000" in str(refusal)
-    assert client.ask("CONFIG SET lua-time-limit 80000 busy-ms-max 120000") == [b"OK"]
+    assert client.ask("CONFIG SET script-ms-max 80000 busy-ms-max 120000") == [b"OK"]
 
 
 def test_a_leader_does_not_pass_on_its_own_long_script_after_losing_its_role() -> None:

@@ -96,23 +96,23 @@ def test_a_local_value_holds_until_the_setting_is_stored_again() -> None:
 
 def test_a_local_value_gives_way_to_a_stored_one_that_it_contradicts() -> None:
     cluster = three_nodes()
-    cluster[2].ask("RAFT CONFIG LOCAL lua-time-limit 20000")
+    cluster[2].ask("RAFT CONFIG LOCAL script-ms-max 20000")
     cluster[1].ask("CONFIG SET busy-ms-max 9000")
-    assert cluster[2].ask("CONFIG GET lua-time-limit busy-ms-max")[0][1::2] == [b"5000", b"9000"]
+    assert cluster[2].ask("CONFIG GET script-ms-max busy-ms-max")[0][1::2] == [b"0", b"9000"]
 
 
 def test_the_leader_refuses_changes_that_contradict_each_other() -> None:
     """Each of the two is valid at the node that receives it."""
     cluster = three_nodes()
     first, second = cluster[2].connect(), cluster[3].connect()
-    first.send("CONFIG SET lua-time-limit 20000")
+    first.send("CONFIG SET script-ms-max 20000")
     second.send("CONFIG SET busy-ms-max 9000")
     cluster.run(50)
     assert first.take() == b"+OK\r\n"
     assert b"20000 needs a busy-ms-max of at least 30000" in second.take()
-    first.ask("CONFIG SET lua-time-limit 80000 busy-ms-max 120000")
+    first.ask("CONFIG SET script-ms-max 80000 busy-ms-max 120000")
     assert "needs a busy-ms-max" in str(first.ask("RAFT CONFIG RESET busy-ms-max"))
-    assert first.ask("RAFT CONFIG RESET busy-ms-max busy-reply-threshold") == [b"OK"]
+    assert first.ask("RAFT CONFIG RESET busy-ms-max script-ms-max") == [b"OK"]
 
 
 def test_a_node_ignores_the_values_that_it_cannot_use(caplog: pytest.LogCaptureFixture) -> None:

@@ -93,7 +93,7 @@ def stocked(**settings: Any) -> Replica:
 def test_work_beyond_command_bytes_max_is_undone_in_bounded_memory(wrap: Wrapper, args: list[bytes]) -> None:
     if args[0] == b"GET" and wrap is in_script:
         args = [b"SORT_RO", b"wide", b"ALPHA"]  # a value that a script only reads counts as its own memory
-    replica, replies = stocked(command_bytes_max=MB, script_ms_max=0), []
+    replica, replies = stocked(command_bytes_max=MB), []
     assert (
         peak_bytes(lambda: replies.append(replica.write(*wrap(args)))) < (12 if b"long" in args else 5) * MB
     )
@@ -180,7 +180,7 @@ def test_flushed_keys_count_because_they_stay_in_memory() -> None:
 @pytest.mark.slow
 def test_a_script_that_moves_10000_jobs_fits_the_default_limit() -> None:
     """All versions of its rows would take 123 MB, and each retry would find as much work."""
-    replica, random = Replica(script_ms_max=0, busy_ms_max=600_000), Random(1)
+    replica, random = Replica(busy_ms_max=600_000), Random(1)
     replica.write(
         b"ZADD", b"due", *[word for n in range(10_000) for word in (b"%d" % n, random.randbytes(100))]
     )

@@ -96,23 +96,24 @@ def test_long_command_is_stopped_by_check_time() -> None:
 
     config = ServerConfig(script_ms_max=50)
     engine = LuaEngine(lambda: config)
-    with pytest.raises(ScriptAborted, match=r"time limit of 50 ms \(lua-time-limit\)"):
+    with pytest.raises(ScriptAborted, match=r"time limit of 50 ms \(script-ms-max\)"):
         engine.run(engine.compile(b"pcall(redis.call, 'keys')"), [], [], endless)
     engine.check_time()
 
 
 @pytest.mark.parametrize(
-    ("processor_ms", "real_ms", "error"),
+    ("limit_ms", "processor_ms", "real_ms", "error"),
     [
-        (4990, 59_000, ""),
-        (5010, 5010, "5000 ms (lua-time-limit)"),
-        (100, 60_010, "60000 ms (two thirds of busy-ms-max)"),
+        (0, 59_000, 59_000, ""),
+        (5000, 4990, 59_000, ""),
+        (5000, 5010, 5010, "5000 ms (script-ms-max)"),
+        (0, 100, 60_010, "60000 ms (two thirds of busy-ms-max)"),
     ],
 )
-def test_default_limits_count_processor_time_and_real_time(
-    monkeypatch: pytest.MonkeyPatch, processor_ms: int, real_ms: int, error: str
+def test_the_default_limit_counts_real_time_and_a_lower_one_processor_time(
+    monkeypatch: pytest.MonkeyPatch, limit_ms: int, processor_ms: int, real_ms: int, error: str
 ) -> None:
-    config, calls = ServerConfig(), []
+    config, calls = ServerConfig(script_ms_max=limit_ms), []
     engine = LuaEngine(lambda: config)
     script = engine.compile(b"redis.call('slow') redis.call('ping')")
     start_ns = time.monotonic_ns() + 1_000_000_000
