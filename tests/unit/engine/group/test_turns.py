@@ -168,7 +168,7 @@ def assert_nothing_is_left(cluster: Cluster) -> None:
 
 @pytest.mark.sampled
 @at_any_node
-@pytest.mark.parametrize("how", ["killed", "reset", "ended"])
+@pytest.mark.parametrize("how", ["killed", "aborted", "ended"])
 def test_writes_are_dropped_once_replies_cannot_be_delivered(node_id: int, how: str) -> None:
     cluster = with_slow_scripts()
     loader, other, admin = (cluster[node_id].connect_standalone() for _ in range(3))
@@ -177,7 +177,7 @@ def test_writes_are_dropped_once_replies_cannot_be_delivered(node_id: int, how: 
     step_until(cluster, loader.take)
     if how == "killed":
         admin.send(f"CLIENT KILL ID {loader.connection.client_id}")
-    elif how == "reset":
+    elif how == "aborted":
         loader.socket.abort()
     else:
         loader.end()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 
 from tests.support.driven.cluster import Client, three_nodes
+from tests.support.wire import packed
 from tests.unit.engine.group.test_turns import SLOW, at_any_node, step_until, with_slow_scripts
 
 
@@ -46,6 +49,34 @@ def test_a_blocked_pop_takes_nothing(node_id: int) -> None:
     cluster[1].ask("RPUSH jobs a")
     cluster.run(50)
     assert cluster[1].ask("LLEN jobs", "GET n") == [1, None]
+
+
+@at_any_node
+def test_a_pop_that_is_queued_when_its_client_disconnects_takes_nothing(node_id: int) -> None:
+    cluster = with_slow_scripts(100)
+    client = cluster[node_id].connect_standalone()
+    assert client.ask("BLPOP jobs 0") == []
+    cluster[1].connect_standalone().send("RPUSH jobs a")
+    last_index = cluster[1].core.last_index
+    step_until(cluster, lambda: cluster[1].core.last_index > last_index)
+    for _ in range(20):  # the pop has to queue behind these
+        cluster[1].connect_standalone().send(SLOW)
+    step_until(cluster, lambda: client.connection.client._task.is_writing)
+    client.socket.reset()
+    cluster.run(100)
+    assert cluster[1].ask("LLEN jobs") == [1]
+
+
+def test_commands_in_the_receive_buffer_of_the_kernel_run() -> None:
+    cluster = three_nodes()
+    client = cluster[1].connect_standalone()
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        client.socket._addresses["socket"] = ours
+        theirs.sendall(packed(["INCR n"] * 2))
+        send_and_reset(client, "INCR n")
+        cluster.run(50)
+    assert cluster[1].ask("GET n") == [b"3"]
 
 
 def test_commands_behind_unread_replies_run() -> None:
