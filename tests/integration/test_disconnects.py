@@ -1,0 +1,98 @@
+"""Connections that end while writes are in flight, with the kernel's real resets and with TLS."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection, HTTPException
+from ssl import SSLContext
+from typing import NamedTuple
+
+import pytest
+
+from tests.support.certificates import Authority
+from tests.support.cluster import Cluster, NodeProcess
+from tests.support.ports import free_ports
+from tests.support.wire import ANSWER_SECONDS_MAX, NoAnswer, Wire
+
+
+class Setup(NamedTuple):
+    cluster: Cluster
+    #: The standalone ports of each node, without and with TLS.
+    ports: dict[NodeProcess, list[tuple[int, SSLContext | None]]]
+
+
+@pytest.fixture(scope="module")
+def setup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Setup]:
+    directory = tmp_path_factory.mktemp("cluster")
+    ca = Authority(directory)
+    with Cluster(directory, settings=ca.issue(), with_http=True) as cluster:
+        ports: dict[NodeProcess, list[tuple[int, SSLContext | None]]] = {}
+        for node, port in zip(cluster.nodes, free_ports(3), strict=True):
+            file = node.directory / "node.toml"
+            file.write_text(f"tls_standalone_port = {port}\n{file.read_text()}")
+            ports[node] = [(node.standalone_port, None), (port, ca.client("app"))]
+        cluster.start_and_wait()
+        yield Setup(cluster, ports)
+
+
+def counter_at(node: NodeProcess, key: str) -> int:
+    with Wire(node.standalone_port) as wire:
+        return int(wire.call("GET", key) or 0)
+
+
+def test_the_writes_of_a_client_that_sends_and_closes_run(setup: Setup) -> None:
+    cluster = setup.cluster
+    leader = cluster.wait_for_leader()
+    for node in (leader, cluster.followers()[0]):
+        for port, tls in setup.ports[node]:
+            with Wire(port, tls=tls) as wire:
+                # Each SELECT waits for the earlier replies, and the first of these causes a reset.
+                wire.send(*[("SELECT", 0), *[("INCR", "sent")] * 50] * 4)
+    cluster.wait_for(lambda: counter_at(leader, "sent") == 800, "all writes have run")
+
+
+def count_by_resp(key: str, port: int, tls: SSLContext | None) -> int:
+    count = 0
+    with contextlib.suppress(NoAnswer), Wire(port, tls=tls) as wire:
+        wire.send(*[("INCR", key)] * 10)
+        while isinstance(wire.receive(), int):
+            count += 1
+            with contextlib.suppress(NoAnswer):  # replies may still be unread
+                wire.send(("INCR", key))
+    return count
+
+
+def count_by_http(key: str, port: int) -> int:
+    count = 0
+    connection = HTTPConnection("127.0.0.1", port, timeout=ANSWER_SECONDS_MAX)
+    with contextlib.suppress(OSError, HTTPException), contextlib.closing(connection):
+        while True:
+            connection.request("POST", "/v1/commands", f'["INCR", "{key}"]')
+            response = connection.getresponse()
+            response.read()
+            if response.status != 200:
+                break
+            count += 1
+    return count
+
+
+def test_sigterm_answers_every_executed_write(setup: Setup) -> None:
+    cluster = setup.cluster
+    leader = cluster.wait_for_leader()
+    follower = cluster.followers()[0]
+    plain, secure = setup.ports[leader]
+    with ThreadPoolExecutor(9) as threads:
+        counts = {key: threads.submit(count_by_resp, key, *plain) for key in "abc"}
+        counts |= {key: threads.submit(count_by_resp, key, *secure) for key in "def"}
+        counts |= {key: threads.submit(count_by_http, key, leader.http_port) for key in "ghi"}
+        try:
+            cluster.wait_for(lambda: all(counter_at(follower, key) for key in counts), "all clients count")
+        finally:
+            exit_code = leader.terminate()
+    assert exit_code == 0
+    executed = {key: counter_at(follower, key) for key in counts}
+    assert executed == {key: count.result() for key, count in counts.items()}
+    leader.start()
+    cluster.wait_until_whole()

@@ -1,0 +1,110 @@
+"""A graceful shutdown answers every write that it has executed, and no client can hold it up."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
+from tests.simulation.nodes.world import World, scenario
+from tests.support.wire import NoAnswer
+
+pytestmark = pytest.mark.slow
+
+#: What each client sends at once. Only an increment has an integer or an array as its reply.
+PIPELINES: list[list[tuple[str | bytes | int, ...]]] = [
+    [("INCR", "n")],
+    [("INCR", "n")] * 20,
+    [("INCR", "n"), ("GET", "n"), ("INCR", "n"), ("PING",), ("INCR", "n")],
+    [("WATCH", "{n}watched"), ("MULTI",), ("INCR", "n"), ("EXEC",)],
+    [("EVAL", "return redis.call('INCR', KEYS[1])", 1, "n")] * 3,
+]
+
+
+async def count_until_closed(
+    machine: Machine, port: int | None, pipeline: list[tuple[str | bytes | int, ...]]
+) -> int:
+    """Repeat the pipeline until the node closes the connection. Return the number of answered increments."""
+    wire = await machine.connect(port)
+    count = 0
+    with contextlib.suppress(NoAnswer):
+        while True:
+            wire.send(pipeline)
+            for _ in pipeline:
+                count += isinstance(await wire.receive(machine.kernel.now + 60), int | list)
+            await asyncio.sleep(0.01)
+    return count
+
+
+@pytest.mark.parametrize(
+    ("names", "position", "sync_seconds"),
+    [("a", 0, 0.02), ("abc", 0, 0.02), ("abc", 1, 0.02), ("a", 0, 1.5), ("abc", 0, 0.6), ("abc", 1, 0.6)],
+    ids=["single", "leader", "follower", "slow single", "slow leader", "slow follower"],
+)
+@scenario
+async def test_every_executed_write_is_answered(
+    world: World, names: str, position: int, sync_seconds: float
+) -> None:
+    group = await world.form(names)
+    stopping = group[position]
+    clients = [
+        asyncio.create_task(count_until_closed(stopping, port, pipeline))
+        for port in (None, CLUSTER_PORT)
+        for pipeline in PIPELINES
+    ]
+    await world.until(lambda: stopping.call("EXISTS", "n"), "the clients count")
+    for machine in group:
+        machine.disk.slow(sync_seconds, "sync")
+    await asyncio.sleep(0.1)
+    await stopping.stop()
+    answered_count = sum(await asyncio.gather(*clients))
+    world.heal()
+    stopping.start()
+    await world.until_healthy(group)
+    assert int(await stopping.call("GET", "n")) == answered_count
+
+
+@scenario
+async def test_idle_and_blocked_clients_do_not_delay_a_shutdown(world: World) -> None:
+    (node,) = await world.form("a")
+    wires = []
+    for request in ("PING", "BLPOP jobs 0", "XREAD BLOCK 0 STREAMS s 0", "WAIT 5 0", "SUBSCRIBE c", "MULTI"):
+        wires.append(await node.connect())
+        wires[-1].send([tuple(request.split())])
+    await asyncio.sleep(0.1)
+    began = world.now
+    await node.stop()
+    assert world.now - began < 0.5
+
+
+@pytest.mark.parametrize("pause_seconds", [3, 60])
+@scenario
+async def test_a_client_has_five_seconds_to_read_its_last_replies(world: World, pause_seconds: int) -> None:
+    (node,) = await world.form("a")
+    value = bytes(8 << 20)
+    assert await node.call("SET", "long", value) == b"OK"
+    wire = await node.connect()
+    wire.send([("GETDEL", "long")])
+    await asyncio.sleep(0.5)
+    began = world.now
+    stopped = asyncio.create_task(node.stop())
+    await asyncio.wait([stopped], timeout=pause_seconds)
+    if pause_seconds < 5:
+        assert await wire.receive(world.now + 1) == value
+    await stopped
+    assert world.now - began == pytest.approx(min(pause_seconds, 5), abs=0.5)
+
+
+@scenario
+async def test_a_node_without_a_quorum_stops_within_its_request_timeout(world: World) -> None:
+    leader, *_ = await world.form()
+    wire = await leader.connect(CLUSTER_PORT)
+    world.isolate(leader)
+    wire.send([("INCR", "n")])
+    await asyncio.sleep(0.05)
+    began = world.now
+    await leader.stop()
+    assert world.now - began < 6
+    assert str(await wire.receive(world.now + 1)).startswith("UNKNOWN")
