@@ -73,6 +73,7 @@ def count_by_http(key: str, port: int) -> int:
             response = connection.getresponse()
             response.read()
             if response.status != 200:
+                assert response.status == 503, "the client must know that it may retry"
                 break
             count += 1
     return count

@@ -30,6 +30,7 @@ _COPIES: Final = 3
 _INCOMPLETE: Final = object()
 _OVERLOADED: Final = "TRYAGAIN this node has too many or too large HTTP requests, nothing was done"
 _DROPPED: Final = "UNKNOWN the command has run, but this node has no memory for its reply"
+_NOT_STARTED: Final = "TRYAGAIN the node has closed the connection, nothing was done"
 
 #: The HTTP status by the first word of an error. Other errors have 400.
 _STATUSES: Final = {
@@ -210,7 +211,7 @@ class Caller(asyncio.Transport):
             if first:
                 await self.http.take_turn()
             if self._end is not None or self.session.is_closing:
-                raise HttpRefusal("TRYAGAIN the node has closed the connection, nothing was done")
+                raise HttpRefusal(_NOT_STARTED)
             self._connection.data_received(data[first : first + _STEP_BYTES])
         try:
             return [await self._next_reply() for _ in commands]
@@ -290,7 +291,11 @@ class Caller(asyncio.Transport):
             self._has_news.set()
 
     def close(self) -> None:
-        self._finish("UNKNOWN the node closed the connection before the command's reply")
+        # Only reads are pipelined here, so an unstarted command means that the request has written nothing.
+        if self.server.is_stopping and self._connection.is_drained:
+            self._finish(_NOT_STARTED)
+        else:
+            self._finish("UNKNOWN the node closed the connection before the command's reply")
 
     abort = close
 

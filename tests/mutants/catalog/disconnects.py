@@ -47,13 +47,18 @@ MUTANTS = (
     ),
     Mutant(
         "shutdown_ignores_pending_replies",
-        edited(Connection.is_drained, "self.client.owes_replies or ", ""),
+        edited(Connection.is_drained, " or self.client.owes_replies", ""),
         killed_by=f"{_SHUTDOWN}::test_every_executed_write_is_answered",
     ),
     Mutant(
         "shutdown_still_starts_requests",
         returning(Connection, "drain", None),
         killed_by=f"{_SHUTDOWN}::test_every_executed_write_is_answered",
+    ),
+    Mutant(
+        "shutdown_cuts_off_http_responses",
+        edited(Connection.is_drained, "if self.session.is_http:", "if False:"),
+        killed_by=f"{_DISCONNECTS}::test_a_shutdown_does_not_wait_for_an_http_request_that_will_never_start",
     ),
     Mutant(
         "shutdown_cuts_off_slow_readers_early",

@@ -327,9 +327,11 @@ class Connection(asyncio.Protocol):
     @property
     def is_drained(self) -> bool:
         """True if the replies to all started requests have left the kernel."""
-        if self._transport is None or self.session.is_http:  # these end by themselves
+        if self._transport is None or self.client.owes_replies:
             return False
-        return not (self.client.owes_replies or unsent_bytes_of(self._transport))
+        if self.session.is_http:  # it ends by itself after its response, unless its command never starts
+            return bool(self.request_queue.backlog or self.request_queue.unparsed)
+        return not unsent_bytes_of(self._transport)
 
     def _close_transport(self) -> None:
         if self._transport is None:

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from tests.support.driven.cluster import Client, three_nodes
+from tests.support.driven.cluster import Client, single_node, three_nodes
 from tests.support.wire import packed
 from tests.unit.engine.group.test_turns import SLOW, at_any_node, step_until, with_slow_scripts
 
@@ -122,3 +122,16 @@ def test_nothing_runs_after_a_write_that_an_outage_has_dropped() -> None:
     send_and_reset(client, "INCR n", "CLIENT SETNAME later")
     cluster.run_until(lambda: client.connection.state.is_lost, 2500)
     assert not client.connection.session.name
+
+
+def test_a_shutdown_does_not_wait_for_an_http_request_that_will_never_start() -> None:
+    node = single_node()
+    node.ask("CLIENT PAUSE 1000 WRITE")
+    answered, paused = (node.connect_like_http() for _ in range(2))
+    for client, request in ((answered, "GET n"), (paused, "INCR n")):
+        client.connection.session.is_http = True
+        client.ask(request)
+        client.connection.drain()
+    node.cluster.run(50)
+    assert paused.connection.is_drained
+    assert not answered.connection.is_drained, "its response may still be on the way"
