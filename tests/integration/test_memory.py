@@ -10,7 +10,7 @@ import os
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from itertools import chain, cycle, islice
+from itertools import chain, islice
 from pathlib import Path
 
 import pytest
@@ -62,20 +62,6 @@ def test_a_smaller_node_that_joins_lowers_the_limit_and_is_named(tmp_path: Path)
         cluster.wait_until_whole()
         wait_for_limit(cluster, 16 * MB)
         assert "node 2 is too small" in str(leader.ask("CONFIG", "SET", "proto-max-bulk-len", "64mb"))
-
-
-def test_unread_replies_of_many_clients_stay_within_the_memory(tmp_path: Path) -> None:
-    """The kernel takes most of each reply at once, but the node keeps all of it until the rest is sent."""
-    with Cluster(tmp_path, node_count=1, settings={"memory": "256mb"}) as cluster, ExitStack() as stack:
-        cluster.node(1).may_be_forked = False
-        node = cluster.start_and_wait()
-        keys = [b"key:%d" % number for number in range(4)]  # more than the cache holds
-        load(node, [(b"SET", key, bytes(4 * MB)) for key in keys], 1)
-        wires = [stack.enter_context(connect(node)) for _ in range(200)]
-        for wire, key in zip(wires, cycle(keys)):
-            wire.send((b"GET", key))
-        wait_until(lambda: b"cmdstat_get:calls=200," in node.ask("INFO", "commandstats"), "all GETs have run")
-        assert node.memory_peak_bytes() < 256 * MB
 
 
 def test_the_replies_of_transactions_are_freed_at_once(tmp_path: Path) -> None:

@@ -106,6 +106,8 @@ class _Account:
     pool: _Pool = "small"
     #: The size after the last grant.
     granted_bytes: int = 0
+    #: The memory for a reply that has waited, until its read has run again; see `claim`.
+    reserved_bytes: int = 0
     input_wait: _Wait | None = None
     reply_wait: _Wait | None = None
 
@@ -184,7 +186,10 @@ class MemoryBudget:
         return account.input_wait is None
 
     def maybe_grant_reply(self, client_id: int, size_bytes: int, resume: Callable[[], None] | None) -> bool:
-        """Return True if a reply of `size_bytes` fits. Otherwise call `resume`, if given, once it does."""
+        """Return True if a reply of `size_bytes` fits. Otherwise call `resume`, if given, once it does.
+
+        The memory then stays reserved until `claim` is called.
+        """
         account = self._measure(client_id)
         has_time = self._replied_bytes < _REPLY_BYTES_PER_TICK or len(self._accounts) == 1
         if has_time and self._fits(account, size_bytes):
@@ -194,6 +199,11 @@ class MemoryBudget:
         if resume is not None:
             account.reply_wait = _Wait(size_bytes, resume)
         return False
+
+    def claim(self, client_id: int) -> None:
+        """End the reservation for a resumed read, because it runs now. Its reply is measured from here on."""
+        if (account := self._accounts.get(client_id)) is not None:
+            account.reserved_bytes = 0
 
     def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None = None) -> bool:
         """True if a client may grow by `size_bytes` now. Pass `oldest` if it is known."""
@@ -235,6 +245,7 @@ class MemoryBudget:
         if now_ns < self._measured_ns + _MEASURING_INTERVAL_NS * len(self._accounts):
             return
         self._measure_all()
+        self._replied_bytes = sum(account.reserved_bytes for account in self._accounts.values())
         self.is_tight &= self.used_bytes > self._third_bytes // 2
         waiting = [account for account in self._accounts.values() if account.wait]
         if not waiting or self._maybe_resume(waiting) or self._maybe_break_deadlock(waiting):
@@ -274,6 +285,7 @@ class MemoryBudget:
             account.input_wait = None
         else:
             account.reply_wait = None
+            account.reserved_bytes = wait.size_bytes
             self._replied_bytes += wait.size_bytes
         self._grant(account, wait.size_bytes)
         wait.resume()
@@ -301,7 +313,9 @@ class MemoryBudget:
             account = _Account(client_id, usage, now_ns, transferred_bytes, transferred_bytes)
             self._accounts[client_id] = account
         account.usage = usage
-        self._book(account, usage.request_bytes + usage.reply_bytes)
+        if not usage.awaits_node:  # the read was rejected before it could claim the memory
+            account.reserved_bytes = 0
+        self._book(account, usage.request_bytes + usage.reply_bytes + account.reserved_bytes)
         if abs(transferred_bytes - account.progress_bytes) >= _PROGRESS_BYTES_MIN:
             account.progress_bytes = transferred_bytes
             account.active_ns = now_ns

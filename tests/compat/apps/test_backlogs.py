@@ -5,8 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
+import rq
 from redis import Redis
 
 from tests.compat.apps.application import Application, ask
@@ -75,3 +77,11 @@ def test_bullmq_empties_its_queue(application: Application, port: int, action: s
     assert client.zcard("bull:jobs:delayed") == len(client.keys("bull:jobs:[0-9]*")) == jobs_count
     assert ask(application.start_producer("bullmq", action), 0) == "ok"
     assert client.zcard("bull:jobs:delayed") == len(client.keys("bull:jobs:[0-9]*")) == 0
+
+
+def test_rq_enqueues_10000_jobs_at_once_with_512_mb(tmp_path: Path) -> None:
+    """RQ sends them as one transaction."""
+    with Cluster(tmp_path, node_count=1, settings={"memory": "512mb"}) as small:
+        queue = rq.Queue(connection=Redis(port=small.start_and_wait().standalone_port, socket_timeout=60))
+        queue.enqueue_many([rq.Queue.prepare_data("math.sqrt", (number,)) for number in range(10_000)])
+        assert queue.count == 10_000

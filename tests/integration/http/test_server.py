@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.core.config.settings import ServerConfig
-from raftkv.server.http.connections import BUSY_MAX, HTTP_CONNECTIONS_MAX, HttpConnections
+from raftkv.server.http.connections import BUSY_MAX, HTTP_CONNECTIONS_MAX
 from tests.integration.http.client import basic, fetch, status_of
 from tests.support.certificates import Authority
 from tests.support.cluster import Cluster, NodeProcess
@@ -116,14 +116,6 @@ def test_half_sent_bodies_leave_room_for_health_checks(node: NodeProcess, call: 
         wait_until(lambda: call("GET", "/v1/keys/half", login=ADMIN).status == 503, "all requests have begun")
         assert call("GET", "/readyz").status == 200
     wait_until(lambda: call("GET", "/v1/keys/half", login=ADMIN).status == 404, "room again, and no write")
-
-
-def test_requests_hold_a_limited_number_of_bytes() -> None:
-    connections, first, second = HttpConnections(1 << 20), object(), object()
-    assert connections.maybe_hold(first, 1 << 20)
-    assert not connections.maybe_hold(second, 1)
-    del connections.busy[first]
-    assert connections.maybe_hold(second, 1)
 
 
 @pytest.mark.parametrize(

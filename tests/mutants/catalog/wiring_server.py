@@ -81,7 +81,7 @@ MUTANTS = [
     ),
     Mutant(
         "http_write_with_a_dropped_reply_is_reported_as_not_done",
-        edited(Caller.write, "_OVERLOADED if self._is_reading else _DROPPED", "_OVERLOADED"),
+        edited(Caller.release_memory, "_OVERLOADED if self._is_reading else _DROPPED", "_OVERLOADED"),
         killed_by=(
             "unit/server/http/test_server.py::test_a_write_whose_reply_does_not_fit_has_an_unknown_outcome"
         ),

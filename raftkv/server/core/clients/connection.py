@@ -38,8 +38,8 @@ log = logging.getLogger(__name__)
 #: Queued and unanswered requests of one connection at which it stops reading. This is not checked for every
 #: chunk, so there can be a few more.
 _REQUESTS_MAX: Final = 20_000
-#: Unparsed bytes to buffer for a client whose requests have to wait. This does not apply if it has logged in
-#: and does not read its replies: many clients send a whole pipeline before they read.
+#: Unparsed bytes to buffer for a client whose requests have to wait. Only the budget limits a client that
+#: does not read its replies, because many clients send a whole pipeline before they read.
 _READ_AHEAD_BYTES: Final = 1 << 20
 #: Received bytes between two checks of the input buffers, unless the memory budget is tight.
 _CHECK_BYTES: Final = 64 << 10
@@ -635,7 +635,7 @@ class Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         queue = self.request_queue
-        is_full = queue.unparsed_bytes > _READ_AHEAD_BYTES and not (self.is_slow and self._is_trusted)
+        is_full = queue.unparsed_bytes > _READ_AHEAD_BYTES and not self.is_slow
         if self.is_draining or (self.client.is_popping and not self.is_slow):
             is_full = False
         elif not (is_full or self.is_slow or self.client.blocked_reason is BLOCKED):

@@ -6,12 +6,14 @@ A batch of requests reserves sequence numbers for its replies, and the group lat
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import groupby
 from typing import Final, Protocol
 
 from raftkv.engine.group.batch import write_size_of
 from raftkv.engine.group.pending import NoSpace
 from raftkv.raft.types import ProposalDropped
+from raftkv.server.core.budget import SMALL_BYTES_MAX
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.context import ServerContext
 from raftkv.server.core.clients.reply_queue import ReplyQueue
@@ -24,8 +26,10 @@ from raftkv.server.core.resp.replies import NO_SPACE, Error, Reply
 #: Maximum number of one client's reads in the write queue. This bounds the replies in the log, and those that
 #: a slow client has not taken. The client's next read waits for all replies, and then runs at its own node.
 QUEUED_READS_MAX: Final = 64
-#: The replies to so many reads fit the default output limit, even if each is the longest string.
+#: The replies to so many reads fit into the memory budget, even if each is the longest string.
 _FEW_READS: Final = 3
+#: While memory is tight, large writes wait until the write queue is shorter than this.
+_TIGHT_QUEUE_BYTES: Final = 2 << 20
 
 
 class ClusterTimer:
@@ -83,6 +87,7 @@ class Router:
         self._session = client.session
         self._context = context
         self._group = context.group
+        self._budget = context.budget
         self._calls = context.calls
         self._timer = timer
         self._replies = replies
@@ -139,7 +144,7 @@ class Router:
         requests = requests[: QUEUED_READS_MAX - self._queued_reads_count]
         size_bytes = size_of(requests)
         may_queue = is_worthwhile and session.is_touching and not specs[0].keys.has_none
-        if self._context.budget.is_tight:  # the reply of a queued read can't wait for memory
+        if self._budget.is_tight:  # the reply of a queued read can't wait for memory
             may_queue = False
         if not (requests and may_queue and self._maybe_make_room(size_bytes)):
             return 0, FOR_REPLIES
@@ -206,6 +211,9 @@ class Router:
         if writes.queue.memory_bytes >= writes.pipelines_bytes_max and not self._maybe_make_pipeline_room():
             self._timer.start()
             return 0, Wait(NODE, self._maybe_make_pipeline_room)
+        if self._budget.is_tight and not self._maybe_make_tight_room(size_bytes):
+            self._timer.start()
+            return 0, Wait(NODE, partial(self._maybe_make_tight_room, size_bytes))
         count = len(requests)
         seq = self._replies.reserve(count)
         try:
@@ -242,6 +250,17 @@ class Router:
         starve them.
         """
         return not self._replies.pending or self._writes.maybe_make_room(for_pipeline=True)
+
+    def _maybe_make_tight_room(self, size_bytes: int) -> bool:
+        """Return True if writes of this size may join the write queue while memory is tight.
+
+        Large writes and pipelines wait for a short queue. That keeps few copies of them in memory, and small
+        requests wait for little work. The wait is limited, because small writes alone may fill the queue.
+        """
+        is_small = size_bytes <= SMALL_BYTES_MAX and not self._replies.pending
+        if is_small or self._timer.has_waited(self._context.config.leader_wait_ms):
+            return True
+        return self._writes.queue.maybe_make_room(_TIGHT_QUEUE_BYTES)
 
     # -- requests that this node can't serve ------------------------------------------------
 

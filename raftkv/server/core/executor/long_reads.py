@@ -119,6 +119,7 @@ class LongReads:
 
     def _resume(self, read: _LongRead, held_bytes: int) -> None:
         if self._begun.get(read.sink.session.client_id) is read:
+            self._budget.claim(read.sink.session.client_id)
             read.held_bytes = held_bytes
             self._runnable.append(read)
             self._group.wake()

@@ -148,6 +148,8 @@ class ReadRunner:
         self._unanswered_count += len(read.requests)
         if session.connection.is_lost:
             return
+        if read.is_admitted:
+            self._budget.claim(session.client_id)
         if session.connection.is_output_full and read.function is None:
             sink.end_read(read, 0)
             return
@@ -219,6 +221,7 @@ class ReadRunner:
     def _retry(self, read: WaitingRead) -> None:
         """Run a read again. It stays confirmed: a later state has all writes that ended before it began."""
         read.is_admitted = True
+        read.avoids_bulk = True
         self._group.submit_read(read, True)
 
     def _shard_refusal(self, read: WaitingRead, spec: CommandSpec, args: list[bytes]) -> Error | None:

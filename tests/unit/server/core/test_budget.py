@@ -134,6 +134,21 @@ def test_small_commands_do_not_wait_behind_large_ones() -> None:
     assert b"clients_waiting_for_memory:1\r" in small.ask("INFO clients")[0]
 
 
+def test_large_writes_leave_the_write_queue_short_while_memory_is_tight() -> None:
+    cluster = three_nodes(in_flight_bytes_max=30 << 20)
+    cluster.is_held = True
+    large = [cluster[1].connect() for _ in range(14)]
+    cluster[1].connect().send_bytes(b"*1\r\n$9900000\r\n" + bytes(70 * KB))
+    cluster[1].connect().send_bytes(b"*1\r\n$900000\r\n" + bytes(70 * KB))
+    for client in large:
+        client.send([b"SET", b"k", VALUE])
+    (small := cluster[1].connect()).send("SET a 1")
+    assert [client.connection.replies.pending for client in (*large, small)] == [1] * 7 + [0] * 7 + [1]
+    cluster.heal()
+    cluster.run(100)
+    assert [client.replies() for client in (*large, small)] == [[b"OK"]] * 15
+
+
 def test_a_client_that_never_stops_sending_does_not_starve_the_others() -> None:
     node = small_node()
     endless = Peer(node, [[b"SET", b"k", bytes(200 * KB)]] * 60)
@@ -178,6 +193,23 @@ def test_a_waiting_read_of_a_cluster_client_is_redirected_after_a_failover() -> 
     readers[0].socket.read_all()
     cluster.run(50)
     assert client.take().startswith(b"-MOVED ")
+
+
+def test_memory_stays_reserved_until_a_resumed_read_has_run() -> None:
+    """A node with many slow reads ticks several times before it gets to this one."""
+    node = small_node()
+    readers = fill_with_unread_replies(node)
+    peers = [Peer(node, ["GET large"]) for _ in range(14)]
+    for peer in peers:
+        peer.step()
+    node.cluster.settle()
+    for reader in readers:
+        reader.socket.read_all()
+    for _ in range(5):
+        node.clock.advance(10)
+        node.tick()
+    assert serve(node, peers) <= BUDGET_BYTES
+    assert [peer.client.replies() == [VALUE] for peer in peers] == [True] * 14
 
 
 def test_a_follower_applies_entries_while_its_budget_is_used_up() -> None:

@@ -1,0 +1,66 @@
+"""Bugs in the memory budget for requests and replies."""
+
+from __future__ import annotations
+
+from raftkv.server.core import budget
+from raftkv.server.core.budget import MemoryBudget
+from raftkv.server.core.clients.connection import Connection
+from raftkv.server.core.clients.request_queue import RequestQueue
+from raftkv.server.core.executor.long_reads import LongReads
+from raftkv.server.core.session.session import Session
+from tests.mutants.mutant import Mutant, edited, replaced, returning
+
+_TESTS = "unit/server/core/test_budget.py"
+
+MUTANTS = (
+    Mutant(
+        "oldest_request_waits_like_the_others",
+        edited(MemoryBudget._fits, "return has_room and", "return False and"),
+        killed_by=f"{_TESTS}::test_a_burst_beyond_the_budget_is_served_within_it[leader-transaction]",
+    ),
+    Mutant(
+        "small_requests_wait_behind_large_ones",
+        edited(MemoryBudget._fits, "total_bytes <= SMALL_BYTES_MAX", "False"),
+        killed_by=f"{_TESTS}::test_small_commands_do_not_wait_behind_large_ones",
+    ),
+    Mutant(
+        "long_reads_ignore_the_budget",
+        edited(LongReads._maybe_step, "held_bytes > max(read.held_bytes, SMALL_BYTES_MAX)", "False"),
+        killed_by=f"{_TESTS}::test_long_reads_wait_for_a_place_however_much_is_written",
+    ),
+    Mutant(
+        "memory_of_a_resumed_read_is_granted_again",
+        edited(MemoryBudget._resume, "account.reserved_bytes = wait.size_bytes", "pass"),
+        killed_by=f"{_TESTS}::test_memory_stays_reserved_until_a_resumed_read_has_run",
+    ),
+    Mutant(
+        "client_that_keeps_sending_stays_the_oldest",
+        replaced(budget, "_TURNOVER_MAX", 1 << 40),
+        killed_by=f"{_TESTS}::test_a_client_that_never_stops_sending_does_not_starve_the_others",
+    ),
+    Mutant(
+        "waiting_for_the_node_counts_as_a_stall",
+        edited(MemoryBudget._is_stalled, "max(account.active_ns, account.served_ns)", "account.active_ns"),
+        killed_by=f"{_TESTS}::test_clients_that_wait_for_the_node_have_not_stalled",
+    ),
+    Mutant(
+        "slow_reader_counts_as_stalled",
+        returning(Connection, "_count_taken", 0),
+        killed_by=f"{_TESTS}::test_a_read_may_wait_for_memory_for_longer_than_the_timeouts",
+    ),
+    Mutant(
+        "rest_of_an_aborted_transaction_runs",
+        edited(Session.break_transaction, "Queued(abort_reply=abort_reply)", "Queued()"),
+        killed_by=f"{_TESTS}::test_a_stalled_transaction_is_aborted_as_a_whole_and_its_connection_stays",
+    ),
+    Mutant(
+        "requests_behind_dropped_ones_run",
+        edited(RequestQueue.fail, "self.parser.fail(CommandError(reply))", "return"),
+        killed_by=f"{_TESTS}::test_a_deadlock_fails_the_largest_pipeline_without_a_gap",
+    ),
+    Mutant(
+        "anonymous_clients_use_the_budget",
+        replaced(Connection, "_is_trusted", True),
+        killed_by=f"{_TESTS}::test_clients_without_a_login_cannot_take_the_budget",
+    ),
+)
