@@ -84,7 +84,7 @@ def test_a_node_accepts_all_variables_of_the_tools() -> None:
         ("serve --data-", "--data-dir --data-mount"),
         ("serve --debug", ""),
         ("serve --config ", ""),
-        ("export --for ", "redis valkey"),
+        ("export --for ", "redis redis-before-8.8 valkey valkey-before-9.1"),
         ("completion ", "bash fish zsh"),
         ("help se", "secret serve settings"),
         ("help shard m", "move"),

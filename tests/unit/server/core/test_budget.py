@@ -138,8 +138,7 @@ def test_large_writes_leave_the_write_queue_short_while_memory_is_tight() -> Non
     cluster = three_nodes(in_flight_bytes_max=30 << 20)
     cluster.is_held = True
     large = [cluster[1].connect() for _ in range(14)]
-    cluster[1].connect().send_bytes(b"*1\r\n$9900000\r\n" + bytes(70 * KB))
-    cluster[1].connect().send_bytes(b"*1\r\n$900000\r\n" + bytes(70 * KB))
+    cluster[1].connect().send_bytes(b"*1\r\n$11000000\r\n" + bytes(70 * KB))
     for client in large:
         client.send([b"SET", b"k", VALUE])
     (small := cluster[1].connect()).send("SET a 1")
