@@ -3,23 +3,23 @@
 A connection asks the budget before it reads more of a request, and a read asks before it keeps a large reply.
 If the memory is not available, the client waits, and TCP slows it down. The budget has four parts:
 
-    1/3   shared by large requests and replies
+    1/3   shared by all requests and replies
     1/3   only for the oldest request, so that it can finish when half-received ones have used up the first
     1/6   only for small requests, so that they never queue behind large ones
-    1/6   for memory that can't wait, such as the replies to executed writes, and published messages
+    1/6   spare, for memory that can't wait: the replies to executed writes, and published messages
 
 No single request or reply may exceed a third, so the oldest one always fits. Clients that have not logged in
 never wait, and have a separate limit.
 
 Memory is taken away from a client in three cases:
 
-* It has stalled: it neither sends nor reads, while other clients wait for its memory.
+* It has stalled: it has hardly sent or read anything for seconds, while other clients wait for its memory.
 * Nothing can proceed, because the waiting clients hold the memory themselves. For example, each of them sends
   a long pipeline before it reads any reply. The largest one fails.
 * Memory that can't wait exceeds the whole budget.
 
-Clients take no part in the bookkeeping of small changes. The budget measures a client when it asks, or when
-`update` is called. At each tick it measures the clients that it knows to hold memory.
+Clients don't report small changes. The budget measures a client when it asks, or when `update` is called. At
+each tick it measures the clients that it knows to hold memory.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ _SILENCE_NS: Final = 1_000_000_000
 _TURNOVER_MAX: Final = 4
 #: No more replies are granted in a tick once they have this size. Building them would delay small requests.
 _REPLY_BYTES_PER_TICK: Final = 8 << 20
-#: Time between two measurements of all counted clients, per client. A quarter of it is spent measuring.
+#: Time between two measurements of all counted clients, per client. Measuring one takes about 5 us, so this
+#: limits measuring to a quarter of the CPU time.
 _MEASURING_INTERVAL_NS: Final = 20_000
 
 _Pool = Literal["small", "large", "anonymous"]
@@ -77,7 +78,7 @@ class Holder(Protocol):
     def measure(self) -> Usage:
         """Return the client's current memory and progress."""
 
-    def release_memory(self) -> None:
+    def release_memory(self, *, must_close: bool) -> None:
         """Free at least half of the client's memory at once: fail its requests, or close its connection."""
 
 
@@ -96,8 +97,8 @@ class _Account:
     #: When the client last made progress or was granted memory, and `transferred_bytes` at its last progress.
     active_ns: int
     progress_bytes: int
-    #: `transferred_bytes` when the client got its place in the order, and its largest size since then.
-    placed_bytes: int
+    #: `transferred_bytes` when the client last became the newest, and its largest size since then.
+    enqueued_at_bytes: int
     peak_bytes: int = 0
     #: When the client was last seen waiting for the node.
     served_ns: int = 0
@@ -106,7 +107,7 @@ class _Account:
     pool: _Pool = "small"
     #: The size after the last grant.
     granted_bytes: int = 0
-    #: The memory for a reply that has waited, until its read has run again; see `claim`.
+    #: The memory for a reply that has waited, until its read has run again; see `end_reservation`.
     reserved_bytes: int = 0
     input_wait: _Wait | None = None
     reply_wait: _Wait | None = None
@@ -124,7 +125,10 @@ class MemoryBudget:
         """`clock` almost stops during long work, so a busy node does not blame its clients for silence."""
         self._settings = settings
         self._clock = clock
-        self._third_bytes = settings.config.in_flight_bytes_max // 3
+        self._total_bytes = int(settings.config.in_flight_bytes_max)
+        #: The size of the shared part, and of the largest request.
+        self.third_bytes = self._total_bytes // 3
+        self._sixth_bytes = self._total_bytes // 6
         self._holders: dict[int, Holder] = {}
         #: By client id, oldest first.
         self._accounts: dict[int, _Account] = {}
@@ -133,7 +137,7 @@ class MemoryBudget:
         self._replied_bytes = 0
         self._measured_ns = 0
         #: When a waiting client was last resumed, or none was waiting.
-        self._moved_ns = 0
+        self._last_resume_ns = 0
         self._is_releasing = False
         #: True from when the shared part is used up until half of it is free. Clients buffer less meanwhile.
         self.is_tight = False
@@ -142,7 +146,7 @@ class MemoryBudget:
     @property
     def bytes_max(self) -> int:
         """The whole budget, or `clients_bytes_max` (redis maxmemory-clients) if that is set and lower."""
-        return min(self._settings.config.clients_bytes_max or sys.maxsize, 3 * self._third_bytes)
+        return min(self._settings.config.clients_bytes_max or sys.maxsize, self._total_bytes)
 
     @property
     def used_bytes(self) -> int:
@@ -188,7 +192,7 @@ class MemoryBudget:
     def maybe_grant_reply(self, client_id: int, size_bytes: int, resume: Callable[[], None] | None) -> bool:
         """Return True if a reply of `size_bytes` fits. Otherwise call `resume`, if given, once it does.
 
-        The memory then stays reserved until `claim` is called.
+        The memory then stays reserved until `end_reservation` is called.
         """
         account = self._measure(client_id)
         has_time = self._replied_bytes < _REPLY_BYTES_PER_TICK or len(self._accounts) == 1
@@ -200,24 +204,23 @@ class MemoryBudget:
             account.reply_wait = _Wait(size_bytes, resume)
         return False
 
-    def claim(self, client_id: int) -> None:
+    def end_reservation(self, client_id: int) -> None:
         """End the reservation for a resumed read, because it runs now. Its reply is measured from here on."""
         if (account := self._accounts.get(client_id)) is not None:
             account.reserved_bytes = 0
 
     def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None = None) -> bool:
         """True if a client may grow by `size_bytes` now. Pass `oldest` if it is known."""
-        third_bytes = self._third_bytes
         total_bytes = account.size_bytes + size_bytes
-        if total_bytes <= 2 * UNCOUNTED_BYTES_MAX or self.used_bytes + size_bytes <= third_bytes:
+        if total_bytes <= 2 * UNCOUNTED_BYTES_MAX or self.used_bytes + size_bytes <= self.third_bytes:
             return True
-        if total_bytes <= SMALL_BYTES_MAX and self._pool_bytes["small"] + size_bytes <= third_bytes // 2:
+        if total_bytes <= SMALL_BYTES_MAX and self._pool_bytes["small"] + size_bytes <= self._sixth_bytes:
             return True
         has_room = self._has_room_for_oldest(self._pool_bytes["large"], size_bytes)
         return has_room and account is (oldest or self._find_oldest(account))
 
     def _has_room_for_oldest(self, large_bytes: int, size_bytes: int) -> bool:
-        return large_bytes + min(size_bytes, self._third_bytes) <= 2 * self._third_bytes
+        return large_bytes + min(size_bytes, self.third_bytes) <= 2 * self.third_bytes
 
     def _find_oldest(self, asking: _Account) -> _Account:
         """Return the oldest client that needs more memory, or soon may. `asking` is one that needs some."""
@@ -240,17 +243,17 @@ class MemoryBudget:
         now_ns = self._clock.now_ns
         if not self._accounts:
             self.is_tight = False
-            self._moved_ns = now_ns
+            self._last_resume_ns = now_ns
             return
         if now_ns < self._measured_ns + _MEASURING_INTERVAL_NS * len(self._accounts):
             return
         self._measure_all()
         self._replied_bytes = sum(account.reserved_bytes for account in self._accounts.values())
-        self.is_tight &= self.used_bytes > self._third_bytes // 2
+        self.is_tight &= self.used_bytes > self._sixth_bytes
         waiting = [account for account in self._accounts.values() if account.wait]
         if not waiting or self._maybe_resume(waiting) or self._maybe_break_deadlock(waiting):
-            self._moved_ns = now_ns
-        elif now_ns - self._moved_ns > _STALL_NS:
+            self._last_resume_ns = now_ns
+        elif now_ns - self._last_resume_ns > _STALL_NS:
             self._resolve_stall(waiting)
         self._enforce_limits()
 
@@ -270,12 +273,12 @@ class MemoryBudget:
         return has_resumed
 
     def _maybe_break_deadlock(self, waiting: list[_Account]) -> bool:
-        """If the `waiting` clients block the oldest of them, try to lend it a spare sixth. True if so."""
+        """If `waiting` clients block the oldest of them, let it use up to five sixths. True if so."""
         oldest = waiting[0]
         wait = oldest.wait
         if wait is None or self._has_room_for_oldest(_large_bytes_of(waiting), wait.size_bytes):
             return False
-        if self.used_bytes + wait.size_bytes > 2 * self._third_bytes + self._third_bytes // 2:
+        if self.used_bytes + wait.size_bytes > self._total_bytes - self._sixth_bytes:
             return False
         self._resume(oldest, wait)
         return True
@@ -313,7 +316,7 @@ class MemoryBudget:
             account = _Account(client_id, usage, now_ns, transferred_bytes, transferred_bytes)
             self._accounts[client_id] = account
         account.usage = usage
-        if not usage.awaits_node:  # the read was rejected before it could claim the memory
+        if not usage.awaits_node:  # the read was rejected instead of running again
             account.reserved_bytes = 0
         self._book(account, usage.request_bytes + usage.reply_bytes + account.reserved_bytes)
         if abs(transferred_bytes - account.progress_bytes) >= _PROGRESS_BYTES_MIN:
@@ -321,8 +324,8 @@ class MemoryBudget:
             account.active_ns = now_ns
         if usage.awaits_node and account.reply_wait is None:
             account.served_ns = now_ns
-        if transferred_bytes - account.placed_bytes > _TURNOVER_MAX * account.peak_bytes:
-            account.placed_bytes = transferred_bytes
+        if transferred_bytes - account.enqueued_at_bytes > _TURNOVER_MAX * account.peak_bytes:
+            account.enqueued_at_bytes = transferred_bytes
             account.peak_bytes = account.size_bytes
             self._accounts[client_id] = self._accounts.pop(client_id)
         return account
@@ -337,7 +340,7 @@ class MemoryBudget:
         self._pool_bytes[account.pool] += size_bytes
         account.size_bytes = size_bytes
         account.peak_bytes = max(account.peak_bytes, size_bytes)
-        if not self.is_tight and self.used_bytes > self._third_bytes:
+        if not self.is_tight and self.used_bytes > self.third_bytes:
             self.is_tight = True
             for listener in self._tight_listeners:
                 listener()
@@ -371,17 +374,17 @@ class MemoryBudget:
         """Release the memory of clients until the whole budget, and `clients_bytes_max`, are kept."""
         if self._is_releasing:
             return
-        while self._pool_bytes["anonymous"] > self._third_bytes // 2:
+        while self._pool_bytes["anonymous"] > self._sixth_bytes:
             anonymous = [account for account in self._accounts.values() if account.pool == "anonymous"]
             self._release(max(anonymous, key=lambda account: account.size_bytes))
         bytes_max = self.bytes_max
         if self.used_bytes > bytes_max and self._measured_ns < self._clock.now_ns:
             self._measure_all()
+        is_eviction = bytes_max < self._total_bytes
+        rank = self._rank_for_eviction if is_eviction else self._rank_by_overdraft
         while self.used_bytes > bytes_max:
-            rank = self._rank_for_eviction if bytes_max < 3 * self._third_bytes else self._rank_by_overdraft
-            self._release(
-                max((each for each in self._accounts.values() if each.pool != "anonymous"), key=rank)
-            )
+            counted = [account for account in self._accounts.values() if account.pool != "anonymous"]
+            self._release(max(counted, key=rank), must_close=is_eviction)
 
     @staticmethod
     def _rank_for_eviction(account: _Account) -> tuple[bool, bool, int]:
@@ -395,12 +398,12 @@ class MemoryBudget:
         overdraft_bytes = account.size_bytes - account.granted_bytes
         return False, account.usage.is_evictable and overdraft_bytes > 0, overdraft_bytes
 
-    def _release(self, account: _Account) -> None:
+    def _release(self, account: _Account, *, must_close: bool = False) -> None:
         """Have a client free its memory. It may write an error reply meanwhile, which calls `update`."""
         account.input_wait = None  # it discards its input, or asks again
         self._is_releasing = True
         try:
-            self._holders[account.client_id].release_memory()
+            self._holders[account.client_id].release_memory(must_close=must_close)
         finally:
             self._is_releasing = False
         if account.client_id in self._accounts:

@@ -119,11 +119,14 @@ class Sliced:
     In a script, or behind writes in the write queue, all steps run at once.
 
     `work` yields between small pieces of work, and returns the reply. A generator runs nothing before its
-    first step, so a handler must take its view of the rows BEFORE it makes `work`:
+    first step, so a READ handler must take its view of the rows BEFORE it makes `work`:
 
         def on_keys(keyspace, args):
             rows = keyspace.scans().all_keys()       # the view, now
             return Sliced(_collect(rows, args[1]))   # the work, later
+
+    A LOCAL handler does the opposite, and takes its view in the first step. It is not run again if it has to
+    wait for other long reads, and a waiting view would keep old write buffers in memory.
     """
 
     work: SlicedWork

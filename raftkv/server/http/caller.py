@@ -167,9 +167,9 @@ class Caller(asyncio.Transport):
             usage.transferred_bytes += self.http.progress_bytes
         return usage
 
-    def release_memory(self) -> None:
+    def release_memory(self, *, must_close: bool) -> None:
         """End the request with an error response if it can still get one. Otherwise abort its connection."""
-        if self._awaits_memory or self._unparsed:
+        if (self._awaits_memory or self._unparsed) and not must_close:
             self._unparsed.clear()
             self._finish(_OVERLOADED if self._is_reading else _DROPPED)
         else:

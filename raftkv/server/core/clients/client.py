@@ -295,6 +295,7 @@ class Client:
         """Start no more requests until `resume`."""
         self.blocked_reason = wait.reason
         if wait.reason is not ORDER:
+            # A task's read confirms the backlog like any other read. Its next wait, or a refusal, ends that.
             self.is_confirmed = wait is FOR_TASK_READ
         if wait.reason is BLOCKED:  # this does not count as waiting for the cluster
             self._timer.reset()

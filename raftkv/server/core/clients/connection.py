@@ -103,7 +103,7 @@ class Connection(asyncio.Protocol):
         #: When the remaining requests of a disconnected client are dropped. 0 for other clients.
         self.drop_ns = 0
         #: True if further input is discarded, and the connection stays open so that replies are not lost.
-        self.is_draining = False
+        self.discards_input = False
         self.is_reading_paused = False
         self.is_slow = False
         #: True while the output limit for unauthenticated clients applies: until the first reply after a
@@ -224,7 +224,7 @@ class Connection(asyncio.Protocol):
             limit_reads(self._transport, self._read_bytes_max, buffer)
 
     def _read_bytes_max(self) -> int:
-        if not self._budget.is_tight or self.is_draining:
+        if not self._budget.is_tight or self.discards_input:
             return sys.maxsize
         return max(UNCOUNTED_BYTES_MAX, self._next_check_bytes - self.input_bytes)
 
@@ -319,17 +319,20 @@ class Connection(asyncio.Protocol):
     def drain(self) -> None:
         """Start no more requests, and discard further input. Stay open, and answer the started requests."""
         if self._transport is not None:
-            self.is_draining = True
+            self.discards_input = True
             self.session.close()
             self._end_input()
             self.throttle()
 
     @property
     def is_drained(self) -> bool:
-        """True if the replies to all started requests have left the kernel."""
+        """True if closing loses no reply: those to all started requests have left the kernel.
+
+        An HTTP request closes itself after its response. It counts only if its command will never start.
+        """
         if self._transport is None or self.client.owes_replies:
             return False
-        if self.session.is_http:  # it ends by itself after its response, unless its command never starts
+        if self.session.is_http:
             return bool(self.request_queue.backlog or self.request_queue.unparsed)
         return not unsent_bytes_of(self._transport)
 
@@ -353,7 +356,7 @@ class Connection(asyncio.Protocol):
             return
         if self.is_slow:
             self._check_output(transport)
-        is_finished = self.is_draining and self.session.is_closing and self.is_drained
+        is_finished = self.discards_input and self.session.is_closing and self.is_drained
         if is_finished and now_ns - self.active_ns > _NS_PER_S:
             self.close()
         is_listener = self.session.is_subscribed or self.session.is_monitor
@@ -404,7 +407,7 @@ class Connection(asyncio.Protocol):
             else:
                 transport.write(data)
                 self._output_bytes += size_bytes
-        is_ending = (self.session.is_closing or self.state.has_ended) and not self.is_draining
+        is_ending = (self.session.is_closing or self.state.has_ended) and not self.discards_input
         if is_ending and (self.client.is_idle or (self.session.is_closing and not self.replies.pending)):
             self.close()
         elif data is None or self.is_reading_paused:
@@ -484,30 +487,33 @@ class Connection(asyncio.Protocol):
             self.cut_off("output", "too many unread replies for too long")
 
     def _check_input(self) -> None:
-        """Ask the budget for more input, and stop reading until it is granted. Enforce the input limits.
+        """Enforce the input limits, and ask the budget for more input.
 
         This does not run for every chunk, because the queue grows no faster than bytes arrive.
         """
         queue = self.request_queue
-        config = self._context.config
         held_bytes = self.client.request_bytes + self.session.transaction_bytes
-        limit_bytes = config.query_buffer_bytes_max  # redis client-query-buffer-limit
+        limit_bytes = self._context.config.query_buffer_bytes_max  # redis client-query-buffer-limit
         if held_bytes > limit_bytes and queue.size_bytes + self.session.transaction_bytes > limit_bytes:
             self.cut_off("query", "too many pending requests")
-        elif queue.incomplete_bytes > config.in_flight_bytes_max // 3:
+        elif queue.incomplete_bytes > self._budget.third_bytes:
             self._fail_requests(errors.TOO_LARGE_REQUEST)
-        elif self.is_slow and not self.state.is_lost:
-            self._resume_requests()  # `_slow_bytes` grows with the input
-        missing_bytes = min(queue.missing_bytes, limit_bytes - held_bytes)
+        else:
+            if self.is_slow and not self.state.is_lost:
+                self._resume_requests()  # `_slow_bytes` grows with the input
+            self._request_input(held_bytes, min(queue.missing_bytes, limit_bytes - held_bytes))
+
+    def _request_input(self, held_bytes: int, missing_bytes: int) -> None:
+        """Stop reading until the budget grants the next step of input, or an argument's `missing_bytes`."""
         is_sparing = self._budget.is_tight and held_bytes < _CHECK_BYTES
         step_bytes = max(UNCOUNTED_BYTES_MAX if is_sparing else _CHECK_BYTES, missing_bytes)
-        has_input = held_bytes > UNCOUNTED_BYTES_MAX or step_bytes > _CHECK_BYTES
-        is_exempt = (
-            self.is_draining or self.session.is_closing or self.session.is_http or self._transport is None
-        )
+        needs_grant = held_bytes > UNCOUNTED_BYTES_MAX or step_bytes > _CHECK_BYTES
+        is_ending = self.discards_input or self.session.is_closing or self._transport is None
+        if is_ending or self.session.is_http:  # an HTTP request has asked before it read its body
+            needs_grant = False
         self._next_check_bytes = self.input_bytes
         resume = partial(self._on_granted, step_bytes)
-        if is_exempt or not has_input or self._budget.maybe_grant_input(self.client_id, step_bytes, resume):
+        if not needs_grant or self._budget.maybe_grant_input(self.client_id, step_bytes, resume):
             resume()
         else:
             self._awaits_memory = True
@@ -518,17 +524,12 @@ class Connection(asyncio.Protocol):
         self._awaits_memory = False
         self.throttle()
 
-    @property
-    def _is_trusted(self) -> bool:
-        """True if the client has logged in at a data port, and so may use the budget."""
-        return self.session.is_authenticated and self.session.sentinel is None
-
     def measure(self) -> Usage:
         """Return the memory and the progress of this client, for the budget."""
         session = self.session
         client = self.client
         transport = self._transport
-        is_anonymous = not self._is_trusted
+        is_anonymous = not session.is_authenticated or session.sentinel is not None
         if self.state.is_lost:
             return Usage(0, 0, 0, False, is_anonymous, True)
         request_bytes = client.request_bytes + self._context.callbacks.long_reads.held_bytes(self.client_id)
@@ -550,27 +551,23 @@ class Connection(asyncio.Protocol):
             request_bytes, reply_bytes, transferred_bytes, awaits_node, is_anonymous, session.is_evictable
         )
 
-    def release_memory(self) -> None:
+    def release_memory(self, *, must_close: bool) -> None:
         """Free at least half of this client's memory. Close the connection only if nothing less does that."""
         usage = self.measure()
         half_bytes = (usage.request_bytes + usage.reply_bytes) // 2
+        queue = self.request_queue
         queued = self.session.queued
+        is_mostly_transaction = queued is not None and queued.memory_bytes > half_bytes
+        is_mostly_input = queue.size_bytes + queue.missing_bytes > half_bytes and not self.discards_input
         if usage.is_anonymous:
             self.kill()  # without a log line, which anybody could provoke
             self._context.count_cut_off("total")
-        elif self._context.config.clients_bytes_max:
-            self.cut_off("total", "the buffers of all clients exceed their limit")
-        elif (
-            queued
-            and queued.memory_bytes > half_bytes
-            and self.client.maybe_abort_transaction(errors.EXEC_NO_MEMORY)
-        ):
+        elif must_close:
+            self.cut_off("total", "the buffers of all clients exceed clients_bytes_max")
+        elif is_mostly_transaction and self.client.maybe_abort_transaction(errors.EXEC_NO_MEMORY):
             log.warning("aborting the transaction of client %s: %s", self.state.address, _MEMORY_NEEDED)
             self._on_granted(0)
-        elif (
-            self.request_queue.size_bytes + self.request_queue.missing_bytes > half_bytes
-            and not self.is_draining
-        ):
+        elif is_mostly_input:
             log.warning("failing the requests of client %s: %s", self.state.address, _MEMORY_NEEDED)
             self._fail_requests(errors.NO_MEMORY)
         else:
@@ -582,7 +579,7 @@ class Connection(asyncio.Protocol):
         The client may still be sending, and reads the error only afterwards. So discard its input meanwhile.
         """
         self._context.count_cut_off("query")
-        self.is_draining = True
+        self.discards_input = True
         self.client.fail_requests(reply)
         self._end_input()
         self._on_granted(_CHECK_BYTES)
@@ -636,13 +633,13 @@ class Connection(asyncio.Protocol):
             return
         queue = self.request_queue
         is_full = queue.unparsed_bytes > _READ_AHEAD_BYTES and not self.is_slow
-        if self.is_draining or (self.client.is_popping and not self.is_slow):
+        if self.discards_input or (self.client.is_popping and not self.is_slow):
             is_full = False
         elif not (is_full or self.is_slow or self.client.blocked_reason is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(queue.backlog) + self.replies.pending
             is_full = self._context.is_deferred(self.client_id) or waiting_count > requests_max
-        is_full = is_full or (self._awaits_memory and not self.is_draining)
+        is_full = is_full or (self._awaits_memory and not self.discards_input)
         self.state.is_unread = is_full
         is_full = is_full or self.awaits_tick
         if is_full is not self.is_reading_paused:

@@ -136,7 +136,7 @@ class Clients:
                 if connection in drained and (is_late or drained[connection] == connection.input_bytes):
                     connection.close()
                 elif is_late:
-                    connection.client.stop()
+                    connection.client.stop()  # its queued writes are rejected, so they can be repeated
 
     async def close(self) -> None:
         """Stop accepting, and close all connections at once."""
@@ -288,7 +288,7 @@ class Clients:
         now_ns = self.context.tick_ns
         buffers = ClientBuffers()
         for connection in list(self._connections.values()):
-            is_ending = connection.drop_ns or connection.is_draining
+            is_ending = connection.drop_ns or connection.discards_input
             if connection.is_slow or is_ending or self.context.config.idle_timeout_s:
                 connection.check(now_ns)
             state = connection.state

@@ -77,7 +77,7 @@ class RequestQueue:
         return max(0, self.parser.missing_bytes - self.unparsed_bytes)
 
     def fail(self, reply: Error) -> None:
-        """Drop the requests that have not started, and all later input. They get `reply`, once for all."""
+        """Drop the requests that have not started, and all later input. One `reply` answers them all."""
         self.end()
         self.parser.fail(CommandError(reply))
         self._has_failed = True

@@ -1,9 +1,8 @@
 """Finds out how much memory a node has, and divides it among caches, buffers and commands.
 
 Caches and buffers follow the node's own memory. The sizes of values and writes follow the memory of the
-cluster's smallest node, because every node has to store each write. A write is in memory up to 15 times on
-its way through a node, so half of the memory is left for that. `tests/integration/test_memory.py` measures
-the peaks.
+cluster's smallest node, because every node has to store each write. A write is in memory about 12 times on
+its way through a node. `tests/integration/test_memory.py` measures the peaks.
 """
 
 from __future__ import annotations

@@ -432,9 +432,8 @@ class ServerConfig(EngineConfig):
 
     @property
     def peer_queue_bytes_max(self) -> int:
-        return (
-            min(self.memory // 16, 1024 * _MB) + _MB
-        )  # `command_bytes_max` may rise that far while the node runs
+        # `command_bytes_max` may rise that far while the node runs.
+        return min(self.memory // 16, 1024 * _MB) + _MB
 
     @property
     def has_password(self) -> bool:

@@ -196,7 +196,7 @@ class ServerCallbacks(GroupCallbacks):
 
         The client's connection `sink` gets the reply under the sequence number `seq`.
         """
-        if self.long_reads.has_place:
+        if self.long_reads.may_begin:
             self.long_reads.begin(sliced, sink, seq)
         else:
             self.long_reads.enqueue(sink, partial(self.long_reads.begin, sliced, sink, seq))

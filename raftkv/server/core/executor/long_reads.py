@@ -1,6 +1,6 @@
 """Runs long reads, such as KEYS, in slices of a few milliseconds, so they don't block other requests.
 
-Each long read works on a snapshot that was taken when the command began, so it sees no later write. Only
+Each long read works on a snapshot that was taken when it began to run, so it sees no later write. Only
 a few run at a time, because each one holds its partial result, and its snapshot keeps old write buffers in
 memory. A read pauses while the memory budget has no room for its result to grow.
 """
@@ -33,7 +33,7 @@ from raftkv.server.core.resp.replies import (
 log = logging.getLogger(__name__)
 
 #: Maximum number of long reads that have begun. The others are queued.
-_PLACES_COUNT: Final = 4
+_BEGUN_MAX: Final = 4
 #: A read ends once it has run this long for a client that `may_have_left`, because a read may take hours.
 _UNATTENDED_MS_MAX: Final = 30_000
 #: A shorter limit for such a read, which applies while the reads of other clients wait. A client that has
@@ -71,17 +71,17 @@ class LongReads:
         self._begun: dict[int, _LongRead] = {}
         #: Those of them that do not wait for memory, in the order of their next time slices.
         self._runnable: deque[_LongRead] = deque()
-        #: By client id, oldest first: each client that waits for a place, and what begins its read.
+        #: By client id, oldest first: each client that waits for its turn, and what begins its read.
         self._queued: dict[int, tuple[ReplySink, Callable[[], None]]] = {}
 
     def __len__(self) -> int:
         """Return the number of reads for which `run` has work."""
-        return len(self._runnable) + (len(self._queued) if len(self._begun) < _PLACES_COUNT else 0)
+        return len(self._runnable) + (len(self._queued) if len(self._begun) < _BEGUN_MAX else 0)
 
     @property
-    def has_place(self) -> bool:
+    def may_begin(self) -> bool:
         """True if a new read may begin at once."""
-        return len(self._begun) < _PLACES_COUNT and not self._queued
+        return len(self._begun) < _BEGUN_MAX and not self._queued
 
     def held_bytes(self, client_id: int) -> int:
         """Return the memory of the partial result of a client's long read. 0 if it has none."""
@@ -95,7 +95,7 @@ class LongReads:
         self._runnable.append(read)
 
     def enqueue(self, sink: ReplySink, begin: Callable[[], None]) -> None:
-        """Call `begin` once a client's read has a place. Until then, it must hold no result and no view."""
+        """Call `begin` when a client's read has its turn. Until then, it must hold no result and no view."""
         self._queued[sink.session.client_id] = sink, begin
 
     def forget(self, client_id: int) -> None:
@@ -119,24 +119,24 @@ class LongReads:
 
     def _resume(self, read: _LongRead, held_bytes: int) -> None:
         if self._begun.get(read.sink.session.client_id) is read:
-            self._budget.claim(read.sink.session.client_id)
+            self._budget.end_reservation(read.sink.session.client_id)
             read.held_bytes = held_bytes
             self._runnable.append(read)
             self._group.wake()
 
     def _admit(self) -> None:
-        """Begin the next queued read if there is a place.
+        """Begin the next queued read unless too many have begun.
 
         Reads of clients that may have disconnected begin last, and fail early if other clients wait.
         """
         queued = self._queued
         present = (key for key, (sink, _) in queued.items() if not sink.session.connection.may_have_left)
         client_id = next(present, None)
-        if client_id is not None and len(self._begun) >= _PLACES_COUNT and self._runnable:
+        if client_id is not None and len(self._begun) >= _BEGUN_MAX and self._runnable:
             read = self._runnable[0]
             if read.sink.session.connection.has_ended or read.unattended_ms > _CONTENDED_MS_MAX:
                 self._end(self._runnable.popleft(), _DISPLACED)
-        if queued and len(self._begun) < _PLACES_COUNT:
+        if queued and len(self._begun) < _BEGUN_MAX:
             _, begin = queued.pop(client_id if client_id in queued else next(iter(queued)))
             begin()
 

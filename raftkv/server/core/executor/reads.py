@@ -148,8 +148,8 @@ class ReadRunner:
         self._unanswered_count += len(read.requests)
         if session.connection.is_lost:
             return
-        if read.is_admitted:
-            self._budget.claim(session.client_id)
+        if read.has_memory:
+            self._budget.end_reservation(session.client_id)
         if session.connection.is_output_full and read.function is None:
             sink.end_read(read, 0)
             return
@@ -200,27 +200,28 @@ class ReadRunner:
 
         Otherwise the reply must be dropped. If it is the first, the read runs again once there is room.
         """
-        if read.is_admitted and not position:
+        if read.has_memory and not position:
             return True
-        retry = None if position else partial(self._retry, read)
+        retry = None if position else partial(self._retry, read, has_memory=True)
         return self._budget.maybe_grant_reply(read.sink.session.client_id, size_bytes, retry)
 
     def _maybe_begin_long(self, read: WaitingRead, sliced: Sliced, position: int) -> bool:
-        """Continue the request at `position` in `read` as a long read, if there is a place. True if so.
+        """Continue the request at `position` in `read` as a long read, if one may begin. True if so.
 
         Otherwise its partial result and its view must be dropped. If it is the first request, the read runs
-        again once there is a place.
+        again when it has its turn.
         """
-        if self._long_reads.has_place or (read.is_admitted and not position):
+        if self._long_reads.may_begin or (read.may_be_long and not position):
             self._long_reads.begin(sliced, read.sink, read.first_seq + position)
             return True
         if not position:
-            self._long_reads.enqueue(read.sink, partial(self._retry, read))
+            self._long_reads.enqueue(read.sink, partial(self._retry, read, has_memory=False))
         return False
 
-    def _retry(self, read: WaitingRead) -> None:
+    def _retry(self, read: WaitingRead, *, has_memory: bool) -> None:
         """Run a read again. It stays confirmed: a later state has all writes that ended before it began."""
-        read.is_admitted = True
+        read.has_memory = has_memory
+        read.may_be_long = not has_memory
         read.avoids_bulk = True
         self._group.submit_read(read, True)
 

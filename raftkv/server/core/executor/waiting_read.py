@@ -68,8 +68,9 @@ class WaitingRead(Struct, eq=False):
     task_requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
     #: True once prefetching its rows from disk was tried. That happens at most once per read.
     has_begun_prefetch: bool = False
-    #: True if it has waited for memory or for a place among the long reads, and now has its turn.
-    is_admitted: bool = False
+    #: True if it has waited for memory for its reply, or for its turn among the long reads, and now has it.
+    has_memory: bool = False
+    may_be_long: bool = False
 
     # The group uses only these; see `Read`.
 

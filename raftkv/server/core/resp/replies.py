@@ -274,7 +274,7 @@ LONG_BYTES: Final = 16 << 10
 _JOINED_BYTES_PER_STEP: Final = 2 << 20
 
 
-#: Memory of a parsed element, such as a JSON value, besides its bytes.
+#: Memory of an element that is held with other objects, such as a parsed JSON value, besides its bytes.
 HELD_ITEM_BYTES: Final = 100
 #: Memory of an item of a reply, besides its bytes.
 ITEM_BYTES: Final = 32

@@ -219,7 +219,7 @@ def test_a_follower_applies_entries_while_its_budget_is_used_up() -> None:
     assert cluster[2].connect_standalone().ask("STRLEN other") == [len(VALUE)]
 
 
-def test_long_reads_wait_for_a_place_however_much_is_written() -> None:
+def test_long_reads_wait_for_their_turn_however_much_is_written() -> None:
     node = small_node()
     items = [b"%0100d" % number for number in range(5000)]
     node.ask([b"RPUSH", b"list", *items[:2500]], [b"RPUSH", b"list", *items[2500:]])
@@ -268,8 +268,9 @@ def test_a_stalled_transaction_is_aborted_as_a_whole_and_its_connection_stays() 
     assert outcomes[1][2] == b"2"
 
 
-def test_a_stalled_upload_gets_an_error() -> None:
-    node = small_node()
+@pytest.mark.parametrize("clients_bytes_max", [0, 1 << 30])
+def test_a_stalled_upload_gets_an_error(clients_bytes_max: int) -> None:
+    node = small_node(clients_bytes_max=clients_bytes_max)
     stalled = [node.connect_standalone() for _ in range(2)]
     for client in stalled:
         client.send_bytes(packed(["INCR n", [b"SET", b"k", bytes(900 * KB)]])[: 100 * KB])
