@@ -289,3 +289,23 @@ def test_clients_may_leave_during_a_load() -> None:
     assert node.group.reads.waiting() == []
     node.cluster.heal()
     assert node.ask("INCR b") == [3]
+
+
+@pytest.mark.parametrize("cause", ["prefetch", "snapshot"])
+def test_a_replaced_cache_is_freed_without_the_garbage_collector(cause: str) -> None:
+    """A node runs no full collections. Rehearsals of large GETs leaked their values until it was killed."""
+    node = single_node()
+    node.ask([b"SET", b"a", bytes(100_000)], "GET a")
+    if cause == "prefetch":
+        node.evict()
+        node.ask("GET a")
+    prefetcher = node.server.callbacks._prefetcher
+    db_cache = (prefetcher._scratch if cause == "prefetch" else node.executor.keyspace).db_cache
+    assert db_cache.count
+    if cause == "prefetch":
+        node.ask("SET b 1")
+        node.evict()
+        node.ask("GET a")
+    else:
+        node.executor.reload()
+    assert not any(db_cache.buckets)

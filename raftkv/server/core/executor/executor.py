@@ -185,6 +185,7 @@ class Executor:
 
     def reload(self) -> None:
         self.monitored.discard_after(0)
+        self._cache.close()
         self._open()
         self.listeners.notify_all()
         self._on_table_stored()

@@ -218,6 +218,8 @@ class Prefetcher:
         """
         stored = self._executor.keyspace
         if self._scratch is None or self._scratch.index != stored.index or self._rows.stored is not stored:
+            if self._scratch is not None:
+                self._scratch.cache.close()
             self._scratch = None
             self._rows = _RowsInMemory(self._store, stored)
             self._scratch = Keyspace(

@@ -136,6 +136,13 @@ class RecordCache:
             elif row_key[0] in PAGE_TABLES:
                 self.of(row_key[1]).drop(row_key[2:].decode("latin-1"))
 
+    def close(self) -> None:
+        """Free all records now. Call this before dropping a cache, which is in a reference cycle."""
+        self.clear()
+        self._cleared.clear()
+        self._cleared_bytes = 0
+        self._db_caches.clear()
+
     def clear(self) -> None:
         """Remove all records. `free_some` frees their memory: freeing 700,000 at once took half a second."""
         db_caches = [db_cache for db_cache in self._db_caches.values() if db_cache.count]
