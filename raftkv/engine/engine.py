@@ -120,6 +120,7 @@ class Engine:
             settings,
             disks=disks,
             needed_index=lambda: snapshots.needed_index,
+            replicated_index=lambda: self.group.core.replicated_index,
             is_receiving=lambda: config.node_id in snapshots.progress(),
             is_group_short=lambda: bool(self.group.writes.disk_pressure),
             request_flush=flushes.begin,

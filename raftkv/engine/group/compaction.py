@@ -1,7 +1,8 @@
 """Frees disk space: drops log entries whose effects are durable in the state, and compacts the state.
 
 A tail of the log is kept for followers that lag a little. It is measured in bytes: the size of the log is
-noted at each flush of the state, so no entry has to be read.
+noted at each flush of the state, so no entry has to be read. The tail grows while a follower that is
+receiving entries needs it. A snapshot would fail the writes of that follower's clients.
 
 A follower that is being sent a snapshot needs all entries written since the snapshot was made, or it would
 need another one. The log is kept for it up to `Disks.kept_log_bytes_max`, which can shrink as the disk fills
@@ -64,6 +65,7 @@ class Compactor:
         *,
         disks: Disks,
         needed_index: Callable[[], int | None],
+        replicated_index: Callable[[], int],
         is_receiving: Callable[[], bool],
         is_group_short: Callable[[], bool],
         request_flush: Callable[[], object],
@@ -77,6 +79,8 @@ class Compactor:
         self.holds = LogHolds(clock)
         #: Followers that were sent a snapshot need the entries after this index. None if there are none.
         self._needed_index = needed_index
+        #: See `RaftCore.replicated_index`.
+        self._replicated_index = replicated_index
         #: True while a snapshot arrives. It needs the free space, and will replace the state.
         self._is_receiving = is_receiving
         self._is_group_short = is_group_short
@@ -112,6 +116,8 @@ class Compactor:
         """Drop entries that are no longer needed, after a flush has made more of the state durable."""
         log_bytes = self._log.appended_bytes
         while self._marks and log_bytes - self._marks[0][1] >= self._settings.config.log_tail_bytes:
+            if self._marks[0][0] > self._replicated_index() and self._may_hold():
+                break
             self._unneeded_index = self._marks.popleft()[0]
         if not self._marks or self._marks[-1][1] != log_bytes:
             self._marks.append((self._log.last_index, log_bytes))
@@ -212,7 +218,7 @@ class Compactor:
         """Return the last index that may be dropped, at most `index`."""
         index = min(index, self._disks.kv_store.durable_index, self._log.last_index)
         held = self.holds.first_held(self._log.first_index)
-        if held is not None and 2 * self._disks.log_store.size_bytes() <= self._disks.kept_log_bytes_max():
+        if held is not None and self._may_hold():
             index = min(index, held - 1)
         needed_index = self._needed_index()
         # If the follower needs entries that are already dropped, it needs another snapshot anyway.
@@ -228,6 +234,10 @@ class Compactor:
             log_bytes_max >> 20,
         )
         return index
+
+    def _may_hold(self) -> bool:
+        """True if the log is short enough to keep entries for an archive, or for a follower that lags."""
+        return 2 * self._disks.log_store.size_bytes() <= self._disks.kept_log_bytes_max()
 
     def _drop_to(self, index: int) -> None:
         if index >= self._log.first_index and not self._disks.kv_store.damage:

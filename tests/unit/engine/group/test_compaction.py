@@ -15,7 +15,7 @@ from raftkv.engine.group.compaction import Compactor
 from raftkv.engine.group.log_holds import HOLD_SECONDS, HOLDS_MAX
 from raftkv.engine.storage.row_store import AppliedState
 from tests.support.clock import DrivenClock
-from tests.support.driven.cluster import single_node
+from tests.support.driven.cluster import single_node, three_nodes
 
 
 @dataclass
@@ -43,6 +43,8 @@ class Group:
         self.log = log or Log()
         self.durable_index = self.log.last_index
         self.needed_index: int | None = None
+        #: 0 if no follower lags.
+        self.replicated_index = 0
         self.log_bytes_max = 1 << 20
         self.reclaims_count = 0
         self.is_short = self.is_group_short = self.is_receiving = False
@@ -61,6 +63,7 @@ class Group:
             self.settings,
             disks=self,
             needed_index=lambda: self.needed_index,
+            replicated_index=lambda: self.replicated_index or self.log.last_index,
             is_receiving=lambda: self.is_receiving,
             is_group_short=lambda: self.is_group_short,
             request_flush=lambda: self.calls.append("flush"),
@@ -170,6 +173,39 @@ def test_what_follows_a_snapshot_on_its_way_is_kept() -> None:
     assert group.flush_at(60) == []
     group.needed_index = None
     assert group.flush_at(80) == [60]
+
+
+def test_the_tail_grows_for_a_follower_that_lags_up_to_half_of_the_limit() -> None:
+    """Large replies to forwarded writes made a healthy follower need a snapshot, which closed its clients."""
+    group = Group()
+    group.flush_at(20)
+    group.replicated_index = 12
+    assert group.flush_at(40) == []
+    group.replicated_index = 25
+    assert group.flush_at(60) == [20]
+    group.log_bytes_max = 1 << 10
+    assert group.flush_at(80) == [60]
+
+
+def test_a_leader_keeps_entries_for_a_slow_follower_but_not_for_a_dead_one() -> None:
+    cluster = three_nodes(log_tail_bytes=0)
+    leader = cluster[1]
+
+    def write_and_flush() -> None:
+        for _ in range(3):
+            assert leader.ask("SET a 1") == [b"OK"]
+            leader.engine.flush()
+            leader.flush()
+            cluster.settle()
+
+    cluster[3].disk.is_slow = True
+    stored_index = cluster[3].core.last_index
+    write_and_flush()
+    assert leader.engine.compactor.first_index <= stored_index + 1
+    cluster.isolate(3)
+    cluster.run(3000)
+    write_and_flush()
+    assert leader.engine.compactor.first_index > stored_index + 1
 
 
 def test_log_that_no_follower_needs_any_more_is_dropped_without_new_writes() -> None:
