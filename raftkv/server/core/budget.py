@@ -25,7 +25,8 @@ each tick it measures the clients that it knows to hold memory.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol
 
@@ -51,6 +52,7 @@ _REPLY_BYTES_PER_TICK: Final = 8 << 20
 #: limits measuring to a quarter of the CPU time.
 _MEASURING_INTERVAL_NS: Final = 20_000
 
+LongReadState = Literal["none", "queued", "begun"]
 _Pool = Literal["small", "large", "anonymous"]
 
 
@@ -66,6 +68,8 @@ class Usage:
     transferred_bytes: int
     #: True if the client waits for the node, for example for a commit.
     awaits_node: bool
+    #: "begun" while the client has a long read, and "queued" while that waits for other long reads to end.
+    long_read: LongReadState
     #: True if the client has not logged in.
     is_anonymous: bool
     #: False after CLIENT NO-EVICT ON.
@@ -105,8 +109,10 @@ class _Account:
     #: The memory that is counted in `pool`. Until the next measurement, that includes a new grant.
     size_bytes: int = 0
     pool: _Pool = "small"
-    #: The size after the last grant.
+    #: The part of `size_bytes` that was granted.
     granted_bytes: int = 0
+    #: True once it has used the part of the oldest request.
+    has_borrowed: bool = False
     #: The memory for a reply that has waited, until its read has run again; see `end_reservation`.
     reserved_bytes: int = 0
     input_wait: _Wait | None = None
@@ -196,7 +202,7 @@ class MemoryBudget:
         """
         account = self._measure(client_id)
         has_time = self._replied_bytes < _REPLY_BYTES_PER_TICK or len(self._accounts) == 1
-        if has_time and self._fits(account, size_bytes):
+        if (has_time or size_bytes <= SMALL_BYTES_MAX) and self._fits(account, size_bytes):
             self._replied_bytes += size_bytes
             self._grant(account, size_bytes)
             return True
@@ -216,26 +222,42 @@ class MemoryBudget:
             return True
         if total_bytes <= SMALL_BYTES_MAX and self._pool_bytes["small"] + size_bytes <= self._sixth_bytes:
             return True
-        has_room = self._has_room_for_oldest(self._pool_bytes["large"], size_bytes)
+        has_room = self._has_room_for_oldest(self._pool_bytes, size_bytes)
         return has_room and account is (oldest or self._find_oldest(account))
 
-    def _has_room_for_oldest(self, large_bytes: int, size_bytes: int) -> bool:
-        return large_bytes + min(size_bytes, self.third_bytes) <= 2 * self.third_bytes
+    def _has_room_for_oldest(self, pool_bytes: Mapping[_Pool, int], size_bytes: int) -> bool:
+        """True if the oldest client could grow by `size_bytes` if the clients held `pool_bytes`."""
+        held_bytes = pool_bytes["large"] + max(0, pool_bytes["small"] - self._sixth_bytes)
+        return held_bytes + min(size_bytes, self.third_bytes) <= 2 * self.third_bytes
 
     def _find_oldest(self, asking: _Account) -> _Account:
-        """Return the oldest client that needs more memory, or soon may. `asking` is one that needs some."""
+        """Return the client that may use the part of the oldest request. `asking` is one that needs memory.
+
+        That is the oldest client that needs more memory, or soon may. One that has used this part keeps it
+        while the node works on its request. If that request is queued behind long reads, the oldest of those
+        takes its role, because otherwise they could wait for each other.
+        """
         silent_ns = self._clock.now_ns - _SILENCE_NS
+        queued = None
         for account in self._accounts.values():
-            is_growing = account.usage.request_bytes > UNCOUNTED_BYTES_MAX and account.active_ns > silent_ns
-            if account is asking or account.wait or (is_growing and not account.usage.is_anonymous):
+            usage = account.usage
+            is_served = account.has_borrowed and account.served_ns > silent_ns
+            is_active = (is_served or account.active_ns > silent_ns) and not usage.is_anonymous
+            is_growing = is_active and usage.request_bytes > UNCOUNTED_BYTES_MAX
+            if not (account is asking or account.wait or is_growing):
+                continue
+            if usage.long_read == "begun" or (queued is None and usage.long_read == "none"):
                 return account
-        return asking
+            if queued is None:
+                queued = account
+        return queued or asking
 
     def _grant(self, account: _Account, size_bytes: int) -> None:
         account.active_ns = self._clock.now_ns
         if not account.usage.is_anonymous:
             self._book(account, account.size_bytes + size_bytes)
             account.granted_bytes = account.size_bytes
+            account.has_borrowed |= account.pool == "large" and self.used_bytes > self.third_bytes
 
     def on_tick(self) -> None:
         """Measure the clients that hold memory, resume the waiting ones that fit, and resolve stalls."""
@@ -265,18 +287,28 @@ class MemoryBudget:
             oldest = oldest or self._find_oldest(account)
             wait = account.wait
             has_time = wait is account.input_wait or self._replied_bytes < _REPLY_BYTES_PER_TICK
-            if wait is not None and has_time and self._fits(account, wait.size_bytes, oldest):
+            if (
+                wait is not None
+                and (has_time or wait.size_bytes <= SMALL_BYTES_MAX)
+                and self._fits(account, wait.size_bytes, oldest)
+            ):
                 self._resume(account, wait)
                 has_resumed = True
                 if account is oldest:
                     oldest = None
         return has_resumed
 
+    def _held_up(self, waiting: list[_Account]) -> list[_Account]:
+        """Return the `waiting` clients, and those that are queued behind the long read of one of them."""
+        if all(account.usage.long_read != "begun" for account in waiting):
+            return waiting
+        return [each for each in self._accounts.values() if each.wait or each.usage.long_read == "queued"]
+
     def _maybe_break_deadlock(self, waiting: list[_Account]) -> bool:
         """If `waiting` clients block the oldest of them, let it use up to five sixths. True if so."""
-        oldest = waiting[0]
+        oldest = self._find_oldest(waiting[0])
         wait = oldest.wait
-        if wait is None or self._has_room_for_oldest(_large_bytes_of(waiting), wait.size_bytes):
+        if wait is None or self._has_room_for_oldest(_pool_bytes_of(self._held_up(waiting)), wait.size_bytes):
             return False
         if self.used_bytes + wait.size_bytes > self._total_bytes - self._sixth_bytes:
             return False
@@ -327,6 +359,7 @@ class MemoryBudget:
         if transferred_bytes - account.enqueued_at_bytes > _TURNOVER_MAX * account.peak_bytes:
             account.enqueued_at_bytes = transferred_bytes
             account.peak_bytes = account.size_bytes
+            account.has_borrowed = False
             self._accounts[client_id] = self._accounts.pop(client_id)
         return account
 
@@ -339,6 +372,7 @@ class MemoryBudget:
             account.pool = "large" if size_bytes > SMALL_BYTES_MAX else "small"
         self._pool_bytes[account.pool] += size_bytes
         account.size_bytes = size_bytes
+        account.granted_bytes = min(account.granted_bytes, size_bytes)
         account.peak_bytes = max(account.peak_bytes, size_bytes)
         if not self.is_tight and self.used_bytes > self.third_bytes:
             self.is_tight = True
@@ -357,18 +391,23 @@ class MemoryBudget:
 
     def _resolve_stall(self, waiting: list[_Account]) -> None:
         """Make room for the `waiting` clients, of which none has been resumed for a while."""
-        needs = [account.wait.size_bytes for account in waiting if account.wait]
-        stalled = [
-            each for each in self._accounts.values() if each.pool == "large" and self._is_stalled(each)
-        ]
-        stalled.sort(key=lambda each: (each.usage.is_evictable, each.size_bytes), reverse=True)
-        for account in stalled:
-            if account.wait is None and not self._has_room_for_oldest(self._pool_bytes["large"], sum(needs)):
+        needed_bytes = sum(account.wait.size_bytes for account in waiting if account.wait)
+        holding = [account for account in self._accounts.values() if account.pool != "anonymous"]
+        holding.sort(key=self._rank_for_eviction, reverse=True)
+        for account in holding:
+            is_needed = not self._has_room_for_oldest(self._pool_bytes, needed_bytes)
+            if is_needed and account.wait is None and self._is_stalled(account):
                 self._release(account)
-        # The waiting clients have stalled only because of the budget. Fail them only if they are deadlocked.
-        deadlocked = [account for account in stalled if account.wait]
-        while not self._has_room_for_oldest(_large_bytes_of(deadlocked), needs[0]):
-            self._release(deadlocked.pop(0))
+        # The other clients have stalled only because of the budget. Fail them only if they are deadlocked.
+        held_up = set(self._held_up(waiting))
+        stuck = [each for each in holding if each in held_up and (self._is_stalled(each) or not each.wait)]
+        wait = self._find_oldest(waiting[0]).wait
+        stuck_bytes = _pool_bytes_of(stuck)
+        for account in stuck:
+            if wait is None or self._has_room_for_oldest(stuck_bytes, wait.size_bytes):
+                break
+            stuck_bytes[account.pool] -= account.size_bytes
+            self._release(account)
 
     def _enforce_limits(self) -> None:
         """Release the memory of clients until the whole budget, and `clients_bytes_max`, are kept."""
@@ -382,8 +421,10 @@ class MemoryBudget:
             self._measure_all()
         is_eviction = bytes_max < self._total_bytes
         rank = self._rank_for_eviction if is_eviction else self._rank_by_overdraft
-        while self.used_bytes > bytes_max:
-            counted = [account for account in self._accounts.values() if account.pool != "anonymous"]
+        while self.used_bytes > bytes_max:  # each round halves the memory of a client
+            counted = [
+                each for each in self._accounts.values() if each.size_bytes and each.pool != "anonymous"
+            ]
             self._release(max(counted, key=rank), must_close=is_eviction)
 
     @staticmethod
@@ -393,7 +434,7 @@ class MemoryBudget:
 
     def _rank_by_overdraft(self, account: _Account) -> tuple[bool, bool, int]:
         """Rank stalled clients first, and then those that hold the most memory without a grant."""
-        if account.wait is None and self._is_stalled(account):
+        if account.wait is None and account.pool == "large" and self._is_stalled(account):
             return True, account.usage.is_evictable, account.size_bytes
         overdraft_bytes = account.size_bytes - account.granted_bytes
         return False, account.usage.is_evictable and overdraft_bytes > 0, overdraft_bytes
@@ -410,5 +451,8 @@ class MemoryBudget:
             self._drop_if_empty(self._measure(account.client_id))
 
 
-def _large_bytes_of(accounts: list[_Account]) -> int:
-    return sum(account.size_bytes for account in accounts if account.pool == "large")
+def _pool_bytes_of(accounts: list[_Account]) -> Counter[_Pool]:
+    pool_bytes: Counter[_Pool] = Counter()
+    for account in accounts:
+        pool_bytes[account.pool] += account.size_bytes
+    return pool_bytes

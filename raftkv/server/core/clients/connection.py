@@ -41,7 +41,7 @@ _REQUESTS_MAX: Final = 20_000
 #: Unparsed bytes to buffer for a client whose requests have to wait. Only the budget limits a client that
 #: does not read its replies, because many clients send a whole pipeline before they read.
 _READ_AHEAD_BYTES: Final = 1 << 20
-#: Received bytes between two checks of the input buffers, unless the memory budget is tight.
+#: Received bytes between two checks of the input buffers, once the budget counts a client's memory.
 _CHECK_BYTES: Final = 64 << 10
 #: Unsent reply bytes at which a client usually counts as slow; see `_slow_bytes`.
 _SLOW_BYTES: Final = 1 << 20
@@ -121,7 +121,7 @@ class Connection(asyncio.Protocol):
         self._coalesced = bytearray()
         #: Value of `input_bytes` at which the input buffers are checked next. The budget has granted
         #: the input up to there.
-        self._next_check_bytes = _CHECK_BYTES
+        self._next_check_bytes = UNCOUNTED_BYTES_MAX
         self.active_ns = context.tick_ns
         #: A byte count that grows while the client takes replies, and when `check` last saw it change.
         self._taken_bytes = 0
@@ -130,7 +130,7 @@ class Connection(asyncio.Protocol):
         self._above_since_ns: int | None = None
         #: `ReplyQueue.waiting_bytes` at the last check.
         self._checked_bytes = 0
-        #: Total number of bytes received and written.
+        #: Total number of bytes received and written. A write counts first, because it may call `measure`.
         self.input_bytes = 0
         self._output_bytes = 0
         #: For each long write that may still be in the transport: `_output_bytes` before and after it.
@@ -255,7 +255,7 @@ class Connection(asyncio.Protocol):
     def _slow_bytes(self) -> int:
         """Return the size of unsent replies above which the client counts as slow, and its requests wait."""
         if self._budget.is_tight:
-            return _OUTPUT_BYTES_MIN
+            return UNCOUNTED_BYTES_MAX
         hard, soft, _ = self._output_limits()
         limits = [limit for limit in (hard, soft) if limit]
         # If a client sends a pipeline before it reads, buffer the smaller of its requests and their replies.
@@ -279,6 +279,7 @@ class Connection(asyncio.Protocol):
         self._update_flow()
         if self.is_slow and self._transport is not None:
             self._check_output(self._transport)
+        self._budget.update(self.client_id)
 
     def resume_writing(self) -> None:
         self.state.is_backed_up = False
@@ -405,8 +406,8 @@ class Connection(asyncio.Protocol):
             if self.state.is_backed_up or size_bytes > _CHECK_BYTES:
                 self._write_checked(transport, data)
             else:
-                transport.write(data)
                 self._output_bytes += size_bytes
+                transport.write(data)
         is_ending = (self.session.is_closing or self.state.has_ended) and not self.discards_input
         if is_ending and (self.client.is_idle or (self.session.is_closing and not self.replies.pending)):
             self.close()
@@ -441,8 +442,8 @@ class Connection(asyncio.Protocol):
         if self.state.is_backed_up and len(data) <= _COALESCED_BYTES_MAX:
             self._coalesced += data
         else:
-            transport.write(data)
             self._output_bytes += len(data)
+            transport.write(data)
             if len(data) > _CHECK_BYTES:
                 sent_bytes = self._output_bytes - transport.get_write_buffer_size()
                 while self._long_writes and self._long_writes[0][1] <= sent_bytes:
@@ -457,8 +458,8 @@ class Connection(asyncio.Protocol):
         if self._coalesced and self._transport is not None and not self.state.is_lost:
             data = bytes(self._coalesced)
             self._coalesced = bytearray()
-            self._transport.write(data)
             self._output_bytes += len(data)
+            self._transport.write(data)
 
     def _output_limits(self) -> tuple[int, int, int]:
         """Return the hard and the soft limit of unsent bytes (0: none), and the seconds of the soft one."""
@@ -505,9 +506,9 @@ class Connection(asyncio.Protocol):
 
     def _request_input(self, held_bytes: int, missing_bytes: int) -> None:
         """Stop reading until the budget grants the next step of input, or an argument's `missing_bytes`."""
-        is_sparing = self._budget.is_tight and held_bytes < _CHECK_BYTES
+        needs_grant = held_bytes + missing_bytes > UNCOUNTED_BYTES_MAX
+        is_sparing = not needs_grant or (self._budget.is_tight and held_bytes < _CHECK_BYTES)
         step_bytes = max(UNCOUNTED_BYTES_MAX if is_sparing else _CHECK_BYTES, missing_bytes)
-        needs_grant = held_bytes > UNCOUNTED_BYTES_MAX or step_bytes > _CHECK_BYTES
         is_ending = self.discards_input or self.session.is_closing or self._transport is None
         if is_ending or self.session.is_http:  # an HTTP request has asked before it read its body
             needs_grant = False
@@ -531,8 +532,9 @@ class Connection(asyncio.Protocol):
         transport = self._transport
         is_anonymous = not session.is_authenticated or session.sentinel is not None
         if self.state.is_lost:
-            return Usage(0, 0, 0, False, is_anonymous, True)
-        request_bytes = client.request_bytes + self._context.callbacks.long_reads.held_bytes(self.client_id)
+            return Usage(0, 0, 0, False, "none", is_anonymous, True)
+        long_reads = self._context.callbacks.long_reads
+        request_bytes = client.request_bytes + long_reads.held_bytes(self.client_id)
         if session.queued is not None:
             request_bytes += session.queued.memory_bytes
         if not is_anonymous:
@@ -548,7 +550,13 @@ class Connection(asyncio.Protocol):
             is_paused or client.blocked_reason is NODE or self.replies.pending > 0 or self.awaits_tick
         )
         return Usage(
-            request_bytes, reply_bytes, transferred_bytes, awaits_node, is_anonymous, session.is_evictable
+            request_bytes,
+            reply_bytes,
+            transferred_bytes,
+            awaits_node,
+            long_reads.state_of(self.client_id),
+            is_anonymous,
+            session.is_evictable,
         )
 
     def release_memory(self, *, must_close: bool) -> None:
@@ -632,16 +640,17 @@ class Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         queue = self.request_queue
-        is_full = queue.unparsed_bytes > _READ_AHEAD_BYTES and not self.is_slow
+        # A client whose login is pending can't wait for memory yet, so it must not buffer much.
+        read_ahead_bytes = _READ_AHEAD_BYTES if self.session.is_authenticated else 0
+        is_full = queue.unparsed_bytes > read_ahead_bytes and not self.is_slow
         if self.discards_input or (self.client.is_popping and not self.is_slow):
             is_full = False
         elif not (is_full or self.is_slow or self.client.blocked_reason is BLOCKED):
             requests_max = _REQUESTS_MAX // 2 if self.is_reading_paused else _REQUESTS_MAX
             waiting_count = len(queue.backlog) + self.replies.pending
             is_full = self._context.is_deferred(self.client_id) or waiting_count > requests_max
-        is_full = is_full or (self._awaits_memory and not self.discards_input)
         self.state.is_unread = is_full
-        is_full = is_full or self.awaits_tick
+        is_full = is_full or self.awaits_tick or (self._awaits_memory and not self.discards_input)
         if is_full is not self.is_reading_paused:
             self.is_reading_paused = is_full
             if is_full:

@@ -39,6 +39,9 @@ _PAUSE_AFTER_NS: Final = 120_000_000
 #: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
 _READING_NS_MIN: Final = 10_000_000
 
+#: Memory of an idle connection, without and with TLS.
+_CONNECTION_BYTES: Final = 10 << 10
+_TLS_CONNECTION_BYTES: Final = 42 << 10
 #: All clients are measured whenever the traffic has reached this fraction of the memory budget.
 _MEASURING_DIVISOR: Final = 16
 #: Size of the longest read from a socket, as in asyncio and uvloop.
@@ -59,6 +62,7 @@ class Clients:
         context.budget.add_tight_listener(self._read_sparingly)
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
+        self._connections_bytes = 0
         #: Client ids by "host:port". A client can reach several of this node's ports from one address.
         self._ids_by_address: dict[str, list[int]] = {}
         self._listeners: list[Acceptor] = []
@@ -175,13 +179,17 @@ class Clients:
         )
 
     def _add(self, connection: Connection) -> bool:
-        """Register a new connection. Return False if there are too many."""
+        """Register a new connection. Return False if there are too many, or the node has no memory for it."""
+        size_bytes = _memory_of(connection)
         if not connection.session.is_http:
-            if len(self._connections) >= self.context.config.clients_max:
+            config = self.context.config
+            has_memory = self._connections_bytes + size_bytes <= config.connections_bytes_max
+            if len(self._connections) >= config.clients_max or not has_memory:
                 self.rejected_count += 1
                 return False
             self.accepted_count += 1
         self._connections[connection.client_id] = connection
+        self._connections_bytes += size_bytes
         self._ids_by_address.setdefault(connection.state.address, []).append(connection.client_id)
         self.context.budget.add(connection.client_id, connection)
         if self.context.budget.is_tight:
@@ -191,6 +199,7 @@ class Clients:
     def _remove(self, connection: Connection) -> None:
         """Forget a closed connection."""
         if self._connections.pop(connection.client_id, None):
+            self._connections_bytes -= _memory_of(connection)
             address = connection.state.address
             self._ids_by_address[address].remove(connection.client_id)
             if not self._ids_by_address[address]:
@@ -316,6 +325,10 @@ class Clients:
                 connection.hang_up()
             elif connection.state.is_loading:
                 connection.end_loading()
+
+
+def _memory_of(connection: Connection) -> int:
+    return _TLS_CONNECTION_BYTES if connection.state.is_tls else _CONNECTION_BYTES
 
 
 #: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown

@@ -20,6 +20,7 @@ SHORT_CHUNK_BYTES: Final = 4 << 10
 #: Upper bounds of the memory that a byte takes after parsing, in RESP and in inline requests.
 _MEMORY_PER_BYTE: Final = 12
 _MEMORY_PER_INLINE_BYTE: Final = 57
+_MEASURED_REQUESTS_MAX: Final = 64
 
 
 class RequestQueue:
@@ -126,12 +127,12 @@ class RequestQueue:
         self.backlog.extend(self._parse_and_count(data))
 
     def recount(self, running_bytes: int) -> None:
-        """Stop counting the memory of finished requests, provided that no parsed request waits to start.
+        """Stop counting the memory of finished requests, unless the backlog is too long to measure quickly.
 
-        The estimate for parsed requests becomes `running_bytes`, the memory of the request that still runs.
+        `running_bytes` is the memory of the request that still runs.
         """
-        if not self.backlog:
-            self._parsed_memory_bytes = running_bytes
+        if len(self.backlog) <= _MEASURED_REQUESTS_MAX:
+            self._parsed_memory_bytes = running_bytes + sum(map(memory_of, self.backlog))
 
     def count_also(self, size_bytes: int) -> None:
         """Add `size_bytes` to the memory estimate of the running request, as for the commands of an EXEC."""

@@ -264,6 +264,8 @@ class ServerConfig(EngineConfig):
     cache_bytes_max: int = _DERIVED
     #: The memory budget for the requests and replies of all clients; see `MemoryBudget`.
     in_flight_bytes_max: int = _DERIVED
+    #: Memory of the clients' connections, without their buffers. It can lower `clients_max`.
+    connections_bytes_max: int = _DERIVED
     #: The largest reply that is not a single string. Its bytes are in memory twice while it is encoded.
     reply_bytes_max: int = _DERIVED
     #: Memory that a script may keep in use. With garbage, it may take twice as much for a moment.

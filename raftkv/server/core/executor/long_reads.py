@@ -16,7 +16,7 @@ from typing import Final
 
 from raftkv.engine.group.group import Group
 from raftkv.engine.storage.row_store import RowStoreFailure
-from raftkv.server.core.budget import SMALL_BYTES_MAX, MemoryBudget
+from raftkv.server.core.budget import SMALL_BYTES_MAX, LongReadState, MemoryBudget
 from raftkv.server.core.command_table import Sliced, SlicedWork
 from raftkv.server.core.executor.waiting_read import ReplySink
 from raftkv.server.core.resp.replies import (
@@ -87,6 +87,11 @@ class LongReads:
         """Return the memory of the partial result of a client's long read. 0 if it has none."""
         read = self._begun.get(client_id)
         return 0 if read is None else read.held_bytes
+
+    def state_of(self, client_id: int) -> LongReadState:
+        if client_id in self._begun:
+            return "begun"
+        return "queued" if client_id in self._queued else "none"
 
     def begin(self, sliced: Sliced, sink: ReplySink, seq: int) -> None:
         """Run the long read `sliced` from now on. `sink` gets the reply under the sequence number `seq`."""

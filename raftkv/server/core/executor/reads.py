@@ -14,7 +14,7 @@ from operator import length_hint
 from typing import Final
 
 from raftkv.engine.group.group import Group
-from raftkv.server.core.budget import SMALL_BYTES_MAX, MemoryBudget
+from raftkv.server.core.budget import SMALL_BYTES_MAX, UNCOUNTED_BYTES_MAX, MemoryBudget
 from raftkv.server.core.command_table import CommandSpec, Sliced
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.executor.long_reads import LongReads
@@ -125,6 +125,8 @@ class ReadRunner:
         Return the encoded replies of each read. An item is None if that read's requests must run one by one
         instead, for example because the replies are long.
         """
+        if self._budget.is_tight:  # even short replies must ask for memory
+            return repeat(None)
         spec, db, protocol = bulk
         keys = [request[1] for read in alike for request in read.requests]
         replies = self._executor.read_keys(spec, keys, db=db, clock_ms=clock_ms)
@@ -132,8 +134,6 @@ class ReadRunner:
             return repeat(None)
         if len(alike) == len(replies) and max(map(length_hint, replies)) < LONG_BYTES:
             return encode_many(replies, protocol)
-        if self._budget.is_tight:  # the replies of one pipeline can add up to a megabyte
-            return repeat(None)
         ends = accumulate([len(read.requests) for read in alike], initial=0)
         return starmap(lambda first, end: encode_run(replies[first:end], protocol), pairwise(ends))
 
@@ -155,7 +155,9 @@ class ReadRunner:
             return
         replies: list[Reply] = []
         size_bytes = 0
-        bytes_max = SMALL_BYTES_MAX if self._budget.is_tight else _RUN_BYTES_MAX
+        is_tight = self._budget.is_tight
+        bytes_max = UNCOUNTED_BYTES_MAX if is_tight else _RUN_BYTES_MAX
+        unasked_bytes_max = UNCOUNTED_BYTES_MAX if is_tight else SMALL_BYTES_MAX
         long_count = 0
         is_sharded = self._executor.keyspace.ownership is not None
         reply: Reply | Sliced
@@ -183,7 +185,7 @@ class ReadRunner:
                 reply_bytes = len(reply.data)
             else:
                 reply_bytes = length_hint(reply) if read.function is None else held_bytes_of(reply)
-            if reply_bytes > SMALL_BYTES_MAX and not self._maybe_keep(read, reply_bytes, len(replies)):
+            if reply_bytes > unasked_bytes_max and not self._maybe_keep(read, reply_bytes, len(replies)):
                 if not replies:
                     return
                 break
@@ -196,7 +198,7 @@ class ReadRunner:
         sink.resolve(read.first_seq, replies)
 
     def _maybe_keep(self, read: WaitingRead, size_bytes: int, position: int) -> bool:
-        """Return True if the budget has room for the large reply to the request at `position` in `read`.
+        """Return True if the budget has room for the reply to the request at `position` in `read`.
 
         Otherwise the reply must be dropped. If it is the first, the read runs again once there is room.
         """

@@ -15,6 +15,7 @@ from raftkv.server.core.clients import errors
 from tests.support.driven.cluster import Client, Node, single_node, three_nodes
 from tests.support.effort import seeds
 from tests.support.wire import packed
+from tests.unit.engine.group.queues import Sink
 
 KB = 1 << 10
 BUDGET_BYTES = 3 << 20
@@ -228,6 +229,31 @@ def test_long_reads_wait_for_their_turn_however_much_is_written() -> None:
     assert [peer.client.replies() == [items] for peer in readers] == [True] * 12
 
 
+@pytest.mark.slow
+def test_requests_that_are_queued_behind_long_reads_leave_memory_for_those() -> None:
+    """They used up the budget, so the long reads that had begun could never end."""
+    node = small_node()
+    node.ask([b"RPUSH", b"list", *[bytes(1000)] * 700])
+    gets: list[Request] = [[b"MGET", *[b"%0100d" % number for number in range(1500)]]]
+    lists = [Peer(node, ["LRANGE list 0 -1"] * 4) for _ in range(5)]
+    getters = [Peer(node, gets) for _ in range(14)]
+    for _ in range(3):
+        for peer in getters:
+            peer.step()
+    assert serve(node, lists + getters) <= BUDGET_BYTES
+    assert [len(peer.client.replies()) for peer in lists + getters] == [4] * 5 + [1] * 14
+    assert node.cluster._elapsed_ms < 5000
+
+
+def test_many_slow_readers_of_small_replies_are_not_closed() -> None:
+    node = small_node()
+    value = bytes(60 * KB)
+    node.ask([b"SET", b"k", value])
+    peers = [Peer(node, ["GET k"] * 3) for _ in range(70)]
+    assert serve(node, peers) <= BUDGET_BYTES
+    assert [peer.client.replies() == [value] * 3 for peer in peers] == [True] * 70
+
+
 def test_clients_that_disconnect_while_they_wait_leave_nothing_behind() -> None:
     node = small_node()
     clients = fill_with_unread_replies(node)
@@ -326,6 +352,54 @@ def test_a_connection_is_closed_if_the_reply_of_its_write_cannot_be_kept() -> No
     assert (writer.is_closed, writer.take()) == (True, b"")
     assert not any(reader.is_closed for reader in readers)
     assert node.ask("GET n") == [b"5"]
+
+
+def test_an_earlier_grant_does_not_hide_a_reply_that_exceeds_the_budget() -> None:
+    """The node closed the waiting client instead, again and again, although it held nothing."""
+    node = small_node()
+    workers = [node.connect_standalone() for _ in range(12)]
+    for worker in workers:
+        worker.ask("GET large", "BLPOP jobs 0", [b"ECHO", bytes(6 * KB)])
+        node.cluster.run(20)
+        worker.socket.is_stuck = True
+    waiting = node.connect_standalone()
+    for number in range(12):
+        node.group.writes.submit(Sink(), 0, 0, [[b"LPUSH", b"jobs", bytes(280 * KB)]], 280 * KB)
+        node.cluster.run(20)
+        if number == 8:
+            assert waiting.ask("GET large") == []
+    assert (waiting.is_closed, sum(worker.is_closed for worker in workers)) == (False, 2)
+
+
+def test_a_blocked_client_is_not_charged_for_its_finished_requests() -> None:
+    client = small_node().connect_standalone()
+    client.ask([b"SET", b"k", VALUE], "BLPOP jobs 0", "INCR n")
+    assert client.held_bytes < KB
+
+
+def test_a_client_whose_login_is_pending_is_not_read_ahead() -> None:
+    cluster = three_nodes()
+    cluster[1].ask("ACL SETUSER app on >secret +@all ~*", "CONFIG SET requirepass other")
+    cluster.run(200)
+    cluster.is_held = True
+    peer = Peer(cluster[2], ["AUTH app secret"])
+    peer.step()
+    peer.unsent = memoryview(packed([[b"SET", b"k", VALUE]]))
+    for _ in range(5):
+        peer.step()
+    assert peer.client.held_bytes < 40 * KB
+    cluster.heal()
+    serve(cluster[2], [peer])
+    assert peer.client.replies() == [b"OK", b"OK"]
+
+
+def test_a_node_takes_only_as_many_connections_as_fit_into_its_memory() -> None:
+    node = single_node(connections_bytes_max=25 * KB)
+    first, _, third = [node.connect() for _ in range(3)]
+    assert third.take() == errors.TOO_MANY_CLIENTS
+    first.connection.kill()
+    node.cluster.settle()
+    assert node.ask("PING") == [b"PONG"]
 
 
 @pytest.mark.parametrize("port", ["data", "sentinel"])
