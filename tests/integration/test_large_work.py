@@ -79,10 +79,12 @@ def test_pipelines_of_short_requests_for_long_values_take_bounded_memory(cluster
 
 
 def test_beyond_the_limit_nothing_changes_and_the_error_says_what_to_do(wire: Wire) -> None:
-    error = str(wire.call("MSET", *[word for number in range(400_000) for word in (number, "x")]))
+    """The request fits, but its rows do not."""
+    value = bytes(200)
+    error = str(wire.call("MSET", *[word for number in range(320_000) for word in (number, value)]))
     assert "command-bytes-max" in error
     assert "in parts" in error
-    assert wire.call("EXISTS", 0, 1, 399_999) == 0
+    assert wire.call("EXISTS", 0, 1, 319_999) == 0
 
 
 @pytest.mark.parametrize(("is_forwarded", "killed_count"), [(False, 1), (True, 2)])

@@ -8,7 +8,8 @@ If the memory is not available, the client waits, and TCP slows it down. The bud
     1/6   only for small requests, so that they never queue behind large ones
     1/6   spare, for memory that can't wait: the replies to executed writes, and published messages
 
-No single request or reply may exceed a third, so the oldest one always fits. Clients that have not logged in
+No single request or reply may exceed a third, so the oldest one always fits. The memory of the connections
+themselves is taken from the first two parts, down to half of their size. Clients that have not logged in
 never wait, and have a separate limit.
 
 Memory is taken away from a client in three cases:
@@ -132,9 +133,11 @@ class MemoryBudget:
         self._settings = settings
         self._clock = clock
         self._total_bytes = int(settings.config.in_flight_bytes_max)
-        #: The size of the shared part, and of the largest request.
+        #: The size of the largest request.
         self.third_bytes = self._total_bytes // 3
         self._sixth_bytes = self._total_bytes // 6
+        #: The size of the shared part, and of the part for the oldest request.
+        self._share_bytes = self.third_bytes
         self._holders: dict[int, Holder] = {}
         #: By client id, oldest first.
         self._accounts: dict[int, _Account] = {}
@@ -171,6 +174,10 @@ class MemoryBudget:
     def add_tight_listener(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever `is_tight` becomes True."""
         self._tight_listeners.append(listener)
+
+    def set_connections_bytes(self, size_bytes: int) -> None:
+        """Leave room for the memory of the connections, apart from their buffers."""
+        self._share_bytes = max(self._sixth_bytes, self.third_bytes - size_bytes // 2)
 
     def add(self, client_id: int, holder: Holder) -> None:
         """Register a client, or replace its holder."""
@@ -218,7 +225,7 @@ class MemoryBudget:
     def _fits(self, account: _Account, size_bytes: int, oldest: _Account | None = None) -> bool:
         """True if a client may grow by `size_bytes` now. Pass `oldest` if it is known."""
         total_bytes = account.size_bytes + size_bytes
-        if total_bytes <= 2 * UNCOUNTED_BYTES_MAX or self.used_bytes + size_bytes <= self.third_bytes:
+        if total_bytes <= 2 * UNCOUNTED_BYTES_MAX or self.used_bytes + size_bytes <= self._share_bytes:
             return True
         if total_bytes <= SMALL_BYTES_MAX and self._pool_bytes["small"] + size_bytes <= self._sixth_bytes:
             return True
@@ -228,7 +235,7 @@ class MemoryBudget:
     def _has_room_for_oldest(self, pool_bytes: Mapping[_Pool, int], size_bytes: int) -> bool:
         """True if the oldest client could grow by `size_bytes` if the clients held `pool_bytes`."""
         held_bytes = pool_bytes["large"] + max(0, pool_bytes["small"] - self._sixth_bytes)
-        return held_bytes + min(size_bytes, self.third_bytes) <= 2 * self.third_bytes
+        return held_bytes + min(size_bytes, self.third_bytes) <= 2 * self._share_bytes
 
     def _find_oldest(self, asking: _Account) -> _Account:
         """Return the client that may use the part of the oldest request. `asking` is one that needs memory.
@@ -257,7 +264,7 @@ class MemoryBudget:
         if not account.usage.is_anonymous:
             self._book(account, account.size_bytes + size_bytes)
             account.granted_bytes = account.size_bytes
-            account.has_borrowed |= account.pool == "large" and self.used_bytes > self.third_bytes
+            account.has_borrowed |= account.pool == "large" and self.used_bytes > self._share_bytes
 
     def on_tick(self) -> None:
         """Measure the clients that hold memory, resume the waiting ones that fit, and resolve stalls."""
@@ -271,7 +278,7 @@ class MemoryBudget:
             return
         self._measure_all()
         self._replied_bytes = sum(account.reserved_bytes for account in self._accounts.values())
-        self.is_tight &= self.used_bytes > self._sixth_bytes
+        self.is_tight &= self.used_bytes > self._share_bytes // 2
         waiting = [account for account in self._accounts.values() if account.wait]
         if not waiting or self._maybe_resume(waiting) or self._maybe_break_deadlock(waiting):
             self._last_resume_ns = now_ns
@@ -374,7 +381,7 @@ class MemoryBudget:
         account.size_bytes = size_bytes
         account.granted_bytes = min(account.granted_bytes, size_bytes)
         account.peak_bytes = max(account.peak_bytes, size_bytes)
-        if not self.is_tight and self.used_bytes > self.third_bytes:
+        if not self.is_tight and self.used_bytes > self._share_bytes:
             self.is_tight = True
             for listener in self._tight_listeners:
                 listener()
@@ -396,6 +403,8 @@ class MemoryBudget:
         holding.sort(key=self._rank_for_eviction, reverse=True)
         for account in holding:
             is_needed = not self._has_room_for_oldest(self._pool_bytes, needed_bytes)
+            if account.pool == "small" and self._pool_bytes["small"] <= self._sixth_bytes:
+                is_needed = False
             if is_needed and account.wait is None and self._is_stalled(account):
                 self._release(account)
         # The other clients have stalled only because of the budget. Fail them only if they are deadlocked.
@@ -406,6 +415,8 @@ class MemoryBudget:
         for account in stuck:
             if wait is None or self._has_room_for_oldest(stuck_bytes, wait.size_bytes):
                 break
+            if account.pool == "small" and stuck_bytes["small"] <= self._sixth_bytes:
+                continue
             stuck_bytes[account.pool] -= account.size_bytes
             self._release(account)
 

@@ -202,18 +202,6 @@ def test_client_that_reads_only_after_its_upload_gets_the_refusal(call: Any) -> 
     assert call("PUT", "/v1/keys/k", bytes(81 << 20), login=ADMIN).status == 413
 
 
-def test_unread_replies_of_writes_are_limited_and_never_503(node: NodeProcess, call: Any) -> None:
-    call("PUT", "/v1/keys/big", bytes(15 << 20), login=ADMIN)
-    body = b'["GETEX", "big", "PERSIST"]'
-    request = PUT.replace(b"PUT /v1/keys/whole", b"POST /v1/commands")
-    request += b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
-    with ExitStack() as stack:
-        statuses = [sent(stack, node, request).recv(12)[9:] for _ in range(6)]
-        assert statuses == [b"200"] * 5 + [b"504"]
-        assert call("GET", "/v1/keys/big", login=ADMIN).status == 503
-        assert call("PUT", "/v1/keys/small", b"1", login=ADMIN).status == 204
-
-
 @pytest.mark.parametrize(
     ("line", "status"),
     [(b"GET http://xn--a/livez", b"200"), (b"CONNECT xn--a:1", b"404"), (b"OPTIONS *", b"404")],

@@ -7,7 +7,6 @@ from functools import partial
 from itertools import filterfalse
 from typing import Any, Final
 
-from raftkv.engine.group.batch import memory_of
 from raftkv.server.core.acl.users import RIGHTS_CHANGED
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.blocked_keys import BlockedClient, Wanted
@@ -110,7 +109,7 @@ async def _wait(
     if not context.executor.listeners.has_room(keys + rest):
         return NO_ROOM
     client = BlockedClient(session.db, wanted, rest, task.resume)
-    task.request_queue.recount(memory_of(task.requests[0][1]))  # the earlier requests are answered
+    task.request_queue.recount()  # earlier requests are answered, and the listeners count this one
     #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.
     ending: Reply = None
 

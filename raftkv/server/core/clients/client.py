@@ -194,7 +194,7 @@ class Client:
             if self.blocked_reason is ORDER and not self.replies.pending:
                 self.resume()
         elif self.blocked_reason is None:
-            self.request_queue.recount(0)
+            self.request_queue.recount()
             self._block(FOR_REPLIES)
 
     def stop(self) -> None:
@@ -342,7 +342,7 @@ class Client:
                     self._send()
                 break
             if self._context.is_overdue():
-                queue.recount(0)
+                queue.recount()
                 self._defer()
             elif backlog:
                 self._process([backlog.popleft() for _ in range(min(len(backlog), _SLICE_COUNT))], 0)

@@ -566,7 +566,8 @@ class Connection(asyncio.Protocol):
         queue = self.request_queue
         queued = self.session.queued
         is_mostly_transaction = queued is not None and queued.memory_bytes > half_bytes
-        is_mostly_input = queue.size_bytes + queue.missing_bytes > half_bytes and not self.discards_input
+        input_bytes = queue.memory_bytes(is_blocked=False) + queue.missing_bytes
+        is_mostly_input = input_bytes > half_bytes and not self.discards_input
         if usage.is_anonymous:
             self.kill()  # without a log line, which anybody could provoke
             self._context.count_cut_off("total")

@@ -189,7 +189,7 @@ class Clients:
                 return False
             self.accepted_count += 1
         self._connections[connection.client_id] = connection
-        self._connections_bytes += size_bytes
+        self._count_memory(size_bytes)
         self._ids_by_address.setdefault(connection.state.address, []).append(connection.client_id)
         self.context.budget.add(connection.client_id, connection)
         if self.context.budget.is_tight:
@@ -199,12 +199,16 @@ class Clients:
     def _remove(self, connection: Connection) -> None:
         """Forget a closed connection."""
         if self._connections.pop(connection.client_id, None):
-            self._connections_bytes -= _memory_of(connection)
+            self._count_memory(-_memory_of(connection))
             address = connection.state.address
             self._ids_by_address[address].remove(connection.client_id)
             if not self._ids_by_address[address]:
                 del self._ids_by_address[address]
         self.context.forget(connection.client_id)
+
+    def _count_memory(self, grown_bytes: int) -> None:
+        self._connections_bytes += grown_bytes
+        self.context.budget.set_connections_bytes(self._connections_bytes)
 
     def _read_sparingly(self) -> None:
         for connection in self._connections.values():

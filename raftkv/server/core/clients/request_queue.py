@@ -21,6 +21,8 @@ SHORT_CHUNK_BYTES: Final = 4 << 10
 _MEMORY_PER_BYTE: Final = 12
 _MEMORY_PER_INLINE_BYTE: Final = 57
 _MEASURED_REQUESTS_MAX: Final = 64
+#: Further unparsed arguments do not count in advance. A long pipeline is never in memory all parsed.
+_EXPECTED_ARGS_MAX: Final = 20_000
 
 
 class RequestQueue:
@@ -36,6 +38,8 @@ class RequestQueue:
         #: Chunks that are not parsed yet.
         self.unparsed: deque[bytes] = deque()
         self.unparsed_bytes = 0
+        #: About how many arguments they have. Their memory counts in advance, since parsing never waits.
+        self._unparsed_args_count = 0
         #: Parsed requests that have not started.
         self.backlog: deque[list[bytes]] = deque()
         #: Upper bound of the memory of the backlog and of the running read or `Task`. These come from the
@@ -59,13 +63,15 @@ class RequestQueue:
         If the client `is_blocked`, the request that it waits for counts too.
         """
         parsed_bytes = self._parsed_memory_bytes if is_blocked or self.backlog else 0
-        return self._buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count + parsed_bytes
+        args_count = self.parser.args_count + self._unparsed_args_count
+        return self._buffered_bytes + ARG_MEMORY_BYTES * args_count + parsed_bytes
 
     def end(self) -> None:
         """Drop all requests, because the connection is closed."""
         self.backlog.clear()
         self.unparsed.clear()
         self.unparsed_bytes = 0
+        self._unparsed_args_count = 0
 
     @property
     def incomplete_bytes(self) -> int:
@@ -90,6 +96,8 @@ class RequestQueue:
         for first in range(0, len(data), PARSE_BYTES_MAX):
             self.unparsed.append(data[first : first + PARSE_BYTES_MAX])
         self.unparsed_bytes += len(data)
+        if self._unparsed_args_count < _EXPECTED_ARGS_MAX and self.unparsed_bytes > self.parser.missing_bytes:
+            self._unparsed_args_count += data.count(b"$")
 
     def parse(self, data: bytes) -> tuple[list[list[bytes]], int]:
         """Return the requests that a chunk completes, and an upper bound of their size, or 0 if unknown."""
@@ -124,15 +132,14 @@ class RequestQueue:
         """Parse the oldest buffered chunk of input, and queue its requests in `backlog`."""
         data = self.unparsed.popleft()
         self.unparsed_bytes -= len(data)
+        if not self.unparsed:
+            self._unparsed_args_count = 0
         self.backlog.extend(self._parse_and_count(data))
 
-    def recount(self, running_bytes: int) -> None:
-        """Stop counting the memory of finished requests, unless the backlog is too long to measure quickly.
-
-        `running_bytes` is the memory of the request that still runs.
-        """
+    def recount(self) -> None:
+        """Stop counting the requests that have started, unless the backlog is too long to measure quickly."""
         if len(self.backlog) <= _MEASURED_REQUESTS_MAX:
-            self._parsed_memory_bytes = running_bytes + sum(map(memory_of, self.backlog))
+            self._parsed_memory_bytes = sum(map(memory_of, self.backlog))
 
     def count_also(self, size_bytes: int) -> None:
         """Add `size_bytes` to the memory estimate of the running request, as for the commands of an EXEC."""

@@ -281,6 +281,22 @@ def test_a_stalled_reader_is_closed_only_when_its_memory_is_needed() -> None:
     assert sum(reader.is_closed for reader in readers) == 1
 
 
+def test_clients_that_hold_little_are_not_failed_for_large_requests() -> None:
+    node = small_node()
+    blocked, paused = node.connect_standalone(), node.connect_standalone()
+    blocked.ask([b"BLPOP", *[b"%0100d" % number for number in range(600)], b"0"])
+    paused.ask("MULTI", [b"SET", b"k", bytes(6 * KB)])
+    node.cluster.run(1100)
+    readers = fill_with_unread_replies(node)
+    waiting = node.connect_standalone()
+    waiting.send("GET large")
+    for _ in range(10):
+        for reader in readers:
+            reader.socket.read_some(10 * KB)
+        node.cluster.run(500)
+    assert (waiting.take(), blocked.is_closed, paused.ask("EXEC")) == (b"", False, [[b"OK"]])
+
+
 def test_a_stalled_transaction_is_aborted_as_a_whole_and_its_connection_stays() -> None:
     node = small_node()
     stalled = [node.connect_standalone() for _ in range(2)]
@@ -391,6 +407,20 @@ def test_a_client_whose_login_is_pending_is_not_read_ahead() -> None:
     cluster.heal()
     serve(cluster[2], [peer])
     assert peer.client.replies() == [b"OK", b"OK"]
+
+
+def test_unparsed_arguments_count_with_the_memory_that_they_will_take() -> None:
+    client = small_node().connect_standalone()
+    client.ask("BLPOP jobs 0")
+    client.send("MGET" + " k" * 5000)
+    assert client.held_bytes > 5000 * 56
+
+
+def test_connections_leave_less_memory_for_replies() -> None:
+    node = small_node()
+    for _ in range(100):
+        node.connect()
+    assert sum(bool(reader.socket.unread) for reader in fill_with_unread_replies(node)) == 3
 
 
 def test_a_node_takes_only_as_many_connections_as_fit_into_its_memory() -> None:
