@@ -114,6 +114,8 @@ class _Account:
     granted_bytes: int = 0
     #: True once it has used the part of the oldest request.
     has_borrowed: bool = False
+    #: True if it may use up to five sixths of the budget as the oldest, because nothing else could proceed.
+    breaks_deadlock: bool = False
     #: The memory for a reply that has waited, until its read has run again; see `end_reservation`.
     reserved_bytes: int = 0
     input_wait: _Wait | None = None
@@ -230,6 +232,8 @@ class MemoryBudget:
         if total_bytes <= SMALL_BYTES_MAX and self._pool_bytes["small"] + size_bytes <= self._sixth_bytes:
             return True
         has_room = self._has_room_for_oldest(self._pool_bytes, size_bytes)
+        if account.breaks_deadlock and not has_room:
+            has_room = self.used_bytes + size_bytes <= self._total_bytes - self._sixth_bytes
         return has_room and account is (oldest or self._find_oldest(account))
 
     def _has_room_for_oldest(self, pool_bytes: Mapping[_Pool, int], size_bytes: int) -> bool:
@@ -312,15 +316,13 @@ class MemoryBudget:
         return [each for each in self._accounts.values() if each.wait or each.usage.long_read == "queued"]
 
     def _maybe_break_deadlock(self, waiting: list[_Account]) -> bool:
-        """If `waiting` clients block the oldest of them, let it use up to five sixths. True if so."""
+        """If `waiting` clients block the oldest of them, let it use more. True if it has resumed."""
         oldest = self._find_oldest(waiting[0])
         wait = oldest.wait
         if wait is None or self._has_room_for_oldest(_pool_bytes_of(self._held_up(waiting)), wait.size_bytes):
             return False
-        if self.used_bytes + wait.size_bytes > self._total_bytes - self._sixth_bytes:
-            return False
-        self._resume(oldest, wait)
-        return True
+        oldest.breaks_deadlock = True
+        return self._maybe_resume([oldest])
 
     def _resume(self, account: _Account, wait: _Wait) -> None:
         if wait is account.input_wait:
@@ -367,6 +369,7 @@ class MemoryBudget:
             account.enqueued_at_bytes = transferred_bytes
             account.peak_bytes = account.size_bytes
             account.has_borrowed = False
+            account.breaks_deadlock = False
             self._accounts[client_id] = self._accounts.pop(client_id)
         return account
 

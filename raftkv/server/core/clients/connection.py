@@ -199,7 +199,7 @@ class Connection(asyncio.Protocol):
         self.input_bytes += size_bytes
         context.input_bytes += size_bytes
         self.client.receive(data)
-        if self.input_bytes > self._next_check_bytes:
+        if self.input_bytes >= self._next_check_bytes:
             self._check_input()
         if context.is_overdue():
             self._on_overdue()
