@@ -266,7 +266,7 @@ class MemoryBudget:
     def _grant(self, account: _Account, size_bytes: int) -> None:
         account.active_ns = self._clock.now_ns
         if not account.usage.is_anonymous:
-            self._book(account, account.size_bytes + size_bytes)
+            self._book(account, account.size_bytes + size_bytes, is_grant=True)
             account.granted_bytes = account.size_bytes
             account.has_borrowed |= account.pool == "large" and self.used_bytes > self._share_bytes
 
@@ -373,13 +373,18 @@ class MemoryBudget:
             self._accounts[client_id] = self._accounts.pop(client_id)
         return account
 
-    def _book(self, account: _Account, size_bytes: int) -> None:
-        """Set the size of an account."""
+    def _book(self, account: _Account, size_bytes: int, *, is_grant: bool = False) -> None:
+        """Set the size of an account.
+
+        A small one that has slightly outgrown its grant stays small. Otherwise client after client could grow
+        through the part for small requests, and together fill the others.
+        """
+        small_bytes_max = SMALL_BYTES_MAX if is_grant or account.pool == "large" else 2 * SMALL_BYTES_MAX
         self._pool_bytes[account.pool] -= account.size_bytes
         if account.usage.is_anonymous:
             account.pool = "anonymous"
         else:
-            account.pool = "large" if size_bytes > SMALL_BYTES_MAX else "small"
+            account.pool = "large" if size_bytes > small_bytes_max else "small"
         self._pool_bytes[account.pool] += size_bytes
         account.size_bytes = size_bytes
         account.granted_bytes = min(account.granted_bytes, size_bytes)

@@ -61,14 +61,14 @@ class Peer:
         return client.is_closed or (is_answered and not self.unsent)
 
 
-def serve(node: Node, peers: Sequence[Peer]) -> int:
+def serve(node: Node, peers: Sequence[Peer], *, step_bytes: int = 32 * KB) -> int:
     """Let all `peers` finish. Return the most memory that they have held together."""
     peak_bytes = 0
 
     def are_done() -> bool:
         nonlocal peak_bytes
         for peer in peers:
-            peer.step()
+            peer.step(step_bytes)
         peak_bytes = max(peak_bytes, sum(peer.client.held_bytes for peer in peers))
         return all(peer.is_done for peer in peers)
 
@@ -243,6 +243,15 @@ def test_requests_that_are_queued_behind_long_reads_leave_memory_for_those() -> 
     assert serve(node, lists + getters) <= BUDGET_BYTES
     assert [len(peer.client.replies()) for peer in lists + getters] == [4] * 5 + [1] * 14
     assert node.cluster._elapsed_ms < 5000
+
+
+@pytest.mark.slow
+def test_many_requests_with_short_arguments_are_served() -> None:
+    """Each of them takes three times its size after parsing, and so outgrows a small grant."""
+    node = small_node()
+    peers = [Peer(node, [[b"EXISTS", *[bytes(20)] * 1500]]) for _ in range(60)]
+    assert serve(node, peers, step_bytes=4 * KB) <= BUDGET_BYTES
+    assert [peer.client.replies() for peer in peers] == [[0]] * 60
 
 
 def test_many_slow_readers_of_small_replies_are_not_closed() -> None:
