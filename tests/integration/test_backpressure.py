@@ -108,6 +108,7 @@ def test_a_request_that_cannot_fit_gets_an_error_while_it_is_being_sent(
         assert "too large for this node's memory" in str(wire.call("EXISTS", *[VALUE] * 20))
 
 
+@pytest.mark.release
 def test_clients_that_do_not_read_are_closed_to_serve_one_that_does(node: NodeProcess) -> None:
     """The kernel takes most of each reply at once, but the node keeps all of it until the rest is sent."""
     with ExitStack() as stack:

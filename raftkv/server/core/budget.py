@@ -41,6 +41,8 @@ SMALL_BYTES_MAX: Final = 64 << 10
 
 #: A client has stalled if it has transferred less than `_PROGRESS_BYTES_MIN` in this time.
 _STALL_NS: Final = 3_000_000_000
+#: The same for a client with unsent replies. TCP shows the progress of a slow reader only in large steps.
+_READER_STALL_NS: Final = 10_000_000_000
 _PROGRESS_BYTES_MIN: Final = 16 << 10
 #: If the client of the oldest request sends nothing for this long, the next request counts as the oldest.
 _SILENCE_NS: Final = 1_000_000_000
@@ -402,7 +404,8 @@ class MemoryBudget:
     # -- taking memory away -----------------------------------------------------------------
 
     def _is_stalled(self, account: _Account) -> bool:
-        return self._clock.now_ns - max(account.active_ns, account.served_ns) > _STALL_NS
+        stall_ns = _READER_STALL_NS if account.usage.reply_bytes and not account.wait else _STALL_NS
+        return self._clock.now_ns - max(account.active_ns, account.served_ns) > stall_ns
 
     def _resolve_stall(self, waiting: list[_Account]) -> None:
         """Make room for the `waiting` clients, of which none has been resumed for a while."""

@@ -34,6 +34,11 @@ MUTANTS = (
         killed_by=f"{_TESTS}::test_memory_stays_reserved_until_a_resumed_read_has_run",
     ),
     Mutant(
+        "requests_grow_through_the_small_part",
+        edited(MemoryBudget._book, "else 2 * SMALL_BYTES_MAX", "else SMALL_BYTES_MAX"),
+        killed_by=f"{_TESTS}::test_requests_that_outgrow_a_small_grant_do_not_make_room_for_further_ones",
+    ),
+    Mutant(
         "client_that_keeps_sending_stays_the_oldest",
         replaced(budget, "_TURNOVER_MAX", 1 << 40),
         killed_by=f"{_TESTS}::test_a_client_that_never_stops_sending_does_not_starve_the_others",

@@ -61,14 +61,14 @@ class Peer:
         return client.is_closed or (is_answered and not self.unsent)
 
 
-def serve(node: Node, peers: Sequence[Peer], *, step_bytes: int = 32 * KB) -> int:
+def serve(node: Node, peers: Sequence[Peer]) -> int:
     """Let all `peers` finish. Return the most memory that they have held together."""
     peak_bytes = 0
 
     def are_done() -> bool:
         nonlocal peak_bytes
         for peer in peers:
-            peer.step(step_bytes)
+            peer.step()
         peak_bytes = max(peak_bytes, sum(peer.client.held_bytes for peer in peers))
         return all(peer.is_done for peer in peers)
 
@@ -169,7 +169,7 @@ def test_a_read_may_wait_for_memory_for_longer_than_the_timeouts() -> None:
     node = small_node(idle_timeout_s=2)
     readers = fill_with_unread_replies(node)
     downloading, uploading = Peer(node, ["GET large"]), Peer(node, [[b"SET", b"k", VALUE]])
-    for _ in range(16):
+    for _ in range(28):
         for peer in downloading, uploading:
             peer.step(70 * KB)
         for reader in readers:
@@ -245,13 +245,16 @@ def test_requests_that_are_queued_behind_long_reads_leave_memory_for_those() -> 
     assert node.cluster._elapsed_ms < 5000
 
 
-@pytest.mark.slow
-def test_many_requests_with_short_arguments_are_served() -> None:
-    """Each of them takes three times its size after parsing, and so outgrows a small grant."""
+def test_requests_that_outgrow_a_small_grant_do_not_make_room_for_further_ones() -> None:
+    """Each takes three times its size after parsing. Together they filled the budget, and failed."""
     node = small_node()
-    peers = [Peer(node, [[b"EXISTS", *[bytes(20)] * 1500]]) for _ in range(60)]
-    assert serve(node, peers, step_bytes=4 * KB) <= BUDGET_BYTES
-    assert [peer.client.replies() for peer in peers] == [[0]] * 60
+    fill_with_unread_replies(node)
+    node.connect_standalone().ask("GET large")  # the oldest request
+    peers = [Peer(node, [[b"EXISTS", *[bytes(20)] * 1500]]) for _ in range(20)]
+    for peer in peers:
+        for _ in range(10):
+            peer.step(4 * KB)
+    assert sum(peer.client.held_bytes for peer in peers) < BUDGET_BYTES // 6 + 20 * 12 * KB
 
 
 def test_many_slow_readers_of_small_replies_are_not_closed() -> None:
@@ -279,10 +282,22 @@ def test_clients_that_disconnect_while_they_wait_leave_nothing_behind() -> None:
 # -- stalls and deadlocks -----------------------------------------------------------------------
 
 
+def test_a_reader_whose_progress_shows_only_every_few_seconds_has_not_stalled() -> None:
+    """TCP opens its window only after the client has read much of its receive buffer."""
+    node = small_node()
+    readers = fill_with_unread_replies(node)
+    node.connect_standalone().send("GET large")
+    for _ in range(2):
+        node.cluster.run(7000)
+        for reader in readers:
+            reader.socket.read_some(100 * KB)
+    assert not any(reader.is_closed for reader in readers)
+
+
 def test_a_stalled_reader_is_closed_only_when_its_memory_is_needed() -> None:
     node = small_node()
     readers = fill_with_unread_replies(node)
-    node.cluster.run(10_000)
+    node.cluster.run(15_000)
     assert not any(reader.is_closed for reader in readers)
     client = node.connect_standalone()
     client.send("GET large")
