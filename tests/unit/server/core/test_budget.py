@@ -349,7 +349,7 @@ def test_a_stalled_upload_gets_an_error(clients_bytes_max: int) -> None:
 def test_clients_that_wait_for_the_node_have_not_stalled() -> None:
     node = small_node()
     node.ask("CLIENT PAUSE 8000 WRITE")
-    peers = [Peer(node, [[b"SET", b"k", VALUE]]) for _ in range(10)]
+    peers = [Peer(node, [[b"SET", b"k", bytes(700 * KB)]]) for _ in range(10)]
     serve(node, peers)
     assert [peer.client.replies() for peer in peers] == [[b"OK"]] * 10
 
