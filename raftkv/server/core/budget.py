@@ -270,7 +270,7 @@ class MemoryBudget:
         if not account.usage.is_anonymous:
             self._book(account, account.size_bytes + size_bytes, is_grant=True)
             account.granted_bytes = account.size_bytes
-            account.has_borrowed |= account.pool == "large" and self.used_bytes > self._share_bytes
+            account.has_borrowed |= account.pool == "large" and self._pool_bytes["large"] > self._share_bytes
 
     def on_tick(self) -> None:
         """Measure the clients that hold memory, resume the waiting ones that fit, and resolve stalls."""
