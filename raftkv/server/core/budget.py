@@ -149,7 +149,7 @@ class MemoryBudget:
         #: Size of the replies that were granted since the last tick.
         self._replied_bytes = 0
         self._measured_ns = 0
-        #: When a waiting client was last resumed, or none was waiting.
+        #: When a large request was last resumed, or no client was waiting.
         self._last_resume_ns = 0
         self._is_releasing = False
         #: True from when the shared part is used up until half of it is free. Clients buffer less meanwhile.
@@ -286,9 +286,12 @@ class MemoryBudget:
         self._replied_bytes = sum(account.reserved_bytes for account in self._accounts.values())
         self.is_tight &= self.used_bytes > self._share_bytes // 2
         waiting = [account for account in self._accounts.values() if account.wait]
-        if not waiting or self._maybe_resume(waiting) or self._maybe_break_deadlock(waiting):
+        if not waiting:
             self._last_resume_ns = now_ns
-        elif now_ns - self._last_resume_ns > _STALL_NS:
+        elif not self._maybe_resume(waiting):
+            self._break_deadlock(waiting)
+        waiting = [account for account in waiting if account.wait]
+        if waiting and now_ns - self._last_resume_ns > _STALL_NS:
             self._resolve_stall(waiting)
         self._enforce_limits()
 
@@ -317,14 +320,14 @@ class MemoryBudget:
             return waiting
         return [each for each in self._accounts.values() if each.wait or each.usage.long_read == "queued"]
 
-    def _maybe_break_deadlock(self, waiting: list[_Account]) -> bool:
-        """If `waiting` clients block the oldest of them, let it use more. True if it has resumed."""
+    def _break_deadlock(self, waiting: list[_Account]) -> None:
+        """If the `waiting` clients block the oldest of them, let it use more of the budget."""
         oldest = self._find_oldest(waiting[0])
         wait = oldest.wait
         if wait is None or self._has_room_for_oldest(_pool_bytes_of(self._held_up(waiting)), wait.size_bytes):
-            return False
+            return
         oldest.breaks_deadlock = True
-        return self._maybe_resume([oldest])
+        self._maybe_resume([oldest])
 
     def _resume(self, account: _Account, wait: _Wait) -> None:
         if wait is account.input_wait:
@@ -334,6 +337,8 @@ class MemoryBudget:
             account.reserved_bytes = wait.size_bytes
             self._replied_bytes += wait.size_bytes
         self._grant(account, wait.size_bytes)
+        if account.pool == "large":
+            self._last_resume_ns = self._clock.now_ns
         wait.resume()
 
     # -- measuring --------------------------------------------------------------------------
@@ -408,7 +413,7 @@ class MemoryBudget:
         return self._clock.now_ns - max(account.active_ns, account.served_ns) > stall_ns
 
     def _resolve_stall(self, waiting: list[_Account]) -> None:
-        """Make room for the `waiting` clients, of which none has been resumed for a while."""
+        """Make room for the `waiting` clients, because no large request has resumed for a while."""
         needed_bytes = sum(account.wait.size_bytes for account in waiting if account.wait)
         holding = [account for account in self._accounts.values() if account.pool != "anonymous"]
         holding.sort(key=self._rank_for_eviction, reverse=True)

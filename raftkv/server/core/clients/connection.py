@@ -23,7 +23,7 @@ from raftkv.engine.transport.sockets import (
     read_remaining,
     unsent_bytes_of,
 )
-from raftkv.server.core.budget import UNCOUNTED_BYTES_MAX, Usage
+from raftkv.server.core.budget import SMALL_BYTES_MAX, UNCOUNTED_BYTES_MAX, Usage
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.client import Client
 from raftkv.server.core.clients.context import ServerContext
@@ -41,7 +41,10 @@ _REQUESTS_MAX: Final = 20_000
 #: Unparsed bytes to buffer for a client whose requests have to wait. Only the budget limits a client that
 #: does not read its replies, because many clients send a whole pipeline before they read.
 _READ_AHEAD_BYTES: Final = 1 << 20
-#: Received bytes between two checks of the input buffers, once the budget counts a client's memory.
+#: Input that a client requests at a time, once the budget counts its memory. This is a small request again
+#: as soon as the client's earlier requests have run.
+_STEP_BYTES: Final = SMALL_BYTES_MAX // 2
+#: Longer writes to the socket are checked against the limits at once.
 _CHECK_BYTES: Final = 64 << 10
 #: Unsent reply bytes at which a client usually counts as slow; see `_slow_bytes`.
 _SLOW_BYTES: Final = 1 << 20
@@ -507,8 +510,8 @@ class Connection(asyncio.Protocol):
     def _request_input(self, held_bytes: int, missing_bytes: int) -> None:
         """Stop reading until the budget grants the next step of input, or an argument's `missing_bytes`."""
         needs_grant = held_bytes + missing_bytes > UNCOUNTED_BYTES_MAX
-        is_sparing = not needs_grant or (self._budget.is_tight and held_bytes < _CHECK_BYTES)
-        step_bytes = max(UNCOUNTED_BYTES_MAX if is_sparing else _CHECK_BYTES, missing_bytes)
+        is_sparing = not needs_grant or (self._budget.is_tight and held_bytes < SMALL_BYTES_MAX)
+        step_bytes = max(UNCOUNTED_BYTES_MAX if is_sparing else _STEP_BYTES, missing_bytes)
         is_ending = self.discards_input or self.session.is_closing or self._transport is None
         if is_ending or self.session.is_http:  # an HTTP request has asked before it read its body
             needs_grant = False
@@ -591,7 +594,7 @@ class Connection(asyncio.Protocol):
         self.discards_input = True
         self.client.fail_requests(reply)
         self._end_input()
-        self._on_granted(_CHECK_BYTES)
+        self._on_granted(_STEP_BYTES)
 
     def cut_off(self, limit: BufferLimit, reason: str) -> None:
         """Close the connection at once because of `limit`, and log the reason."""

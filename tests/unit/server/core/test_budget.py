@@ -305,6 +305,21 @@ def test_a_stalled_reader_is_closed_only_when_its_memory_is_needed() -> None:
     assert sum(reader.is_closed for reader in readers) == 1
 
 
+def test_a_busy_pipeline_neither_waits_for_stalled_readers_nor_keeps_them_connected() -> None:
+    """It waits and resumes all the time, which must not count as progress of the large requests."""
+    node = small_node()
+    fill_with_unread_replies(node)
+    waiting, busy = node.connect_standalone(), node.connect_standalone()
+    waiting.send("GET large")
+    for _ in range(12):
+        busy.send_bytes(packed(["GET small", [b"ECHO", bytes(120 * KB)]]) + b"PI")
+        node.cluster.run(500)
+        assert busy.socket.is_reading()
+        busy.send_bytes(b"NG\r\n")
+        node.cluster.run(500)
+    assert waiting.replies() == [VALUE]
+
+
 def test_clients_that_hold_little_are_not_failed_for_large_requests() -> None:
     node = small_node()
     blocked, paused = node.connect_standalone(), node.connect_standalone()
