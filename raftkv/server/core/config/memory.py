@@ -73,7 +73,7 @@ def node_sizes(memory: int) -> dict[str, int]:
         "log_cache_bytes_max": min(memory // 64, 32 * _MB),
         "in_flight_bytes_max": in_flight_bytes,
         "reply_bytes_max": min(in_flight_bytes // 3, _GB),
-        "connections_bytes_max": (memory - _FIXED_BYTES - 32 * _MB) // 3,
+        "connections_bytes_max": (memory - _FIXED_BYTES - 32 * _MB) // 3 // _MB * _MB,
         # These stop growing, because they also limit the pause if all clients leave at once.
         "watched_bytes_max": min(memory // 32, 48 * _MB),
         "tracked_bytes_max": min(memory // 32, 64 * _MB),
