@@ -13,7 +13,7 @@ from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.raft.codec import encode_entry
 from raftkv.raft.types import Compacted
 from raftkv.server.core.checks import NO_TABLE, refusal_of_all
-from raftkv.server.core.clients.tasks import wait_until
+from raftkv.server.core.clients.tasks import current_task, wait_until
 from raftkv.server.core.command_table import integer_of
 from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, Error, Reply, cluster_down, try_again
 from raftkv.server.core.session.session import Session
@@ -58,6 +58,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
     A node keeps one backup at a time. It removes a backup that no client has read for 90 s. If the client
     has left, the next BEGIN removes its backup. A node without a leader refuses BEGIN, because it may have
     been removed from the cluster long ago, and its data would be old. With STALE it makes the backup anyway.
+    Without STALE, a follower first catches up, so the backup has all writes that were acknowledged before.
     COMPLETE tells the node that the client has verified and stored the backup. The metrics show when.
 
     HOLD keeps the log from `first` on; see `LogHolds`. With `time`, it also reports that the archive ends
@@ -105,6 +106,9 @@ async def _begin(backups: Backups, session: Session, *, may_be_stale: bool) -> R
         return cluster_down("this node has no contact to a leader, so its data may be old; use another node")
     if refusal_of_all(session.node.keyspace.ownership) is NO_TABLE:  # it may have lost all its data
         return NO_TABLE
+    if not (may_be_stale or session.node.is_damaged):  # a follower may lack acknowledged writes
+        task = await current_task()
+        await task.read(lambda _keyspace: None)
     backup = await wait_until(backups.begin(lambda: session.is_closing))
     return [backup.backup_id, backup.manifest, backup.cluster_id.hex().encode(), backup.node_id]
 

@@ -30,6 +30,19 @@ def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> Non
     ]
 
 
+def test_a_follower_catches_up_before_its_backup_begins() -> None:
+    """If the leader answered the tool late, a restarted follower's backup lacked earlier writes."""
+    cluster = three_nodes()
+    cluster.cut.add((1, 2))
+    assert cluster[1].ask("SET a 1") == [b"OK"]
+    client = cluster[2].connect()
+    assert client.ask("RAFT BACKUP BEGIN") == []
+    cluster.heal()
+    cluster.run_until(lambda: client.owes_nothing)
+    assert str(client.replies()[0]) == "ERR this node can't make backups"
+    assert cluster[2].core.last_applied == cluster[1].core.last_applied
+
+
 @pytest.mark.parametrize(
     ("words", "error"),
     [
