@@ -71,7 +71,7 @@ def read_remaining(transport: asyncio.BaseTransport) -> bytes:
     sock = transport.get_extra_info("socket")
     try:
         return b"" if sock is None else os.read(sock.fileno(), _REMAINING_BYTES_MAX)
-    except OSError:  # there is none
+    except OSError:  # no input is left
         return b""
 
 

@@ -168,7 +168,7 @@ class Connection(asyncio.Protocol):
             self.client.confirm_login()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the client. If it has disconnected by itself, first run the requests that it has sent.
+        """End the client. If it has disconnected, first run the requests that it has sent.
 
         The connection stays registered meanwhile, so CLIENT KILL, ACL changes and limits still apply to it.
         """
