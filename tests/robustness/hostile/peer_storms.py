@@ -68,7 +68,8 @@ def _hello_end(recording: Recording) -> int:
 
 
 def _has_hello(recording: Recording) -> bool:
-    return len(recording.data) >= max(_HELLO_LENGTH.stop, _hello_end(recording))
+    """True if the connection begins with a complete HELLO. Nodes also connect to send a single QUESTION."""
+    return len(recording.data) >= _hello_end(recording) and recording.data[_HELLO_LENGTH.stop] == HELLO
 
 
 def _hello_of(recording: Recording) -> Hello:
@@ -163,8 +164,9 @@ def bootstrap_questions(arena: Arena, source: random.Random) -> None:
 
 
 def _recordings(arena: Arena, source: random.Random) -> list[Recording]:
-    """Return the recordings of all open connections, in random order."""
-    found = [each for each in arena.taps.recordings() if each.is_open and len(each.data) > 200]
+    """Return the recordings of all open links, in random order."""
+    links = [each for each in arena.taps.recordings() if each.is_open and _has_hello(each)]
+    found = [each for each in links if len(each.data) > 200]
     source.shuffle(found)
     return found
 
