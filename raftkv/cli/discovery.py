@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import Sequence
 from typing import Final
 
-from raftkv.cli.client import Address, CliFailure, Login, NodeUnavailable, NotPermitted, PasswordRefused
-from raftkv.cli.status.tables import ask_node
+from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable, NotPermitted, PasswordRefused
+from raftkv.admin.status import ask_node
 from raftkv.server.monitoring.report import NodeReport
 
 _ANSWER_SECONDS_MAX: Final = 10.0
@@ -21,7 +21,7 @@ async def choose_node(
 ) -> Address:
     """Ask all nodes at once. Return the first one that serves, or else the best one that answers.
 
-    Raises CliFailure if none answers. With `needs_one_group` it also does if they are of different shards or
+    Raises AdminError if none answers. With `needs_one_group` it also does if they are of different shards or
     clusters, because the same member id would then mean another node whenever the first one is down.
     """
     # None if the user may not read the report.
@@ -52,7 +52,7 @@ async def choose_node(
     if not reports:
         reasons = [failures[address] for address in addresses]
         refusal = next((each for each in reasons if isinstance(each, PasswordRefused)), None)
-        raise refusal or CliFailure("; ".join(map(str, reasons)))
+        raise refusal or AdminError("; ".join(map(str, reasons)))
     if needs_one_group and len({each.cluster_id for each in reports.values() if each is not None}) > 1:
-        raise CliFailure("these nodes belong to different shards or clusters; name only nodes of one")
+        raise AdminError("these nodes belong to different shards or clusters; name only nodes of one")
     return min((address for address in addresses if address in reports), key=flaws_of)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import json
 import os
 import re
 import ssl
@@ -18,8 +17,8 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
-from raftkv.cli.addresses import Url, address_of, client_context, is_url, parse_url, split_list
-from raftkv.cli.client import Address, Login, PasswordRefused
+from raftkv.admin.addresses import Url, address_of, client_context, is_url, parse_url, split_list
+from raftkv.admin.connection import Address, Login, PasswordRefused
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.config.values import Size
 
@@ -174,7 +173,7 @@ class ClusterOptions:
         return client_context(**files) if self.uses_tls or url.has_tls or any(files.values()) else None
 
     def node(self, login: Login, *, needs_one_group: bool = False) -> Address:
-        """Return the node at which the command begins. Raises CliFailure; see `choose_node`."""
+        """Return the node at which the command begins. Raises AdminError; see `choose_node`."""
         addresses = self.addresses
         if len(addresses) == 1:
             return addresses[0]
@@ -248,8 +247,3 @@ def rate_bytes_of(text: str, *, option: str) -> int:
         return 0 if text == "0" else int(Size(64 << 10, 1 << 40).parse(text))
     except ValueError as refusal:
         raise ConfigError(f"{text!r} {refusal}", source=option) from None
-
-
-def write_result(text: str, value: object, *, is_json: bool) -> None:
-    """Write `value` for --json, else `text`."""
-    sys.stdout.write(f"{json.dumps(value, indent=2) if is_json else text}\n")

@@ -29,7 +29,7 @@ import trustme
 import yaml
 
 from raftkv import __version__
-from raftkv.cli.archive.archive import Archive
+from raftkv.backup.archive.archive import Archive
 from raftkv.engine.storage.directory import read_identity
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import config_from

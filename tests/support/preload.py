@@ -6,11 +6,12 @@ import gc
 import importlib
 import pkgutil
 
-import raftkv.cli
+from raftkv import admin, backup, cli, migrate
 
 for name in ("uvloop", "raftkv.server.main", "raftkv.server.http.server"):
     importlib.import_module(name)
-for module in pkgutil.walk_packages(raftkv.cli.__path__, "raftkv.cli."):
-    importlib.import_module(module.name)
+for package in (admin, backup, cli, migrate):
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        importlib.import_module(module.name)
 # Otherwise, the garbage collector of each child would scan these modules, and so copy their pages.
 gc.freeze()

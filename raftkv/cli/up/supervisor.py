@@ -22,11 +22,11 @@ from msgspec import json
 from rich.console import Console, Group
 from rich.live import Live
 
-from raftkv.cli.client import Address, CliFailure, Login
-from raftkv.cli.member.leader import Leader
+from raftkv.admin.connection import Address, AdminError, Login
+from raftkv.admin.members import Leader
+from raftkv.admin.shards import moves
+from raftkv.admin.status import ask_group, changes, table_of
 from raftkv.cli.options import DEFAULT_PORT
-from raftkv.cli.shard import moves
-from raftkv.cli.status.tables import ask_group, changes, table_of
 from raftkv.cli.up.directory import HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
@@ -201,7 +201,7 @@ class Supervisor:
             cluster = moves.Cluster(self._addresses[node_id], self._login, timeout_seconds=_SPREAD_SECONDS)
             try:
                 await moves.spread(cluster, shape.shards)
-            except CliFailure as failure:
+            except AdminError as failure:
                 self._screen.say(f"the slots are not spread yet: {failure}")
                 return False
             directory.spread_path.touch()
@@ -238,7 +238,7 @@ class Supervisor:
     async def _shards_at(self, node_id: int) -> ClusterView | None:
         """Return the shards as a node sees them. None if it does not answer, or is not a shard yet."""
         node = Leader(self._addresses[node_id], login=self._login, timeout_seconds=_ANSWER_SECONDS)
-        with contextlib.suppress(CliFailure):
+        with contextlib.suppress(AdminError):
             if isinstance(reply := await node.say("RAFT", "SHARDS"), str):
                 return json.decode(reply, type=ClusterView)
         return None

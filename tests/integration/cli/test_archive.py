@@ -10,16 +10,16 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from raftkv.cli.archive.archive import Archive
-from raftkv.cli.archive.errors import AccessDenied, StoreUnavailable
-from raftkv.cli.archive.pruning import Pruned
-from raftkv.cli.archive.stores import Bucket
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.errors import AccessDenied, StoreUnavailable
+from raftkv.backup.archive.pruning import Pruned
+from raftkv.backup.archive.stores import Bucket
 from raftkv.engine.offline.owner import as_owner
 from tests.support.ports import free_ports
 from tests.support.prerequisites import skip_unless_ci
 from tests.support.s3 import S3Server
 from tests.support.wire import LOOPBACK
-from tests.unit.cli.archive.sample import Sample, check_contract, make_key, state
+from tests.unit.backup.archive.sample import Sample, check_contract, make_key, state
 
 USER = 10001
 

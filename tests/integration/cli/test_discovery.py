@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.client import Address, CliFailure, Login, PasswordRefused
+from raftkv.admin.connection import Address, AdminError, Login, PasswordRefused
+from raftkv.admin.members import Leader
 from raftkv.cli.discovery import choose_node
-from raftkv.cli.member.leader import Leader
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
@@ -44,7 +44,7 @@ def test_any_port_of_a_follower_will_do(mended: Cluster, tmp_path: Path, kind: s
         output_of(f"{line} -u redis://127.0.0.1:{port}", tmp_path)
     # Without a look at the members first, as if the leader had changed since.
     client = Leader(Address("127.0.0.1", port), login=Login(), timeout_seconds=SECONDS_MAX)
-    with pytest.raises(CliFailure, match="node 9 is not a member"):
+    with pytest.raises(AdminError, match="node 9 is not a member"):
         asyncio.run(client.say("RAFT", "REMOVE", "9"))
 
 
@@ -69,15 +69,15 @@ def test_dead_hanging_and_removed_nodes_are_skipped(
         for line in ("export out.rdb", "backup archive"):
             output_of(line, tmp_path, RAFTKV_NODE=nodes)
     assert raftkv("drain", cwd=tmp_path, RAFTKV_NODE=nodes).returncode == 2
-    with pytest.raises(CliFailure, match="it was removed from the cluster"):
+    with pytest.raises(AdminError, match="it was removed from the cluster"):
         chosen(dead, removed.port)
-    with pytest.raises(CliFailure, match="different shards or clusters"):
+    with pytest.raises(AdminError, match="different shards or clusters"):
         chosen(leader.port, mended.nodes[0].port, needs_one_group=True)
 
 
 def test_each_reason_is_given_if_no_node_answers() -> None:
     ports = free_ports(2)
-    with pytest.raises(CliFailure) as caught:
+    with pytest.raises(AdminError) as caught:
         chosen(*ports)
     reasons = [f"127.0.0.1:{port} can't be reached: Connection refused" for port in ports]
     assert str(caught.value) == "; ".join(reasons)

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.client import Address, Login, NodeUnavailable, PasswordRefused
+from raftkv.admin.connection import Address, Login, NodeUnavailable, PasswordRefused
+from raftkv.admin.status import ask_cluster, changes, table_of
 from raftkv.cli.options import given_password
-from raftkv.cli.status.tables import ask_cluster, changes, table_of
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.monitoring.verdict import GroupStatus
 from tests.support.cli import COMMAND, environment, raftkv

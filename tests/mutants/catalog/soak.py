@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Set
 from dataclasses import replace
 
-from raftkv.cli.archive.history import Period, Position
-from raftkv.cli.backup.copier import Copier
-from raftkv.cli.restore import replay
+from raftkv.backup import replay
+from raftkv.backup.archive.history import Period, Position
+from raftkv.backup.copier import Copier
 from raftkv.engine.group.pending import PendingBatch, Source, WriteQueue
 from raftkv.engine.storage.log.writes import LogWrites
 from raftkv.engine.storage.state.verify import verify_table
@@ -144,7 +144,7 @@ MUTANTS = [
         Mutant(
             "tables_are_not_verified",
             edited(verify_table, "Rdict.repair(view, options)", "return"),
-            killed_by="unit/cli/archive/test_archive.py::test_damaged_table_of_a_node_is_not_stored",
+            killed_by="unit/backup/archive/test_archive.py::test_damaged_table_of_a_node_is_not_stored",
         ),
         damage=(
             "robustness/damage/test_damage.py::test_corrupt_table_reaches_no_snapshot_or_backup",
@@ -176,7 +176,7 @@ MUTANTS = [
         Mutant(
             "restore_ignores_gaps",
             replaced(Period, "has", lambda period, target: target.distance_to(period.first) <= 0),
-            killed_by="unit/cli/archive/test_archive.py::test_refusal_names_the_nearest_moments",
+            killed_by="unit/backup/archive/test_archive.py::test_refusal_names_the_nearest_moments",
         ),
         archive=(f"{_RESTORES}[gap]", _WRONG_STATE),
     ),
@@ -196,7 +196,7 @@ MUTANTS = [
         ),
         # Keys expire during the import, so a later command fails on a missing key, or the data differs.
         live_import=(
-            "integration/cli/transfer/test_follow.py::test_a_server_is_copied_exactly_through_faults",
+            "integration/cli/migrate/test_follow.py::test_a_server_is_copied_exactly_through_faults",
             "raftkv refuses|they differ",
         ),
     ),

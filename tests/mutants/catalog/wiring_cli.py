@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from raftkv.admin import reconcile
+from raftkv.backup import replay
+from raftkv.backup.archive import pruning
+from raftkv.backup.first_start import _FirstStart
+from raftkv.backup.source import Download
 from raftkv.cli import main
-from raftkv.cli.archive import pruning
-from raftkv.cli.backup.source import Download
-from raftkv.cli.member import reconcile
 from raftkv.cli.offline import recover
-from raftkv.cli.restore import replay
-from raftkv.cli.restore.first_start import _FirstStart
 from tests.mutants.mutant import Mutant, edited
 
 MUTANTS = [
@@ -18,14 +18,14 @@ MUTANTS = [
             pruning.prune, "min(newest.periods[-1].last.time_ms, now_ms)", "newest.periods[-1].last.time_ms"
         ),
         killed_by=(
-            "unit/cli/archive/test_safety.py::test_retention_holds_if_the_clock_of_the_cluster_is_ahead"
+            "unit/backup/archive/test_safety.py::test_retention_holds_if_the_clock_of_the_cluster_is_ahead"
         ),
     ),
     Mutant(
         "pruning_deletes_the_files_of_a_snapshot_that_was_just_added",
         edited(pruning._delete_unused_parts, "keep_used()\n", "pass\n"),
         killed_by=(
-            "unit/cli/archive/test_pruning.py::test_snapshot_added_just_before_the_lock_keeps_its_files"
+            "unit/backup/archive/test_pruning.py::test_snapshot_added_just_before_the_lock_keeps_its_files"
         ),
     ),
     Mutant(
@@ -42,7 +42,7 @@ MUTANTS = [
         "first_start_forgets_the_running_cluster",
         edited(_FirstStart.run, "replace(empty, heard_of=survey.heard_of)", "empty"),
         killed_by=(
-            "unit/cli/restore/test_first_start.py::test_a_running_cluster_is_remembered_instead_of_restored"
+            "unit/backup/test_first_start.py::test_a_running_cluster_is_remembered_instead_of_restored"
         ),
     ),
     Mutant(
@@ -53,14 +53,12 @@ MUTANTS = [
     Mutant(
         "member_set_removes_voters_before_their_replacements_vote",
         edited(reconcile.set_members, "if plan.to_add or plan.to_promote:", "if plan.to_add:"),
-        killed_by=(
-            "unit/cli/member/test_reconcile.py::test_a_voter_is_removed_only_after_its_replacement_votes"
-        ),
+        killed_by=("unit/admin/test_reconcile.py::test_a_voter_is_removed_only_after_its_replacement_votes"),
     ),
     Mutant(
         "backup_accepts_a_snapshot_of_another_cluster",
         edited(Download.begin, "found_id != cluster_id.encode()", "False"),
-        killed_by="unit/cli/backup/test_source.py::test_a_snapshot_of_another_cluster_is_refused",
+        killed_by="unit/backup/test_source.py::test_a_snapshot_of_another_cluster_is_refused",
     ),
     Mutant(
         "files_are_readable_by_other_users",

@@ -15,7 +15,7 @@ from typing import Final
 
 import pytest
 
-from raftkv.cli.archive import stores
+from raftkv.backup.archive import stores
 from tests.robustness.archive.clients import drawn_write
 from tests.robustness.archive.journaling_node import journaling_patches
 from tests.robustness.archive.oracle import Applied, Made, Oracle, time_text

@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from raftkv.cli.client import UsersNotLoaded
+from raftkv.admin.connection import UsersNotLoaded
 from raftkv.engine.storage.state.damage import DamageRecorder
 from raftkv.server.monitoring.metrics import render_metrics
 from tests.simulation.nodes.machine import CLUSTER_PORT, Machine

@@ -20,9 +20,9 @@ from typing import Any, Final
 
 from greenlet import getcurrent
 
-from raftkv.cli.client import Address, CliFailure, Login
+from raftkv.admin.connection import Address, AdminError, Login
+from raftkv.admin.status import ask_cluster
 from raftkv.cli.main import main as command_line
-from raftkv.cli.status.tables import ask_cluster
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.server.monitoring.verdict import GroupStatus
 from tests.simulation.nodes.disk import Disk
@@ -177,7 +177,7 @@ class World:
         return result
 
     async def status(self, node: Machine) -> GroupStatus:
-        """Return what `raftkv status` would print. Raises CliFailure."""
+        """Return what `raftkv status` would print. Raises AdminError."""
         return await ask_cluster(Address(node.ip, CLUSTER_PORT), login=Login(password=self.password))
 
     # -- the log ----------------------------------------------------------------------------
@@ -224,7 +224,7 @@ class World:
     async def until(self, check: Callable[[], Any], what: str = "", *, seconds: float = _WAIT_SECONDS) -> Any:
         """Poll until `check` returns a true value, and return that.
 
-        If it returns an awaitable, that is awaited. NoAnswer and CliFailure then count as false.
+        If it returns an awaitable, that is awaited. NoAnswer and AdminError then count as false.
         """
         deadline = self.now + seconds
         while True:
@@ -233,7 +233,7 @@ class World:
             if is_remote:
                 try:
                     value = await value
-                except (NoAnswer, CliFailure):
+                except (NoAnswer, AdminError):
                     value = None
             if value:
                 return value
@@ -271,7 +271,7 @@ class World:
                     if is_ready and status.health == "ok":
                         return status
                     problems = [status.verdict, *status.problems]
-                except CliFailure as failure:
+                except AdminError as failure:
                     problems = [str(failure)]
                 assert self.now < deadline, f"{voters} are not healthy after {seconds} s: {problems}"
             await asyncio.sleep(0.25 if is_ready else 0.02)

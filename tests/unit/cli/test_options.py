@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 import typer
 
-from raftkv.cli.client import Login
+from raftkv.admin.connection import Login
 from raftkv.cli.options import ClusterOptions, with_options
 from raftkv.engine.config.settings import ConfigError
 

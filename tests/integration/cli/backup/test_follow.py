@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.archive.archive import Archive
-from raftkv.cli.archive.cluster import ClusterArchive
-from raftkv.cli.archive.history import Target, parse_target
-from raftkv.cli.backup.copier import Copier, Job
-from raftkv.cli.backup.source import Nodes
-from raftkv.cli.client import Address, CliFailure, Login
+from raftkv.admin.connection import Address, AdminError, Login
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.cluster import ClusterArchive
+from raftkv.backup.archive.history import Target, parse_target
+from raftkv.backup.copier import Copier, Job
+from raftkv.backup.source import Nodes
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.snapshots.limits import TokenBucket
 from tests.support.cli import raftkv, start_raftkv
@@ -135,7 +135,7 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
     def maybe_copy() -> bool:
         try:
             copy_round(cluster.wait_for_leader(), path, *cluster.nodes)
-        except CliFailure:
+        except AdminError:
             return False
         return True
 
@@ -151,7 +151,7 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
         assert b"only-there" in replayed(folder)
 
         leave_entry_on_killed_node()
-        monkeypatch.setattr("raftkv.cli.backup.copier.GAP_WAIT_SECONDS", 0)
+        monkeypatch.setattr("raftkv.backup.copier.GAP_WAIT_SECONDS", 0)
         wait_until(maybe_copy, "a new snapshot")
         assert len(folder.histories()) == 2
 

@@ -13,19 +13,19 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from raftkv.cli.archive.archive import Archive
-from raftkv.cli.archive.errors import AccessDenied
-from raftkv.cli.archive.history import Target
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.errors import AccessDenied
+from raftkv.backup.archive.history import Target
+from raftkv.backup.moments import choose_moment
+from raftkv.backup.restore import restore_node
 from raftkv.cli.offline.inspect import run_check
 from raftkv.cli.offline.recover import run_recover
-from raftkv.cli.restore.main import restore_node
-from raftkv.cli.restore.moments import choose_moment
 from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
 from raftkv.server.core.config.settings import ServerConfig
 from tests.support.cli import fresh_raftkv
 from tests.support.cluster import Cluster
 from tests.support.prerequisites import skip_unless_ci
-from tests.unit.cli.restore.groups import small_archive
+from tests.unit.backup.groups import small_archive
 from tests.unit.engine.offline.closed_node import fingerprint, make_closed_node
 
 USER = 10001

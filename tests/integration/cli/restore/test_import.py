@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.archive.archive import Archive
-from tests.integration.cli.transfer.samples import EXPIRING_FIELDS, LATE_MS, all_types, write
+from raftkv.backup.archive.archive import Archive
+from tests.integration.cli.migrate.samples import EXPIRING_FIELDS, LATE_MS, all_types, write
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import Wire
-from tests.unit.cli.restore.groups import CLUSTER_ID, archived_group
+from tests.unit.backup.groups import CLUSTER_ID, archived_group
 
 
 @pytest.fixture

@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 from pyrage import x25519
 
-from raftkv.cli.archive.archive import Archive
-from raftkv.cli.archive.cluster import Moment
-from raftkv.cli.archive.errors import ArchiveError, HistoryMismatch, NotRestorable
-from raftkv.cli.archive.history import Target
-from raftkv.cli.restore import replay
-from raftkv.cli.restore.main import restore_node
-from raftkv.cli.restore.moments import choose_moment
+from raftkv.backup import replay
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.cluster import Moment
+from raftkv.backup.archive.errors import ArchiveError, HistoryMismatch, NotRestorable
+from raftkv.backup.archive.history import Target
+from raftkv.backup.moments import choose_moment
+from raftkv.backup.restore import restore_node
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.storage.directory import RESTORING, DataDir, read_identity
@@ -32,7 +32,7 @@ from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.keyspace.layout import key_row
 from tests.support.cli import raftkv
 from tests.support.executor import Replica
-from tests.unit.cli.restore.groups import (
+from tests.unit.backup.groups import (
     CLUSTER_ID,
     ArchivedGroup,
     archived_group,
@@ -97,7 +97,7 @@ def test_a_restore_does_not_continue_on_a_volume_that_is_mounted_late(
         mounts.append(LateMount(tmp_path / "data"))
         replay.build_state(moment, path, on_progress)
 
-    monkeypatch.setattr("raftkv.cli.restore.main.build_state", mount_and_build)
+    monkeypatch.setattr("raftkv.backup.restore.build_state", mount_and_build)
     with pytest.raises(DataDirRefused, match=MOVED):
         restore(moment, tmp_path / "data")
     assert mounts[0].is_unchanged()

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterable
 
 import msgspec
 
-from raftkv.cli.client import Address
+from raftkv.admin.connection import Address
 from raftkv.server.monitoring.reporter import node_report
 from raftkv.server.monitoring.verdict import GroupStatus, NodeSummary
 from tests.support.driven.cluster import single_node

@@ -10,9 +10,9 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from raftkv.cli.client import Address, Login, NodeUnavailable
-from raftkv.cli.status import tables as status_module
-from raftkv.cli.status.tables import ask_cluster, changes, headline, releases, table_of
+from raftkv.admin import status as status_module
+from raftkv.admin.connection import Address, Login, NodeUnavailable
+from raftkv.admin.status import ask_cluster, changes, headline, releases, table_of
 from raftkv.server.monitoring.verdict import GroupStatus
 from tests.unit.cli.status.reports import cluster, listener, node, places_of, replies_of
 

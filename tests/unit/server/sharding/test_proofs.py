@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raftkv.cli.shard.repair import effects_of
+from raftkv.admin.shards.repair import effects_of
 from raftkv.server.core.checks import needs_repair
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.sharding.commands.shard import cluster_view

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec import json, structs
 
-from raftkv.cli.shard.repair import effects_of
+from raftkv.admin.shards.repair import effects_of
 from raftkv.server.core.checks import needs_repair
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.sharding.state import pieces, repair

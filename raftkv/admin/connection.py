@@ -1,0 +1,261 @@
+"""Sends requests to a running node and returns its replies, over one connection."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import ssl
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import hiredis
+
+from raftkv.engine.config.addresses import join_address
+from raftkv.engine.status import WAITING_PREFIX
+from raftkv.engine.transport.resolver import Resolver
+from raftkv.engine.transport.sockets import failure_text
+from raftkv.server.core.clients.errors import USE_CLUSTER_PORT
+
+_READ_BYTES = 1 << 18
+
+
+class AdminError(Exception):
+    """The command could not do what it was asked for. The text says why."""
+
+
+class NodeUnavailable(AdminError):
+    """A node can't be reached, or its replies are not those of a raftkv node."""
+
+    def __init__(self, address: str, reason: str) -> None:
+        super().__init__(f"{address} {reason}")
+        self.address = address
+
+
+class PasswordRefused(NodeUnavailable):
+    """The node requires a password, or another one (redis NOAUTH, WRONGPASS)."""
+
+
+class NotPermitted(NodeUnavailable):
+    """The user lacks the right for a request (redis NOPERM)."""
+
+
+class ConnectionBroken(NodeUnavailable):
+    """The connection failed. The request can be repeated over a new one."""
+
+
+class TooManyClients(ConnectionBroken):
+    """The node has refused the connection, because it has reached `maxclients`."""
+
+
+class NotMemberYet(ConnectionBroken):
+    """The node runs, but waits to form or join a cluster."""
+
+
+class UsersNotLoaded(NodeUnavailable):
+    """The node can't check the login, because it has not caught up or is damaged."""
+
+
+@dataclass(frozen=True, slots=True)
+class Address:
+    """The address of a node for clients."""
+
+    host: str
+    port: int
+    #: None for a port without TLS.
+    tls: ssl.SSLContext | None = field(default=None, compare=False, repr=False)
+
+    def __str__(self) -> str:
+        return join_address(self.host, self.port)
+
+
+def encode_request(*words: str | bytes | int) -> bytes:
+    encoded = tuple(
+        word.encode("utf-8", "surrogateescape") if isinstance(word, str) else word for word in words
+    )
+    packed: bytes = hiredis.pack_command(encoded)  # type: ignore[arg-type]  # the stub allows one item
+    return packed
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """The arguments of AUTH. If `user` is empty, AUTH names no user, as Redis before 6 requires."""
+
+    user: str = "default"
+    password: str = field(default="", repr=False)
+    #: If not empty, the login is a HELLO that gives the connection this name.
+    client_name: bytes = b""
+
+
+class NodeClient:
+    """A connection to a node. The first request opens it, and the next one after a failure opens another."""
+
+    #: What the user has to do to connect with TLS.
+    tls_hint = "add --cacert"
+
+    def __init__(
+        self,
+        address: Address,
+        *,
+        login: Login,
+        encoding: str | None = "utf-8",
+        resolver: Resolver | None = None,
+    ) -> None:
+        """With `encoding` None, replies contain `bytes`, not `str`."""
+        #: A Sentinel port is replaced by the node's cluster port, at the first RAFT command.
+        self.address = address
+        self._resolver = resolver or Resolver()
+        self._login = login
+        self._encoding = encoding
+        self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+
+    async def ask(self, *requests: bytes, seconds_max: float) -> list[object]:
+        """Send encoded requests and return the replies. Errors are returned as hiredis.ReplyError.
+
+        Looking up the host does not count for `seconds_max`. Raises PasswordRefused, ConnectionBroken,
+        NodeUnavailable.
+        """
+        is_new = self._streams is None
+        replies = await self._ask(requests, seconds_max)
+        if is_new and (port := _referred_port(replies)):
+            self.close()
+            self.address = replace(self.address, port=port)
+            return await self._ask(requests, seconds_max)
+        return replies
+
+    async def _ask(self, requests: tuple[bytes, ...], seconds_max: float) -> list[object]:
+        address = str(self.address)
+        is_done = False
+        try:
+            ips = () if self._streams else await self._resolver.resolve(self.address.host)
+            async with asyncio.timeout(seconds_max):
+                replies = await self._converse(requests, ips)
+            is_done = True
+            return replies
+        except TimeoutError:
+            raise ConnectionBroken(address, f"did not answer within {seconds_max:.3g} s") from None
+        except ssl.SSLError as failure:
+            raise NodeUnavailable(address, f"can't be reached with TLS: {failure_text(failure)}") from None
+        except OSError as failure:
+            # The system's message, without the addresses that asyncio adds.
+            found = re.search(r"\[Errno (\d+)\]", str(failure))
+            reason = os.strerror(int(found[1])) if found else failure.strerror or str(failure)
+            raise ConnectionBroken(address, f"can't be reached: {reason}") from None
+        except UnicodeError:
+            raise NodeUnavailable(
+                address, f"can't be reached: {self.address.host!r} is not a host name"
+            ) from None
+        except hiredis.ProtocolError:
+            raise NodeUnavailable(address, "does not speak Redis's protocol") from None
+        finally:
+            if not is_done:
+                self.close()
+
+    def detach(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Hand the connection of the last `ask` to the caller, for replies that are not RESP.
+
+        The caller closes it, with `writer.transport.abort()`.
+        """
+        streams = self._streams
+        assert streams is not None, "no request has opened the connection"
+        self._streams = None
+        return streams
+
+    def close(self) -> None:
+        if self._streams is not None:
+            self._streams[1].transport.abort()  # with TLS, `close` would need the loop for longer
+            self._streams = None
+
+    async def _open(self, ips: tuple[str, ...]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect to the first address that accepts. The certificate must have the host, not that address."""
+        host = self.address.host
+        port = self.address.port
+        tls = self.address.tls
+        try:
+            return await asyncio.open_connection(
+                ips[0], port, ssl=tls, server_hostname=None if tls is None else host, limit=_READ_BYTES
+            )
+        except OSError as failure:
+            if len(ips) == 1 or isinstance(failure, ssl.SSLError):
+                raise
+        return await self._open(ips[1:])
+
+    async def _converse(self, requests: tuple[bytes, ...], ips: tuple[str, ...]) -> list[object]:
+        login: tuple[bytes, ...] = ()
+        if is_new := self._streams is None:
+            self._streams = await self._open(ips)
+            user = self._login.user
+            password = self._login.password
+            if password and (name := self._login.client_name):
+                login = (encode_request("HELLO", 2, "AUTH", user, password, "SETNAME", name),)
+            elif password or user not in ("", "default"):  # users without a password accept any
+                login = (
+                    encode_request("AUTH", user, password) if user else encode_request("AUTH", password),
+                )
+        reader, writer = self._streams
+        writer.write(b"".join((*login, *requests)))
+        parser = hiredis.Reader(encoding=self._encoding, errors="replace")
+        replies: list[object] = []
+        while len(replies) < len(login) + len(requests):
+            received = await reader.read(_READ_BYTES)
+            if not received:
+                may_need_tls = is_new and self.address.tls is None
+                hint = f"; if that port has TLS, {self.tls_hint}" if may_need_tls else ""
+                raise ConnectionResetError(f"the node closed the connection{hint}")
+            parser.feed(received)
+            while (reply := parser.gets()) is not False:
+                replies.append(reply)
+                if isinstance(reply, hiredis.ReplyError):
+                    self._check_admission(str(reply), is_login=len(replies) <= len(login))
+        return replies[len(login) :]
+
+    def _check_admission(self, error: str, *, is_login: bool) -> None:
+        """Raise NodeUnavailable if an error reply refuses the connection or its user."""
+        address = str(self.address)
+        if error.startswith("ERR max number of clients"):
+            raise TooManyClients(address, "has reached maxclients, and refuses new connections")
+        if error.startswith(WAITING_PREFIX):
+            raise NotMemberYet(address, f"is not a member yet: {error.removeprefix(WAITING_PREFIX)}")
+        if error.startswith(("NOAUTH", "WRONGPASS")):
+            verb = "requires a" if error.startswith("NOAUTH") else "refuses the"
+            raise PasswordRefused(address, f"{verb} password: {error}")
+        if error.startswith("NOPERM"):
+            raise NotPermitted(address, f"refuses the user: {error}")
+        if is_login and error.startswith("LOADING"):
+            raise UsersNotLoaded(address, f"can't check the login yet: {error}")
+        if is_login:
+            raise NodeUnavailable(address, f"refuses the user: {error}")
+
+
+def _referred_port(replies: list[object]) -> int | None:
+    """Return the port to which a Sentinel port refers in one of these replies. None if none does."""
+    for reply in replies:
+        if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(USE_CLUSTER_PORT):
+            return int(str(reply).removeprefix(USE_CLUSTER_PORT))
+    return None
+
+
+async def ask_once(
+    address: Address,
+    *requests: bytes,
+    login: Login,
+    seconds_max: float,
+    resolver: Resolver | None = None,
+) -> list[object]:
+    """Ask over a connection of its own; see `NodeClient.ask`."""
+    client = NodeClient(address, login=login, resolver=resolver)
+    try:
+        return await client.ask(*requests, seconds_max=seconds_max)
+    finally:
+        client.close()
+
+
+def as_map(reply: list[Any]) -> dict[Any, Any]:
+    """Return a map that RESP2 has sent as a list."""
+    return dict(zip(reply[::2], reply[1::2], strict=True))
+
+
+def info_fields(text: str) -> dict[str, str]:
+    """Parse lines of name:value (redis INFO)."""
+    lines = (line.partition(":") for line in text.splitlines() if not line.startswith("#"))
+    return {name: value for name, colon, value in lines if colon}

@@ -1,0 +1,157 @@
+"""Does the work of `raftkv shard`: creates the first shard, and moves slots in batches.
+
+It only sends commands, and keeps no state. The source's leader ends a batch even if this program is gone.
+So an interrupted command can be run again, and continues with the slots that are left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import dataclass
+from itertools import chain
+from typing import Final
+
+from msgspec import json
+
+from raftkv.admin.connection import Address, AdminError, Login
+from raftkv.admin.members import Leader
+from raftkv.server.core.keyspace.ownership import SlotRanges, common, minus, union
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+from raftkv.server.sharding.state.removal import removed_text
+from raftkv.server.sharding.state.table import count_slots, slots_text
+from raftkv.server.sharding.state.views import ClusterView, ShardState
+
+#: Slots with keys that move together. They all wait if the target fails just after their release.
+BATCH_SLOTS_MAX: Final = 256
+_POLL_SECONDS: Final = 0.02
+
+#: Gets the number of slots that have arrived, the number of all (0 outside of moves), and what happens now.
+OnProgress = Callable[[int, int, str], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """How to reach a sharded cluster."""
+
+    #: Of any node.
+    address: Address
+    login: Login
+    #: For each question, and for each batch.
+    timeout_seconds: float = 600
+
+    def leader_of(self, shard: ShardState | None = None) -> Leader:
+        """Return a client of a shard's leader. By default, that is the shard of `address`."""
+        nodes = [Address(*node, self.address.tls) for node in shard.nodes] if shard else [self.address]
+        return Leader(
+            nodes[0],
+            login=self.login,
+            timeout_seconds=self.timeout_seconds,
+            others=nodes[1:],
+        )
+
+
+async def ask_state(leader: Leader) -> ClusterView:
+    """Return all shards as a leader sees them. It is sure only of its own. Raises AdminError."""
+    while True:
+        state = json.decode(str(await leader.ask("RAFT", "SHARDS")), type=ClusterView)
+        if state.is_leader:
+            return state
+        await leader.pause("the leader has changed")
+
+
+async def init(cluster: Cluster) -> None:
+    """Make a cluster shard 1, unless it is. Raises AdminError."""
+    await cluster.leader_of().ask("RAFT", "SHARD", "INIT")
+
+
+def find_shard(state: ClusterView, number: int) -> ShardState:
+    """Raises AdminError if there is no such shard."""
+    for shard in state.shards:
+        if shard.number == number:
+            return shard
+    if number in state.removed:
+        raise AdminError(removed_text(number))
+    numbers = ", ".join(str(shard.number) for shard in state.shards)
+    raise AdminError(
+        f"there is no shard {number}, only {numbers}. A new shard needs the settings shard and first_shard,"
+        " and the cluster secret of the others. The log of its leader says why it is not registered"
+    )
+
+
+def plan(state: ClusterView, slots: SlotRanges, target: int) -> list[tuple[ShardState, SlotRanges]]:
+    """Return the batches that bring slots to a shard, each with its source. Raises AdminError."""
+    find_shard(state, target)
+    batches = []
+    for source in state.shards:
+        if source.number != target:
+            size = BATCH_SLOTS_MAX if source.keys_count or source.failure else SLOT_COUNT
+            batches += [(source, batch) for batch in _batches_of(common(slots, source.slots), size)]
+    return batches
+
+
+def _batches_of(slots: SlotRanges, size: int) -> Iterator[SlotRanges]:
+    numbers = [slot for first, end in slots for slot in range(first, end)]
+    for first in range(0, len(numbers), size):
+        yield union((slot, slot + 1) for slot in numbers[first : first + size])
+
+
+async def move(
+    cluster: Cluster, slots: SlotRanges, target: int, *, ignores_clocks: bool, on_progress: OnProgress
+) -> int:
+    """Move slots to a shard, from wherever they are. Return how many it lacked. Raises AdminError."""
+    state = await ask_state(cluster.leader_of())
+    total_count = None
+    while True:
+        # Only the target is sure of what it owns.
+        leader = cluster.leader_of(find_shard(state, target))
+        while True:
+            state = await ask_state(leader)
+            missing_count = count_slots(minus(slots, find_shard(state, target).slots))
+            if (batches := plan(state, slots, target)) or not missing_count:
+                break
+            await leader.pause("the owners of some slots are unknown")
+        total_count = total_count or missing_count
+        if not batches:
+            return total_count
+        done_count = total_count - missing_count
+        for source, batch in batches:
+            words = [str(target), *["IGNORECLOCKS"] * ignores_clocks]
+            async for doing in _move_batch(cluster.leader_of(source), batch, words):
+                on_progress(done_count, total_count, f"shard {source.number}: {doing}")
+            done_count += count_slots(batch)
+        on_progress(done_count, total_count, "done")
+
+
+async def _move_batch(leader: Leader, batch: SlotRanges, words: list[str]) -> AsyncIterator[str]:
+    """Move those slots of a batch that the source still owns, and yield what happens meanwhile."""
+    epoch: int | str | None = None
+    while True:
+        state = await ask_state(leader)
+        if state.own_number in state.removed:
+            return
+        own = find_shard(state, state.own_number)
+        if own.outgoing is not None:
+            doing = state.obstacle or f"{state.sent_rows_count:,} rows sent"
+            yield (text := f"slots {slots_text(own.outgoing.move.slots)}: {doing}")
+            await leader.pause(f"the move goes on without this command; {text}", seconds=_POLL_SECONDS)
+            continue
+        for ended in own.ended:
+            if (ended.move.epoch, ended.move.slots) == (epoch, batch) and ended.failure:
+                raise AdminError(f"the slots {slots_text(batch)} stay in shard {own.number}: {ended.failure}")
+        if not (batch := common(batch, own.slots)):
+            await asyncio.sleep(_POLL_SECONDS * (epoch is None))  # the plan came from an outdated map
+            return
+        bounds = chain.from_iterable((str(first), str(end - 1)) for first, end in batch)
+        epoch = await leader.say("RAFT", "SHARD", "MOVE", *words, *bounds)
+
+
+async def spread(cluster: Cluster, shards_count: int) -> None:
+    """Give each shard of a new cluster an equal share of the slots. Raises AdminError."""
+    await init(cluster)
+    leader = cluster.leader_of()
+    while len((await ask_state(leader)).shards) < shards_count:
+        await leader.pause("not all shards have registered")
+    for number in range(2, shards_count + 1):
+        slots = (((number - 1) * SLOT_COUNT // shards_count, number * SLOT_COUNT // shards_count),)
+        await move(cluster, slots, number, ignores_clocks=False, on_progress=lambda *_: None)

@@ -1,0 +1,290 @@
+"""`raftkv backup`: finds the groups of a cluster, and decides when the `Copier` of each one works.
+
+Shards are restored to one common time, and the archive shows that a shard has reached a time only by a later
+entry. So whenever one shard has changed, the idle ones log an entry. Such entries change no rows and cause no
+further ones, so an idle cluster stays idle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from raftkv.admin.connection import Address, AdminError
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError
+from raftkv.backup.archive.history import format_time
+from raftkv.backup.copier import Copier, Job
+from raftkv.backup.source import Nodes
+from raftkv.cli.offline.inspect import progress_bar
+from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.threads import log_before_exit
+from raftkv.server.core.keyspace.ownership import FIRST_SHARD
+
+log = logging.getLogger(__name__)
+
+#: The log is copied, and the list of shards is read, this often.
+ROUND_SECONDS: Final = 5.0
+#: Pause until the copier checks again whether work is due. That needs no request.
+_CHECK_SECONDS: Final = 0.25
+#: The first pause after a failure. With --follow it doubles, for snapshots up to the maximum.
+_RETRY_SECONDS: Final = 1.0
+_SNAPSHOT_RETRY_SECONDS_MAX: Final = 60.0
+#: Without --follow: the attempts for each step, which outlast an election, and for the common time.
+_ATTEMPTS_MAX: Final = 6
+_COMMON_TIME_ATTEMPTS_MAX: Final = 60
+#: A failure that lasts is logged again after this time.
+_WARNING_SECONDS: Final = 60.0
+#: After SIGTERM or SIGINT, the rest of the log may take this long.
+_STOP_SECONDS_MAX: Final = 20.0
+
+
+def run_backup(archive: Archive, job: Job) -> None:
+    """Copy a snapshot of each shard, or follow the cluster until a signal arrives.
+
+    Raises AdminError, StorageFailure and OSError. While it follows, it logs these and tries again.
+    Raises ConfigError instead of adding plain data to an encrypted archive.
+    """
+    with progress_bar(is_in_bytes=True, is_logged=True) as on_progress, archive.as_owner():
+        # Only now, because a progress bar replaces standard error, to keep the lines above itself.
+        logging.basicConfig(
+            format="%(asctime)s %(levelname)s %(message)s" if job.is_following else "raftkv: %(message)s"
+        )
+        logging.getLogger(__package__).setLevel(logging.INFO)
+        asyncio.run(_Run(archive, replace(job, on_progress=on_progress)).run())
+
+
+class _Run:
+    """One run of `raftkv backup`."""
+
+    def __init__(self, archive: Archive, job: Job) -> None:
+        self._archive = archive
+        self._job = job
+        self._nodes = Nodes(job.login)
+        #: By the number of the shard. A cluster without shards counts as shard 1, which it may become.
+        self._copiers: dict[int, Copier] = {}
+        #: The endless tasks of each copier.
+        self._tasks: dict[Copier, list[asyncio.Task[None]]] = {}
+        self._task_group = asyncio.TaskGroup()
+
+    async def run(self) -> None:
+        try:
+            async with self._task_group:
+                await (self._follow() if self._job.is_following else self._copy_once())
+                for copier in list(self._tasks):
+                    self._stop(copier)
+        except ExceptionGroup as failures:
+            raise failures.exceptions[0] from None
+        finally:
+            self._nodes.close()
+
+    async def _copy_once(self) -> None:
+        await self._discover()
+        moment_ms = 0
+        for _ in range(_COMMON_TIME_ATTEMPTS_MAX):
+            for copier in self._copiers.values():
+                if copier.needs_first_snapshot:
+                    await self._retry(copier, copier.copy_snapshot)
+                    moment_ms = max(moment_ms, copier.changed_ms)
+            if not self._needs_common_time:
+                break
+            for copier in self._copiers.values():
+                await self._retry(copier, partial(copier.copy_log, beyond_ms=moment_ms))
+            await self._retry("the cluster", self._discover)  # slots may have moved to a new shard
+            if all(copier.has_passed(moment_ms) for copier in self._copiers.values()):
+                break
+            await asyncio.sleep(_RETRY_SECONDS)
+        else:
+            raise AdminError(f"not all shards have reached {format_time(moment_ms)}; check their clocks")
+        for copier in self._copiers.values():
+            self._stop(copier)
+            await copier.release_log()
+        sys.stdout.write(f"{self._archive.url}: can be restored at {format_time(moment_ms)}\n")
+        for copier in self._copiers.values():
+            await self._retry(copier, copier.prune)
+
+    async def _follow(self) -> None:
+        stopping = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+        discovery = self._task_group.create_task(self._repeat("the cluster", self._discover))
+        await stopping.wait()
+        # A thread that waits for the store can't be cancelled. The archive is sound after a kill at any time.
+        timer = threading.Timer(_STOP_SECONDS_MAX, _give_up)
+        timer.daemon = True
+        timer.start()
+        discovery.cancel()
+        for _ in range(2 if self._needs_common_time else 1):  # the first pass finds the last change
+            await asyncio.gather(*map(self._copy_rest, self._copiers.values()))
+
+    @property
+    def _needs_common_time(self) -> bool:
+        return self._job.shard is None and any(each.folder.info.shard for each in self._copiers.values())
+
+    @property
+    def _changed_ms(self) -> int:
+        """The time that the logs of all shards have to pass. -1 without shards."""
+        return max(each.changed_ms for each in self._copiers.values()) if self._needs_common_time else -1
+
+    # -- the groups ---------------------------------------------------------------------------
+
+    async def _discover(self) -> None:
+        """Start a copier for each new group, and stop those of replaced and removed groups."""
+        job = self._job
+        known_ids = {each.folder.info.cluster_id for each in self._copiers.values()}
+        first = self._copiers.get(FIRST_SHARD)
+        answers = await self._nodes.states([*job.seeds, *(first.members if first else ())])
+        # Only the addresses that the user has named can lead to another cluster.
+        usable = [each for each in answers.items() if each[0] in job.seeds or each[1].cluster_id in known_ids]
+        if not usable:
+            raise AdminError(f"{job.seeds[0]} does not answer")
+        node, state = max(
+            usable,
+            key=lambda each: (
+                each[1].has_leader,
+                each[1].cluster_id in known_ids,
+                each[1].shard == FIRST_SHARD,
+            ),
+        )
+        view = await self._nodes.shards(node) if state.shard else None
+        if view is None:
+            if job.shard is not None:
+                raise AdminError(f"{node} is not a node of a sharded cluster; leave out --shard")
+            groups = {0: (state.cluster_id, state.members)}
+        else:
+            groups = {each.number: (each.cluster_id, each.nodes) for each in view.shards}
+            if missing := {FIRST_SHARD, job.shard or FIRST_SHARD} - groups.keys():
+                raise AdminError(f"{node} knows no shard {min(missing)}, only {', '.join(map(str, groups))}")
+        first_id = "" if view is None else groups[FIRST_SHARD][0]
+        numbers = () if view is None else tuple(sorted(groups))
+
+        for key, copier in list(self._copiers.items()):
+            info = copier.folder.info
+            if any(cluster_id == info.cluster_id for cluster_id, _ in groups.values()):
+                continue
+            # Otherwise the node has not heard of this shard yet.
+            if view is None or key in groups or key in view.removed or info.first_shard_id != first_id:
+                log.warning("%s was replaced or removed; its backups stay in the archive", copier)
+                await self._copy_rest(copier)
+                self._stop(self._copiers.pop(key))
+
+        for number, (cluster_id, addresses) in groups.items():
+            if job.shard in (None, number):
+                members = [Address(host, port, node.tls) for host, port in addresses]
+                await self._adopt(number, cluster_id, members, first_id, numbers)
+
+    async def _adopt(
+        self, number: int, cluster_id: str, members: list[Address], first_id: str, numbers: tuple[int, ...]
+    ) -> None:
+        """Describe a group in the archive, and start its copier unless it has one.
+
+        `first_id` is the id of shard 1, and `numbers` are those of all shards. Both are empty without shards.
+        """
+        if not self._copiers and await asyncio.to_thread(self._archive.lacks_public_keys):
+            raise ConfigError(f"{self._archive.url} is encrypted; give --encrypt-to, or use another archive")
+        copier = self._copiers.get(number or FIRST_SHARD)
+        if copier is not None and not await asyncio.to_thread(self._archive.is_registered, cluster_id):
+            log.warning("%s: the archive has lost its folder or its INFO; starting again", copier)
+            self._stop(self._copiers.pop(number or FIRST_SHARD))
+            copier = None
+        folder = None if copier is None else copier.folder
+        if folder is None or (folder.info.first_shard_id, folder.info.shards) != (first_id, numbers):
+            register = partial(
+                self._archive.register, cluster_id, shard=number, first_shard_id=first_id, shards=numbers
+            )
+            folder = await asyncio.to_thread(register)
+        if copier is not None:
+            copier.update(folder, members)
+            return
+        copier = Copier(self._job, self._nodes, folder, members)
+        work = []
+        if self._job.is_following:
+            await asyncio.to_thread(copier.resume)
+            work.append(self._copy_snapshots(copier))
+        self._copiers[number or FIRST_SHARD] = copier
+        if self._job.is_following or self._needs_common_time:
+            # The hold has a task of its own, because it must not expire while the archive hangs.
+            work += [self._copy_log(copier), self._repeat(copier, copier.hold_log)]
+        self._tasks[copier] = [self._task_group.create_task(each) for each in work]
+
+    def _stop(self, copier: Copier) -> None:
+        for task in self._tasks.pop(copier):
+            task.cancel()
+
+    # -- the work of one group ----------------------------------------------------------------
+
+    async def _copy_log(self, copier: Copier) -> None:
+        """Copy the log once per round. An idle shard also does so as soon as another one has changed."""
+        while True:
+            due_s = time.monotonic() + ROUND_SECONDS
+            own_ms = copier.changed_ms
+            target_ms = self._changed_ms
+            await self._retry(copier, partial(copier.copy_log, beyond_ms=target_ms))
+            is_idle = copier.changed_ms == own_ms
+            while time.monotonic() < due_s:
+                await asyncio.sleep(_CHECK_SECONDS)
+                if is_idle and self._changed_ms != target_ms:
+                    break
+
+    async def _copy_snapshots(self, copier: Copier) -> None:
+        while True:
+            while not copier.is_snapshot_due:
+                await asyncio.sleep(_CHECK_SECONDS)
+            await self._retry(copier, copier.copy_snapshot, pause_s_max=_SNAPSHOT_RETRY_SECONDS_MAX)
+            await self._retry(copier, copier.copy_log)
+            try:
+                await copier.prune()
+            except (AdminError, StorageFailure, OSError) as failure:
+                log.warning("%s: old backups stay until the next snapshot: %s", copier, failure)
+
+    async def _copy_rest(self, copier: Copier) -> None:
+        try:
+            await copier.copy_log(beyond_ms=self._changed_ms)
+        except AdminError as failure:
+            log.warning("%s: the archive may lack the last entries: %s", copier, failure)
+
+    async def _repeat(self, subject: object, step: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            await self._retry(subject, step)
+            await asyncio.sleep(ROUND_SECONDS)
+
+    async def _retry(
+        self, subject: object, step: Callable[[], Awaitable[None]], *, pause_s_max: float = ROUND_SECONDS
+    ) -> None:
+        """Run `step` until it succeeds. Without --follow, raise AdminError after a few attempts."""
+        pause_s = _RETRY_SECONDS
+        failures_count = 0
+        warn_at_s = time.monotonic()
+        while True:
+            try:
+                await step()
+                break
+            except (AdminError, StorageFailure, OSError) as failure:
+                failures_count += 1
+                # The store's client has repeated its request already.
+                is_final = isinstance(failure, ArchiveError) and not isinstance(failure, ArchiveBusy)
+                if not self._job.is_following and (is_final or failures_count == _ATTEMPTS_MAX):
+                    raise AdminError(f"{subject} can't be backed up: {failure}") from None
+                if time.monotonic() >= warn_at_s:
+                    warn_at_s = time.monotonic() + _WARNING_SECONDS
+                    log.warning("%s: %s; trying again", subject, failure)
+            await asyncio.sleep(pause_s)
+            if self._job.is_following:
+                pause_s = min(2 * pause_s, pause_s_max)
+        if failures_count:
+            log.info("%s: succeeded at attempt %d", subject, failures_count + 1)
+
+
+def _give_up() -> None:
+    log_before_exit(log.warning, "stopping although a node or the archive has not answered")
+    os._exit(0)

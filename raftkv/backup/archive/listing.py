@@ -1,0 +1,74 @@
+"""`raftkv backup --list`: prints the periods that an archive can restore, its gaps, and each flush."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from itertools import pairwise
+
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.cluster import ClusterArchive
+from raftkv.backup.archive.errors import ArchiveDamaged, NotRestorable
+from raftkv.backup.archive.history import History, Period, Point, format_time
+
+
+def run_list(archive: Archive) -> None:
+    """Print the list. That needs no secret key, and verifies little. Raises ArchiveError."""
+    clusters = archive.clusters()
+    if not clusters:
+        raise NotRestorable(f"{archive.url} has no backups")
+    for cluster in clusters:
+        info = cluster.info
+        title = f"cluster {info.cluster_id}" + (f", shard {info.shard}" if info.shard else "")
+        if successors := [each.info for each in clusters if info.cluster_id in each.info.predecessors]:
+            title += f", replaced by {successors[0].cluster_id}"
+        sys.stdout.write(f"{title}\n")
+        for line in _lines_of(cluster):
+            sys.stdout.write(f"  {line}\n")
+
+
+def _lines_of(cluster: ClusterArchive) -> Iterator[str]:
+    histories = cluster.histories()
+    if not histories:
+        yield "no complete snapshot"
+    reached: Point | None = None
+    for history in histories:
+        for period in history.periods:
+            first = period.first
+            if reached is not None and first.index > reached.index + 1:
+                yield f"gap: entries {reached.index + 1} to {first.index - 1} can't be restored"
+            elif reached is not None and first.index > reached.index and first.time_ms < reached.time_ms:
+                yield "the clock was set back, so times repeat"
+            elif reached is not None and first.index <= reached.index and first.time_ms > reached.time_ms:
+                yield "the cluster went back to an older state, so entries repeat"
+            if reached is None or period.last.index > reached.index or period.last.time_ms > reached.time_ms:
+                reached = period.last
+            if first == period.last:
+                yield f"restorable at {first}"
+            else:
+                yield f"restorable from {first} to {period.last}"
+                yield from (f"  {line}" for _, line in sorted(set(_events_of(cluster, history, period))))
+        if not history.periods or history.periods[-1].last != history.end:
+            yield f"gap: the log up to {history.end} follows a missing or unfinished segment or snapshot"
+
+
+def _events_of(cluster: ClusterArchive, history: History, period: Period) -> Iterator[tuple[int, str]]:
+    """Yield an index and a line for each snapshot and flush of a period. Overlapping segments repeat some."""
+    indexes = range(period.first.index, period.last.index + 1)
+    for snapshot in history.snapshots:
+        if snapshot.position.index in indexes:
+            yield snapshot.position.index, f"snapshot at {snapshot.position}"
+    for segment in history.chain(period.first.index):
+        if not segment.has_flush or segment.first_index > period.last.index:
+            continue
+        try:
+            content = cluster.content_of(segment)
+        except ArchiveDamaged as fault:
+            yield segment.first_index, str(fault)
+            continue
+        flushes = set(content.flushes)
+        for before, position in pairwise(content.positions()):
+            if position.index in flushes and before.index in indexes:
+                # Only a time selects a moment of all shards.
+                at = format_time(position.time_ms - 1) if cluster.info.shard else before.index
+                yield position.index, f"flush at {position}; the state before it is --at {at}"

@@ -1,0 +1,111 @@
+"""Cuts log entries into segments, and encodes and decodes the content of a segment. It does no I/O."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from msgspec import DecodeError, Struct, msgpack
+
+from raftkv.backup.archive.errors import ArchiveDamaged, HistoryMismatch
+from raftkv.backup.archive.history import Position, Segment, checksum_of
+from raftkv.backup.archive.objects import Keys
+from raftkv.engine.config.settings import ENTRY_BYTES_MAX
+from raftkv.engine.group.batch import decode_payload
+from raftkv.raft.codec import decode_entry, encode_entry
+from raftkv.raft.types import COMMAND, Entry, ProtocolError
+
+#: A segment takes no further entry once it has this size.
+FULL_SEGMENT_BYTES: Final = 8 << 20
+SEGMENT_BYTES_MAX: Final = ENTRY_BYTES_MAX + 2 * FULL_SEGMENT_BYTES
+
+
+class Content(Struct):
+    """The content of a segment. Only `data` is encrypted, so listing and pruning need no secret key."""
+
+    #: The entry before the first one.
+    previous: Position
+    last: Position
+    #: For each entry: by how much its term and its time exceed those of the entry before it.
+    steps: list[tuple[int, int]] = []
+    #: Indexes of the entries with a FLUSHALL or FLUSHDB.
+    flushes: list[int] = []
+    key_tag: str = ""
+    #: A MessagePack array of the encoded entries, compressed with zlib.
+    data: bytes = b""
+
+    def positions(self) -> list[Position]:
+        """Return `previous` and the position of each entry. Only the two ends have checksums."""
+        found = [self.previous]
+        for terms, elapsed_ms in self.steps[:-1]:
+            before = found[-1]
+            found.append(Position(before.index + 1, before.term + terms, before.time_ms + elapsed_ms))
+        return [*found, self.last]
+
+    def check_has(self, position: Position, url: str) -> None:
+        """Raise HistoryMismatch unless `position` is that of `previous` or of an entry."""
+        if not (position.matches(self.previous) or any(map(position.matches, self.positions()))):
+            raise HistoryMismatch(
+                f"{url} belongs to another history: it does not continue {position} of term {position.term}"
+            )
+
+    def entries(self, segment: Segment, keys: Keys, url: str) -> list[Entry]:
+        """Return the entries. Raises WrongKey, ArchiveDamaged."""
+        compressed = keys.decrypt(self.data, self.key_tag, url)
+        try:
+            data = zlib.decompressobj().decompress(compressed, min(segment.size_bytes, SEGMENT_BYTES_MAX) + 1)
+            entries = [decode_entry(each) for each in msgpack.decode(data, type=list[memoryview])]
+        except (zlib.error, DecodeError, ProtocolError) as error:
+            raise ArchiveDamaged(f"{url} is damaged: {error}") from error
+        if len(entries) != len(self.steps) or checksum_of(entries[-1]) != self.last.checksum:
+            raise ArchiveDamaged(f"{url} is damaged: it has other entries than it names")
+        return entries
+
+
+def make_segments(
+    history: str, previous: Position, entries: Sequence[Entry], keys: Keys
+) -> Iterator[tuple[Segment, Content]]:
+    """Yield segments with the entries that follow `previous`. Raises HistoryMismatch, CorruptEntry."""
+    content = Content(previous, previous)
+    encoded: list[bytes] = []
+    size_bytes = 0
+    for entry in entries:
+        before = content.last
+        if entry.index != before.index + 1 or entry.term < before.term:
+            raise HistoryMismatch(
+                f"entry {entry.index} of term {entry.term} does not continue {before} of term {before.term}"
+            )
+        payload = decode_payload(entry.payload) if entry.kind is COMMAND else None
+        time_ms = before.time_ms if payload is None else payload.time_ms
+        if encoded and (time_ms < before.time_ms or size_bytes >= FULL_SEGMENT_BYTES):
+            yield _finish(history, content, encoded, keys)
+            content = Content(before, before)
+            encoded = []
+            size_bytes = 0
+        encoded.append(encode_entry(entry))
+        size_bytes += len(encoded[-1])
+        content.last = Position(entry.index, entry.term, time_ms, checksum_of(entry))
+        content.steps.append((entry.term - before.term, time_ms - before.time_ms))
+        if payload is not None and payload.changes.has_cleared:
+            content.flushes.append(entry.index)
+    if encoded:
+        yield _finish(history, content, encoded, keys)
+
+
+def _finish(history: str, content: Content, encoded: list[bytes], keys: Keys) -> tuple[Segment, Content]:
+    data = msgpack.encode(encoded)
+    content.key_tag = keys.tag
+    content.data = keys.encrypt(zlib.compress(data, 1))
+    _, elapsed_ms = content.steps[0]
+    segment = Segment(
+        history,
+        first_index=content.previous.index + 1,
+        last_index=content.last.index,
+        first_ms=content.previous.time_ms + elapsed_ms,
+        last_ms=content.last.time_ms,
+        size_bytes=len(data),
+        has_flush=bool(content.flushes),
+        is_reset=elapsed_ms < 0,
+    )
+    return segment, content

@@ -1,0 +1,406 @@
+"""Copies the snapshots and the log of one Raft group into an archive.
+
+The copier keeps no state of its own: it continues at the end of the archive's newest history. Each read of
+the log begins with the last entry that the copier has, which must be the same at the node. If no node has
+that entry any more, or the nodes have another one because their disks were reverted, the history ends. The
+next snapshot then begins a new one.
+
+Only an entry with a time can show that: a new leader's empty entry may be equal in two histories. So a
+segment ends with a COMMAND entry. If the log ends otherwise, the copier has the leader add one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import secrets
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
+from raftkv.backup.archive.cluster import ClusterArchive
+from raftkv.backup.archive.errors import ArchiveDamaged
+from raftkv.backup.archive.history import History, Position, newest_history, reverts_before, reverts_in
+from raftkv.backup.archive.pruning import prune
+from raftkv.backup.source import Download, Nodes, States, backup_request, leader_of
+from raftkv.engine.group.batch import decode_payload
+from raftkv.engine.offline.findings import OnProgress
+from raftkv.engine.snapshots.limits import TokenBucket
+from raftkv.engine.storage.errors import SnapshotRefused
+from raftkv.raft.types import COMMAND, NOBODY, Entry
+from raftkv.server.admin.backup import SourceState
+
+log = logging.getLogger(__name__)
+
+#: The copier stores the entries that it has read once they have this size, usually as one segment.
+SEGMENT_BYTES: Final = 4 << 20
+#: A snapshot is due early once the archive's log since the last one exceeds both its size and this.
+SNAPSHOT_LOG_BYTES_MIN: Final = 256 << 20
+#: How long a following copier waits for nodes that may continue the history, once the leader can't.
+#: No write is backed up meanwhile, so this only outlasts a restart or a short partition.
+GAP_WAIT_SECONDS = 30
+#: How often a node is asked whether it has applied an entry, and the pause in between.
+_POLLS_MAX: Final = 200
+_POLL_SECONDS: Final = 0.05
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Job:
+    """The options of one run of `raftkv backup`, and what the copiers of its shards share."""
+
+    #: The addresses that the user has named.
+    seeds: Sequence[Address]
+    login: Login
+    is_following: bool = False
+    may_be_stale: bool = False
+    #: The only shard to copy. None for all.
+    shard: int | None = None
+    #: How far back the archive must reach. None if nothing is deleted.
+    keep_ms: int | None = None
+    snapshot_interval_ms: int
+    #: Limits the rate of snapshots.
+    bucket: TokenBucket
+    on_progress: OnProgress = lambda *_: None
+    #: Held during a snapshot or pruning, so that memory and scratch space don't grow with the shards.
+    heavy_work: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class _NotContinued(Exception):
+    """A node's log does not continue the archive's history. The text says why."""
+
+
+@dataclass(slots=True)
+class _Chain:
+    """The history that a copier extends."""
+
+    name: str
+    end: Position
+    #: Unix time and size of the history's newest snapshot. 0 until it has one.
+    snapshot_ms: int = 0
+    snapshot_bytes: int = 0
+    #: About the size of the entries that were copied since.
+    log_bytes: int = 0
+    #: True once a node has shown that `end` is an entry of its log.
+    is_confirmed: bool = False
+    #: True if the last entry that was read has no time, so that no segment can end with it; see `_mark`.
+    needs_mark: bool = False
+    #: The monotonic time at which the copier stops waiting for a node that can continue. None if one can.
+    gap_at_s: float | None = None
+
+
+class Copier:
+    """Copies one group. Its coroutines may run at the same time, raise AdminError, and can be repeated."""
+
+    def __init__(self, job: Job, nodes: Nodes, folder: ClusterArchive, members: Sequence[Address]) -> None:
+        self._job = job
+        self._nodes = nodes
+        self.folder = folder
+        self._cluster_id = folder.info.cluster_id
+        #: A restarted copier takes over the hold of its predecessor, but a single backup must not end it.
+        url_digest = hashlib.sha256(folder.url.encode(errors="replace")).hexdigest()
+        self._hold_name = url_digest if job.is_following else secrets.token_hex(8)
+        #: The addresses at which the group's nodes were last known.
+        self.members = list(members)
+        self._chain: _Chain | None = None
+        self._copying = asyncio.Lock()
+        #: The node of the last snapshot. Only its files can be in the archive already.
+        self._source_id = NOBODY
+        #: The log time of the newest snapshot, or of a later copied entry that changes rows.
+        self.changed_ms = 0
+
+    def __str__(self) -> str:
+        shard = self.folder.info.shard
+        return f"shard {shard}" if shard else f"cluster {self._cluster_id}"
+
+    @property
+    def needs_first_snapshot(self) -> bool:
+        """True if the entries that are copied now can't be restored yet."""
+        return self._chain is None or not self._chain.snapshot_ms
+
+    def has_passed(self, time_ms: int) -> bool:
+        """True if the archive can restore an entry that is later than `time_ms`."""
+        chain = self._chain
+        return chain is not None and chain.snapshot_ms > 0 and chain.end.time_ms > time_ms
+
+    @property
+    def is_snapshot_due(self) -> bool:
+        if (chain := self._chain) is None or not chain.snapshot_ms:
+            return True
+        is_old = abs(_now_ms() - chain.snapshot_ms) >= self._job.snapshot_interval_ms
+        return is_old or chain.log_bytes > max(chain.snapshot_bytes, SNAPSHOT_LOG_BYTES_MIN)
+
+    def update(self, folder: ClusterArchive, members: Sequence[Address]) -> None:
+        """Adopt the group's newest description, and further addresses of its nodes."""
+        self.folder = folder
+        self.members = list(dict.fromkeys([*self.members, *members]))
+
+    def resume(self) -> None:
+        """Continue at the end of the archive's newest history, if it has one. Blocks. Raises ArchiveError."""
+        if (history := newest_history(self.folder.histories())) is None:
+            return
+        try:
+            chain = _Chain(history.name, self.folder.end_of(history))
+            if history.snapshots:
+                snapshot = history.snapshots[-1]
+                chain.snapshot_ms = snapshot.made_ms
+                chain.snapshot_bytes = self.folder.manifest_of(snapshot).size_bytes
+                chain.log_bytes = history.log_bytes_after(snapshot.position.index)
+                self._source_id = self.folder.node_of(snapshot)
+        except ArchiveDamaged as damage:
+            self._end_history(str(damage))
+            return
+        log.info("%s: the archive ends with %s", self, chain.end)
+        self.changed_ms = chain.end.time_ms
+        self._chain = chain
+
+    async def _survey(self) -> States:
+        """Return the state of each node of the group that answers, and learn the members from them."""
+        seeds = self._job.seeds
+        states: States = {}
+        for node, state in (await self._nodes.states([*seeds, *self.members], self._cluster_id)).items():
+            if all(state.node_id != each.node_id for each in states.values()):
+                states[node] = state
+        newest = max(states.values(), key=lambda state: state.applied_index)
+        listed = [Address(host, port, seeds[0].tls) for host, port in newest.members]
+        self.members = list(dict.fromkeys([*states, *listed]))
+        return states
+
+    # -- the log ------------------------------------------------------------------------------
+
+    async def hold_log(self) -> None:
+        """Have all nodes keep the entries that the archive lacks, and tell them where it ends."""
+        if (chain := self._chain) is None:
+            return
+        if self._job.is_following and chain.is_confirmed and chain.snapshot_ms:
+            await self._hold(chain.end.index, chain.end.time_ms)
+        else:
+            await self._hold(chain.end.index)
+
+    async def release_log(self) -> None:
+        """End the hold on the logs. It expires by itself at the nodes that don't answer."""
+        with contextlib.suppress(NodeUnavailable):
+            await self._hold(0)
+
+    async def _hold(self, *numbers: int) -> None:
+        """Send RAFT BACKUP HOLD to all nodes. `numbers` are its arguments `first [time]`."""
+        request = backup_request("HOLD", self._cluster_id, self._hold_name, *numbers)
+        await self._nodes.ask_all(self.members, request)
+
+    async def copy_log(self, *, beyond_ms: int = -1) -> None:
+        """Copy all entries that are applied now. If none is later than `beyond_ms`, have one logged."""
+        async with self._copying:
+            if (chain := self._chain) is None:
+                return
+            states = await self._survey()
+            end = chain.end
+            await self._catch_up(chain, states)
+            if self._chain is chain and (chain.needs_mark or chain.end.time_ms <= beyond_ms):
+                leader, index = await self._mark(states)
+                await self._catch_up(chain, await self._wait_for_entry(leader, index))
+            has_grown = self._chain is chain and chain.snapshot_ms > 0 and chain.end != end
+            if has_grown and not await asyncio.to_thread(self.folder.has_snapshot, chain.name):
+                self._end_history("the archive has lost its snapshots")
+        await self.hold_log()
+
+    async def _catch_up(self, chain: _Chain, states: States) -> None:
+        """Copy the entries that `states` show as applied, from followers if possible, or end the history."""
+        goal = max(state.applied_index for state in states.values())
+        leader = leader_of(states)
+        if goal < chain.end.index and leader is not None:
+            reason = f"the nodes end with entry {goal}, but the archive with {chain.end}"
+            self._give_up(chain, reason, is_certain=len(states) >= len(states[leader].members))
+            return
+        reasons: dict[Address, str] = {}
+        failure = None
+        for node in sorted(states, key=lambda each: each == leader):
+            try:
+                has_end = states[node].applied_index >= chain.end.index
+                if has_end and await self._copy_from(node, chain, goal) >= goal:
+                    chain.gap_at_s = None
+                    return
+            except NodeUnavailable as unavailable:
+                failure = unavailable
+            except _NotContinued as mismatch:
+                reasons[node] = str(mismatch)
+        if failure or leader is None or leader not in reasons:
+            raise failure or AdminError(f"no node that answers can continue after {chain.end}")
+        self._give_up(chain, reasons[leader], is_certain=len(reasons) >= len(states[leader].members))
+
+    def _give_up(self, chain: _Chain, reason: str, *, is_certain: bool) -> None:
+        """End a history that the leader can't continue, or raise AdminError while another node still may.
+
+        A leader with a full disk drops its log. A follower that lags, or has not answered in time, may have
+        those entries. `is_certain` is True if there is no such follower.
+        """
+        if self._job.is_following and not is_certain:
+            if chain.gap_at_s is None:
+                chain.gap_at_s = time.monotonic() + GAP_WAIT_SECONDS
+            if time.monotonic() < chain.gap_at_s:
+                raise AdminError(f"{reason}, but some nodes lag or have not answered")
+        self._end_history(reason)
+
+    async def _copy_from(self, node: Address, chain: _Chain, goal: int) -> int:
+        """Copy a node's entries, at least up to `goal` if it has them. Return the last index that was read.
+
+        Also raises _NotContinued.
+        """
+        is_done = False
+        while not is_done:
+            segment: list[Entry] = []
+            size_bytes = 0
+            while size_bytes < SEGMENT_BYTES and not is_done:
+                index = chain.end.index + len(segment)
+                entries = await self._nodes.entries(node, self._cluster_id, index)
+                if entries is None:
+                    raise _NotContinued(f"the nodes no longer have entry {index}")
+                if not entries:
+                    raise NodeUnavailable(str(node), f"has restarted, and has not applied entry {index} yet")
+                if not (entries[0] == segment[-1] if segment else chain.end.is_at(entries[0])):
+                    raise _NotContinued(f"entry {index} of the nodes differs from the archive's")
+                segment += entries[1:]
+                size_bytes += sum(len(entry.payload) for entry in entries[1:])
+                last = entries[-1]
+                is_done = len(entries) == 1 or last.index >= goal
+            chain.is_confirmed = True
+            chain.needs_mark = last.kind is not COMMAND
+            while segment and segment[-1].kind is not COMMAND:
+                segment.pop()
+            if segment:
+                chain.end = await asyncio.to_thread(self.folder.add_entries, chain.name, chain.end, segment)
+                chain.log_bytes += size_bytes
+                self.changed_ms = _last_change_ms(segment) or self.changed_ms
+        return last.index
+
+    def _end_history(self, reason: str) -> None:
+        log.warning("%s: %s; the next snapshot begins a new history, after a gap", self, reason)
+        self._chain = None
+
+    async def _mark(self, states: States) -> tuple[Address, int]:
+        """Have the leader log an entry with the present time. Return the leader and the entry's index."""
+        if (leader := leader_of(states)) is None:
+            raise AdminError("no leader answers")
+        (index,) = await self._nodes.ask(leader, backup_request("MARK", self._cluster_id))
+        return leader, index
+
+    async def _wait_for_entry(self, node: Address, index: int) -> States:
+        """Return a node's state once it has applied the entry `index`."""
+        for _ in range(_POLLS_MAX):
+            states = await self._nodes.states([node], self._cluster_id)
+            if states[node].applied_index >= index:
+                return states
+            await asyncio.sleep(_POLL_SECONDS)
+        raise NodeUnavailable(str(node), f"has not applied entry {index} in time")
+
+    # -- snapshots ----------------------------------------------------------------------------
+
+    async def copy_snapshot(self) -> None:
+        """Copy a snapshot from the first node that can give a sound one."""
+        job = self._job
+        async with job.heavy_work:
+            newest = await asyncio.to_thread(lambda: newest_history(self.folder.histories()))
+            if newest and self._chain and reverts_in(newest.name) > reverts_in(self._chain.name):
+                self._end_history("another backup has found reverted volumes")
+            states = await self._survey()
+            leader = leader_of(states)
+            # With a new entry, the snapshot has all acknowledged writes, and its last entry is in the log.
+            index = 0 if leader is None or job.may_be_stale else (await self._mark(states))[1]
+            unsound_ids = [] if leader is None else states[leader].unsound_ids
+
+            def rank(node: Address) -> tuple[bool, ...]:
+                """Prefer the --node of a single backup, then the last snapshot's node, then followers."""
+                if not job.is_following and node in job.seeds:
+                    return ()
+                return states[node].node_id != self._source_id, node == leader
+
+            sources = [
+                node
+                for node in sorted(states, key=rank)
+                if states[node].node_id not in unsound_ids and (states[node].has_leader or job.may_be_stale)
+            ]
+            if not sources:
+                raise AdminError("no sound node has a leader; use --stale to accept data that may be old")
+            for node in sources:
+                try:
+                    await self._wait_for_entry(node, index)
+                    await self._download(node, states[node], newest, is_current=index > 0)
+                    return
+                except NodeUnavailable as failure:
+                    if node == sources[-1]:
+                        raise
+                    log.warning("%s: %s; trying the next node", self, failure)
+
+    async def _download(
+        self, node: Address, state: SourceState, newest: History | None, *, is_current: bool
+    ) -> None:
+        """Copy the snapshot of one node. `newest` and `is_current` are for `reverts_before`."""
+        job = self._job
+        if self.needs_first_snapshot:  # the log of a failed attempt is of no use
+            async with self._copying:
+                self._chain = None
+            await self._hold(state.applied_index + 1)
+        with contextlib.closing(Download(node, job.login, job.bucket)) as download:
+            manifest = await download.begin(self._cluster_id, may_be_stale=job.may_be_stale)
+            position = Position.of(manifest)
+            await self.copy_log()  # a snapshot belongs to a history only if that history's log leads to it
+            if self._chain is None:
+                count = reverts_before(position, newest, is_current=is_current)
+                self._chain = _Chain(await asyncio.to_thread(self.folder.new_history, count), position)
+            chain = self._chain
+            if chain.end.index < position.index:
+                raise NodeUnavailable(str(node), "does not send the log up to its snapshot")
+            log_bytes = chain.log_bytes
+            log.info("%s: copying a snapshot of %d MB from %s", self, manifest.size_bytes >> 20, node)
+            try:
+                new_bytes = await asyncio.to_thread(
+                    self.folder.add_snapshot,
+                    chain.name,
+                    manifest,
+                    download.read,
+                    node_id=state.node_id,
+                    on_bytes=partial(job.on_progress, f"{self}: snapshot of node {state.node_id}"),
+                )
+            except SnapshotRefused as damage:
+                await download.end(is_complete=False)
+                raise NodeUnavailable(str(node), f"sent a damaged snapshot: {damage}") from None
+            await download.end(is_complete=True)
+        chain.snapshot_ms = _now_ms()
+        chain.snapshot_bytes = manifest.size_bytes
+        chain.log_bytes -= log_bytes
+        self._source_id = state.node_id
+        self.changed_ms = max(self.changed_ms, position.time_ms)
+        log.info("%s: stored the state after %s; %d MB were new", self, position, new_bytes >> 20)
+
+    async def prune(self) -> None:
+        """Delete what the archive needs only for moments that are older than `keep_ms`."""
+        if self._job.keep_ms is None:
+            return
+        async with self._job.heavy_work:
+            pruned = await asyncio.to_thread(prune, self.folder, self._job.keep_ms, now_ms=_now_ms())
+        for fault in pruned.faults:
+            log.warning("%s: %s", self, fault)
+        if pruned.snapshots_count or pruned.segments_count:
+            log.info(
+                "%s: deleted %d snapshots and %d segments",
+                self,
+                pruned.snapshots_count,
+                pruned.segments_count,
+            )
+
+
+def _last_change_ms(entries: Sequence[Entry]) -> int:
+    """Return the time of the last entry that changes rows, or 0."""
+    for entry in reversed(entries):
+        if entry.kind is COMMAND:
+            payload = decode_payload(entry.payload)
+            if payload.changes.puts or payload.changes.ranges or payload.changes.splices:
+                return payload.time_ms
+    return 0
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

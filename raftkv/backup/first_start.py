@@ -1,0 +1,148 @@
+"""Does the work of `raftkv restore --if-new`, which is safe to run before each start of a node.
+
+It takes the node's place at the peer port, and asks the listed nodes as an empty node does. `decide_restore`
+has the rules. The node itself never reads the archive, so it needs neither its credentials nor its key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from raftkv.admin.connection import AdminError
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.cluster import ClusterInfo, Moment
+from raftkv.backup.archive.history import Target
+from raftkv.backup.moments import choose_moment, is_new_shard
+from raftkv.backup.restore import restore_node
+from raftkv.engine.environment import Environment
+from raftkv.engine.membership.bootstrap import Survey, agree_on_restore
+from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
+from raftkv.engine.node import make_transport
+from raftkv.engine.offline.owner import as_owner_of_data
+from raftkv.engine.storage.directory import DataDir, Identity, may_be_restored_into
+from raftkv.engine.storage.handle import check_volume
+from raftkv.server.core.config.secrets import ServerSecrets
+from raftkv.server.core.config.settings import ServerConfig
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreRequest:
+    """What the operator has asked to restore."""
+
+    #: Called only for a new cluster. Other nodes must start while the archive or its key is missing.
+    open_archive: Callable[[], Archive]
+    target: Target
+    #: The beginning of a cluster id, or empty.
+    cluster: str
+    #: The ids of later clusters whose writes the operator gives up.
+    superseded: Sequence[str]
+
+
+def restore_if_new(request: RestoreRequest, config: ServerConfig) -> None:
+    """Restore the node's directory if all listed nodes are empty. Wait for them however long it takes.
+
+    The node may start when this returns. Raises AdminError, ConfigError, DataDirRefused, StorageFailure and
+    OSError; the node must not start then.
+    """
+    check_volume(config.data_dir, config.data_mount)
+    if not may_be_restored_into(Path(config.data_dir)):
+        _say(f"nothing to restore: {config.data_dir} is not empty")
+    elif config.listed is None:
+        _say("nothing to restore: this node is not in `members`, so it can only join a cluster")
+    else:
+        asyncio.run(_FirstStart(request, config).run())
+
+
+class _FirstStart:
+    """One run for an empty directory."""
+
+    def __init__(self, request: RestoreRequest, config: ServerConfig) -> None:
+        self._request = request
+        self._config = config
+        #: The moment that was chosen last.
+        self._moment: Moment | None = None
+        self._printed_reason = ""
+
+    async def run(self) -> None:
+        config = self._config
+        members = tuple((member.node_id, member.peer_address) for member in config.members)
+        empty = Identity(config.member.node_id, members, os.urandom(NONCE_BYTES))
+        environment = Environment()
+        transport = make_transport(config, ServerSecrets(config), environment)
+        await transport.listen()
+        try:
+            async with Survey(config, replace(empty, restoring=0), transport, environment.random) as survey:
+                if await agree_on_restore(
+                    survey,
+                    lambda index: asyncio.to_thread(self._choose, index),
+                    wants_newest=self._request.target == Target(),
+                    on_waiting=self._on_waiting,
+                ):
+                    assert self._moment is not None, "no moment was chosen"
+                    await asyncio.to_thread(restore_node, self._moment, config)
+                    return
+        finally:
+            await transport.close()
+        # Save the cluster's id: if the cluster fails right now, this node must not bootstrap an empty one.
+        path = Path(config.data_dir)
+        with (
+            as_owner_of_data(path, create=True),
+            closing(DataDir.open(path, empty.node_id, is_restore=True)) as data_dir,
+        ):
+            data_dir.save_identity(replace(empty, heard_of=survey.heard_of))
+            data_dir.end_restore()
+        if survey.heard_of:
+            _say(f"nothing to restore: cluster {survey.heard_of.hex()} runs, and this node will join it")
+        else:
+            _say(f"nothing to restore: shard {config.shard} is not in the archive, so it begins empty")
+
+    def _choose(self, index: int | None) -> tuple[int, bytes] | None:
+        """Look up a moment for `agree_on_restore`. Blocks. Raises AdminError."""
+        request = self._request
+        shard = self._config.shard
+        if self._moment is not None:
+            self._moment = self._moment.cluster.locate(Target(index=index))
+        else:
+            archive = request.open_archive()
+            if is_new_shard(archive, shard):
+                return None
+            self._moment = choose_moment(archive, request.target, cluster=request.cluster, shard=shard)
+            _refuse_second_use(archive, self._moment.cluster.info, request)
+        return self._moment.position.index, self._moment.restored_id
+
+    def _on_waiting(self, reason: str) -> None:
+        if reason != self._printed_reason:
+            self._printed_reason = reason
+            _say(reason)
+
+
+def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequest) -> None:
+    """Raise AdminError if the request may be left from an earlier restore. `info` is the chosen cluster.
+
+    The cluster of that restore is in the archive as a successor. Restoring its predecessor again would undo
+    all its writes. Restoring the successor needs a person too: it may be an empty cluster that was started
+    by mistake, or its backups may have stopped long ago.
+    """
+    successors = [each.info.cluster_id for each in archive.successors(info.cluster_id)]
+    if unnamed := [each for each in successors if each not in request.superseded]:
+        raise AdminError(
+            f"cluster {info.cluster_id} has a successor in the archive, whose writes this restore would lose."
+            f" For the newest data, use --cluster {successors[-1]} without --at. To give those writes up, add"
+            + "".join(f" --supersede {each}" for each in unnamed)
+        )
+    if info.predecessors and not (request.cluster or successors):
+        raise AdminError(
+            f"cluster {info.cluster_id} is the successor of another one in the archive. Check with"
+            f" `raftkv backup --list` that it has your data, and add --cluster {info.cluster_id}"
+        )
+
+
+def _say(text: str) -> None:
+    sys.stdout.write(f"{text}\n")
+    sys.stdout.flush()

@@ -1,0 +1,136 @@
+"""Builds the state of a moment: fetches its snapshot, and stores the rows of the later log entries.
+
+No command runs, because the entries carry the rows that the commands have changed.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from raftkv.backup.archive.cluster import Moment
+from raftkv.backup.archive.errors import ArchiveDamaged, HistoryMismatch, NotRestorable
+from raftkv.backup.archive.history import Position
+from raftkv.engine.group.batch import CorruptEntry, decode_payload
+from raftkv.engine.offline.findings import OnProgress
+from raftkv.engine.storage.errors import StorageFailure, WriteStalled, disk_failures
+from raftkv.engine.storage.files import sync_directory
+from raftkv.engine.storage.overlay import ROW_BYTES, Overlay
+from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
+from raftkv.engine.storage.splices import WrongBase
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
+from raftkv.raft.types import CLUSTER_VERSION, COMMAND
+
+#: The size of RocksDB's block cache, and of each of its four write buffers.
+_BUFFER_BYTES: Final = 16 << 20
+#: The rows of several entries are stored together, up to about this size.
+_BATCH_BYTES: Final = 4 << 20
+#: Number of deleted ranges that triggers a flush. Each one slows all reads until then.
+_RANGES_MAX: Final = 64
+_STALL_SECONDS: Final = 0.05
+
+
+def build_state(moment: Moment, path: Path, on_progress: OnProgress) -> None:
+    """Durably make the new directory `path` a RocksDB state with the moment's rows, and without members.
+
+    Raises ArchiveError, StorageFailure. The directory must not be used then.
+    """
+    _fetch_snapshot(moment, path, on_progress)
+    store = KvStore(path, create=False, block_cache_bytes=_BUFFER_BYTES, write_buffer_bytes=_BUFFER_BYTES)
+    with closing(store):
+        store.stop_waiting()  # for disk space
+        _check_is_at(store, Position.of(moment.manifest), moment)
+        try:
+            _replay(moment, store, on_progress)
+        except UnknownClusterVersion as unknown:
+            raise NotRestorable(f"{moment.cluster.url}: {unknown}") from None
+        _check_is_at(store, moment.position, moment)
+        _flush(store)
+
+
+def _fetch_snapshot(moment: Moment, path: Path, on_progress: OnProgress) -> None:
+    done_bytes = 0
+    total_mb = moment.manifest.size_bytes >> 20
+    with disk_failures(f"restoring into {path}"):
+        path.mkdir()
+        for file in moment.manifest.files:
+            with open(path / file.name, "wb") as copy:
+                for piece in moment.pieces(file):
+                    copy.write(piece)
+                    done_bytes += len(piece)
+                    on_progress("fetching the snapshot (MB)", done_bytes >> 20, total_mb)
+                copy.flush()
+                os.fsync(copy.fileno())
+        sync_directory(path)
+        sync_directory(path.parent)
+
+
+def _replay(moment: Moment, store: KvStore, on_progress: OnProgress) -> None:
+    overlay = Overlay(store)
+    start = store.applied
+    applied = AppliedState(start.index, start.term, start.log_time_ms)
+    cluster_version = decode_cluster_version(store.get(CLUSTER_VERSION_ROW))
+    batch_bytes = 0
+    ranges_count = 0
+    for entry in moment.entries():
+        time_ms = applied.log_time_ms
+        if entry.kind is COMMAND:
+            try:
+                payload = decode_payload(entry.payload)
+                changes = payload.changes
+                layer = overlay.layer_from(changes.ranges, changes.puts, changes.splices)
+            except CorruptEntry as fault:
+                raise ArchiveDamaged(
+                    f"{moment.cluster.url}: entry {entry.index} is damaged: {fault}"
+                ) from None
+            except WrongBase:
+                raise HistoryMismatch(
+                    f"{moment.cluster.url}: entry {entry.index} does not fit the rows of the snapshot at"
+                    f" entry {start.index}; restore a moment before that snapshot"
+                ) from None
+            overlay.unstored.add(layer.puts, layer.ranges)
+            time_ms = payload.time_ms
+            batch_bytes += sum(len(key) + len(row or b"") + ROW_BYTES for key, row in layer.puts.items())
+            ranges_count += len(layer.ranges)
+        elif entry.kind is CLUSTER_VERSION and decode_cluster_version(entry.payload) > cluster_version:
+            overlay.unstored.add({CLUSTER_VERSION_ROW: entry.payload}, ())
+            cluster_version = decode_cluster_version(entry.payload)
+        applied = AppliedState(entry.index, entry.term, time_ms)
+        if batch_bytes >= _BATCH_BYTES or ranges_count >= _RANGES_MAX:
+            _write(overlay, store, applied)
+            batch_bytes = 0
+        if ranges_count >= _RANGES_MAX:
+            _flush(store)
+            ranges_count = 0
+        on_progress("replaying entries", entry.index - start.index, moment.position.index - start.index)
+    _write(overlay, store, applied)
+
+
+def _write(overlay: Overlay, store: KvStore, applied: AppliedState) -> None:
+    """Store the overlay's rows. Wait if RocksDB has to flush or compact first."""
+    while True:
+        try:
+            overlay.write(applied)
+            return
+        except WriteStalled:
+            _flush(store)
+            time.sleep(_STALL_SECONDS)
+
+
+def _flush(store: KvStore) -> None:
+    store.flush()
+    if not store.is_flushed:
+        raise StorageFailure("restoring the state", "the disk is full")
+
+
+def _check_is_at(store: KvStore, expected: Position, moment: Moment) -> None:
+    found = Position(store.applied.index, store.applied.term, store.applied.log_time_ms)
+    if found != expected:
+        raise ArchiveDamaged(
+            f"{moment.cluster.url} is damaged: it names {expected} of term {expected.term}, but has the state"
+            f" after {found} of term {found.term}"
+        )

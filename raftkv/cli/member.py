@@ -1,0 +1,325 @@
+"""The command line of `raftkv member ...`, `raftkv transfer-leader` and `raftkv drain`.
+
+Exit codes: 0 done, 1 failed, 2 the command line is wrong.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from raftkv.admin.connection import Address, Login
+from raftkv.cli.help import Command, Group
+from raftkv.cli.options import Options, with_options
+from raftkv.cli.output import write_result
+from raftkv.engine.config.addresses import Member, Members, parse_address
+from raftkv.engine.config.settings import ConfigError
+
+if TYPE_CHECKING:
+    from raftkv.admin.members import Leader, MemberName, MemberRow
+
+_Outcome = TypeVar("_Outcome")
+
+app = typer.Typer(
+    cls=Group,
+    no_args_is_help=True,
+    help="List and change the nodes of a running cluster.\n\nExamples:\n raftkv member list",
+)
+
+_Member = Annotated[str, typer.Argument(metavar="MEMBER", help="A member's id, or its HOST:PORT.")]
+_Address = Annotated[
+    str,
+    typer.Argument(
+        metavar="HOST:PORT[@PEER_PORT]",
+        help="A running node: empty, a learner, moved or removed. PEER_PORT defaults to PORT + 10000.",
+    ),
+]
+
+
+@app.command("list", cls=Command)
+@with_options(timeout_s=10)
+def list_members(options: Options) -> None:
+    """List the members, with what the leader knows of each.
+
+    Examples:
+        raftkv member list --node db1:7001
+    """
+    rows = _ask_leader(options, lambda leader: leader.members())
+    if options.is_json:
+        write_result("", [row.as_json() for row in rows], is_json=True)
+        return
+    from rich.console import Console
+
+    from raftkv.admin.members import table_of
+
+    Console(width=None if sys.stdout.isatty() else 1000).print(table_of(rows))
+
+
+@app.command("set", cls=Command)
+@with_options(timeout_s=600)
+def set_members(
+    options: Options,
+    texts: Annotated[
+        list[str],
+        typer.Argument(metavar="ADDRESS...", help="All nodes that shall vote, as in the setting members."),
+    ],
+    is_dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
+    keeps_others: Annotated[bool, typer.Option("--keep-others", help="Remove no member.")] = False,
+) -> None:
+    """Make the listed nodes the voters, and then remove all other members, including learners.
+
+    It waits for listed nodes that do not run yet. After an interruption, run it again.
+
+    Examples:
+        raftkv member set db1:7001 db2:7001 db4:7001 --node db1:7001
+    """
+    from raftkv.admin import reconcile
+    from raftkv.admin.members import PatientLeader
+
+    listed = _listed_in(texts)
+    first, *others = options.addresses
+    # The list has no TLS ports. They are usually the same on all hosts.
+    others += [Address(each.host, first.port if options.tls else each.port) for each in listed]
+    connect = partial(PatientLeader, first, others=others, on_wait=_reporter("waiting: "))
+    if is_dry_run:
+        rows = _ask_leader(options, lambda leader: leader.members(), connect)
+        changes = reconcile.plan_for(rows, listed, {}).addresses()
+        if keeps_others:
+            changes["remove"] = []
+        lines = [f"would {verb} {each}" for verb, addresses in changes.items() for each in addresses]
+        write_result("\n".join(lines) or "nothing would change", changes, is_json=options.is_json)
+        return
+    rows = _ask_leader(
+        options,
+        lambda leader: reconcile.set_members(leader, listed, _reporter(), keeps_others=keeps_others),
+        connect,
+    )
+    text = "\n".join(f"node {row.id} at {row.address} is a voter" for row in rows if row.is_voting)
+    write_result(text, [row.as_json() for row in rows], is_json=options.is_json)
+
+
+@app.command(cls=Command)
+@with_options(timeout_s=600)
+def add(
+    options: Options,
+    address: _Address,
+    is_learner: Annotated[
+        bool, typer.Option("--learner", help="Replicate all data to the node, but do not let it vote.")
+    ] = False,
+) -> None:
+    """Add a node, and wait until it has all data and votes.
+
+    Examples:
+        raftkv member add db4:7001 --node db1:7001
+    """
+    from rich.console import Console
+
+    from raftkv.admin.members import add as add_member
+    from raftkv.admin.members import shown_progress
+
+    newcomer, peer_port = _newcomer_of(address)
+    with shown_progress(Console(quiet=options.is_json)) as on_progress:
+        work = partial(
+            add_member, address=newcomer, peer_port=peer_port, is_learner=is_learner, on_progress=on_progress
+        )
+        row = _ask_leader(options, work)
+    write_result(f"node {row.id} at {row.address} is a {row.role}", row.as_json(), is_json=options.is_json)
+
+
+@app.command(cls=Command)
+@with_options(timeout_s=600)
+def promote(options: Options, member: _Member) -> None:
+    """Make a learner a voter, as soon as it has all data.
+
+    Examples:
+        raftkv member promote 4
+    """
+    from rich.console import Console
+
+    from raftkv.admin.members import id_of, shown_progress
+    from raftkv.admin.members import promote as promote_member
+
+    name = _name_in(member)
+
+    async def work(leader: Leader) -> MemberRow:
+        with shown_progress(Console(quiet=options.is_json)) as on_progress:
+            return await promote_member(leader, await id_of(leader, name), on_progress)
+
+    row = _ask_leader(options, work)
+    write_result(f"node {row.id} at {row.address} is a voter", row.as_json(), is_json=options.is_json)
+
+
+@app.command(cls=Command)
+@with_options(timeout_s=600)
+def replace(options: Options, member: _Member, address: _Address) -> None:
+    """Replace a voter by a new node, and wait until the new node has all data and votes.
+
+    Examples:
+        raftkv member replace 3 db4:7001
+    """
+    from rich.console import Console
+
+    from raftkv.admin.members import add as add_member
+    from raftkv.admin.members import id_of, shown_progress
+
+    name = _name_in(member)
+    newcomer, peer_port = _newcomer_of(address)
+
+    async def work(leader: Leader) -> tuple[int, MemberRow]:
+        old_id = await id_of(leader, name)
+        with shown_progress(Console(quiet=options.is_json)) as on_progress:
+            row = await add_member(leader, newcomer, peer_port, replaced_id=old_id, on_progress=on_progress)
+        return old_id, row
+
+    replaced_id, row = _ask_leader(options, work)
+    text = f"node {row.id} at {row.address} has replaced node {replaced_id}"
+    write_result(text, row.as_json(), is_json=options.is_json)
+
+
+@app.command(cls=Command)
+@with_options(timeout_s=30)
+def remove(options: Options, member: _Member) -> None:
+    """Remove a member. With the id of a member that was removed before, it succeeds too.
+
+    Examples:
+        raftkv member remove 3
+    """
+    from raftkv.admin.members import id_of
+    from raftkv.admin.members import remove as remove_member
+
+    name = _name_in(member)
+
+    async def work(leader: Leader) -> tuple[int, bool]:
+        node_id = await id_of(leader, name)
+        return node_id, await remove_member(leader, node_id)
+
+    node_id, was_member = _ask_leader(options, work)
+    outcome = "was removed; you can stop it and delete its data directory"
+    text = f"node {node_id} {outcome if was_member else 'had already been removed'}"
+    write_result(text, {"id": node_id, "was_member": was_member}, is_json=options.is_json)
+
+
+@with_options(timeout_s=30)
+def transfer_leader(
+    options: Options,
+    to: Annotated[
+        str | None,
+        typer.Option(
+            "--to",
+            metavar="MEMBER",
+            help="Id or HOST:PORT of the new leader. Default: the node with the longest log.",
+        ),
+    ] = None,
+) -> None:
+    """Make another node the leader.
+
+    Examples:
+        raftkv transfer-leader --to 2
+    """
+    from raftkv.admin.members import id_of, transfer
+
+    name = None if to is None else _name_in(to, source="--to")
+
+    async def work(leader: Leader) -> int:
+        return await transfer(leader, None if name is None else await id_of(leader, name))
+
+    leader_id = _ask_leader(options, work)
+    write_result(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=options.is_json)
+
+
+@with_options(timeout_s=3600)
+def drain(options: Options) -> None:
+    """Wait until the node in --node can stop without costing the majority, and does not lead.
+
+    The node keeps running. Stop it within a minute, or run this command again.
+
+    Examples:
+        raftkv drain --node db2:7001
+    """
+    from raftkv.admin.drain import drain as drain_node
+
+    address, *others = options.addresses
+    if others:
+        raise ConfigError("must name only the node that is to stop", source="--node")
+    work = partial(drain_node, address, timeout_seconds=options.timeout_s, on_wait=_reporter("waiting: "))
+    reason = options.with_login(lambda login: asyncio.run(work(login=login)))
+    value = {"node": str(address), "reason": reason}
+    write_result(f"{address} may stop: {reason}", value, is_json=options.is_json)
+
+
+def add_to(root: typer.Typer) -> None:
+    root.add_typer(app, name="member")
+    root.command("transfer-leader", cls=Command)(transfer_leader)
+    root.command(cls=Command)(drain)
+
+
+def _ask_leader(
+    options: Options,
+    work: Callable[[Leader], Coroutine[None, None, _Outcome]],
+    connect: Callable[..., Leader] | None = None,
+) -> _Outcome:
+    """Run `work` with a client of the leader. With shards, name the shard ahead of the result.
+
+    `connect` makes that client, instead of the class `Leader`.
+    """
+    from raftkv.admin.members import Leader
+
+    def run(login: Login) -> _Outcome:
+        make = connect or partial(Leader, options.node(login, needs_one_group=True))
+        leader = make(login=login, timeout_seconds=options.timeout_s)
+        outcome = asyncio.run(work(leader))
+        if leader.shard and not options.is_json:  # the nodes of different shards can have the same ids
+            sys.stdout.write(f"in shard {leader.shard}:\n")
+        return outcome
+
+    return options.with_login(run)
+
+
+def _reporter(prefix: str = "") -> Callable[[str], None]:
+    """Return a function that writes a line to standard error, unless it has written that line before."""
+    written: set[str] = set()
+
+    def report(text: str) -> None:
+        if text not in written:
+            written.add(text)
+            sys.stderr.write(f"{prefix}{text}\n")
+
+    return report
+
+
+def _name_in(text: str, *, source: str = "MEMBER") -> MemberName:
+    """Parse a member's id or address. Raises ConfigError."""
+    if re.fullmatch(r"[1-9][0-9]{0,9}", text):
+        return int(text)
+    try:
+        return parse_address(text, for_clients=True)
+    except ValueError:
+        raise ConfigError(f"{text!r} must be a member's id, or its HOST:PORT", source=source) from None
+
+
+def _listed_in(texts: list[str]) -> tuple[Member, ...]:
+    """Parse addresses in the form of the setting `members`. Raises ConfigError."""
+    try:
+        listed = Members().parse(",".join(texts))
+    except ValueError as refusal:
+        raise ConfigError(str(refusal), source="ADDRESS") from None
+    if not listed:
+        raise ConfigError("must name at least one node", source="ADDRESS")
+    if len({each.address for each in listed}) < len(listed):
+        raise ConfigError("names a node twice", source="ADDRESS")
+    return listed
+
+
+def _newcomer_of(text: str) -> tuple[Address, int]:
+    """Parse HOST:PORT[@PEER_PORT]. Raises ConfigError."""
+    try:
+        host, port, peer_port = parse_address(text)
+    except ValueError as refusal:
+        raise ConfigError(f"{text!r} {refusal}", source="HOST:PORT[@PEER_PORT]") from None
+    return Address(host, port), peer_port

@@ -1,0 +1,87 @@
+"""Reads a node's settings from options, environment variables and its configuration file."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Callable, Mapping
+from functools import cache
+from inspect import Parameter
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from raftkv.cli.help import SETTINGS_TOPIC
+from raftkv.engine.config.settings import ConfigError
+from raftkv.engine.config.values import FROM_ENVIRONMENT, SECRET_VARIABLE
+from raftkv.server.core.config.memory import default_memory
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.config.sources import (
+    DERIVED_FROM,
+    SETTINGS,
+    TOOL_VARIABLES,
+    config_from,
+    foreign_variables,
+    kubernetes_variables,
+    read_toml,
+)
+
+if TYPE_CHECKING:
+    pass
+
+
+def with_settings(command: Callable[..., None]) -> Callable[..., None]:
+    """Add an option for each setting to `command`, which gets their texts, or None, as `**texts`.
+
+    `config_from` parses the texts, as it does for environment variables.
+    """
+    signature = inspect.signature(command, eval_str=True)
+    own = [each for each in signature.parameters.values() if each.kind is not Parameter.VAR_KEYWORD]
+    # typer reads a command's parameters from here.
+    command.__signature__ = signature.replace(parameters=[*own, *_setting_parameters()])  # type: ignore[attr-defined]
+    return command
+
+
+@cache
+def _setting_parameters() -> list[Parameter]:
+    options = {
+        setting.key: typer.Option(setting.flag, rich_help_panel=SETTINGS_TOPIC, hidden=setting.is_hidden)
+        for setting in SETTINGS
+    }
+    # `config_from` refuses these, and names the setting to use.
+    options |= {key: typer.Option(hidden=True) for key in DERIVED_FROM}
+    return [
+        Parameter(key, Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[str | None, option])
+        for key, option in options.items()
+    ]
+
+
+def settings_environment() -> dict[str, str]:
+    """Return the environment for `config_from`, without the variables that are not settings."""
+    others = {*TOOL_VARIABLES, *foreign_variables(os.environ), *kubernetes_variables(os.environ)}
+    environ = {name: text for name, text in os.environ.items() if name not in others}
+    if environ.pop(SECRET_VARIABLE, ""):
+        environ["RAFTKV_CLUSTER_SECRET_FILE"] = FROM_ENVIRONMENT
+    return environ
+
+
+def warn_of_foreign_variables() -> None:
+    if names := ", ".join(foreign_variables(os.environ)):
+        sys.stderr.write(f"raftkv: warning: ignoring variables that are not settings: {names}\n")
+
+
+def config_of(path: Path | None, texts: Mapping[str, str | None]) -> ServerConfig:
+    """Read the configuration of `serve` or `restore`, with the options of `with_settings`."""
+    flags = {key: text for key, text in texts.items() if text is not None}
+    return config_from(
+        table_in(path), settings_environment(), flags, table_name=str(path), default_memory=default_memory()
+    )
+
+
+def table_in(path: Path | None) -> dict[str, object]:
+    try:
+        return {} if path is None else read_toml(path.read_bytes(), name=str(path))
+    except OSError as failure:
+        raise ConfigError(f"can't be read: {failure.strerror}", source=str(path)) from None

@@ -1,0 +1,353 @@
+"""The command line of `raftkv shard ...`. `moves` sends the requests to the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from raftkv.admin.addresses import address_of
+from raftkv.admin.connection import AdminError, Login
+from raftkv.cli.help import Command, Group
+from raftkv.cli.options import Options, ask_for_confirmation, with_options
+from raftkv.cli.output import write_result
+from raftkv.engine.config.settings import ConfigError
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+
+if TYPE_CHECKING:
+    from raftkv.admin.shards.moves import Cluster, OnProgress
+    from raftkv.admin.shards.plan import PlannedMove
+    from raftkv.server.core.keyspace.ownership import SlotRanges
+
+_Outcome = TypeVar("_Outcome")
+_DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
+_IgnoreClocks = Annotated[
+    bool, typer.Option("--ignore-clocks", help="Move even if the clocks of the shards differ by over 2 s.")
+]
+_Weights = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--weight", metavar="SHARD=WEIGHT", help="A shard's share of the slots. Default: 1. Can be repeated."
+    ),
+]
+
+app = typer.Typer(
+    cls=Group,
+    no_args_is_help=True,
+    help="Create, list, remove and repair shards, and move slots.\n\nExamples:\n raftkv shard list",
+)
+
+
+@app.command(cls=Command)
+@with_options(timeout_s=30)
+def init(
+    options: Options,
+    is_confirmed: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Make a running cluster shard 1, with its data. It first explains what changes for clients, and asks.
+
+    After an interruption, run it again.
+
+    Examples:
+        raftkv shard init --dry-run
+    """
+    from raftkv.admin.shards import first_shard
+
+    async def preview(cluster: Cluster) -> tuple[Cluster, first_shard.InitPreview]:
+        # `cluster` has the password, which is asked for only once.
+        return cluster, await first_shard.preview(cluster)
+
+    cluster, found = _run(options, preview)
+    if not found.state.has_table:
+        (sys.stderr if options.is_json else sys.stdout).write(first_shard.explanation_of(found) + "\n")
+        sys.stdout.flush()
+        if not (is_dry_run or is_confirmed or ask_for_confirmation("yes, shard it")):
+            raise AdminError("cancelled, nothing was changed")
+    if is_dry_run:
+        text = "this is shard 1 already" if found.state.has_table else "nothing was changed"
+    else:
+        with _shown_progress(options, "keys checked") as on_progress:
+            asyncio.run(first_shard.init_and_wait(cluster, on_progress))
+        text = "this is shard 1; add `shard = 1` to the settings of its nodes, and start the other shards"
+    value = {
+        "shard": 1,
+        "is_done": not is_dry_run,
+        "keys_by_db": found.state.keys_by_db,
+        "standalone_clients_in_db_0": found.clients_by_host,
+        "silent_nodes": found.silent_ids,
+    }
+    write_result(text, value, is_json=options.is_json)
+
+
+@app.command("list", cls=Command)
+@with_options(timeout_s=10)
+def list_shards(options: Options) -> None:
+    """List the shards with their health, slots, sizes and moves.
+
+    Examples:
+        raftkv shard list --node db1:7001
+    """
+    from rich.console import Console
+
+    from raftkv.admin.shards.status import ask_overview, table_of_shards
+
+    overview = _run(options, lambda each: ask_overview(each.address, login=each.login))
+    if options.is_json:
+        write_result("", list(map(asdict, overview.shards)), is_json=True)
+    else:
+        console = Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else 1000)
+        console.print(table_of_shards(overview))
+        if lines := [*overview.problems, *overview.moves]:
+            console.print("", *lines, sep="\n", soft_wrap=True)
+
+
+@app.command("move", cls=Command)
+@with_options(timeout_s=3600)
+def move_slots(
+    options: Options,
+    text: Annotated[str, typer.Argument(metavar="SLOTS", help="Slots and ranges, such as 0-4095,5000.")],
+    target: Annotated[
+        int, typer.Option("--to", min=1, metavar="SHARD", help="The number of their new shard.")
+    ],
+    ignores_clocks: _IgnoreClocks = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Move slots with their keys to a shard, while clients use them. After an interruption, run it again.
+
+    Examples:
+        raftkv shard move 0-4095 --to 2
+    """
+    from raftkv.admin.shards import moves
+    from raftkv.admin.shards.plan import PlannedMove
+    from raftkv.server.core.keyspace.ownership import union
+    from raftkv.server.sharding.state.table import slots_text
+
+    slots = parse_slots(text)
+    if is_dry_run:
+        state = _run(options, lambda cluster: moves.ask_state(cluster.leader_of()))
+        by_source: dict[int, SlotRanges] = {}
+        for source, batch in moves.plan(state, slots, target):
+            by_source[source.number] = union(by_source.get(source.number, ()), batch)
+        planned = [PlannedMove(number, target, each) for number, each in by_source.items()]
+        last_line = "" if planned else f"shard {target} owns these slots already"
+        _write_moves(options, planned, last_line, is_dry_run=True)
+        return
+    with _shown_progress(options) as on_progress:
+        moved_count = _run(
+            options,
+            lambda cluster: moves.move(
+                cluster, slots, target, ignores_clocks=ignores_clocks, on_progress=on_progress
+            ),
+        )
+    result = f"shard {target} owns the slots {slots_text(slots)}; {moved_count} of them were moved"
+    write_result(
+        result, {"to": target, "slots": slots_text(slots), "moved": moved_count}, is_json=options.is_json
+    )
+
+
+@app.command(cls=Command)
+@with_options(timeout_s=3600)
+def rebalance(
+    options: Options,
+    weight_texts: _Weights = None,
+    ignores_clocks: _IgnoreClocks = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Give all shards equal numbers of slots, with few moves. After an interruption, run it again.
+
+    Examples:
+        raftkv shard rebalance --weight 2=1.5 --dry-run
+    """
+    from raftkv.admin.shards import resize
+
+    weights = parse_weights(weight_texts or [])
+
+    async def work(cluster: Cluster) -> list[PlannedMove]:
+        with _shown_progress(options) as on_progress:
+            planned = await resize.plan(cluster, weights, on_progress)
+            if not is_dry_run:
+                await resize.carry_out(
+                    cluster, planned, ignores_clocks=ignores_clocks, on_progress=on_progress
+                )
+        return planned
+
+    planned = _run(options, work)
+    last_line = "" if is_dry_run and planned else "each shard has its share of the slots"
+    _write_moves(options, planned, last_line, is_dry_run=is_dry_run)
+
+
+@app.command(cls=Command)
+@with_options(timeout_s=3600)
+def remove(
+    options: Options,
+    number: Annotated[int, typer.Argument(metavar="SHARD", min=1, help="The number of the shard.")],
+    weight_texts: _Weights = None,
+    ignores_clocks: _IgnoreClocks = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Give a shard's slots to the others, and remove it permanently. After an interruption, run it again.
+
+    Examples:
+        raftkv shard remove 3
+    """
+    from raftkv.admin.shards import resize
+
+    weights = parse_weights(weight_texts or [])
+
+    async def work(cluster: Cluster) -> list[PlannedMove] | None:
+        with _shown_progress(options) as on_progress:
+            if is_dry_run:
+                return await resize.plan_removal(cluster, number, weights, on_progress)
+            return await resize.remove(
+                cluster, number, weights, ignores_clocks=ignores_clocks, on_progress=on_progress
+            )
+
+    planned = _run(options, work)
+    last_line = f"shard {number} is removed; stop its nodes, and delete their data"
+    if is_dry_run and planned is not None:
+        last_line = f"would remove shard {number}"
+    _write_moves(options, planned or [], last_line, is_dry_run=is_dry_run)
+
+
+@app.command(cls=Command)
+@with_options(timeout_s=600)
+def repair(
+    options: Options,
+    others: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="HOST:PORT...", help="A node of each other shard that has new addresses."),
+    ] = None,
+    is_whole: Annotated[
+        bool,
+        typer.Option("--whole-cluster", help="Confirm that all shards were restored, and no other one runs."),
+    ] = False,
+    accepts_loss: Annotated[
+        bool,
+        typer.Option("--accept-loss", help="Give up keys that no backup has, or that a second owner has."),
+    ] = False,
+    is_dry_run: _DryRun = False,
+) -> None:
+    """Let shards serve again that were restored, recovered or replaced, or have stopped as outdated.
+
+    It needs a leader in every shard. After an interruption, run it again.
+
+    Examples:
+        raftkv shard repair --node db1:7001 db4:7001
+    """
+    from raftkv.admin.shards.repair import Effect, Repair, effects_of
+    from raftkv.server.sharding.state.table import slots_text
+
+    addresses = [address_of(each, options.tls, source="HOST:PORT") for each in others or ()]
+
+    async def work(cluster: Cluster) -> list[Effect]:
+        job = Repair(cluster, addresses, lambda doing: on_progress(0, 0, doing))
+        surveys = await job.survey()
+        if all(each.is_restored for each in surveys) and not (is_whole or is_dry_run):
+            numbers = ", ".join(str(each.group.number) for each in surveys)
+            stops = "".join(
+                f" Shard {each.group.number} {stop.proof.text}."
+                for each in surveys
+                if (stop := each.table.stop)
+            )
+            raise AdminError(
+                f"all shards that were found are restored or stopped: {numbers}.{stops}"
+                " Their lists may lack a shard, such as one that was added after the backups. If it still"
+                " runs, name one of its nodes. If not, add --whole-cluster"
+            )
+        return effects_of(surveys) if is_dry_run else await job.run(surveys, accepts_loss=accepts_loss)
+
+    with _shown_progress(options) as on_progress:
+        effects = _run(options, work)
+    lines = [line for effect in effects for line in effect.lines()]
+    outcome = "nothing was changed" if is_dry_run else "all shards serve their slots"
+    rows = [
+        {
+            "shard": effect.number,
+            "kept": slots_text(effect.kept),
+            "given_away": slots_text(effect.given_away),
+            "lost": slots_text(effect.lost),
+            "is_importing": effect.is_importing,
+            "stopped_as": effect.proof and effect.proof.kind,
+        }
+        for effect in effects
+    ]
+    write_result(
+        "\n".join([*lines, outcome]) if effects else "no shard needs a repair", rows, is_json=options.is_json
+    )
+
+
+def _write_moves(options: Options, planned: list[PlannedMove], last_line: str, *, is_dry_run: bool) -> None:
+    from raftkv.server.sharding.state.table import count_slots, slots_text
+
+    lines = [
+        f"{'would move' if is_dry_run else 'moved'} {count_slots(each.slots)} slots "
+        f"from shard {each.source} to shard {each.target}: {slots_text(each.slots)}"
+        for each in planned
+    ]
+    value = [{"from": each.source, "to": each.target, "slots": slots_text(each.slots)} for each in planned]
+    write_result("\n".join([*lines, last_line]).strip(), value, is_json=options.is_json)
+
+
+@contextlib.contextmanager
+def _shown_progress(options: Options, unit: str = "slots") -> Iterator[OnProgress]:
+    """Show the progress of moves on standard error: as a bar on a terminal, else as a line for each batch."""
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+
+    console = Console(stderr=True, quiet=options.is_json, highlight=False, markup=False)
+    columns = BarColumn(), MofNCompleteColumn(), TextColumn("{task.description}", markup=False)
+    progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    task = progress.add_task("", total=None)
+    logged: int | str = ""
+
+    def on_progress(done_count: int, total_count: int, doing: str) -> None:
+        nonlocal logged
+        progress.update(task, completed=done_count, total=total_count or None, description=doing)
+        stage = done_count if total_count else doing
+        if not console.is_terminal and stage != logged:
+            logged = stage
+            counts = f"{done_count} of {total_count} {unit}; " if total_count else ""
+            console.print(counts + doing, soft_wrap=True)
+
+    with progress if console.is_terminal else contextlib.nullcontext():
+        yield on_progress
+
+
+def parse_weights(texts: list[str]) -> dict[int, float]:
+    """Parse weights such as `2=1.5`. Raises ConfigError."""
+    weights = {}
+    for text in texts:
+        if (found := re.fullmatch(r"([0-9]{1,4})=([0-9]{1,6}(?:\.[0-9]{1,6})?)", text)) is None:
+            raise ConfigError(f"{text!r} must be SHARD=WEIGHT, such as 2=1.5", source="--weight")
+        weights[int(found[1])] = float(found[2])
+    return weights
+
+
+def parse_slots(text: str) -> SlotRanges:
+    """Parse slots such as `0-99,200`. Raises ConfigError."""
+    from raftkv.server.core.keyspace.ownership import union
+
+    ranges = []
+    for part in text.split(","):
+        found = re.fullmatch(r"\s*([0-9]{1,5})(?:-([0-9]{1,5}))?\s*", part)
+        if found is None or not int(found[1]) <= int(found[2] or found[1]) < SLOT_COUNT:
+            reason = f"{part!r} is neither a slot from 0 to {SLOT_COUNT - 1}, nor a range such as 0-4095"
+            raise ConfigError(reason, source="SLOTS")
+        ranges.append((int(found[1]), int(found[2] or found[1]) + 1))
+    return union(ranges)
+
+
+def _run(options: Options, work: Callable[[Cluster], Coroutine[None, None, _Outcome]]) -> _Outcome:
+    from raftkv.admin.shards.moves import Cluster
+
+    def run(login: Login) -> _Outcome:
+        return asyncio.run(work(Cluster(options.node(login), login, options.timeout_s)))
+
+    return options.with_login(run)

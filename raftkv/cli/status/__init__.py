@@ -1,1 +1,0 @@
-"""`raftkv status`: asks each node for its report, and prints the verdict. Start with `main`."""

@@ -1,0 +1,245 @@
+"""Turns a snapshot and a replication stream into steps, and the steps into batches.
+
+A step is one command for raftkv, with the place at which the import continues after it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import islice
+from typing import Final, NamedTuple
+
+import hiredis
+
+from raftkv.admin.connection import AdminError
+from raftkv.server.core.resp.replies import quoted
+from raftkv.server.rdb.file_reader import ELEMENTS_MAX, Command, RdbReader, Record
+
+#: A batch ends at this size, unless that would split a transaction of the source.
+BATCH_BYTES: Final = 256 << 10
+#: A longer transaction is split. Only readers could notice that.
+_TRANSACTION_BYTES_MAX: Final = 16 << 20
+#: What an argument counts besides its bytes.
+_ARGUMENT_BYTES: Final = 64
+#: A node closes the connection of a request with 2^20 arguments.
+_ARGUMENTS_MAX: Final = 1_000_000
+
+#: These commands of the stream change no data. PFCOUNT only caches its result.
+_IGNORED: Final = frozenset(b"multi exec select ping replconf publish spublish script pfcount".split())
+_FLUSHES: Final = frozenset({b"flushall", b"flushdb", b"swapdb"})
+#: Only the migration of slots causes these.
+_MIGRATING: Final = frozenset({b"restore-asking", b"trimslots", b"cluster"})
+#: Commands that can be split: the number of words before the elements, and the number for each element.
+_VARIADIC: Final = {
+    **dict.fromkeys((b"del", b"unlink"), (1, 1)),
+    b"mset": (1, 2),
+    **dict.fromkeys(b"sadd srem rpush lpush rpushx lpushx hdel zrem pfadd xdel".split(), (2, 1)),
+    **dict.fromkeys((b"hset", b"hmset", b"zadd"), (2, 2)),
+    b"geoadd": (2, 3),
+    b"xack": (3, 1),
+}
+_ADD_OPTIONS: Final = frozenset(b"nx xx gt lt ch".split())
+
+
+class Step(NamedTuple):
+    #: Empty if the step only moves the position.
+    command: Command
+    db: int
+    #: The import continues at the record or command at this offset, after `done_count` of its steps.
+    offset: int
+    done_count: int
+    #: The number of keys that the snapshot has had so far.
+    keys_count: int
+    is_in_transaction: bool = False
+
+
+class MustStartOver(Exception):
+    """The import has to begin again with a new snapshot. The message gives the reason."""
+
+
+def obstacle_text(reader: RdbReader, record: Record) -> str:
+    name = "a library of functions" if record.key is None else f"the key {quoted(record.key)}"
+    return f"{name} (database {record.db}, offset {record.offset}) can't be imported: {reader.obstacle}"
+
+
+def rounding_text(db: int, key: bytes, rounding: str) -> str:
+    return f"the key {quoted(key)} (database {db}) is rounded: {rounding}"
+
+
+def snapshot_steps(
+    reader: RdbReader,
+    last: Step,
+    *,
+    has_functions: bool,
+    on_obstacle: Callable[[str], None],
+    on_rounding: Callable[[str], None],
+    now_ms: Callable[[], int] | None = None,
+    begun_offsets: Container[int] = (),
+) -> Iterator[Step]:
+    """Yield the steps after `last`. Raises DamagedFile.
+
+    A key that can't be imported is left out, if `on_obstacle` returns. With `now_ms`, so is a key that has
+    expired, which would only delete a live key of the same name. The records at `begun_offsets` are completed
+    even then, because a key gets its expiry time in its last step.
+    """
+    # If the import resumes within a record, `last` has counted its key already, and the loop counts it again.
+    skipped_count = last.done_count
+    keys_count = last.keys_count - bool(skipped_count)
+    for record in reader.records(last.offset, last.db):
+        offset, db, key, commands, expires_ms = record
+        has_expired = now_ms is not None and expires_ms is not None and expires_ms < now_ms()
+        if has_expired and offset not in begun_offsets:
+            deque(commands, maxlen=0)
+            continue
+        keys_count += 1 if key is not None or skipped_count else 0
+        is_wanted = key is not None or has_functions
+        done_count = 0
+        for command in commands:
+            if reader.rounding and key is not None and not done_count:
+                on_rounding(rounding_text(db, key, reader.rounding))
+            if is_wanted and not reader.obstacle:
+                done_count += 1
+                if done_count > skipped_count:
+                    yield Step(command, db, offset, done_count, keys_count)
+        if reader.obstacle:
+            on_obstacle(obstacle_text(reader, record))
+            keys_count -= key is not None
+            if key is not None and done_count and done_count >= skipped_count:
+                yield Step([b"DEL", key], db, offset, done_count + 1, keys_count + 1)
+        skipped_count = 0
+    yield Step([], 0, reader.size_bytes, 0, keys_count)
+
+
+class StreamParser:
+    """Turns the bytes of a replication stream into steps."""
+
+    def __init__(self, last: Step, string_bytes_max: int, *, has_functions: bool, is_alone: bool) -> None:
+        """Begin after `last`. `is_alone` is False for one of several masters of a Redis Cluster."""
+        self._parser = hiredis.Reader()
+        self._offset = last.offset
+        self._db = last.db
+        self._skipped_count = last.done_count
+        self._keys_count = last.keys_count
+        self._string_bytes_max = string_bytes_max
+        self._has_functions = has_functions
+        self._is_alone = is_alone
+        self._is_in_transaction = False
+        #: The steps of a transaction whose EXEC has not arrived.
+        self._held: list[Step] = []
+        self._held_bytes = 0
+
+    def feed(self, data: bytes) -> list[Step]:
+        """Return the steps that are complete with these bytes. Raises AdminError, MustStartOver."""
+        self._parser.feed(data)
+        steps: list[Step] = []
+        try:
+            while (command := self._parser.gets()) is not False:
+                self._held += self._steps_of(command)
+                self._held_bytes += _size_of(command)
+                if not self._is_in_transaction or self._held_bytes > _TRANSACTION_BYTES_MAX:
+                    steps += self._held
+                    self._held = []
+                    self._held_bytes = 0
+        except (hiredis.ProtocolError, TypeError, ValueError, IndexError, AttributeError):
+            raise AdminError(f"the replication stream is invalid at offset {self._offset}") from None
+        return steps
+
+    def _steps_of(self, command: Command) -> list[Step]:
+        name = command[0].lower()
+        first = self._offset
+        size_bytes = len(hiredis.pack_command(tuple(command)))  # type: ignore[arg-type]  # the stub allows one item
+        self._offset += size_bytes
+        if name == b"select":
+            self._db = int(command[1])
+        elif name in (b"multi", b"exec"):
+            self._is_in_transaction = name == b"multi"
+        elif name in _MIGRATING:
+            raise AdminError("slots are being migrated in the source; use --abort, and begin again later")
+        elif name in _FLUSHES and not self._is_alone:
+            raise MustStartOver(f"the source has run {name.decode().upper()}")
+        if name in _IGNORED or (name == b"function" and not self._has_functions):
+            parts: list[Command] = [[]]
+        elif name.startswith(b"json."):  # `documents` needs only the keys
+            parts = [[command[0], key] for key in (command[1::3] if name == b"json.mset" else [command[1]])]
+        else:
+            parts = _split(name, command) if size_bytes > ELEMENTS_MAX else [command]
+            if len(parts[0]) > _ARGUMENTS_MAX or max(map(len, command)) > self._string_bytes_max:
+                raise AdminError(f"{command_text(command)} at offset {first} exceeds the limits of raftkv")
+        steps = [
+            Step(part, self._db, first, done_count, self._keys_count, self._is_in_transaction)
+            for done_count, part in enumerate(parts[:-1], 1)
+        ]
+        steps.append(Step(parts[-1], self._db, self._offset, 0, self._keys_count, self._is_in_transaction))
+        del steps[: self._skipped_count]
+        self._skipped_count = 0
+        return steps
+
+
+def _split(name: bytes, command: Command) -> list[Command]:
+    """Return commands with a bounded number of elements that together do the same."""
+    if name not in _VARIADIC:
+        return [command]
+    head_count, width = _VARIADIC[name]
+    while name in (b"zadd", b"geoadd") and command[head_count].lower() in _ADD_OPTIONS:
+        head_count += 1
+    head = command[:head_count]
+    rest = islice(command, head_count, None)
+    return [head + some for some in iter(lambda: list(islice(rest, width * ELEMENTS_MAX)), [])] or [command]
+
+
+def has_undefined_order(command: Command) -> bool:
+    """True for SORT with BY and ALPHA. Each server orders the elements of equal weight in its own way."""
+    return (
+        bool(command) and command[0].lower() == b"sort" and {b"by", b"alpha"} <= {*map(bytes.lower, command)}
+    )
+
+
+def command_text(command: Command) -> str:
+    """Name a command and its first argument, which usually is its key."""
+    name = quoted(command[0].upper())[1:-1]
+    return f"{name} {quoted(command[1])}" if command[1:] else name
+
+
+def _size_of(command: Command) -> int:
+    return sum(map(len, command)) + _ARGUMENT_BYTES * len(command)
+
+
+def batches(steps: Iterable[Step]) -> Iterator[list[Step]]:
+    batch = []
+    size_bytes = 0
+    for step in steps:
+        batch.append(step)
+        size_bytes += _size_of(step.command)
+        if size_bytes >= (_TRANSACTION_BYTES_MAX if step.is_in_transaction else BATCH_BYTES):
+            yield batch
+            batch = []
+            size_bytes = 0
+    if batch:
+        yield batch
+
+
+def arguments_of(batch: list[Step], *, may_join: bool = True) -> list[bytes | int]:
+    """Return the commands of a batch as arguments of RAFT IMPORT APPLY. Plain SETs may join in an MSET."""
+    arguments: list[bytes | int] = []
+    db = 0
+    #: The index of the number of arguments of an MSET at the end of `arguments`.
+    mset_index = None
+    for step in batch:
+        if not (command := step.command):
+            continue
+        if step.db != db:
+            db = step.db
+            arguments += 2, b"SELECT", db
+            mset_index = None
+        if len(command) != 3 or command[0] != b"SET" or not may_join:
+            arguments.append(len(command))
+            arguments += command
+            mset_index = None
+            continue
+        if mset_index is None:
+            mset_index = len(arguments)
+            arguments += 0, b"MSET"
+        arguments += command[1:]
+        arguments[mset_index] = len(arguments) - mset_index - 1
+    return arguments

@@ -1,0 +1,359 @@
+"""`raftkv compare`: finds out whether a Redis, Valkey or Redis Cluster holds the same data as raftkv.
+
+It only reads. For each database, it scans each shard of raftkv and compares each key with the source. Then it
+scans the source for keys that raftkv lacks. `differences` compares one key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeVar
+
+import hiredis
+
+from raftkv.admin.connection import Address, AdminError, Login, NodeClient, as_map, info_fields
+from raftkv.admin.shards.view import ASK_SHARDS
+from raftkv.admin.status import ask_node
+from raftkv.cli.offline.inspect import progress_bar
+from raftkv.engine.offline.findings import OnProgress
+from raftkv.migrate.differences import (
+    PAGE_BYTES,
+    SOURCE,
+    TARGET,
+    Check,
+    KeyCheck,
+    NotThere,
+    Request,
+    SourceState,
+    only_in,
+)
+from raftkv.migrate.shards import NO_SHARD, Shard, reachable_node, shards_in
+from raftkv.migrate.source import ANSWER_SECONDS_MAX, Source, SourceClient, masters_of
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, SlotRanges
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.core.resp.replies import quoted
+from raftkv.server.monitoring.report import ADDRESS_KINDS
+
+_Owner = TypeVar("_Owner", bound="_Server")
+
+#: Keys that are scanned, and then compared, together.
+_BATCH_COUNT: Final = 1000
+#: Size of the values that are read from one server at a time.
+_BATCH_BYTES: Final = 8 * PAGE_BYTES
+_SHOWN_COUNT_MAX: Final = 100
+#: These errors tell something about a key. All others end the comparison.
+_ERRORS_OF_KEYS: Final = ("WRONGTYPE", "NOGROUP", "ERR no such key", "Existing key has wrong Redis type")
+
+
+def run_compare(source: Source, node: Address, *, login: Login) -> bool:
+    """Print the differences and a verdict. Return True if there are none. Raises AdminError."""
+    with progress_bar() as on_progress:
+        comparison = _Comparison(login, on_progress)
+        asyncio.run(comparison.run(source, node))
+    for line in comparison.shown:
+        sys.stdout.write(f"{line}\n")
+    count = comparison.differences_count
+    if count > len(comparison.shown):
+        sys.stdout.write(f"... and {count - len(comparison.shown)} more\n")
+    verdict = _counted(count, "difference") if count else "no difference"
+    sys.stdout.write(f"{verdict} between {source} and {node} in {_counted(comparison.keys_count, 'key')}\n")
+    return not count
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
+class _Server:
+    """A connection to one of the servers. All methods raise AdminError."""
+
+    def __init__(self, client: NodeClient, name: str, slots: Sequence[range]) -> None:
+        self.client = client
+        self.name = name
+        self.slots = slots
+
+    async def ask(self, requests: Sequence[Request]) -> list[Any]:
+        """Return the replies to a pipeline, including errors."""
+        if not requests:
+            return []
+        packed = map(hiredis.pack_command, requests)  # type: ignore[arg-type]  # the stub allows one item
+        return await self.client.ask(*packed, seconds_max=ANSWER_SECONDS_MAX)
+
+    async def call_all(self, requests: Sequence[Request]) -> list[Any]:
+        """Return the replies to a pipeline, none of which may be an error."""
+        replies = await self.ask(requests)
+        for request, reply in zip(requests, replies, strict=True):
+            if type(reply) is hiredis.ReplyError:
+                raise self.failure(request, reply)
+        return replies
+
+    async def call(self, *request: bytes | int) -> Any:
+        return (await self.call_all([request]))[0]
+
+    def failure(self, request: Request, error: Exception) -> AdminError:
+        return AdminError(f"{self.name} answers {str(request[0])[2:-1]} with: {error}")
+
+    async def cluster_id(self) -> str | None:
+        """Return the id of a raftkv cluster. None for any other server."""
+        return info_fields((await self.call(b"INFO", b"raft")).decode()).get("raft_cluster_id")
+
+    async def expiries(self, keys: list[bytes]) -> list[int]:
+        return await self.call_all([(b"PEXPIRETIME", key) for key in keys])
+
+    async def counts_by_db(self) -> dict[int, int]:
+        """Map each database that is not empty to its key count."""
+        await self.call(b"DBSIZE")  # unlike INFO, this waits until a follower of raftkv is up to date
+        fields = info_fields((await self.call(b"INFO", b"keyspace")).decode())
+        return {int(db[2:]): int(text.split(",")[0].removeprefix("keys=")) for db, text in fields.items()}
+
+    async def scan(self) -> AsyncIterator[list[bytes]]:
+        cursor = b"0"
+        while True:
+            cursor, keys = await self.call(b"SCAN", cursor, b"COUNT", _BATCH_COUNT)
+            yield keys
+            if cursor == b"0":
+                return
+
+    async def libraries(self) -> dict[bytes, bytes]:
+        """Return the code of each library of functions."""
+        found = map(as_map, await self.call(b"FUNCTION", b"LIST", b"WITHCODE"))
+        return {library[b"library_name"]: library[b"library_code"] for library in found}
+
+
+class _Master(_Server):
+    """The source, or one master of a Redis Cluster."""
+
+    def __init__(self, source: Source) -> None:
+        super().__init__(SourceClient(source), str(source), source.slots or [range(SLOT_COUNT)])
+        self.state = SourceState()
+
+    async def probe(self) -> None:
+        """Find out which commands the server has."""
+        of_keys, of_fields = await self.call(b"COMMAND", b"INFO", b"pexpiretime", b"hpexpiretime")
+        if of_keys is None:
+            raise AdminError(f"{self.name} lacks PEXPIRETIME; comparing needs Redis 7.0 or later")
+        self.state.has_field_expiry = of_fields is not None
+
+    async def ask(self, requests: Sequence[Request]) -> list[Any]:
+        """Also read the server's clock after the requests."""
+        *replies, time = await super().ask([*requests, (b"TIME",)])
+        if type(time) is hiredis.ReplyError:
+            raise self.failure((b"TIME",), time)
+        self.state.now_ms = int(time[0]) * 1000 + int(time[1]) // 1000
+        return replies
+
+
+class _Comparison:
+    """One run of the comparison, and its results."""
+
+    def __init__(self, login: Login, on_progress: OnProgress) -> None:
+        self._login = login
+        self._on_progress = on_progress
+        self._db = 0
+        self.keys_count = 0
+        self.differences_count = 0
+        #: The first differences.
+        self.shown: list[str] = []
+
+    async def run(self, source: Source, node: Address) -> None:
+        given = self._server_at(node, ALL_SLOTS)
+        masters = [_Master(each) for each in await masters_of(source)]
+        if sum(len(slots) for master in masters for slots in master.slots) != SLOT_COUNT:
+            raise AdminError(f"{source} is part of a Redis Cluster in which some slots have no master")
+        with contextlib.ExitStack() as stack:
+            for server in (given, *masters):
+                stack.callback(server.client.close)
+            await given.ask([ASK_SHARDS])  # at a Sentinel port, this moves the client to the cluster port
+            node = given.client.address
+            if not await given.cluster_id():
+                raise AdminError(f"{given.name} is not a raftkv node")
+            shards = await _shards_of(given, node)
+            targets = []
+            for shard in shards:
+                address = await reachable_node(shard, login=self._login)
+                targets.append(target := self._server_at(address, shard.slots))
+                stack.callback(target.client.close)
+                await target.ask([(b"READONLY",)])  # so that a follower answers on its cluster port
+            cluster_ids = [await target.cluster_id() for target in targets]
+            for master in masters:
+                if await master.cluster_id() in cluster_ids:
+                    raise AdminError(f"{master.name} and {given.name} are nodes of the same cluster")
+                await master.probe()
+            for shard, target in zip(shards, targets, strict=True):
+                await self._compare_functions(masters, target, shard.number)
+            theirs = [await master.counts_by_db() for master in masters]
+            ours = [await target.counts_by_db() for target in targets]
+            dbs = sorted(set().union(*theirs, *ours))
+            if any(dbs) and as_map(await given.call(b"HELLO"))[b"mode"] == b"cluster":
+                given = await self._at_standalone_port(targets[0].client.address)
+                stack.callback(given.client.close)
+            for db in dbs:
+                counts: dict[_Server, int] = {
+                    master: each.get(db, 0) for master, each in zip(masters, theirs, strict=True)
+                }
+                our_count = sum(each.get(db, 0) for each in ours)
+                if db == 0:
+                    await self._compare_db(0, masters, targets, our_count, sum(counts.values()))
+                elif await self._select(db, given, {given: our_count, **counts}):  # it is not sharded
+                    await self._compare_db(db, masters, [given], our_count, sum(counts.values()))
+            if [shard.slots for shard in await _shards_of(given, node)] != [shard.slots for shard in shards]:
+                raise AdminError("slots have moved in raftkv meanwhile; compare when that is over")
+
+    def _server_at(self, address: Address, slots: SlotRanges) -> _Server:
+        client = NodeClient(address, login=self._login, encoding=None)
+        return _Server(client, str(address), [range(*each) for each in slots])
+
+    async def _at_standalone_port(self, node: Address) -> _Server:
+        """Return a connection to the standalone port of `node`. Only that port has the databases above 0."""
+        report = await ask_node(node, login=self._login, seconds_max=ANSWER_SECONDS_MAX)
+        own = next(each for each in report.members if each.node_id == report.node_id)
+        port = own.ports[list(ADDRESS_KINDS).index("tls_standalone" if node.tls else "standalone")]
+        if not port:
+            raise AdminError(f"other databases than 0 have keys, so name a standalone port instead of {node}")
+        server = self._server_at(Address(node.host, port, node.tls), ALL_SLOTS)
+        # Behind a mapping of ports, this number may belong to another server, even to the source.
+        with contextlib.closing(server.client):
+            if await server.cluster_id() != report.cluster_id:
+                raise AdminError(f"{server.name} is another server than {node}; name a standalone port")
+        return server
+
+    def _report(self, difference: str) -> None:
+        self.differences_count += 1
+        if len(self.shown) < _SHOWN_COUNT_MAX:
+            self.shown.append(difference)
+
+    async def _compare_functions(self, masters: list[_Master], target: _Server, number: int) -> None:
+        where = "" if number == NO_SHARD else f"shard {number}: "
+        ours = await target.libraries()
+        theirs = {library for master in masters for library in (await master.libraries()).items()}
+        for name, code in sorted(theirs):
+            if code != ours.get(name):
+                difference = "has other code" if name in ours else only_in(SOURCE)
+                self._report(f"{where}library {quoted(name)} {difference}")
+        for name in sorted(ours.keys() - dict(theirs).keys()):
+            self._report(f"{where}library {quoted(name)} {only_in(TARGET)}")
+
+    async def _select(self, db: int, target: _Server, counts: dict[_Server, int]) -> bool:
+        """Select a database on all servers. Return False if one lacks it, which is a difference."""
+        for server in counts:
+            (reply,) = await server.ask([(b"SELECT", db)])
+            if type(reply) is not hiredis.ReplyError:
+                continue
+            if counts[server]:
+                raise server.failure((b"SELECT",), reply)
+            self._report(f"database {db} {only_in(SOURCE if server is target else TARGET)}")
+            return False
+        return True
+
+    async def _compare_db(
+        self, db: int, masters: list[_Master], targets: list[_Server], our_count: int, their_count: int
+    ) -> None:
+        self._db = db
+        master_of = _by_slot(masters)
+        done_count = 0
+        for target in targets:
+            async for keys in target.scan():
+                for master, its_keys in _grouped(keys, master_of):
+                    await self._compare_keys(master, target, its_keys, are_gone_in_target=False)
+                done_count += len(keys)
+                self._on_progress(f"database {db}: comparing", done_count, our_count)
+
+        target_of = _by_slot(targets)
+        done_count = 0
+        for master in masters:
+            async for keys in master.scan():
+                for target, its_keys in _grouped(keys, target_of):
+                    await self._compare_keys(master, target, its_keys, are_gone_in_target=True)
+                done_count += len(keys)
+                self._on_progress(f"database {db}: looking for missing keys", done_count, their_count)
+
+    async def _compare_keys(
+        self, master: _Master, target: _Server, keys: list[bytes], *, are_gone_in_target: bool
+    ) -> None:
+        """Compare those of the keys that raftkv has, or those that it lacks."""
+        state = master.state
+        target_times = zip(keys, await target.expiries(keys), strict=True)
+        chosen = {key: ms for key, ms in target_times if state.is_gone(ms) == are_gone_in_target}
+        keys = list(chosen)
+        self.keys_count += len(keys)
+        kinds = await master.call_all([(b"TYPE", key) for key in keys])
+        source_times = await master.expiries(keys)
+        sizes = await master.ask([(b"MEMORY", b"USAGE", key) for key in keys])  # some providers forbid it
+        checks = [
+            KeyCheck(state, key, kind, size if type(size) is int else 0, source_ms, chosen[key])
+            for key, kind, size, source_ms in zip(keys, kinds, sizes, source_times, strict=True)
+        ]
+        # raftkv answers a run of the same command faster than a mix.
+        checks.sort(key=lambda check: check.kind)
+        for batch in _within_memory(checks):
+            await self._run_checks(master, target, batch)
+
+    async def _run_checks(self, master: _Master, target: _Server, checks: list[KeyCheck]) -> None:
+        """Run checks side by side. In each round, one pipeline for each server has the requests of all."""
+        servers = master, target
+        #: Each check that has not ended, with its key and the replies to its last requests.
+        running: list[tuple[bytes, Check, Any]] = [(check.key, check.run(), None) for check in checks]
+        while running:
+            waiting = []
+            for key, check, replies in running:
+                try:
+                    asked = check.throw(NotThere()) if replies is NotThere else check.send(replies)
+                except StopIteration as end:
+                    if end.value:
+                        self._report(f"database {self._db}: {quoted(key)} {end.value}")
+                else:
+                    waiting.append((key, check, asked))
+            pipelines = [[asked[side] for _, _, asked in waiting if asked[side]] for side in (SOURCE, TARGET)]
+            source_replies, target_replies = map(iter, await _ask_all(servers, pipelines))
+            running = []
+            for key, check, asked in waiting:
+                replies = asked[SOURCE] and next(source_replies), asked[TARGET] and next(target_replies)
+                is_there = NotThere not in replies
+                running.append((key, check, replies if is_there else NotThere))
+
+
+async def _shards_of(given: _Server, node: Address) -> list[Shard]:
+    (reply,) = await given.ask([ASK_SHARDS])
+    return shards_in(reply, node)
+
+
+def _by_slot(servers: list[_Owner]) -> dict[int, _Owner]:
+    return {slot: server for server in servers for slots in server.slots for slot in slots}
+
+
+def _grouped(keys: list[bytes], owners: dict[int, _Owner]) -> Iterable[tuple[_Owner, list[bytes]]]:
+    """Return each server with its part of the keys."""
+    by_owner: defaultdict[_Owner, list[bytes]] = defaultdict(list)
+    for key in keys:
+        by_owner[owners[slot_of(key)]].append(key)
+    return by_owner.items()
+
+
+async def _ask_all(servers: Sequence[_Server], pipelines: list[list[Request]]) -> list[list[Any]]:
+    """Send each server its pipeline at the same time. An error about a key is replaced with NotThere."""
+    found = await asyncio.gather(*(each.ask(asked) for each, asked in zip(servers, pipelines, strict=True)))
+    for server, requests, replies in zip(servers, pipelines, found, strict=True):
+        for pos, reply in enumerate(replies):
+            if type(reply) is hiredis.ReplyError:
+                if not str(reply).startswith(_ERRORS_OF_KEYS):
+                    raise server.failure(requests[pos], reply)
+                replies[pos] = NotThere
+    return found
+
+
+def _within_memory(checks: list[KeyCheck]) -> Iterator[list[KeyCheck]]:
+    """Split checks into batches that read about `_BATCH_BYTES` at a time."""
+    batch: list[KeyCheck] = []
+    size_bytes = 0
+    for check in checks:
+        batch.append(check)
+        size_bytes += min(check.size_bytes, PAGE_BYTES)
+        if size_bytes >= _BATCH_BYTES:
+            yield batch
+            batch = []
+            size_bytes = 0
+    yield batch

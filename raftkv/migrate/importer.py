@@ -1,0 +1,759 @@
+"""`raftkv import`: copies an RDB file, a server or a Redis Cluster into a cluster, and ends that import.
+
+    master --PSYNC--> `spool` --> `batches` --> `documents` --> `target` --RAFT IMPORT APPLY--> cluster
+    file -----------------------> `batches`
+    archive --`export`--> file
+
+An import has a *part* for the file, or for each master. Each shard stores its position in each part together
+with its data, so this process can be killed at any time. The next one continues at the earliest of them, and
+leaves out what a shard has already.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import sqlite3
+import sys
+import time
+from binascii import crc32
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import starmap
+from pathlib import Path
+from typing import Any, BinaryIO, Final, TypeVar
+
+from raftkv.admin.connection import Address, AdminError, ConnectionBroken, Login, info_fields
+from raftkv.migrate.batches import (
+    MustStartOver,
+    Step,
+    StreamParser,
+    arguments_of,
+    batches,
+    command_text,
+    has_undefined_order,
+    obstacle_text,
+    rounding_text,
+    snapshot_steps,
+)
+from raftkv.migrate.documents import DocumentCopier
+from raftkv.migrate.shards import NO_SHARD, Router, Unroutable, together
+from raftkv.migrate.source import Source, SourceClient, masters_of
+from raftkv.migrate.spool import KeyReader, Receiver, Spool, SpoolInUse
+from raftkv.migrate.target import (
+    ForeignImport,
+    ImportEnded,
+    ImportPosition,
+    ImportRefused,
+    PositionMoved,
+    RunningImport,
+    Target,
+    earliest,
+)
+from raftkv.migrate.users import user_commands
+from raftkv.server.core.config.settings import ServerConfig
+from raftkv.server.core.resp.replies import quoted
+from raftkv.server.rdb.file_reader import DamagedFile, Limits, RdbReader
+
+_Item = TypeVar("_Item")
+
+#: Progress is shown this often on a terminal. Elsewhere a change gets a line after `_LINE_SECONDS`.
+_SHOW_SECONDS: Final = 1.0
+_LINE_SECONDS: Final = 5.0
+#: A lag that has grown in each of so many periods, and is above this size, gets a warning.
+_GROWING_COUNT: Final = 3
+_GROWING_SECONDS: Final = 10
+_GROWING_BYTES_MIN: Final = 1 << 20
+#: `--finish` needs a source that has had no writes for this long.
+_QUIET_SECONDS: Final = 1.0
+#: The name of the only part of a file or a single server.
+_WHOLE: Final = "all"
+#: The id of an import ends with this between the two steps of `--abort`.
+_ABORTED: Final = b"-aborted"
+_UNFINISHED: Final = (
+    "The import is unfinished, and clients can't write."
+    " Repeat the command to continue, or give up with `raftkv import --node NODE --abort`."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ImportOptions:
+    #: For the snapshots and streams of servers.
+    directory: Path
+    follows: bool = False
+    is_merge: bool = False
+    skips_unsupported: bool = False
+    keeps_existing: bool = False
+    has_functions: bool = True
+    rounds_numbers: bool = False
+    #: Replaces the name of a temporary file.
+    name: str = ""
+
+    def name_of(self, source: Path | Source) -> str:
+        """Return the name of the import. Only a command with the same name can continue it."""
+        name = self.name or (source.name if isinstance(source, Path) else str(source))
+        return f"{name} --keep-existing" if self.keeps_existing else name
+
+
+def run(
+    work: Callable[[Target | None], Coroutine[Any, Any, _Item]],
+    address: Address | None,
+    *,
+    login: Login,
+) -> _Item:
+    """Run `work` with the cluster at `address`, if there is one. Raises AdminError, OSError."""
+
+    async def connected() -> _Item:
+        if address is None:
+            return await work(None)
+        with contextlib.closing(await Target.connect(address, login=login)) as target:
+            return await work(target)
+
+    return asyncio.run(connected())
+
+
+def check_login(address: Address | None, *, login: Login) -> None:
+    """Raise AdminError unless the cluster at `address`, if there is one, answers and allows imports."""
+
+    async def ask(target: Target | None) -> None:
+        if target is not None:
+            await target.running_import()
+
+    run(ask, address, login=login)
+
+
+def _say(text: str) -> None:
+    """Write a line on standard error, over the progress if that is on a terminal."""
+    sys.stderr.write(f"\r\x1b[K{text}\n" if sys.stderr.isatty() else f"{text}\n")
+
+
+def _size_text(size_bytes: int) -> str:
+    return f"{size_bytes:,} bytes" if size_bytes < 1 << 20 else f"{size_bytes / (1 << 20):,.1f} MB"
+
+
+async def _next_of(items: Iterator[_Item]) -> _Item | None:
+    """Compute the next item on a thread, so that the connections are served meanwhile."""
+    return await asyncio.to_thread(next, items, None)
+
+
+# -- the masters of the source ----------------------------------------------------------------------
+
+
+def _part_of(master: Source) -> str:
+    """Return the name of a master's part. It stays after a failover, and changes if slots are migrated."""
+    if not master.slots:
+        return _WHOLE
+    return f"slots-{master.slots[0].start}-{crc32(repr(master.slots).encode()):08x}"
+
+
+async def _settled_masters(source: Source) -> dict[str, Source]:
+    """Return the masters by their parts. Raises AdminError while slots are being migrated."""
+    masters = await masters_of(source)
+    for master in masters:
+        if master.slots:
+            with contextlib.closing(SourceClient(master)) as client:
+                if b"->-" in await client.call("CLUSTER", "NODES"):
+                    raise AdminError(f"{master} is migrating slots; import the cluster when that is over")
+    return {_part_of(master): master for master in masters}
+
+
+async def _current_master(masters: dict[str, Source], part: str) -> Source:
+    """Return the node that has the part now, and note it in `masters`. Raises AdminError, MustStartOver."""
+    if part == _WHOLE:
+        return masters[part]
+    for known in list(masters.values()):
+        with contextlib.suppress(ConnectionBroken):
+            current = {_part_of(master): master for master in await masters_of(known)}
+            if part not in current:
+                raise MustStartOver("slots were migrated in the source")
+            masters[part] = current[part]
+            break
+    return masters[part]
+
+
+async def _info(master: Source, *sections: str) -> dict[str, str]:
+    with contextlib.closing(SourceClient(master)) as client:
+        return {name: value for section in sections for name, value in (await client.info(section)).items()}
+
+
+# -- copying ----------------------------------------------------------------------------------------
+
+
+class _Part:
+    """Imports one file, or the snapshot and the stream of one master."""
+
+    def __init__(
+        self,
+        name: str,
+        target: Target,
+        running: RunningImport,
+        options: ImportOptions,
+        limits: Limits,
+        router: Router,
+    ) -> None:
+        self._name = name
+        self.target = target
+        self._running = running
+        self._options = options
+        self._limits = limits
+        self._router = router
+        #: All masters of a Redis Cluster have the same functions.
+        self._has_functions = options.has_functions and (name == _WHOLE or name.startswith("slots-0-"))
+        #: As each shard has it. None before its first batch.
+        self._positions = running.positions_of(name)
+        self.spool: Spool | None = None
+        self.receiver: Receiver | None = None
+        self._key_reader: KeyReader | None = None
+        #: The size of the snapshot once it is open, and how much of it is verified.
+        self.size_bytes = 0
+        self.verified_bytes = 0
+
+    @property
+    def position(self) -> ImportPosition | None:
+        return earliest(self._positions.values())
+
+    @property
+    def _known_positions(self) -> set[ImportPosition]:
+        return set(filter(None, self._positions.values()))
+
+    @property
+    def has_snapshot(self) -> bool:
+        """True once the whole snapshot is imported."""
+        return self.position is not None and not self.position.snapshot
+
+    @property
+    def trouble(self) -> str:
+        """Why the part waits for the cluster or the source, or ""."""
+        clients = (self.target, self.receiver, self._key_reader)
+        return next((client.trouble for client in clients if client and client.trouble), "")
+
+    @property
+    def lag_bytes(self) -> int:
+        """How much of the stream has arrived, and is not imported."""
+        if self.spool is None:
+            return 0
+        if self.position is None or self.position.snapshot:
+            return self.spool.end - self.spool.snapshot_offset
+        return self.spool.end - self.position.offset
+
+    def close(self, *, keeps_files: bool) -> None:
+        self.target.close()
+        if self.spool and self.spool.replication_id and keeps_files:
+            self.spool.close()
+        elif self.spool:
+            self.spool.delete()
+
+    async def copy_file(self, path: Path) -> None:
+        with path.open("rb") as file:
+            reader = await self._verified(file, path)
+            if any(position.history != reader.fingerprint for position in self._known_positions):
+                raise AdminError(f"{path} is not the file with which the import has begun")
+            if not self.has_snapshot:
+                await self._copy_snapshot(reader)
+
+    async def copy_server(self, masters: dict[str, Source]) -> None:
+        self.spool = spool = Spool(self._options.directory, self._name, self._running.id)
+        known = self._known_positions
+        if known and not self.has_snapshot and not (spool.replication_id and spool.snapshot_path.exists()):
+            raise MustStartOver(f"{spool.snapshot_path} is missing")
+        if not all(position.snapshot or spool.has(position.offset) for position in known):
+            # After a failover, the master would not know that one shard has writes which it lacks itself.
+            if len(set(self._positions.values())) > 1:
+                raise MustStartOver(f"{self._options.directory} lacks writes that only some shards have")
+            (position,) = known
+            spool.begin_stream(position.history, position.offset)
+        find_master = partial(_current_master, masters, self._name)
+        copied_offset = max((position.copied_offset for position in known), default=0)
+        self.receiver = Receiver(spool, masters[self._name], find_master, copied_offset)
+        self._key_reader = KeyReader(spool, masters[self._name], find_master)
+        copier = DocumentCopier(
+            self._key_reader.ask,
+            self._router.table,
+            self._limits,
+            copied_offset=copied_offset,
+            on_rounding=_say,
+        )
+        with contextlib.closing(self._key_reader):
+            await together((self.receiver.run(follows=self._options.follows), self._drain(spool, copier)))
+
+    async def _drain(self, spool: Spool, copier: DocumentCopier) -> None:
+        while not spool.replication_id:
+            await spool.has_news.wait()
+        if not self.has_snapshot:
+            with spool.snapshot_path.open("rb") as file:
+                reader = await self._verified(file, spool.snapshot_path)
+                if any(each.snapshot not in ("", reader.fingerprint) for each in self._known_positions):
+                    raise MustStartOver(f"{spool.snapshot_path} is another snapshot")
+                await self._copy_snapshot(reader)
+        spool.snapshot_path.unlink(missing_ok=True)
+        if self._options.follows:
+            await self._follow(spool, copier)
+
+    async def _verified(self, file: BinaryIO, path: Path) -> RdbReader:
+        reader = RdbReader(file, str(path), self._limits)
+        self.size_bytes = reader.size_bytes
+        offsets = reader.verify()
+        while (offset := await _next_of(offsets)) is not None:
+            self.verified_bytes = offset
+        self.verified_bytes = self.size_bytes
+        return reader
+
+    async def _copy_snapshot(self, reader: RdbReader) -> None:
+        """The next batch is prepared while the cluster applies one."""
+        steps = snapshot_steps(
+            reader,
+            self._last_step(),
+            has_functions=self._has_functions,
+            on_obstacle=self._on_obstacle,
+            on_rounding=_say,
+            now_ms=(lambda: time.time_ns() // 1_000_000) if self._running.is_merge else None,
+            begun_offsets={position.offset for position in self._known_positions},
+        )
+        remaining = batches(steps)
+        batch = await _next_of(remaining)
+        while batch is not None:
+            applying = asyncio.create_task(self._apply(batch, reader))
+            try:
+                batch = await _next_of(remaining)
+            except (AdminError, DamagedFile):
+                await applying  # so that the import stops at the key that has failed
+                raise
+            except asyncio.CancelledError:
+                applying.cancel()
+                raise
+            await applying
+        for module in sorted(reader.modules):
+            _say(_module_text(module))
+
+    def _on_obstacle(self, text: str) -> None:
+        if not self._options.skips_unsupported:
+            advice = "" if self._options.follows else ", and --skip-unsupported leaves them out"
+            raise AdminError(f"{text}. --check lists such keys{advice}")
+        _say(f"skipped: {text}")
+
+    async def _follow(self, spool: Spool, copier: DocumentCopier) -> None:
+        last = self._last_step()
+        is_alone = self._name == _WHOLE
+        parser = StreamParser(
+            last, self._limits.string_bytes_max, has_functions=self._has_functions, is_alone=is_alone
+        )
+        offset = last.offset
+        has_warned = False
+        while True:
+            while offset == spool.end:
+                spool.has_news.clear()
+                await spool.has_news.wait()
+            data = spool.read(offset)
+            offset += len(data)
+            for batch in batches(parser.feed(data)):
+                if not has_warned and any(has_undefined_order(step.command) for step in batch):
+                    has_warned = True
+                    _say("the source runs SORT with BY and ALPHA: raftkv may store ties in another order")
+                await self._apply(batch, copier)
+                spool.drop_before(batch[-1].offset)
+
+    def _last_step(self) -> Step:
+        if (position := self.position) is None:
+            return Step([], 0, 0, 0, 0)
+        return Step([], position.db, position.offset, position.done_count, position.keys_count)
+
+    async def _apply(self, batch: list[Step], origin: RdbReader | DocumentCopier) -> None:
+        """Apply steps of the snapshot that `origin` reads, or of the stream that it rewrites."""
+        last = batch[-1]
+        is_stream = isinstance(origin, DocumentCopier)
+        steps = await origin.rewrite(batch) if isinstance(origin, DocumentCopier) else batch
+        if steps is not None:
+            after = self._position_after(last, origin)
+            try:
+                await self._apply_shares(self._router.shares_of(steps), after, is_stream=is_stream)
+            except (ImportRefused, Unroutable) as refusal:
+                if len(batch) == 1:
+                    command = command_text(last.command or [b"RAFT"])
+                    place = f"offset {last.offset} of the {'stream' if is_stream else 'snapshot'}"
+                    raise AdminError(
+                        f"raftkv refuses {command} ({place}, database {last.db}): {refusal}"
+                    ) from None
+            else:
+                return
+        # The batch is too much for one write, or one command fails. Its halves show which.
+        del steps  # each half reads its documents again
+        await self._apply(batch[: len(batch) // 2], origin)
+        await self._apply(batch[len(batch) // 2 :], origin)
+
+    def _position_after(self, last: Step, origin: RdbReader | DocumentCopier) -> ImportPosition:
+        snapshot = origin.fingerprint if isinstance(origin, RdbReader) else ""
+        history = self.spool.replication_id if self.spool else snapshot
+        if isinstance(origin, RdbReader) and last.offset == origin.size_bytes:  # the stream comes next
+            offset = self.spool.snapshot_offset if self.spool else 0
+            return ImportPosition("", history, origin.stream_db, offset, 0, last.keys_count)
+        copied_offset = origin.copied_offset if isinstance(origin, DocumentCopier) else 0
+        return ImportPosition(
+            snapshot, history, last.db, last.offset, last.done_count, last.keys_count, copied_offset
+        )
+
+    async def _apply_shares(
+        self, shares: dict[int, list[Step]], after: ImportPosition, *, is_stream: bool
+    ) -> None:
+        """Bring each shard to `after`, unless it has come that far. They all work at the same time."""
+
+        async def apply(number: int, steps: list[Step]) -> None:
+            if (before := self._positions[number]) is not None:
+                if before.place >= after.place:
+                    return
+                steps = [step for step in steps if (is_stream, step.offset, step.done_count) > before.place]
+            client = self.target.clients[number]
+            arguments = arguments_of(steps, may_join=not self._options.keeps_existing)
+            await client.apply(self._running.id, self._name, before, after, arguments)
+            self._positions[number] = after
+
+        # A refusal must not cancel the other requests, because their outcome would be unknown.
+        for failure in await asyncio.gather(*starmap(apply, shares.items()), return_exceptions=True):
+            if failure is not None:
+                raise failure
+
+
+def _module_text(module: str) -> str:
+    return f"the data that the module type {module} keeps outside of keys is not copied"
+
+
+def _progress_of(parts: list[_Part]) -> tuple[str, str]:
+    """Return the phase of the slowest part, and the figures of all."""
+    keys = f"{sum(part.position.keys_count for part in parts if part.position):,} keys"
+    lag = f"lag {_size_text(sum(part.lag_bytes for part in parts))}"
+    size = _size_text(sum(part.size_bytes for part in parts))
+    copying = [part for part in parts if not part.has_snapshot]
+    if trouble := next((part.trouble for part in parts if part.trouble), ""):
+        return "waiting", f"{trouble}; {keys}, {lag}"
+    if not copying:
+        return "following", f"{keys} in the snapshot, {lag}"
+    if not all(part.size_bytes for part in copying):
+        return "receiving", _size_text(sum(part.receiver.received_bytes for part in parts if part.receiver))
+    if any(part.verified_bytes < part.size_bytes for part in parts):
+        return "verifying", f"{_size_text(sum(part.verified_bytes for part in parts))} of {size}"
+    done_bytes = sum(part.size_bytes for part in parts if part.has_snapshot)
+    done_bytes += sum(part.position.offset for part in copying if part.position)
+    return "copying", f"{keys}, {_size_text(done_bytes)} of {size}" + f", {lag}" * bool(parts[0].spool)
+
+
+@contextlib.contextmanager
+def _shown_progress(parts: list[_Part]) -> Iterator[None]:
+    async def show() -> None:
+        last_shown = ("", "")
+        last_line_s = last_sample_s = time.monotonic()
+        lags: deque[int] = deque(maxlen=_GROWING_COUNT + 1)
+        while True:
+            await asyncio.sleep(_SHOW_SECONDS)
+            now_s = time.monotonic()
+            phase, figures = progress = _progress_of(parts)
+            if sys.stderr.isatty():
+                sys.stderr.write(f"\r\x1b[K\x1b[?7l{phase}: {figures}\x1b[?7h")  # without wrapping
+                sys.stderr.flush()
+            elif phase != last_shown[0] or (progress != last_shown and now_s - last_line_s >= _LINE_SECONDS):
+                _say(f"{phase}: {figures}")
+                last_shown = progress
+                last_line_s = now_s
+            if phase == "following" and now_s - last_sample_s >= _GROWING_SECONDS:
+                last_sample_s = now_s
+                lags.append(sum(part.lag_bytes for part in parts))
+                if len(lags) == lags.maxlen and [*lags] == sorted(set(lags)) and lags[0] > _GROWING_BYTES_MIN:
+                    lags.clear()
+                    _say("the lag keeps growing: the source takes writes faster than raftkv can import them")
+
+    showing = asyncio.create_task(show())
+    try:
+        yield
+    finally:
+        showing.cancel()
+        if sys.stderr.isatty():
+            sys.stderr.write("\r\x1b[K")
+
+
+async def copy(source: Path | Source, target: Target, options: ImportOptions) -> None:
+    """Begin or continue an import. Without `follows`, end it too. Raises AdminError, OSError."""
+    if isinstance(source, Path):
+        source.open("rb").close()
+    else:
+        await _settled_masters(source)  # nothing begins unless the source answers
+    found = await target.running_import()
+    if found is None:
+        running = RunningImport(_new_id(), options.name_of(source), options.is_merge, options.follows, {})
+    elif found.is_ending:
+        return await finish(None, target, timeout_seconds=0)
+    else:
+        await _check_same(source, found, options)
+        _say(f"continuing the import of {found.source}")
+        running = found
+    try:
+        running = await _begin(target, running, options)
+        if isinstance(source, Source):
+            await _copy_users(source, target)
+        while True:
+            try:
+                keys_count, kept_count = await _copy_parts(source, target, running, options)
+                break
+            except PositionMoved:
+                running = await _still_running(target, running)
+            except MustStartOver as reason:
+                _say(f"starting over: {reason}")
+                running = await target.reset(running, _new_id())
+    except ImportEnded:
+        now = await target.running_import()
+        if now is not None and now.id != running.id and not now.id.endswith(_ABORTED):
+            raise AdminError("another `raftkv import` has started over, and replaces this one") from None
+        if not options.follows:
+            raise
+        sys.stdout.write("the import was ended by --finish or --abort\n")
+    except (AdminError, DamagedFile, OSError, sqlite3.Error) as failure:
+        now = await target.running_import()
+        if now is not None and now.id != running.id:  # another process has begun at the same time
+            raise
+        if found and isinstance(failure, SpoolInUse):  # that process continues the import
+            raise
+        if now is not None and (now.parts or found):  # another process may be working on it
+            raise AdminError(f"{failure}\n{_UNFINISHED}") from None
+        await target.end(running)
+        raise AdminError(f"{failure}\nNo key was imported.") from None
+    except asyncio.CancelledError:
+        _say(_UNFINISHED)
+        raise
+    else:
+        kept = f"; {kept_count:,} others existed, and were kept" if options.keeps_existing else ""
+        sys.stdout.write(f"imported {keys_count - kept_count:,} keys from {running.source}{kept}\n")
+
+
+async def _begin(target: Target, running: RunningImport, options: ImportOptions) -> RunningImport:
+    running = await target.begin(running, keeps_existing=options.keeps_existing)
+    for number in target.clients.keys() - running.positions.keys():
+        _say(f"shard {number} was added during the import, so it may lack functions of the source")
+    return running
+
+
+async def _check_same(source: Path | Source, running: RunningImport, options: ImportOptions) -> None:
+    """Raise AdminError unless this source and these options continue the unfinished import."""
+    is_same = running.source == options.name_of(source)
+    if not is_same and isinstance(source, Source):  # the same data has another address after a failover
+        infos = [await _info(master, "replication") for master in await masters_of(source)]
+        known = {info.get(field) for info in infos for field in ("master_replid", "master_replid2")}
+        is_same = any(
+            each.history in known for parts in running.positions.values() for each in parts.values()
+        )
+    if not is_same:
+        raise AdminError(
+            f"the import of {running.source} is unfinished. Continue that, or give up with --abort"
+        )
+    if running.follows != options.follows:  # without --follow, it would end and lack the later writes
+        advice = (
+            "add --follow to continue it, or --finish to end it" if running.follows else "leave out --follow"
+        )
+        raise AdminError(f"the import of {running.source} has begun with other options; {advice}")
+
+
+def _new_id() -> bytes:
+    return secrets.token_hex(8).encode()
+
+
+async def _copy_parts(
+    source: Path | Source, target: Target, running: RunningImport, options: ImportOptions
+) -> tuple[int, int]:
+    """Copy from the positions of `running` on, and end the import.
+
+    Return the number of the source's keys, and how many of them were left out because they existed.
+    """
+    masters = await _settled_masters(source) if isinstance(source, Source) else {}
+    names = list(masters) or [_WHOLE]
+    if not running.parts <= set(names):
+        raise MustStartOver("slots were migrated in the source")
+    limits = (await target.limits())._replace(rounds_numbers=options.rounds_numbers)
+    router = await target.router(running)
+    parts = [_Part(name, target.another(), running, options, limits, router) for name in names]
+    has_ended = False
+    try:
+        with _shown_progress(parts):
+            if isinstance(source, Path):
+                await parts[0].copy_file(source)
+            else:
+                works = [part.copy_server(masters) for part in parts]
+                await together([*works, _watch(target, running)] if options.follows else works)
+                if len(masters) > 1 and list(await _settled_masters(source)) != names:
+                    raise MustStartOver("slots were migrated in the source")
+        await _check_maxmemory(target)
+        kept_count = await target.kept_count() if options.keeps_existing else 0
+        await target.end(running)
+        has_ended = True
+        return sum(part.position.keys_count for part in parts if part.position), kept_count
+    except ImportEnded:
+        has_ended = True
+        raise
+    finally:
+        for part in parts:
+            part.close(keeps_files=not has_ended)
+
+
+async def _still_running(target: Target, running: RunningImport) -> RunningImport:
+    """Return the import as it is now. Raises ImportEnded."""
+    now = await target.running_import()
+    if now is None or now.id != running.id or now.is_ending:
+        raise ImportEnded
+    return now
+
+
+async def _watch(target: Target, running: RunningImport) -> None:
+    """Raise ImportEnded when another command ends the import. A source without writes would not reveal it."""
+    with contextlib.closing(target.another()) as own:
+        while True:
+            await asyncio.sleep(_SHOW_SECONDS)
+            await _still_running(own, running)
+
+
+async def _copy_users(source: Source, target: Target) -> None:
+    commands = await user_commands(source, target.user, _say)
+    for command in commands:
+        await target.first.call(*command)
+    if commands:
+        _say(f"users copied: {len(commands)}")
+    # They may be the cluster's own, so they are not deleted.
+    expected = {b"default", target.user.encode(), *(command[2] for command in commands)}
+    if others := sorted(set(await target.first.call("ACL", "USERS")) - expected):
+        _say(f"raftkv keeps users that were not copied now: {', '.join(map(quoted, others))}")
+
+
+# -- ending -----------------------------------------------------------------------------------------
+
+
+async def finish(source: Source | None, target: Target, *, timeout_seconds: float) -> None:
+    """End the import once the source takes no writes, and the cluster has all. Without `source`, at once."""
+    try:
+        running = await target.running_import()
+    except ForeignImport:
+        if source is not None:
+            raise
+        await target.end_all()
+        sys.stdout.write("the imports of all shards are finished: clients can write, and keys expire\n")
+        return
+    if running is None:
+        raise AdminError("no import is in progress")
+    if source is not None and not running.is_ending:
+        deadline_s = time.monotonic() + timeout_seconds
+        last_reason = ""
+        while reason := await _reason_to_wait(source, target, running):
+            if time.monotonic() > deadline_s:
+                raise AdminError(
+                    f"not finished after {timeout_seconds:g} s, and the import goes on: {reason}"
+                )
+            if reason != last_reason:
+                _say(f"waiting: {(last_reason := reason)}")
+        await _check_maxmemory(target)
+        await _copy_users(source, target)
+    await target.end(running)
+    sys.stdout.write("the import is finished: clients can write, and keys expire\n")
+
+
+async def _check_maxmemory(target: Target) -> None:
+    """Raise AdminError if the end of the import would evict keys, or leave a cluster that refuses writes."""
+    for number, client in target.clients.items():
+        await client.call("RAFT", "IMPORT", "STATE")  # unlike INFO, this waits until a follower is up to date
+        memory = info_fields((await client.call("INFO", "memory")).decode())
+        if 0 < int(memory["maxmemory"]) < (used_bytes := int(memory["used_memory"])):
+            where = "raftkv" if number == NO_SHARD else f"shard {number}"
+            raise AdminError(
+                f"the data has {_size_text(used_bytes)} in {where}, which exceeds maxmemory."
+                " Raise that with CONFIG SET, or accept evictions or -OOM with --finish --force"
+            )
+
+
+async def _reason_to_wait(source: Source, target: Target, running: RunningImport) -> str:
+    """Watch the source for a moment. Return "" if it had no writes, and the cluster has all earlier ones.
+
+    The offset alone can't show that writes have stopped, because expiry and PING move it too.
+    """
+    masters = await _settled_masters(source)
+    before = {part: await _info(master, "persistence", "replication") for part, master in masters.items()}
+    await asyncio.sleep(_QUIET_SECONDS)
+    running = await _still_running(target, running)
+    if not running.parts <= masters.keys():
+        return "the source has other slots than it had; start `raftkv import --follow` again"
+    for part, master in masters.items():
+        info = before[part]
+        if info.get("role") != "master":
+            raise AdminError(f"{master} is a replica, which may lag; give --finish the master")
+        position = earliest(running.positions_of(part).values())
+        if position is None or position.snapshot:
+            return f"the snapshot of {master} is not imported yet"
+        after = await _info(master, "persistence")
+        if any(
+            after.get(name) != info.get(name)
+            for name in ("rdb_changes_since_last_save", "rdb_last_save_time")
+        ):
+            return f"{master} still takes writes; stop its clients"
+        if position.history != info.get("master_replid"):
+            return f"the import does not follow {master}"
+        if (lag_bytes := int(info["master_repl_offset"]) - position.offset) > 0:
+            return f"the lag behind {master} is {_size_text(lag_bytes)}; `raftkv import --follow` must run"
+    return ""
+
+
+async def abort(target: Target) -> None:
+    """End the import, and delete what it has copied unless it merges."""
+    if (running := await target.running_import()) is None:
+        raise AdminError("no import is in progress")
+    if running.is_ending:
+        raise AdminError("the import has ended on some shards, where clients can write; run --finish --force")
+    await target.end(await target.reset(running, _new_id() + _ABORTED))
+    outcome = "the merged keys stay" if running.is_merge else "its keys and functions are deleted"
+    sys.stdout.write(f"the import of {running.source} is aborted: {outcome}\n")
+
+
+# -- checking ---------------------------------------------------------------------------------------
+
+
+async def check(source: Path | Source, target: Target | None, options: ImportOptions) -> bool:
+    """List what can't be imported, and change nothing. Return True if all keys can."""
+    defaults = ServerConfig()
+    limits = await target.limits() if target else Limits(defaults.bulk_bytes_max, defaults.command_bytes_max)
+    limits = limits._replace(rounds_numbers=options.rounds_numbers)
+    if isinstance(source, Path):
+        counts = [_check_file(source, limits)]
+    else:
+        await user_commands(source, target.user if target else "default", print)
+        masters = await _settled_masters(source)
+        counts = []
+        for part, master in masters.items():
+            _say(f"receiving a snapshot of {master}")
+            spool = Spool(options.directory, f"check-{part}", _new_id())
+            try:
+                await Receiver(spool, master, partial(_current_master, masters, part)).run(follows=False)
+                counts.append(_check_file(spool.snapshot_path, limits))
+            finally:
+                spool.delete()
+    keys_count, obstacles_count = map(sum, zip(*counts, strict=True))
+    verdict = f"{obstacles_count:,} can't" if obstacles_count else "all can"
+    sys.stdout.write(f"{keys_count:,} keys, {verdict} be imported\n")
+    return not obstacles_count
+
+
+def _check_file(path: Path, limits: Limits) -> tuple[int, int]:
+    """Return the number of keys, and the number of those that can't be imported."""
+    keys_count = 0
+    obstacles_count = 0
+    with path.open("rb") as file:
+        reader = RdbReader(file, str(path), limits)
+        deque(reader.verify(), maxlen=0)
+        last_line_s = time.monotonic()
+        for record in reader.records():
+            deque(record.commands, maxlen=0)
+            keys_count += record.key is not None
+            if reader.obstacle:
+                obstacles_count += 1
+                sys.stdout.write(f"{obstacle_text(reader, record)}\n")
+            elif reader.rounding and record.key is not None:
+                sys.stdout.write(f"{rounding_text(record.db, record.key, reader.rounding)}\n")
+            if time.monotonic() - last_line_s >= _LINE_SECONDS:
+                last_line_s = time.monotonic()
+                done = f"{_size_text(record.offset)} of {_size_text(reader.size_bytes)}"
+                _say(f"checking: {keys_count:,} keys, {done}")
+    for module in sorted(reader.modules):
+        sys.stdout.write(f"{_module_text(module)}\n")
+    return keys_count, obstacles_count

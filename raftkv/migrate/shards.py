@@ -1,0 +1,166 @@
+"""Finds the shards of a cluster, and decides which of them run a command of an import.
+
+To import, export and compare, a cluster that is not sharded is one shard with all slots.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Coroutine, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftkv.admin.connection import Address, AdminError, ConnectionBroken, Login, NodeClient, encode_request
+from raftkv.admin.shards.view import view_in
+from raftkv.migrate.batches import Step
+from raftkv.server.core.command_table import keys_of
+from raftkv.server.core.keyspace.databases import DATABASE_COUNT
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges
+from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
+from raftkv.server.rdb.file_reader import Command
+from raftkv.server.rdb.imports import IF_JSON
+from raftkv.server.server import build_table
+from raftkv.server.sharding.state.table import is_partition
+
+#: The number of a cluster that is not sharded, as in the setting `shard`.
+NO_SHARD: Final = 0
+#: Longer than a node may be busy by default.
+_ANSWER_SECONDS_MAX: Final = 100.0
+
+
+@dataclass(frozen=True, slots=True)
+class Shard:
+    number: int
+    slots: SlotRanges
+    #: The node that was asked comes first. In the other shards, the leader comes last.
+    nodes: tuple[Address, ...]
+
+
+def shards_in(reply: object, asked: Address) -> list[Shard]:
+    """Return the shards by their numbers, from a node's reply to `ASK_SHARDS`. Raises AdminError."""
+    if (view := view_in(reply, asked)) is None:
+        return [Shard(NO_SHARD, ALL_SLOTS, (asked,))]
+    shards = []
+    for shard in view.shards:
+        nodes = [Address(*node, asked.tls) for node in reversed(shard.nodes)]
+        nodes.sort(key=lambda node: node != asked)
+        shards.append(Shard(shard.number, shard.slots, tuple(nodes)))
+    if shards[0].number != FIRST_SHARD or not is_partition(shard.slots for shard in shards):
+        raise AdminError(f"{asked} has not heard from all shards; see `raftkv shard list`")
+    return shards
+
+
+async def reachable_node(shard: Shard, *, login: Login) -> Address:
+    """Return the first node of a shard that answers. Raises AdminError."""
+    if shard.number == NO_SHARD:  # its only node has answered already
+        return shard.nodes[0]
+    failures = []
+    for node in shard.nodes:
+        with contextlib.closing(NodeClient(node, login=login)) as client:
+            try:
+                await client.ask(encode_request("PING"), seconds_max=_ANSWER_SECONDS_MAX)
+            except ConnectionBroken as failure:
+                failures.append(str(failure))
+            else:
+                return node
+    raise AdminError(f"no node of shard {shard.number} can be reached from here: {'; '.join(failures)}")
+
+
+async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run coroutines until all have returned, or raise the first failure."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for work in works:
+                group.create_task(work)
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
+
+
+class Unroutable(Exception):
+    """No shard can run a command alone. The message gives the reason."""
+
+
+class Router:
+    """Spreads commands over the shards.
+
+    A transaction is spread too. Each of its commands depends only on the earlier ones of its own slot, and
+    those keep their order. So the final state is right, and only readers can notice.
+    """
+
+    def __init__(self, slots: dict[int, SlotRanges]) -> None:
+        """`slots` has those of each shard."""
+        self._numbers = list(slots)
+        self.table = build_table()
+        self._owners = [NO_SHARD] * SLOT_COUNT
+        for number, ranges in slots.items():
+            for first, end in ranges:
+                self._owners[first:end] = [number] * (end - first)
+
+    def shares_of(self, batch: list[Step]) -> dict[int, list[Step]]:
+        """Return the steps for each shard. The parts of a step all have its place. Raises Unroutable."""
+        if self._numbers == [NO_SHARD]:
+            return {NO_SHARD: batch}
+        shares: dict[int, list[Step]] = {number: [] for number in self._numbers}
+        for step in batch:
+            if step.command:
+                for number, db, command in self._route(step.db, step.command):
+                    shares[number].append(Step(command, db, *step[2:]))
+        return shares
+
+    def _route(self, db: int, command: Command) -> Iterator[tuple[int, int, Command]]:
+        """Yield shards, databases and commands that together do the same."""
+        name = command[0].lower()
+        if name == b"flushall":
+            for each in range(DATABASE_COUNT):
+                yield from self._route(each, [b"FLUSHDB"])
+        elif len(dbs := _databases_of(name, db, command)) > 1 and 0 in dbs:
+            raise Unroutable("with shards, no command can use database 0 together with another one")
+        elif name == b"function" or (name == b"flushdb" and db == 0):
+            for number in self._numbers:
+                yield number, 0, command
+        elif db != 0 or name == b"swapdb":
+            yield FIRST_SHARD, db, command
+        else:
+            for part in _by_key(name, command):
+                yield self._owner_of(part), db, part
+
+    def _owner_of(self, command: Command) -> int:
+        if command[0] == IF_JSON:
+            command = command[1:]
+        spec = self.table.find(command)
+        if spec is None or not spec.accepts(len(command)):
+            return FIRST_SHARD  # it refuses the command, and says why
+        slots = set(map(slot_of, keys_of(spec, command)))
+        if len(slots) > 1:
+            raise Unroutable("with shards, its keys must be in one slot; give them a common hash tag")
+        return self._owners[slots.pop()] if slots else FIRST_SHARD
+
+
+def _databases_of(name: bytes, db: int, command: Command) -> set[int]:
+    """Return the databases that a command uses if `db` is selected."""
+    if name == b"swapdb":
+        return set(map(int, command[1:]))
+    return {db, destination_db(name, db, command)}
+
+
+def destination_db(name: bytes, db: int, command: Command) -> int:
+    """Return the database to which a command writes if `db` is selected. `name` is in lower case."""
+    if name == b"move":
+        return int(command[2])
+    if name == b"copy" and b"db" in (options := [word.lower() for word in command[3:]]):
+        return int(options[options.index(b"db") + 1])
+    return db
+
+
+def _by_key(name: bytes, command: Command) -> list[Command]:
+    """Split a command that treats each key alone. A master sends a conditional one only if it took effect."""
+    if name in (b"del", b"unlink"):
+        return [[command[0], key] for key in command[1:]]
+    if name in (b"mset", b"msetnx"):
+        return [[b"SET", *command[pos : pos + 2]] for pos in range(1, len(command), 2)]
+    if name == b"msetex":
+        end = 2 + 2 * int(command[1])
+        options = [word for word in command[end:] if word.lower() not in (b"nx", b"xx")]
+        return [[b"SET", *command[pos : pos + 2], *options] for pos in range(2, end, 2)]
+    return [command]

@@ -1,0 +1,108 @@
+"""Connects to the Redis or Valkey server that a URL names, and finds the masters of a Redis Cluster."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+import hiredis
+
+from raftkv.admin.addresses import client_context, parse_url
+from raftkv.admin.connection import (
+    Address,
+    AdminError,
+    Login,
+    NodeClient,
+    PasswordRefused,
+    encode_request,
+    info_fields,
+)
+from raftkv.cli.options import SOURCE_PASSWORD_VARIABLE
+from raftkv.engine.config.settings import ConfigError
+
+#: Longest wait for the replies to one batch of requests.
+ANSWER_SECONDS_MAX: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A Redis or Valkey server, with the credentials for it. As a text, it is only HOST:PORT."""
+
+    address: Address
+    #: "" if the URL names none. Redis before 6 has no users.
+    user: str = ""
+    password: str = field(default="", repr=False)
+    #: The slots of a master of a Redis Cluster, as found by `masters_of`. Otherwise empty.
+    slots: tuple[range, ...] = ()
+    #: The id of such a master in its cluster.
+    node_id: str = ""
+
+    def __str__(self) -> str:
+        return str(self.address)
+
+
+def source_of(url: str, environ: Mapping[str, str]) -> Source:
+    """Parse a URL. If it has no password, take the one in the environment. Raises ConfigError."""
+    parsed = parse_url(url, source="the URL", password_variable=SOURCE_PASSWORD_VARIABLE)
+    try:
+        tls = client_context(**parsed.tls_files) if parsed.has_tls else None
+    except ConfigError as refusal:
+        raise ConfigError(str(refusal).replace("--", ""), source="the URL") from None
+    password = parsed.password or environ.get(SOURCE_PASSWORD_VARIABLE, "")
+    return Source(replace(parsed.address, tls=tls), parsed.user, password)
+
+
+class SourceClient(NodeClient):
+    """A connection to a source. Replies contain `bytes`. `detach` returns the socket, for PSYNC."""
+
+    tls_hint = "use rediss://"
+
+    def __init__(self, source: Source) -> None:
+        super().__init__(source.address, login=Login(source.user, source.password), encoding=None)
+        self.source = source
+
+    async def ask(self, *requests: bytes, seconds_max: float = ANSWER_SECONDS_MAX) -> list[Any]:
+        """As `NodeClient.ask`, but without PasswordRefused, which would prompt for raftkv's password."""
+        try:
+            return await super().ask(*requests, seconds_max=seconds_max)
+        except PasswordRefused as refusal:
+            raise AdminError(f"{refusal} Give it in the URL or in {SOURCE_PASSWORD_VARIABLE}.") from None
+
+    async def call(self, *words: str | bytes | int) -> Any:
+        """Send one request and return its reply. Raises AdminError, also if the reply is an error."""
+        (reply,) = await self.ask(encode_request(*words))
+        if isinstance(reply, hiredis.ReplyError):
+            raise AdminError(f"{self.source} answers {words[0]!s} with: {reply}")
+        return reply
+
+    async def info(self, section: str) -> dict[str, str]:
+        """Return the fields of a section of INFO. Raises AdminError."""
+        return info_fields((await self.call("INFO", section)).decode(errors="replace"))
+
+
+async def masters_of(source: Source) -> list[Source]:
+    """Return the masters that have slots, ordered by their first slot, or `[source]` if it is no cluster.
+
+    Raises AdminError.
+    """
+    with contextlib.closing(SourceClient(source)) as client:
+        server = await client.info("server")
+        if "sentinel" in (server.get("redis_mode"), server.get("server_mode")):
+            raise AdminError(f"{source} is a Sentinel; name the master that it reports")
+        if (await client.info("cluster")).get("cluster_enabled") != "1":
+            return [source]
+        rows = await client.call("CLUSTER", "SLOTS")
+    masters: dict[bytes, Source] = {}
+    for first, last, (host, port, node_id, *_), *_ in sorted(rows, key=lambda row: row[0]):
+        if node_id not in masters:
+            # A node that does not know its own address reports none.
+            host_text = source.address.host if host in (None, b"", b"?") else host.decode()
+            address = Address(host_text, port, source.address.tls)
+            masters[node_id] = replace(source, address=address, slots=(), node_id=node_id.decode())
+        master = masters[node_id]
+        masters[node_id] = replace(master, slots=(*master.slots, range(first, last + 1)))
+    if not masters:
+        raise AdminError(f"{source} is part of a Redis Cluster in which no node has slots")
+    return list(masters.values())

@@ -1,0 +1,66 @@
+"""Reads the users of a Redis or Valkey server (redis ACL LIST), and adapts their rules to raftkv."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from raftkv.admin.connection import AdminError, ConnectionBroken
+from raftkv.migrate.source import Source, SourceClient
+from raftkv.server.core.acl.rules import prepare_rules
+from raftkv.server.core.command_table import CommandTable
+from raftkv.server.core.resp.replies import CommandError, quoted
+from raftkv.server.rdb.file_reader import Command
+from raftkv.server.server import build_table
+
+
+async def user_commands(source: Source, own_user: str, say: Callable[[str], None]) -> list[Command]:
+    """Return an ACL SETUSER for each user that can be copied, and `say` what can't.
+
+    The users `default` and `own_user` are left out. A change could lock the import out, or open the cluster.
+    """
+    with contextlib.closing(SourceClient(source)) as client:
+        try:
+            lines = await client.call("ACL", "LIST")
+        except ConnectionBroken:
+            raise
+        except AdminError as failure:
+            say(f"users are not copied: {failure}")
+            return []
+    table = build_table()
+    commands = []
+    for line in lines:
+        _, name, *words = line.split()
+        user = f"the user {quoted(name)}"
+        if name.decode(errors="replace") in ("default", own_user):
+            if name != b"default" or b"nopass" not in words:
+                say(f"{user} is not copied; set its password and rights in raftkv yourself")
+            continue
+        unknown = [rule for word in words if _names_unknown_command(rule := word.strip(b"()"), table)]
+        rules = [_without(word, unknown) for word in words]
+        try:
+            prepare_rules(rules, table)
+        except CommandError as refused:
+            say(f"{user} is not copied: {refused.reply.text.removeprefix('ERR ')}")
+            continue
+        if unknown:
+            say(f"{user} is copied without rules for what raftkv lacks: {quoted(b' '.join(unknown))}")
+        commands.append([b"ACL", b"SETUSER", name, b"reset", *filter(None, rules)])
+    return commands
+
+
+def _names_unknown_command(rule: bytes, table: CommandTable) -> bool:
+    """True for a rule about a command or category that raftkv lacks. It has no effect there."""
+    if not rule.startswith((b"+", b"-")):
+        return False
+    try:
+        prepare_rules([rule], table)
+    except CommandError:
+        return True
+    return False
+
+
+def _without(word: bytes, rules: list[bytes]) -> bytes:
+    """Remove the rule from a word if it is one of `rules`. The parentheses of a selector stay."""
+    rule = word.strip(b"()")
+    return word.replace(rule, b"") if rule in rules else word

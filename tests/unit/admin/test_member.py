@@ -1,0 +1,424 @@
+"""`raftkv member` and `transfer-leader`: the nodes that they ask, their retries and output."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+from collections.abc import Callable, Sequence
+from dataclasses import replace as changed
+
+import pytest
+from rich.console import Console
+
+from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
+from raftkv.admin.members import (
+    Leader,
+    MemberRow,
+    PatientLeader,
+    add,
+    id_of,
+    remove,
+    shown_progress,
+    table_of,
+    transfer,
+)
+from raftkv.admin.reconcile import plan_for
+from raftkv.engine.config.addresses import Member
+from raftkv.server.core.resp.replies import Error, Reply, encode
+from tests.support.ports import free_port_run
+from tests.support.wire import answering
+
+MB = 1 << 20
+UNKNOWN = Error("UNKNOWN nobody knows")
+
+
+def row(node_id: int, role: str = "voter", *, port: int = 0, state: str | None = "replicate") -> MemberRow:
+    """Return a member that has all data."""
+    return MemberRow(
+        id=node_id,
+        name="f" * 40,
+        role=role,
+        host="127.0.0.1",
+        port=port or 7000 + node_id,
+        peer_port=(port or 7000 + node_id) + 10_000,
+        match_index=100,
+        lag=0,
+        heard_ms_ago=10,
+        state=state,
+        replaces=None,
+        snapshot_bytes_done=None,
+        snapshot_bytes_total=None,
+    )
+
+
+def reply_of(rows: Sequence[MemberRow]) -> Reply:
+    """Return the reply to RAFT MEMBERS."""
+    return [
+        {
+            key.replace("_", "-").encode(): value.encode() if isinstance(value, str) else value
+            for key, value in each.as_json().items()
+        }
+        for each in rows
+    ]
+
+
+class FakeMember:
+    """A node whose members are set by the test, and which records its requests."""
+
+    def __init__(self, port: int) -> None:
+        self.port = port
+        self.rows = [row(1, "leader", port=port, state="self")]
+        #: Replies to commands other than MEMBERS, in order.
+        self.replies: list[Reply] = []
+        self.told: list[str] = []
+        #: Called before each RAFT MEMBERS.
+        self.on_look: Callable[[], object] = lambda: None
+
+    def serving(self) -> contextlib.AbstractAsyncContextManager[int]:
+        """Listen until the end of the block."""
+
+        def answer(words: list[bytes]) -> bytes:
+            return encode(self._answer(b" ".join(words).decode(errors="surrogateescape")), 2)
+
+        return answering(answer, self.port)
+
+    def _answer(self, line: str) -> Reply:
+        if line == "RAFT MEMBERS":
+            self.on_look()
+            return reply_of(self.rows)
+        self.told.append(line)
+        return self.replies.pop(0)
+
+
+def leader_at(member: FakeMember, *, timeout_seconds: float = 10) -> Leader:
+    """Return a client for the leader, beginning at this member."""
+    return Leader(Address("127.0.0.1", member.port), login=Login(), timeout_seconds=timeout_seconds)
+
+
+def two_members() -> tuple[FakeMember, FakeMember]:
+    """Return a follower, node 1, and its leader, node 2."""
+    port = free_port_run(2)
+    follower, leader = FakeMember(port), FakeMember(port + 1)
+    follower.rows = [row(1, port=port, state="self"), row(2, "leader", port=port + 1, state="connected")]
+    leader.rows = [row(1, port=port), row(2, "leader", port=port + 1, state="self")]
+    return follower, leader
+
+
+def test_the_leader_is_found_from_any_member() -> None:
+    """Only the leader knows how far the others are."""
+    follower, leader = two_members()
+
+    async def ask() -> list[MemberRow]:
+        async with follower.serving(), leader.serving():
+            return await leader_at(follower).members()
+
+    assert asyncio.run(ask()) == leader.rows
+
+
+def test_a_newcomer_is_watched_until_it_votes() -> None:
+    """RAFT ADD, then RAFT MEMBERS repeatedly."""
+    member = FakeMember(free_port_run(1))
+    member.replies = [Error("TRYAGAIN a moment"), 4]
+    looks = iter(["none", "staged", "voter"])
+
+    def on_look() -> None:
+        role = next(looks, "voter")
+        member.rows = member.rows[:1] + ([] if role == "none" else [row(4, role, port=7004)])
+
+    member.on_look = on_look
+    seen: list[str] = []
+
+    async def work() -> MemberRow:
+        async with member.serving():
+            return await add(
+                leader_at(member),
+                Address("h", 7004),
+                17004,
+                is_learner=False,
+                on_progress=lambda each: seen.append(each.role),
+            )
+
+    assert asyncio.run(work()).id == 4
+    assert member.told == ["RAFT ADD h 7004 PEERPORT 17004"] * 2
+    assert seen == ["staged", "voter"]
+
+
+def test_a_learner_is_awaited_until_it_is_up_to_date() -> None:
+    """RAFT ADD LEARNER: the node never votes."""
+    member = FakeMember(free_port_run(1))
+    member.replies = [4]
+    behind = changed(row(4, "learner"), lag=12)
+    states = iter([behind, behind, row(4, "learner")])
+    member.on_look = lambda: member.rows.__setitem__(slice(1, None), [next(states)])
+
+    async def work() -> MemberRow:
+        async with member.serving():
+            return await add(
+                leader_at(member), Address("h", 1), 2, is_learner=True, on_progress=lambda _: None
+            )
+
+    assert asyncio.run(work()).lag == 0
+    assert member.told == ["RAFT ADD LEARNER h 1 PEERPORT 2"]
+
+
+def test_an_addition_of_unknown_outcome_is_looked_for() -> None:
+    """The new member with that port must be the added node."""
+    member = FakeMember(free_port_run(1))
+    member.replies = [UNKNOWN]
+    counted = iter(range(10))
+    member.on_look = lambda: next(counted) == 1 and member.rows.append(row(4))
+
+    async def work() -> MemberRow:
+        async with member.serving():
+            return await add(
+                leader_at(member), Address("h", 7004), 17004, is_learner=False, on_progress=lambda _: None
+            )
+
+    assert asyncio.run(work()).id == 4
+
+
+def test_a_replacement_is_done_when_the_replaced_is_gone() -> None:
+    """RAFT REPLACE: both change when the joint membership is left."""
+    member = FakeMember(free_port_run(1))
+    member.rows += [row(3, state="unreachable")]
+    member.replies = [4]
+    both = [row(3, "outgoing"), row(4)]
+    states = iter([member.rows[1:], both, both])
+    member.on_look = lambda: member.rows.__setitem__(slice(1, None), next(states, [row(4)]))
+
+    async def work() -> MemberRow:
+        async with member.serving():
+            return await add(leader_at(member), Address("h", 1), 2, replaced_id=3, on_progress=lambda _: None)
+
+    assert asyncio.run(work()).id == 4
+    assert member.told == ["RAFT REPLACE 3 h 1 PEERPORT 2"]
+    assert next(states, None) is None
+
+
+@pytest.mark.parametrize(
+    ("replies", "was_member"),
+    [
+        ([b"OK"], True),
+        ([Error("ERR node 3 was removed from the cluster")], False),
+        ([UNKNOWN, Error("ERR node 3 was removed from the cluster")], True),
+        ([Error("CLUSTERDOWN no leader"), b"OK"], True),
+    ],
+)
+def test_a_removal_may_be_said_again(replies: list[Reply], was_member: bool) -> None:
+    """Ids are never reused, so no other node can be affected."""
+    member = FakeMember(free_port_run(1))
+    member.replies = replies.copy()
+
+    async def work() -> bool:
+        async with member.serving():
+            return await remove(leader_at(member), 3)
+
+    assert asyncio.run(work()) is was_member
+    assert member.told == ["RAFT REMOVE 3"] * len(replies)
+
+
+def test_what_is_refused_fails_with_the_nodes_reason() -> None:
+    """The prefix is only for clients."""
+    member = FakeMember(free_port_run(1))
+    member.replies = [Error("ERR node 1 is the last voter")]
+
+    async def work() -> None:
+        async with member.serving():
+            await remove(leader_at(member), 1)
+
+    with pytest.raises(AdminError, match=r"^node 1 is the last voter$"):
+        asyncio.run(work())
+
+
+def test_too_late_is_said_with_what_it_waited_for() -> None:
+    """--timeout."""
+    member = FakeMember(free_port_run(1))
+    member.rows = [row(1, port=member.port, state="self")]
+
+    async def work() -> None:
+        async with member.serving():
+            await leader_at(member, timeout_seconds=0.3).members()
+
+    with pytest.raises(AdminError, match=r"^not complete after 0\.3 s: no leader is known$"):
+        asyncio.run(work())
+
+
+def test_a_node_that_is_no_member_is_no_help() -> None:
+    """A removed node has no contact to a leader."""
+    member = FakeMember(free_port_run(1))
+    member.rows = [row(3, "stranger", port=member.port, state="self"), row(1)]
+
+    async def work() -> None:
+        async with member.serving():
+            await leader_at(member).members()
+
+    with pytest.raises(AdminError, match="is node 3, which is not a member; use another node"):
+        asyncio.run(work())
+
+
+def test_a_change_follows_the_leader() -> None:
+    """The reply is MOVED, as for clients of a Redis Cluster."""
+    old, new = two_members()
+    old.rows, new.rows = [row(1, "leader", port=old.port, state="self"), row(2, port=new.port)], []
+    old.replies, new.replies = [Error(f"MOVED 0 127.0.0.1:{new.port}")], [b"OK"]
+
+    async def work() -> bool:
+        async with old.serving(), new.serving():
+            return await remove(leader_at(old), 3)
+
+    assert asyncio.run(work())
+    assert (old.told, new.told) == (["RAFT REMOVE 3"], ["RAFT REMOVE 3"])
+
+
+def test_another_member_is_asked_when_one_goes_away() -> None:
+    """Only a failure to reach the first node is an error at once."""
+    gone, alive = two_members()
+    gone.rows = [row(1, "leader", port=gone.port, state="self"), row(2, port=alive.port)]
+    alive.rows = [row(1, port=gone.port), row(2, "leader", port=alive.port, state="self")]
+
+    async def work() -> list[MemberRow]:
+        leader = leader_at(gone)
+        async with alive.serving():
+            async with gone.serving():
+                await leader.members()
+            return await leader.members()
+
+    assert asyncio.run(work()) == alive.rows
+    with pytest.raises(NodeUnavailable, match="can't be reached"):
+        asyncio.run(leader_at(gone).members())
+
+
+def test_leadership_is_handed_over() -> None:
+    """RAFT TRANSFER returns the new leader."""
+    member = FakeMember(free_port_run(1))
+    member.replies = [2, 3]
+
+    async def work() -> list[int]:
+        async with member.serving():
+            return [await transfer(leader_at(member), None), await transfer(leader_at(member), 3)]
+
+    assert asyncio.run(work()) == [2, 3]
+    assert member.told == ["RAFT TRANSFER", "RAFT TRANSFER 3"]
+
+
+def test_a_patient_client_passes_over_nodes_that_are_down_or_removed() -> None:
+    port = free_port_run(3)
+    down, *others = (Address("127.0.0.1", port + offset) for offset in range(3))
+    removed = FakeMember(port + 1)
+    removed.rows = [row(3, "stranger", port=removed.port, state="self")]
+    leader = FakeMember(port + 2)
+    reasons: list[str] = []
+
+    async def work() -> list[MemberRow]:
+        client = PatientLeader(down, login=Login(), timeout_seconds=30, others=others, on_wait=reasons.append)
+        async with removed.serving(), leader.serving():
+            return await client.members()
+
+    assert asyncio.run(work()) == leader.rows
+    assert reasons == [f"{down} can't be reached: Connection refused", f"{others[0]} knows no leader"]
+
+
+def test_an_address_must_name_exactly_one_member() -> None:
+    member = FakeMember(free_port_run(1))
+    member.rows += [changed(row(2), port=7102), row(3), row(4, "staged", port=7003)]
+
+    async def find(port: int) -> int:
+        async with member.serving():
+            return await id_of(leader_at(member), ("127.0.0.1", port, port + 10_000))
+
+    assert asyncio.run(find(7002)) == asyncio.run(find(7102)) == 2, "its plain port, and its TLS port"
+    with pytest.raises(AdminError, match=r"^nodes 3 and 4 have the address 127.0.0.1:7003; name one"):
+        asyncio.run(find(7003))
+    with pytest.raises(AdminError, match=r"^no member has the address 127.0.0.1:7009; the members are at "):
+        asyncio.run(find(7009))
+
+
+def test_a_plan_awaits_replacements_and_removes_the_dead_first_and_the_leader_last() -> None:
+    rows = [row(1, "leader"), row(2), row(3, state="unreachable"), row(4), row(5, "staged", port=7003)]
+    alias = Member(0, "localhost", 7004)
+    absent = Member(0, "127.0.0.1", 7009)
+    plan = plan_for(rows, [Member(0, "127.0.0.1", 7003), alias, absent], {alias: 4})
+    assert plan.to_add == [absent]
+    assert [each.id for each in plan.to_promote] == [5]
+    assert [each.id for each in plan.to_remove] == [3, 2, 1]
+
+
+def test_members_are_shown_in_a_table() -> None:
+    """raftkv member list."""
+    rows = [
+        row(1, "leader", state="self"),
+        changed(
+            row(4, "staged", state="snapshot"),
+            replaces=3,
+            lag=90,
+            snapshot_bytes_done=MB // 2,
+            snapshot_bytes_total=2 * MB,
+        ),
+        changed(row(5, "learner", state="unreachable"), match_index=None, lag=None, heard_ms_ago=None),
+    ]
+    output = io.StringIO()
+    Console(file=output, width=120).print(table_of(rows))
+    lines = [" ".join(line.split()) for line in output.getvalue().splitlines()]
+    assert lines[1:] == [
+        "1 127.0.0.1:7001 leader 100 0 10",
+        "4 127.0.0.1:7004 staged, will replace 3 100 90 10 snapshot 0.5 of 2.0 MB",
+        "5 127.0.0.1:7005 learner - - - unreachable",
+    ]
+
+
+def stages() -> list[MemberRow]:
+    """Return the states of a new member in order."""
+    new = row(4, "staged", state="snapshot")
+    counts = (0, 1, 9, 10, 55)
+    sent = [changed(new, snapshot_bytes_done=each * MB, snapshot_bytes_total=100 * MB) for each in counts]
+    late = changed(row(4, "staged"), lag=50, match_index=50)
+    return [changed(new, state="unreachable"), new, *sent, late, row(4)]
+
+
+def test_without_a_terminal_a_line_says_what_is_new() -> None:
+    """Every ten percent, and whatever begins."""
+    output = io.StringIO()
+    with shown_progress(Console(file=output, width=20)) as watch:
+        for stage in stages():
+            watch(stage)
+            watch(stage)
+    assert output.getvalue().splitlines() == [
+        "node 4: staged, not connected",
+        "node 4: staged, creating a snapshot",
+        "node 4: staged, snapshot 0.0 of 100.0 MB",
+        "node 4: staged, snapshot 10.0 of 100.0 MB",
+        "node 4: staged, snapshot 55.0 of 100.0 MB",
+        "node 4: staged, 50 entries behind",
+        "node 4: voter, caught up",
+    ]
+
+
+def test_on_a_terminal_a_bar_says_it() -> None:
+    """The text next to the bar is the same."""
+    output = io.StringIO()
+    with shown_progress(Console(file=output, width=100, force_terminal=True)) as watch:
+        for stage in stages()[:7]:
+            watch(stage)
+    assert "node 4: staged, snapshot 55.0 of 100.0 MB" in output.getvalue()
+
+
+@pytest.mark.parametrize("host", ["a..b", "\udcff"])
+def test_what_can_be_no_host_name_is_told(host: str) -> None:
+    """As raftkv status."""
+    with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
+        asyncio.run(Leader(Address(host, 1), login=Login(), timeout_seconds=1).members())
+
+
+def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
+    """The node refuses them with a reason, as it does other invalid addresses."""
+    member = FakeMember(free_port_run(1))
+    member.replies = [Error("ERR Invalid node address specified")]
+
+    async def work() -> None:
+        async with member.serving():
+            newcomer = Address("\udcff", 1)
+            await add(leader_at(member), newcomer, 10_001, is_learner=False, on_progress=lambda _: None)
+
+    with pytest.raises(AdminError, match="Invalid node address"):
+        asyncio.run(work())

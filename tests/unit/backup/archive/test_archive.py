@@ -1,0 +1,354 @@
+"""An archive gives exactly the snapshot and the entries of a moment, or an error that says why it can't."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import tracemalloc
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftkv.backup.archive import objects
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.cluster import PART_BYTES
+from raftkv.backup.archive.errors import (
+    ArchiveDamaged,
+    ArchiveError,
+    HistoryMismatch,
+    NotRestorable,
+    WrongKey,
+)
+from raftkv.backup.archive.history import Target, format_time, parse_target, reverts_before
+from raftkv.backup.archive.listing import run_list
+from raftkv.backup.archive.segments import FULL_SEGMENT_BYTES
+from raftkv.backup.archive.stores import Directory
+from raftkv.engine.storage.errors import SnapshotDamaged
+from raftkv.raft.types import EMPTY, Entry
+from tests.unit.backup.archive.sample import (
+    CLUSTER_ID,
+    Sample,
+    check_contract,
+    digest_of,
+    entry_at,
+    make_key,
+    position_at,
+    state,
+)
+from tests.unit.engine.storage.states import snapshot_at
+
+
+@pytest.fixture
+def sample(tmp_path: Path) -> Sample:
+    return Sample(tmp_path / "archive")
+
+
+def test_directory_is_a_store(tmp_path: Path) -> None:
+    check_contract(Directory(tmp_path / "new/archive"))
+    assert not (tmp_path / "new/archive/a/b/c").exists()
+
+
+def test_file_of_a_killed_writer_is_removed_later(sample: Sample) -> None:
+    folder = sample.path.parent / ".unfinished"
+    (folder / "abandoned.new").touch()
+    (folder / "current.new").touch()
+    os.utime(folder / "abandoned.new", (0, 0))
+    sample.log(1, 2)
+    assert os.listdir(folder) == ["current.new"]
+
+
+@pytest.mark.slow
+def test_each_entry_and_time_is_found_also_in_the_segments_of_two_copiers(sample: Sample) -> None:
+    sample.snapshot(10)
+    sample.snapshot(17)
+    for first, last in ((11, 14), (11, 12), (13, 20), (15, 16), (17, 22), (21, 25)):
+        sample.log(first, last)
+    for index in range(10, 25):
+        expected = state(10 if index < 17 else 17, index)
+        assert sample.restore(index) == expected
+        assert sample.restore(time_ms=index * 10) == sample.restore(time_ms=index * 10 + 9) == expected
+    assert sample.restore() == state(17, 25)
+    assert [sample.cluster.locate(Target(index)).is_last for index in (24, 25)] == [False, True]
+    assert sample.cluster.end_of(sample.cluster.histories()[0]).is_at(entry_at(25))
+    assert list(sample.cluster.faults()) == []
+
+
+def test_time_includes_all_entries_of_its_millisecond(sample: Sample) -> None:
+    sample.fill(10)
+    sample.cluster.add_entries(
+        sample.history, position_at(20), [entry_at(21, shift_ms=-10), Entry(3, 22, EMPTY, b"")]
+    )
+    sample.begin_history()
+    sample.snapshot(20)
+    assert sample.cluster.locate(Target(time_ms=200)).position.index == 22
+
+
+def test_identity_of_a_moment_does_not_depend_on_its_snapshot(sample: Sample) -> None:
+    before = sample.fill(10).cluster.locate(Target(15)).restored_id
+    sample.snapshot(15)
+    assert (
+        sample.cluster.locate(Target(15)).restored_id
+        == before
+        != sample.cluster.locate(Target(16)).restored_id
+    )
+
+
+def test_refusal_names_the_nearest_moments(sample: Sample) -> None:
+    sample.fill(10).begin_history()
+    sample.fill(30)
+    for index, reason in (
+        (9, "it was pruned, .* the oldest moment is entry 10 "),
+        (21, "it is in a gap; the nearest moments are entry 20 .* and entry 30 "),
+        (41, "the archive ends before it; the newest moment is entry 40 "),
+    ):
+        for target in (Target(index), Target(time_ms=index * 10 - 9)):
+            with pytest.raises(NotRestorable, match=reason):
+                sample.cluster.locate(target)
+
+
+def test_empty_cluster_does_not_cover_the_time_before_its_first_write(sample: Sample) -> None:
+    sample.snapshot(1, shift_ms=-10)
+    sample.cluster.add_entries(sample.history, position_at(1, shift_ms=-10), [entry_at(2)])
+    with pytest.raises(NotRestorable, match="its first write is later"):
+        sample.restore(time_ms=19)
+
+
+def test_latest_state_is_not_that_of_a_stale_node(sample: Sample) -> None:
+    sample.fill(10).begin_history()
+    sample.snapshot(15)
+    assert sample.restore() == state(10, 20)
+
+
+def test_latest_state_is_not_a_single_backup_from_before_a_reset_of_the_clock(sample: Sample) -> None:
+    sample.snapshot(10)
+    entries = [entry_at(11, shift_ms=10**9), entry_at(12), entry_at(13)]
+    sample.cluster.add_entries(sample.history, position_at(10), entries)
+    Sample(sample.path.parent).snapshot(11, shift_ms=10**9)
+    assert sample.restore() == (b"state 10", entries)
+    sample.now_ms += 1
+    assert sample.fill(13).prune(0).segments_count == 1
+    assert sample.restore() == state(13, 23)
+
+
+def test_latest_state_is_that_of_reverted_volumes_although_the_clock_was_ahead(sample: Sample) -> None:
+    sample.fill(10).cluster.add_entries(sample.history, position_at(20), [entry_at(21, shift_ms=10**9)])
+    (old,) = sample.cluster.histories()
+    position = position_at(12, shift_ms=1000)
+    assert reverts_before(position, old, is_current=False) == 0
+    assert reverts_before(position_at(22), old, is_current=True) == 0
+    sample.begin_history(reverts_before(position, old, is_current=True))
+    sample.snapshot(12, shift_ms=1000)
+    assert sample.restore() == state(12, 12)
+
+
+def test_latest_state_is_refused_if_its_snapshot_is_missing(sample: Sample) -> None:
+    sample.fill(10).begin_history()
+    sample.log(31, 40)
+    with pytest.raises(NotRestorable, match="missing or unfinished; the nearest moment is entry 20 "):
+        sample.restore()
+
+
+def test_both_histories_can_be_restored_after_all_volumes_were_reverted(sample: Sample) -> None:
+    sample.fill(10).begin_history(reverts_count=1)
+    sample.snapshot(12)
+    later = state(12, 16, shift_ms=1000)
+    sample.cluster.add_entries(sample.history, position_at(12), later[1])
+    assert sample.restore() == sample.restore(time_ms=1160) == later
+    assert sample.restore(time_ms=150) == state(10, 15)
+    with pytest.raises(NotRestorable, match=r"has entry 15 more than once.*give --at the time"):
+        sample.restore(15)
+
+
+def test_time_that_occurs_twice_needs_an_entry(sample: Sample) -> None:
+    sample.snapshot(10)
+    entries = [entry_at(index, shift_ms=-40 if index > 15 else 0) for index in range(11, 25)]
+    sample.cluster.add_entries(sample.history, position_at(10), entries)
+    assert sample.periods() == [(10, 15), (16, 24)]
+    assert sample.restore(20) == sample.restore(time_ms=160) == (b"state 10", entries[:10])
+    with pytest.raises(NotRestorable, match=r"entry 13 .* and entry 17 .*give --at the entry"):
+        sample.restore(time_ms=130)
+
+
+def test_time_also_occurs_twice_if_the_clock_jumped_right_after_the_snapshot(sample: Sample) -> None:
+    sample.snapshot(10)
+    entries = [entry_at(11, shift_ms=500), entry_at(12), entry_at(13)]
+    sample.cluster.add_entries(sample.history, position_at(10), entries)
+    with pytest.raises(NotRestorable, match=r"entry 10 .* and entry 12 "):
+        sample.restore(time_ms=125)
+
+
+def test_entries_with_a_hole_are_not_stored(sample: Sample) -> None:
+    with pytest.raises(HistoryMismatch, match="entry 13 of term 2 does not continue entry 11 "):
+        sample.cluster.add_entries(sample.history, position_at(10), [entry_at(11), entry_at(13)])
+    assert sample.cluster.histories() == []
+
+
+@pytest.mark.slow
+def test_full_segment_ends(sample: Sample) -> None:
+    sample.snapshot(10)
+    sample.log(11, 13, value=bytes(FULL_SEGMENT_BYTES // 2))
+    assert [each.last_index for each in sample.cluster.histories()[0].segments()] == [12, 13]
+    assert sample.restore() == state(10, 13, value=bytes(FULL_SEGMENT_BYTES // 2))
+
+
+@pytest.mark.slow
+def test_any_damage_to_any_object_is_refused(sample: Sample) -> None:
+    sample.fill(10).log(21, 22)
+    paths = [sample.part_with(b"state 10"), sample.object_at("snapshots", 10), sample.object_at("log", 11)]
+    other = sample.part_with(b"shared").read_bytes()
+    for path in paths:
+        good = path.read_bytes()
+        flipped = [good[:pos] + bytes([good[pos] ^ 1]) + good[pos + 1 :] for pos in (0, 4, 5, len(good) - 1)]
+        for bad in (b"", good[:-1], good + b"\0", other, *flipped):
+            path.write_bytes(bad)
+            with pytest.raises(ArchiveDamaged, match=f"{path} is damaged"):
+                sample.restore()
+            assert set(sample.cluster.faults()) == {f"{path} is damaged: its checksum is wrong"}
+        path.unlink()
+        with pytest.raises(ArchiveError, match=r"is missing|no complete snapshot"):
+            sample.restore()
+        path.write_bytes(good)
+    paths[-1].unlink()
+    assert list(sample.cluster.faults()) == [f"{paths[-1].parent}: the entries 11 to 20 are missing"]
+
+
+@pytest.mark.parametrize("is_in_digest", [False, True])
+def test_damaged_table_of_a_node_is_not_stored(sample: Sample, tmp_path: Path, is_in_digest: bool) -> None:
+    snapshot = snapshot_at(tmp_path / "node", 10)
+    table, *others = snapshot.manifest.files
+    path = next(tmp_path.glob(f"node/snapshots/*/{table.name}"))
+    path.write_bytes(b"damage" + path.read_bytes()[6:])
+    if is_in_digest:
+        table = replace(table, digest=digest_of(path.read_bytes()))
+    manifest = replace(snapshot.manifest, files=(table, *others))
+    with pytest.raises(SnapshotDamaged, match="checksum mismatch" if is_in_digest else "wrong digest"):
+        sample.cluster.add_snapshot(sample.history, manifest, snapshot.read, node_id=1)
+    assert (sample.cluster.histories(), sample.cluster.stored_parts()) == ([], set())
+
+
+def test_only_new_files_are_stored(sample: Sample) -> None:
+    assert [sample.snapshot(index) for index in (10, 20, 20)] == [14, 8, 0]
+
+
+def test_only_a_restore_needs_the_secret_key(tmp_path: Path) -> None:
+    sample = Sample(tmp_path, encrypt_to=[make_key(tmp_path / "key")]).fill(10, 20)
+    assert b"state" not in sample.part_with(b"state 20").read_bytes()
+    assert b"age-encryption.org/v1" in sample.object_at("log", 21).read_bytes()
+    assert sample.prune(0).snapshots_count == 1
+    assert list(sample.cluster.faults()) == []
+    with pytest.raises(WrongKey, match="is encrypted; give the secret key with --key-file"):
+        sample.restore()
+    make_key(tmp_path / "other")
+    with pytest.raises(WrongKey, match=f"no key in {tmp_path}/other decrypts"):
+        Sample(tmp_path, key_file=tmp_path / "other").restore()
+    assert Sample(tmp_path, key_file=tmp_path / "key").restore() == state(20, 30)
+
+
+def test_snapshot_for_a_new_key_needs_no_old_key(tmp_path: Path) -> None:
+    Sample(tmp_path, encrypt_to=[make_key(tmp_path / "old")]).fill(10)
+    sample = Sample(tmp_path, encrypt_to=[make_key(tmp_path / "new")], key_file=tmp_path / "new")
+    assert sample.fill(20).restore() == state(20, 30)
+
+
+@pytest.mark.slow
+def test_memory_does_not_depend_on_the_size_of_a_file(tmp_path: Path) -> None:
+    sample = Sample(tmp_path, encrypt_to=[make_key(tmp_path / "key")], key_file=tmp_path / "key")
+    data = bytes(8 * PART_BYTES + 1)
+    tracemalloc.start()
+    try:
+        sample.snapshot(10, data=data)
+        moment = sample.cluster.locate(Target())
+        assert sum(map(len, moment.pieces(moment.manifest.files[1]))) == len(data)
+        assert tracemalloc.get_traced_memory()[1] < 4 * PART_BYTES
+    finally:
+        tracemalloc.stop()
+
+
+def test_later_groups_of_the_same_shard_are_successors(sample: Sample) -> None:
+    archive = sample.archive
+    for cluster_id, shard in (("02" * 16, 2), ("01" * 16, 1), (CLUSTER_ID, 1), ("00" * 16, 1)):
+        archive.register(cluster_id, shard)
+    assert [each.info.cluster_id for each in archive.successors(CLUSTER_ID)] == ["01" * 16, "00" * 16]
+    assert archive.successors("00" * 16) == archive.successors("02" * 16) == []
+
+
+def test_group_is_never_overlooked_because_of_its_info(sample: Sample) -> None:
+    sample.fill(10)
+    (sample.path / "INFO").unlink()
+    assert [each.info for each in sample.archive.clusters()] == [sample.cluster.info]
+    (sample.path / "INFO.copy").write_bytes(b"damage")
+    with pytest.raises(ArchiveDamaged, match="INFO is missing"):
+        sample.archive.clusters()
+    assert sample.archive.register(CLUSTER_ID).info == sample.archive.clusters()[0].info
+
+
+def test_other_format_is_not_overwritten(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(objects, "FORMAT", 4)
+    with pytest.raises(ArchiveError, match="but this release supports 4; use the release that wrote it"):
+        sample.archive.register(CLUSTER_ID)
+
+
+def test_bad_arguments_get_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "public").write_text(make_key(tmp_path / "key"))
+    for url, options, advice in (
+        ("ftp://host", {}, "give a directory, or a URL with s3://"),
+        ("", {}, "give a directory"),
+        ("s3:/bucket/x", {}, "a URL with s3://"),
+        ("gs//bucket", {}, "a URL with s3://"),
+        ("AZ:container", {}, "a URL with s3://"),
+        ("a", {"encrypt_to": ["AGE-SECRET-KEY-1"]}, "needs a public key"),
+        ("a", {"key_file": tmp_path / "public"}, "must have secret keys"),
+        ("a", {"key_file": tmp_path / "missing"}, "can't be read: No such file"),
+    ):
+        with pytest.raises(ArchiveError, match=advice):
+            Archive(url, **options)
+    monkeypatch.setitem(sys.modules, "obstore.store", None)
+    with pytest.raises(ArchiveError, match=re.escape("pip install 'raftkv[backup]'")):
+        Archive("s3://bucket")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("key", "endpoint"), [("a\n", "https://127.0.0.1:1"), ("a", "127.0.0.1:1")])
+def test_malformed_variables_get_advice(monkeypatch: pytest.MonkeyPatch, key: str, endpoint: str) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", key)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
+    with pytest.raises(ArchiveError, match="no line break, and that an endpoint begins with https://"):
+        Archive("s3://bucket").clusters()
+
+
+def test_target_is_an_entry_or_a_time_with_a_zone() -> None:
+    assert parse_target("1155") == Target(1155)
+    assert (
+        parse_target("1970-01-01 01:00:01.001+01:00") == parse_target(format_time(1001)) == Target(None, 1001)
+    )
+    for text in ("", "-1", "yesterday", "2027-01-31T10:41:07"):
+        with pytest.raises(ValueError, match="a time with its zone"):
+            parse_target(text)
+
+
+def test_list_shows_periods_gaps_and_flushes(sample: Sample, capsys: pytest.CaptureFixture[str]) -> None:
+    sample.fill(10)
+    sample.cluster.add_entries(sample.history, position_at(20), [entry_at(21), entry_at(22, is_flush=True)])
+    sample.begin_history()
+    sample.snapshot(30)
+    sample.begin_history()
+    sample.snapshot(25, shift_ms=500)
+    sample.log(28, 29, shift_ms=500)
+    sample.archive.register("01" * 16, 1)
+    run_list(sample.archive)
+    assert capsys.readouterr().out.replace("1970-01-01T00:00:", "").splitlines() == [
+        f"cluster {CLUSTER_ID}, replaced by {'01' * 16}",
+        "  restorable from entry 10 (00.100Z) to entry 22 (00.220Z)",
+        "    snapshot at entry 10 (00.100Z)",
+        "    flush at entry 22 (00.220Z); the state before it is --at 21",
+        "  gap: entries 23 to 29 can't be restored",
+        "  restorable at entry 30 (00.300Z)",
+        "  the cluster went back to an older state, so entries repeat",
+        "  restorable at entry 25 (00.750Z)",
+        "  gap: the log up to entry 29 (00.790Z) follows a missing or unfinished segment or snapshot",
+        f"cluster {'01' * 16}, shard 1",
+        "  no complete snapshot",
+    ]

@@ -1,0 +1,71 @@
+"""A state machine that writes its snapshots and entries to an archive, without a node or a copier."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.cluster import ClusterArchive, Moment
+from raftkv.backup.archive.history import Position, Target
+from raftkv.backup.restore import restored_state
+from raftkv.engine.storage.row_store import AppliedState
+from raftkv.engine.storage.state.snapshots import make_snapshot
+from raftkv.engine.storage.state.store import KvStore
+from raftkv.raft.types import COMMAND, Entry, EntryKind
+from raftkv.server.core.resp.replies import Error
+from tests.support.executor import Replica
+from tests.unit.engine.storage.states import MEMBERSHIP
+
+CLUSTER_ID = "ab" * 16
+
+
+class ArchivedGroup:
+    """Its first snapshot is of entry 1, and has no keys. Each entry gets a segment."""
+
+    def __init__(self, folder: ClusterArchive, store: KvStore, scratch: Path, time_ms: int) -> None:
+        self.folder = folder
+        self.store = store
+        self._scratch = scratch
+        self._history = folder.new_history()
+        self.position = Position(1, 1, time_ms)
+        store.write({}, [], AppliedState(1, 1, time_ms, MEMBERSHIP))
+        self.replica = Replica(store)
+        self.add_snapshot()
+
+    def add_snapshot(self) -> None:
+        snapshot = make_snapshot(self.store, self._scratch)
+        self.folder.add_snapshot(self._history, snapshot.manifest, snapshot.read, node_id=1)
+
+    def write(self, *requests: str, time_ms: int = 0, db: int = 0) -> None:
+        """Run commands as one entry, by default 10 ms after the last one."""
+        commands = [request.encode().split() for request in requests]
+        replies = self.replica.apply(*commands, time_ms=time_ms or self.position.time_ms + 10, db=db)
+        assert not any(isinstance(reply, Error) for reply in replies), replies
+        self.add_entry(COMMAND, self.replica.last_entry)
+
+    def add_entry(self, kind: EntryKind, payload: bytes) -> None:
+        """Archive an entry without applying it."""
+        entry = Entry(term=1, index=self.position.index + 1, kind=kind, payload=payload)
+        self.position = self.folder.add_entries(self._history, self.position, [entry])
+
+
+@contextmanager
+def archived_group(folder: ClusterArchive, time_ms: int = 10) -> Iterator[ArchivedGroup]:
+    with TemporaryDirectory() as scratch, closing(KvStore(Path(scratch, "state"), create=True)) as store:
+        yield ArchivedGroup(folder, store, Path(scratch, "snapshots"), time_ms)
+
+
+def small_archive(path: Path) -> Moment:
+    """Make an archive in which the entries 2 and 3 set the keys "a" and "b". Return its latest moment."""
+    with archived_group(Archive(str(path)).register(CLUSTER_ID)) as group:
+        group.write("SET a 1")
+        group.write("SET b 2")
+    return group.folder.locate(Target())
+
+
+def rows_at(moment: Moment) -> list[tuple[bytes, bytes]]:
+    with restored_state(moment) as path, closing(KvStore(path, create=False)) as store:
+        return list(store.scan(b"\x01", None))

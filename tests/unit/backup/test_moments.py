@@ -1,0 +1,147 @@
+"""Which group and entry a restore takes, and which shard counts for a slot."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.errors import NotRestorable
+from raftkv.backup.archive.history import Target, parse_target
+from raftkv.backup.moments import Selection, at_of, choose_moment, is_new_shard
+from raftkv.backup.restore import StoredSlots, visit_shards
+from raftkv.server.core.keyspace.ownership import ALL_SLOTS
+from raftkv.server.core.keyspace.slots import SLOT_COUNT
+from raftkv.server.sharding.state.table import Claim, Move, Outgoing, SlotTable
+from tests.unit.backup.groups import archived_group
+
+
+@pytest.fixture
+def archive(tmp_path: Path) -> Archive:
+    return Archive(str(tmp_path))
+
+
+def add(archive: Archive, letter: str, *times_ms: int, shard: int = 0, first: str = "") -> None:
+    """Archive a group whose id repeats `letter`, with entries at these times. A shard is one of two."""
+    folder = archive.register(letter * 32, shard, first * 32, (1, 2) if shard else ())
+    with archived_group(folder, times_ms[0]) as group:
+        for time_ms in times_ms[1:]:
+            group.write("INCR a", time_ms=time_ms)
+
+
+def chosen(
+    archive: Archive, time_ms: int | None = None, *, cluster: str = "", shard: int = 0
+) -> tuple[str, int]:
+    moment = choose_moment(archive, Target(time_ms=time_ms), cluster, shard)
+    return moment.cluster.info.cluster_id[0], moment.position.time_ms
+
+
+@pytest.mark.slow
+def test_a_moment_of_two_clusters_needs_a_choice(archive: Archive) -> None:
+    add(archive, "b", 10, 20, 40)
+    add(archive, "a", 30, 50)
+    assert (chosen(archive), chosen(archive, 25)) == (("a", 50), ("b", 20))
+    with pytest.raises(NotRestorable, match=r"add --cluster b+ for entry 2 .*, or --cluster a+ for entry 1"):
+        chosen(archive, 35)
+    assert (chosen(archive, 35, cluster="b"), chosen(archive, cluster="b")) == (("b", 20), ("b", 40))
+    with pytest.raises(NotRestorable, match="--cluster must name one of"):
+        chosen(archive, cluster="c")
+
+
+def test_a_successor_without_a_snapshot_is_not_skipped_silently(archive: Archive) -> None:
+    add(archive, "a", 10)
+    archive.register("b" * 32)
+    with pytest.raises(NotRestorable, match="For the cluster before it, add --cluster aaaa"):
+        chosen(archive)
+
+
+@pytest.mark.slow
+def test_a_cluster_that_has_outlived_its_successor_is_not_skipped_silently(archive: Archive) -> None:
+    add(archive, "a", 10, 50)
+    add(archive, "b", 20)
+    with pytest.raises(NotRestorable, match="ends later than its successor; add --cluster aaaa"):
+        chosen(archive)
+    assert (chosen(archive, cluster="a"), chosen(archive, cluster="b")) == (("a", 50), ("b", 20))
+
+
+@pytest.mark.slow
+def test_a_time_that_one_cluster_has_twice_does_not_select_another(archive: Archive) -> None:
+    add(archive, "a", 5, 10, 50, 20, 60)
+    add(archive, "b", 25, 70)
+    with pytest.raises(NotRestorable, match="more than once"):
+        chosen(archive, 30)
+
+
+@pytest.mark.slow
+def test_the_other_nodes_are_told_a_time_if_entries_repeat(archive: Archive) -> None:
+    add(archive, "a", 10, 20)
+    add(archive, "a", 30, 40)
+    assert at_of(choose_moment(archive, Target())) == "1970-01-01T00:00:00.040Z"
+
+
+@pytest.mark.slow
+def test_the_latest_moment_of_shards_is_one_that_all_current_ones_have_reached(archive: Archive) -> None:
+    add(archive, "a", 10, 30, 50, shard=1, first="a")
+    add(archive, "b", 15, 40, shard=2, first="a")
+    add(archive, "c", 15, 20, shard=3, first="a")
+    assert (chosen(archive, shard=1), chosen(archive, shard=2)) == (("a", 30), ("b", 40))
+    assert Selection(archive, Target()).fixed_at() == "1970-01-01T00:00:00.040Z"
+    with pytest.raises(NotRestorable, match="no longer has a shard 3"):
+        chosen(archive, shard=3)
+    assert chosen(archive, 17, shard=3) == ("c", 15)
+
+
+@pytest.mark.slow
+def test_shards_can_be_restored_after_a_reset_of_the_clock(archive: Archive) -> None:
+    add(archive, "a", 10, 9000, 30, 50, shard=1, first="a")
+    add(archive, "b", 15, 40, shard=2, first="a")
+    assert (chosen(archive, shard=1), chosen(archive, shard=2)) == (("a", 30), ("b", 40))
+    assert Selection(archive, Target()).fixed_at() == "last:1970-01-01T00:00:00.040Z"
+    with pytest.raises(NotRestorable, match="or last:1970"):
+        chosen(archive, 35, shard=1)
+    for occurrence, times_ms in (("first", [10, 15]), ("last", [30, 15])):
+        selection = Selection(archive, parse_target(f"{occurrence}:1970-01-01T00:00:00.035Z"))
+        assert [selection.moment_of(shard).position.time_ms for shard in (1, 2)] == times_ms
+
+
+def test_a_shard_whose_folder_is_missing_is_not_new(archive: Archive) -> None:
+    assert not is_new_shard(archive, 3)
+    archive.register("a" * 32, 1, "a" * 32, (1, 2))
+    assert [is_new_shard(archive, shard) for shard in (1, 2, 3)] == [False, False, True]
+    with pytest.raises(NotRestorable, match="has no backup of shard 2"):
+        chosen(archive, shard=2)
+
+
+@pytest.mark.slow
+def test_the_shards_of_two_clusters_do_not_mix(archive: Archive) -> None:
+    add(archive, "a", 10, 30, shard=1, first="a")
+    add(archive, "b", 10, 30, shard=2, first="a")
+    add(archive, "c", 50, 60, shard=1, first="c")
+    for shard in (1, 2):
+        with pytest.raises(NotRestorable, match="no common time"):
+            chosen(archive, shard=shard)
+    add(archive, "d", 50, 60, shard=2, first="c")
+    assert (chosen(archive, shard=2), chosen(archive, cluster="a", shard=2)) == (("d", 60), ("b", 30))
+
+
+def test_a_moving_slot_counts_for_its_target_once_it_has_arrived(archive: Archive) -> None:
+    add(archive, "a", 10, shard=1, first="a")
+    moved = ((0, 100),)
+    rest = ((100, SLOT_COUNT),)
+    move = Move(1, 2, 2, moved)
+    claims = (Claim(0, SLOT_COUNT, 1, 1),)
+    released = SlotTable(1, b"a", claims, outgoing=Outgoing(move, release_index=5)).with_claim(move, 1), rest
+    finished = SlotTable(1, b"a", claims).with_claim(move, 2), rest
+    receiving = SlotTable(2, b"b", claims, incoming=move), ()
+    arrived = SlotTable(2, b"b", claims).with_claim(move, 2), moved
+
+    def owners(*states: StoredSlots, index: int | None = None) -> object:
+        return visit_shards(Selection(archive, Target(index=index)), lambda number: states[number - 1])
+
+    assert owners(released, receiving) == {1: ALL_SLOTS, 2: ()}
+    assert owners(released, arrived) == owners(finished, arrived) == {1: rest, 2: moved}
+    with pytest.raises(NotRestorable, match="has the slots 0-99 at that moment"):
+        owners(finished, receiving)
+    with pytest.raises(NotRestorable, match="give --at a time"):
+        owners(finished, arrived, index=1)
