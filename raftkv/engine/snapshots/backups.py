@@ -19,7 +19,7 @@ from raftkv.engine.group.clock import Clock
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.messages import Chunk, ChunkRequest, Decline, Done, KeepAlive, SnapshotMessage
 from raftkv.engine.snapshots.sender import SnapshotSender
-from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.errors import SnapshotErrorCode, StorageFailure
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state.snapshots import Snapshot, make_snapshot
 from raftkv.engine.storage.threads import Worker, catching
@@ -182,15 +182,15 @@ class Backups:
                 del self._chunks[next(iter(self._chunks))]
         return True
 
-    def _on_end(self, _to: int, reason: str | StorageFailure) -> None:
-        has_failed = isinstance(reason, StorageFailure)
+    def _on_end(self, _to: int, reason: str, code: SnapshotErrorCode) -> None:
+        has_failed = code is SnapshotErrorCode.CORRUPT
         if reason:
             log.warning("backup: removed: %s", reason if has_failed else "its client stopped reading")
         snapshot = self._snapshot
         self._snapshot = None
         self._chunks.clear()
         assert snapshot is not None, "there is no backup to remove"
-        self._failure = {_id_of(snapshot): str(reason)} if has_failed else {}
+        self._failure = {_id_of(snapshot): reason} if has_failed else {}
 
         def on_removed(failure: StorageFailure | None) -> None:
             if failure is not None:

@@ -36,9 +36,8 @@ from raftkv.engine.storage.errors import (
     DROPPED_TEXT,
     NoRoomForSnapshot,
     RestartNeeded,
-    SnapshotDamaged,
+    SnapshotErrorCode,
     SnapshotRefused,
-    StorageFailure,
 )
 from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.rocks import SLACK_BYTES, directory_bytes
@@ -244,7 +243,7 @@ class SnapshotManager:
         self._making_ns = self._clock.now_ns() - self._begun_ns
         self._serve_waiting()
 
-    def _on_end(self, node_id: int, reason: str | StorageFailure) -> None:
+    def _on_end(self, node_id: int, reason: str, code: SnapshotErrorCode) -> None:
         """Handle the end of a transfer; see `SnapshotSender`."""
         group = self._group
         snapshot = self._snapshot
@@ -264,8 +263,8 @@ class SnapshotManager:
         log.info("could not send the snapshot to node %d: %s", node_id, reason, extra=fields)
         pause = self._pauses.get(node_id, _PAUSE_SECONDS)
         self._pauses[node_id] = min(2 * pause, _PAUSE_SECONDS_MAX)
-        self._was_too_large = str(reason).startswith(NoRoomForSnapshot.TEXT)
-        if isinstance(reason, StorageFailure) or reason.startswith(SnapshotDamaged.TEXT):
+        self._was_too_large = code is SnapshotErrorCode.NO_SPACE
+        if code is SnapshotErrorCode.CORRUPT:
             self._disks.kv_store.suspect()
         self._paused.add(node_id)
 

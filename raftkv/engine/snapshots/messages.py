@@ -21,7 +21,7 @@ Between nodes, each is the body of one frame on the snapshot channel. All number
     Chunk          3   offset u64, crc32 u32 of the data, length u8 of the name, name, data
     KeepAlive      4   bytes done u64
     Refuse         5   reason
-    Decline        6   reason
+    Decline        6   error code u8, reason
     Done           7
     Request        8   with a snapshot id of zeros
 
@@ -36,6 +36,7 @@ from dataclasses import dataclass
 from typing import Final
 from zlib import crc32
 
+from raftkv.engine.storage.errors import SnapshotErrorCode
 from raftkv.engine.transport.handshake import REASON_CHARS_MAX, printable_reason
 from raftkv.raft.types import ProtocolError
 
@@ -119,6 +120,7 @@ class Decline:
 
     snapshot_id: bytes
     reason: str
+    code: SnapshotErrorCode = SnapshotErrorCode.OTHER
 
 
 @dataclass(slots=True)
@@ -165,9 +167,9 @@ def encode(message: SnapshotMessage) -> bytes:
         case Refuse(_, reason):
             kind = 5
             rest = (reason[:REASON_CHARS_MAX].encode(),)
-        case Decline(_, reason):
+        case Decline(_, reason, code):
             kind = 6
-            rest = (reason[:REASON_CHARS_MAX].encode(),)
+            rest = (code.to_bytes(), reason[:REASON_CHARS_MAX].encode())
         case Done():
             kind = 7
             rest = ()
@@ -209,13 +211,13 @@ def _decode_rest(kind: int, snapshot_id: bytes, rest: memoryview) -> SnapshotMes
             return KeepAlive(snapshot_id, *_HOLDING.unpack(rest))
         case 5:
             return Refuse(snapshot_id, _reason_of(rest))
-        case 6:
-            return Decline(snapshot_id, _reason_of(rest))
+        case 6 if rest:
+            return Decline(snapshot_id, _reason_of(rest[1:]), SnapshotErrorCode(rest[0]))
         case 7 if not rest:
             return Done(snapshot_id)
         case 8 if not rest:
             return Request(snapshot_id)
-    raise ProtocolError(f"snapshot message of unknown kind {kind} or with trailing bytes")
+    raise ProtocolError(f"snapshot message of unknown kind {kind} or of a wrong length")
 
 
 def _name_of(encoded: memoryview) -> str:

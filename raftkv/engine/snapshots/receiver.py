@@ -279,7 +279,7 @@ class SnapshotReceiver:
         return min(self._limits.window_chunks, offer.window_chunks)
 
     def _decline(self, transfer: _Receiving, refusal: SnapshotRefused) -> None:
-        self._reply(transfer.offer, Decline(transfer.offer.snapshot_id, refusal.reason))
+        self._reply(transfer.offer, Decline(transfer.offer.snapshot_id, refusal.reason, refusal.code))
         self._stop(refusal.reason)
 
     def _stop(self, reason: str) -> None:

@@ -32,7 +32,7 @@ from raftkv.engine.snapshots.messages import (
     make_chunk,
 )
 from raftkv.engine.status import TransferStatus
-from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.errors import SnapshotErrorCode, StorageFailure
 from raftkv.engine.storage.state.snapshots import Snapshot
 from raftkv.engine.storage.threads import Worker, catching
 from raftkv.raft.types import ProtocolError
@@ -76,11 +76,11 @@ class SnapshotSender:
         send: Send,
         worker: Worker,
         now_ns: Callable[[], int],
-        on_end: Callable[[int, str | StorageFailure], None],
+        on_end: Callable[[int, str, SnapshotErrorCode], None],
     ) -> None:
-        """`on_end` gets the follower, and why it does not have the snapshot: "" if it does.
+        """`on_end` gets the follower, why it does not have the snapshot ("" if it does), and an error code.
 
-        The reason is a StorageFailure if this node can't read the snapshot any more.
+        The code is also CORRUPT if this node can't read the snapshot any more.
         """
         self._node_id = node_id
         self._limits = limits
@@ -158,7 +158,7 @@ class SnapshotSender:
             case KeepAlive():
                 transfer.bytes_done = message.bytes_done
             case Decline():
-                self._end(transfer, message.reason or "declined")
+                self._end(transfer, message.reason or "declined", message.code)
             case Done():
                 self._end(transfer, "")
 
@@ -198,7 +198,7 @@ class SnapshotSender:
         if isinstance(chunk, StorageFailure):
             reason = f"node {self._node_id} can no longer read the snapshot"
             self._send(transfer.to, Refuse(transfer.offer.snapshot_id, reason))
-            self._end(transfer, chunk)
+            self._end(transfer, str(chunk), SnapshotErrorCode.CORRUPT)
             return
         transfer.ready.append(chunk)
         self._send_ready(transfer)
@@ -215,6 +215,8 @@ class SnapshotSender:
         if self._send(transfer.to, transfer.offer):
             transfer.offered_ns = self._now_ns()
 
-    def _end(self, transfer: _Sending, reason: str | StorageFailure) -> None:
+    def _end(
+        self, transfer: _Sending, reason: str, code: SnapshotErrorCode = SnapshotErrorCode.OTHER
+    ) -> None:
         del self._transfers[transfer.to]
-        self._on_end(transfer.to, reason)
+        self._on_end(transfer.to, reason, code)

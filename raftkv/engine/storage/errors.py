@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
@@ -111,8 +112,23 @@ class DataDirRefused(Exception):
         self.is_damage = is_damage
 
 
+class SnapshotErrorCode(IntEnum):
+    """Why the transfer of a snapshot has failed, as far as the sender can do something about it."""
+
+    #: No further meaning. Unknown codes of later releases are read as this one.
+    OTHER = 0
+    NO_SPACE = 1
+    CORRUPT = 2
+
+    @classmethod
+    def _missing_(cls, _value: object) -> SnapshotErrorCode:
+        return cls.OTHER
+
+
 class SnapshotRefused(Exception):
     """A snapshot can't be used: the disk has no room for it, it is damaged, or it is not needed."""
+
+    code = SnapshotErrorCode.OTHER
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the snapshot can't be used: {real_paths(reason)}")
@@ -122,23 +138,21 @@ class SnapshotRefused(Exception):
 class SnapshotDamaged(SnapshotRefused):
     """The files of a snapshot are damaged, probably at the sender already."""
 
-    #: The beginning of the reason, by which the sender recognizes this refusal.
-    TEXT = "it is damaged"
+    code = SnapshotErrorCode.CORRUPT
 
     def __init__(self, detail: str) -> None:
-        super().__init__(f"{self.TEXT}: {detail}")
+        super().__init__(f"it is damaged: {detail}")
 
 
 class NoRoomForSnapshot(SnapshotRefused):
     """The disk has `lacking_bytes` too few for a snapshot."""
 
-    #: The beginning of the reason, by which the sender recognizes this refusal.
-    TEXT = "there is no room for it"
+    code = SnapshotErrorCode.NO_SPACE
 
     def __init__(self, *, missing_bytes: int, reserved_bytes: int, free_bytes: int) -> None:
         super().__init__(
-            f"{self.TEXT}: it needs {missing_bytes} more bytes and {reserved_bytes} must stay free, but only"
-            f" {free_bytes} are free"
+            f"there is no room for it: it needs {missing_bytes} more bytes and {reserved_bytes} must stay"
+            f" free, but only {free_bytes} are free"
         )
         self.lacking_bytes = missing_bytes + reserved_bytes - free_bytes
 

@@ -88,8 +88,6 @@ _ClusterId = Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUST
 _RunId = Annotated[bytes, Meta(min_length=RUN_ID_BYTES, max_length=RUN_ID_BYTES)]
 #: Restricted because it appears in logs and replies.
 _Release = Annotated[str, Meta(pattern=r"\A[0-9A-Za-z.+_-]{0,40}\Z")]
-#: The reason for refusing a call before the application has asked for calls.
-NO_CALLERS = "this node does not accept callers"
 
 
 class Channel(IntEnum):
@@ -133,6 +131,8 @@ class RefusalCode(IntEnum):
     VACANT = 5
     #: The same, from a node that has a leader.
     VACANT_WITH_LEADER = 6
+    #: The application does not accept calls, or not yet (`rpc`).
+    NO_CALLERS = 7
 
     @classmethod
     def _missing_(cls, value: object) -> RefusalCode | None:

@@ -40,7 +40,6 @@ from raftkv.engine.transport.frames import (
 from raftkv.engine.transport.handshake import (
     BUSY,
     CALL,
-    NO_CALLERS,
     PUBSUB,
     SNAPSHOT,
     Address,
@@ -240,7 +239,7 @@ class Listener:
 
     def _on_call(self, connection: IncomingConnection, question: Question) -> bytes | PeerRefusal:
         if self.make_caller_protocol is None:
-            return PeerRefusal(NO_CALLERS)
+            return PeerRefusal("this node does not accept callers", RefusalCode.NO_CALLERS)
         if len(self._callers) >= self.limits.callers_max:
             self.log_problem(connection, "refused: too many callers")
             return PeerRefusal(f"this node has its maximum of {self.limits.callers_max} callers")

@@ -17,7 +17,7 @@ from raftkv.engine.config.addresses import Member, join_address
 from raftkv.engine.engine import Resources
 from raftkv.engine.node import MESSAGE_BYTES_MAX
 from raftkv.engine.storage.threads import Loop
-from raftkv.engine.transport.handshake import Address, Refused
+from raftkv.engine.transport.handshake import Address, RefusalCode, Refused
 from raftkv.engine.transport.rpc import MessageSplitter, with_length
 from raftkv.engine.transport.sockets import failure_text, peer_timeout
 from raftkv.raft.types import ProtocolError
@@ -151,7 +151,9 @@ class PeerLinks:
                 answer = await link.ask(self._sender, request)
             self._idle[name] = link
         except (OSError, Refused, ProtocolError) as failure:
-            answer = RequestFailed(f"{join_address(*address)}: {failure_text(failure)}")
+            refusal = failure.refusal if isinstance(failure, Refused) else None
+            code = refusal.code if refusal else RefusalCode.OTHER
+            answer = RequestFailed(f"{join_address(*address)}: {failure_text(failure)}", code)
         finally:
             if self._idle.get(name) is not link:
                 link.abort()

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from msgspec import DecodeError, Struct, msgpack
 
-from raftkv.engine.transport.handshake import Address
+from raftkv.engine.transport.handshake import Address, RefusalCode
 from raftkv.server.sharding.state.handover import Receipt
 from raftkv.server.sharding.state.map import ShardReport
 from raftkv.server.sharding.state.pieces import Piece
@@ -142,6 +142,8 @@ class RequestFailed(Struct, array_like=True, tag=True):
     """
 
     reason: str
+    #: The code with which the node has refused the connection, if it has.
+    code: RefusalCode = RefusalCode.OTHER
 
 
 Request = Published | AskReport | AskRegistration | Change | AskCopy | Transfer

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.engine.group.group import Group
-from raftkv.engine.transport.handshake import Address
+from raftkv.engine.transport.handshake import Address, RefusalCode
 from raftkv.raft.types import NOBODY
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.executor import Executor
@@ -247,9 +247,12 @@ class ReportExchange:
         if ownership is not None and ownership.is_restored:  # it has stopped since the request
             del self._subscriptions[number]
             return
-        failure = (
-            answer.reason if isinstance(answer, RequestFailed) else "it has no leader, or no slot table yet"
-        )
+        failure = "it has no leader, or no slot table yet"
+        if isinstance(answer, RequestFailed):
+            failure = answer.reason
+            is_registered = self._map.shard_list.find(self._own_number()) is not None
+            if answer.code is RefusalCode.NO_CALLERS and number == FIRST_SHARD and not is_registered:
+                failure += "; if that cluster has never been sharded, run `raftkv shard init` there"
         subscription.absences_count += 1
         if isinstance(answer, Reports):
             table = answer.witness or (answer.own and answer.own.table)

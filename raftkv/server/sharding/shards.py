@@ -19,7 +19,6 @@ from raftkv.engine.engine import Engine
 from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.threads import Loop
-from raftkv.engine.transport.handshake import NO_CALLERS
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.server.core.checks import needs_repair, repair_advice
 from raftkv.server.core.clients.other_shards import WritingTask
@@ -373,10 +372,7 @@ class Shards:
             request = AskRegistration(own, required_digests(self._node))
             self._links.ask("register", address, request, _REGISTER_MS, self._on_registered)
         elif listed != own:
-            failure = self._reports.failure_of(FIRST_SHARD)
-            if listed is None and failure.endswith(NO_CALLERS):
-                failure += "; if that cluster has never been sharded, run `raftkv shard init` there"
-            self._warn_unregistered(f"shard 1 can't be asked: {failure}")
+            self._warn_unregistered(f"shard 1 can't be asked: {self._reports.failure_of(FIRST_SHARD)}")
 
     def removals(self) -> dict[int, FinishRemoval | str]:
         """Return the state of each pending shard removal, by shard number.

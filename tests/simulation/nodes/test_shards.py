@@ -170,6 +170,14 @@ async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: Wo
 
 
 @scenario
+async def test_a_shard_advises_to_initialize_an_unsharded_cluster(world: World) -> None:
+    (first,) = await world.form("a")
+    (second,) = world.start("b", shard=2, first_shard=first.address, standalone_port=0)
+    lines = await world.until(partial(world.logged, text="can't be asked", on=second))
+    assert "run `raftkv shard init` there" in lines[0].text
+
+
+@scenario
 async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world: World) -> None:
     (first,) = await world.form("a")
     assert "nothing was changed" in await shard(world, first, "init", "--dry-run")

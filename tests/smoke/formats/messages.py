@@ -44,7 +44,7 @@ _CONSTANTS = {
     "engine.storage.row_store": "CLUSTER_VERSION_ROW",
     "engine.storage.space": "DiskPressure",
     "engine.storage.state.store": "APPLIED_KEY",
-    "engine.storage.errors": "DROPPED_TEXT",
+    "engine.storage.errors": "DROPPED_TEXT SnapshotErrorCode",
     "engine.storage.log.rows": "HARD_STATE_KEY ENTRIES_FIRST BOUNDARY_KEY COUNT_KEY",
     "engine.transport.frames": "HELLO WELCOME REFUSAL QUESTION MESSAGES CHALLENGE ANSWER",
     "engine.transport.handshake": """

@@ -11,7 +11,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.snapshots.backups import BackupError
 from raftkv.engine.status import ClientPorts, TransferStatus
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.transport.handshake import NO_CALLERS, Address, Endpoint
+from raftkv.engine.transport.handshake import Address, Endpoint, RefusalCode
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
@@ -199,7 +199,7 @@ class ShardLinks:
             asked.answer = RequestFailed("Connection refused")
             return
         if other.shard_links.on_request is None:
-            asked.answer = RequestFailed(NO_CALLERS)
+            asked.answer = RequestFailed("no callers", RefusalCode.NO_CALLERS)
             return
 
         def on_answer(answer: Answer) -> None:

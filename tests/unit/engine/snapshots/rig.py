@@ -27,7 +27,7 @@ from raftkv.engine.snapshots.messages import (
 )
 from raftkv.engine.snapshots.receiver import SnapshotReceiver
 from raftkv.engine.snapshots.sender import SnapshotSender
-from raftkv.engine.storage.errors import SnapshotRefused, StorageFailure
+from raftkv.engine.storage.errors import SnapshotErrorCode, SnapshotRefused, StorageFailure
 from raftkv.engine.storage.state.incoming import FileRange
 from tests.support.clock import MILLISECOND, DrivenClock
 
@@ -203,7 +203,7 @@ class Rig:
         #: Leader -> the worker that reads chunks.
         self.reads: dict[int, Jobs] = {}
         #: Leader -> its completed transfers: follower and reason.
-        self.ended: dict[int, list[tuple[int, str | StorageFailure]]] = {leader: [] for leader in leaders}
+        self.ended: dict[int, list[tuple[int, str, SnapshotErrorCode]]] = {leader: [] for leader in leaders}
         #: Follower -> the snapshots that it has received.
         self.completed: dict[int, list[Files]] = {node_id: [] for node_id in followers}
         self.disks = {node_id: Disk() for node_id in followers}

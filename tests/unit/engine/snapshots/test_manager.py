@@ -15,7 +15,13 @@ import pytest
 from raftkv.engine.snapshots.manager import CatchUps, SnapshotManager
 from raftkv.engine.snapshots.messages import Decline, Offer, decode, encode
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import DROPPED_TEXT, RestartNeeded, StateDamaged
+from raftkv.engine.storage.errors import (
+    DROPPED_TEXT,
+    RestartNeeded,
+    SnapshotErrorCode,
+    SnapshotRefused,
+    StateDamaged,
+)
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state import snapshots
@@ -209,6 +215,29 @@ def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
     leader.manager.send_to(2)
     exchange_all(leader, follower)
     assert leader.sent_to[5:] == [(2, 21)]
+
+
+@pytest.mark.parametrize("code", SnapshotErrorCode)
+def test_leader_reacts_to_the_code_of_a_refusal_and_not_to_its_text(
+    sides: tuple[Side, Side], monkeypatch: pytest.MonkeyPatch, code: SnapshotErrorCode
+) -> None:
+    leader, follower = sides
+    actions = []
+
+    def refuse(_offer: Offer) -> None:
+        refusal = SnapshotRefused("it is damaged")
+        refusal.code = code
+        raise refusal
+
+    monkeypatch.setattr(follower.manager._receiver, "_check_offer", refuse)
+    monkeypatch.setattr(Disks, "compact_state", lambda _: actions.append("compact"))
+    monkeypatch.setattr(KvStore, "suspect", lambda _: actions.append("verify"))
+    leader.manager.send_to(2)
+    exchange_all(leader, follower)
+    leader.manager.on_tick()
+    leader.manager.send_to(2)
+    leader.jobs.run()
+    assert actions == {"OTHER": [], "NO_SPACE": ["compact"], "CORRUPT": ["verify"]}[code.name]
 
 
 @pytest.mark.parametrize(("last_index", "is_dropped"), [(19, True), (20, False)])

@@ -20,6 +20,7 @@ from raftkv.engine.snapshots.messages import (
     encode,
     make_chunk,
 )
+from raftkv.engine.storage.errors import SnapshotErrorCode
 from raftkv.engine.transport.handshake import REASON_CHARS_MAX
 from raftkv.raft.types import ProtocolError
 
@@ -36,7 +37,7 @@ messages: st.SearchStrategy[SnapshotMessage] = st.one_of(
     st.builds(make_chunk, st.just(ID), names, u64, st.binary(max_size=80)),
     st.builds(KeepAlive, st.just(ID), u64),
     st.builds(Refuse, st.just(ID), reasons),
-    st.builds(Decline, st.just(ID), reasons),
+    st.builds(Decline, st.just(ID), reasons, st.sampled_from(SnapshotErrorCode)),
     st.just(Done(ID)),
 )
 
@@ -63,7 +64,7 @@ def test_every_message_comes_back_as_it_was(message: SnapshotMessage) -> None:
         (make_chunk(ID, "CURRENT", 3, b"data"), 3, "0000000000000003adf3f3630743555252454e5464617461"),
         (KeepAlive(ID, 513), 4, "0000000000000201"),
         (Refuse(ID, "gone"), 5, "676f6e65"),
-        (Decline(ID, "full"), 6, "66756c6c"),
+        (Decline(ID, "full", SnapshotErrorCode.NO_SPACE), 6, "0166756c6c"),
         (Done(ID), 7, ""),
     ],
 )
@@ -98,7 +99,8 @@ def test_what_is_cut_or_spoiled_raises_nothing_but_protocol_error(
         (b"\x02" + ID + bytes(20) + b"\xff", "malformed"),
         (b"\x02" + ID + bytes(20) + b"a" * (NAME_BYTES_MAX + 1), "name of 256 bytes"),
         (b"\x03" + ID + bytes(12) + b"\x05name", "truncated within its file name"),
-        (b"\x07" + ID + b"?", "trailing bytes"),
+        (b"\x07" + ID + b"?", "wrong length"),
+        (b"\x06" + ID, "wrong length"),
         (encode(Offer(ID, 1, 1, 1, 0, 0, 1, b"")), "without a leader, window"),
         (encode(Offer(ID, 1, 1, 1, 0, 1, 0, b"")), "without a leader, window"),
         (encode(Offer(ID, 1, 0, 1, 0, 1, 1, b"")), "without a leader, window"),
@@ -122,3 +124,7 @@ def test_a_reason_is_short_and_printable_in_the_log() -> None:
     assert decode(encode(Refuse(ID, "a\nb"))) == Refuse(ID, "a?b")
     assert decode(encode(Decline(ID, "x" * 1000))) == Decline(ID, "x" * REASON_CHARS_MAX)
     assert decode(b"\x05" + ID + b"\xff") == Refuse(ID, "\N{REPLACEMENT CHARACTER}")
+
+
+def test_an_error_code_of_a_later_release_has_no_meaning() -> None:
+    assert decode(b"\x06" + ID + b"\xffnew") == Decline(ID, "new", SnapshotErrorCode.OTHER)

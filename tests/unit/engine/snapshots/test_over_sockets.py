@@ -12,6 +12,7 @@ from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.messages import Chunk, Offer, Refuse, decode, encode
 from raftkv.engine.snapshots.receiver import SnapshotReceiver
 from raftkv.engine.snapshots.sender import SnapshotSender
+from raftkv.engine.storage.errors import SnapshotErrorCode
 from tests.unit.engine.snapshots.rig import Disk, Files, Jobs, MemorySource
 from tests.unit.engine.transport.loopback import LOOPS, Net, Node, eventually, run_with
 
@@ -82,7 +83,7 @@ def test_a_snapshot_gets_through_although_its_connections_break(loop: str) -> No
             for accepted in list(second.transport._listener._identified.values()):
                 accepted.end()
         await eventually(ends.turn)
-        assert ends.ended == [(2, "")]
+        assert ends.ended == [(2, "", SnapshotErrorCode.OTHER)]
         assert ends.completed == [source.files]
 
     run_with(loop, Net, body)

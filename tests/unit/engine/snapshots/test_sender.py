@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.engine.snapshots.limits import TokenBucket
 from raftkv.engine.snapshots.messages import ChunkRequest, Decline, Done, KeepAlive, Offer, Refuse, decode
-from raftkv.engine.storage.errors import StorageFailure
+from raftkv.engine.storage.errors import SnapshotErrorCode
 from raftkv.raft.types import ProtocolError
 from tests.support.clock import MILLISECOND
 from tests.unit.engine.snapshots.rig import LIMITS, TICK_NS, Link, MemorySource, Rig
@@ -208,7 +208,7 @@ def test_a_snapshot_that_can_not_be_read_any_more_is_refused_and_ended() -> None
     source.is_gone = True
     rig.reads[1].work(2)
     assert kinds(rig) == ["Offer", "Refuse"]
-    assert [type(reason) for _, reason in rig.ended[1]] == [StorageFailure]
+    assert [code for _, _, code in rig.ended[1]] == [SnapshotErrorCode.CORRUPT]
 
 
 def test_the_end_of_a_transfer_is_told_once() -> None:
@@ -217,8 +217,8 @@ def test_the_end_of_a_transfer_is_told_once() -> None:
     for _ in range(2):
         rig.hand_over(2, 1, Done(SOURCE.snapshot_id))
     rig.offer(1, 3, SOURCE)
-    rig.hand_over(3, 1, Decline(SOURCE.snapshot_id, "no room"))
-    assert rig.ended[1] == [(2, ""), (3, "no room")]
+    rig.hand_over(3, 1, Decline(SOURCE.snapshot_id, "no room", SnapshotErrorCode.NO_SPACE))
+    assert rig.ended[1] == [(2, "", SnapshotErrorCode.OTHER), (3, "no room", SnapshotErrorCode.NO_SPACE)]
 
 
 def test_a_follower_that_is_silent_for_too_long_is_given_up() -> None:
@@ -227,7 +227,7 @@ def test_a_follower_that_is_silent_for_too_long_is_given_up() -> None:
     rig.pass_time(ABANDON_TICKS - 1)
     assert rig.ended[1] == []
     rig.pass_time()
-    assert rig.ended[1] == [(2, "node 2 stopped responding")]
+    assert rig.ended[1] == [(2, "node 2 stopped responding", SnapshotErrorCode.OTHER)]
     assert rig.senders[1].progress() == {}
 
 

@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from raftkv.engine.storage.errors import SnapshotErrorCode
 from tests.support.clock import MILLISECOND
 from tests.support.effort import seeds
 from tests.unit.engine.snapshots.rig import LIMITS, TICK_NS, MemorySource, Rig, random_source
@@ -142,7 +143,7 @@ def test_a_transfer_is_seen_at_both_ends_while_it_runs() -> None:
     assert seen[-1][0] == source.manifest.size_bytes
     rig.settle()
     assert rig.senders[1].progress() == {}
-    assert rig.ended[1] == [(2, "")]
+    assert rig.ended[1] == [(2, "", SnapshotErrorCode.OTHER)]
 
 
 def test_a_snapshot_of_empty_files_or_none_is_one_too() -> None:
@@ -151,5 +152,5 @@ def test_a_snapshot_of_empty_files_or_none_is_one_too() -> None:
         rig = Rig(leaders=[1], followers=[2])
         rig.offer(1, 2, MemorySource(files), term=1)
         rig.settle()
-        assert rig.ended[1] == [(2, "")]
+        assert rig.ended[1] == [(2, "", SnapshotErrorCode.OTHER)]
         assert rig.completed[2] == [files]
