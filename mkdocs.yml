@@ -40,6 +40,7 @@ nav:
   - Library:
       - library/tutorial.md
       - library/running.md
+      - library/upgrades.md
       - library/api.md
   - Reference:
       - reference/commands.md

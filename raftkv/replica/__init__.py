@@ -16,7 +16,8 @@ docs/library/api.md.
 
 To read the code, start with `replica`. `member` runs the engine inside the user's event loop, and `machines`
 has the state machines that the engine calls. `state`, `table` and `rows` turn a user's class into rows.
-`client` and `rpc` carry calls from other processes. `testing` and `virtual_time` are the simulation.
+`upgrades` lets two versions of that class coexist. `client` and `rpc` carry calls from other processes.
+`testing` and `virtual_time` are the simulation.
 """
 
 from raftkv.replica.client import Blocking, Client

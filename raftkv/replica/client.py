@@ -80,12 +80,15 @@ class Commands(ABC, Generic[S]):
             name = getattr(command, "name", getattr(command, "__name__", command))
             raise TypeError(f"{name} is not a command of {self._kind.__name__}; mark it with @command")
         method = self._schema.commands[command.name]
-        reply = await self._submit([command.name.encode(), method.encode_call(args, kwargs), *once])
+        data = method.encode_call(args, kwargs)
+        if once:
+            once = [*once, method.fingerprint(command.name, data)]
+        reply = await self._submit([command.name.encode(), data, *once])
         return method.result_of(reply)  # type: ignore[no-any-return]  # decoded by the annotation
 
     @abstractmethod
     async def _submit(self, words: list[bytes]) -> bytes:
-        """Return the reply to a command: its name, its arguments, and maybe the two words of `once`."""
+        """Return the reply to a command: its name, its arguments, and maybe the three words of `once`."""
 
     @abstractmethod
     async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:

@@ -4,7 +4,7 @@
 for the Redis server. So commands may use clocks and random numbers, and no release has to run the calls of
 an earlier one. A submitted command is:
 
-    name | arguments [| key of `once` | milliseconds to keep it]
+    name | arguments [| key of `once` | milliseconds to keep it | fingerprint of the call]
 
 `ByteMachine` is for a `StateMachine`, which does run on every replica. Its entries carry the commands.
 """
@@ -14,7 +14,6 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Callable
-from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, Final, Protocol, TypeVar
 
@@ -45,10 +44,8 @@ from raftkv.replica.errors import (
 )
 from raftkv.replica.rows import (
     EXPIRIES_END,
-    EXPIRIES_FIRST,
     EXPIRY_PREFIX_BYTES,
     FIELDS_FIRST,
-    TABLE_MARK,
     Changes,
     RowView,
     StoredRows,
@@ -63,6 +60,7 @@ log = logging.getLogger(__name__)
 _CHUNKS_FIRST: Final = b"\x22"
 _CHUNKS_END: Final = b"\x23"
 _CHUNK_BYTES: Final = 1 << 20
+_decode_fingerprint: Final = msgspec.msgpack.Decoder(dict[str, bytes]).decode
 
 _Result = TypeVar("_Result")
 
@@ -126,23 +124,15 @@ class RowMachine(LibraryMachine):
         super().__init__(store)
 
     def reload(self) -> None:
-        """Continue from the state in the store. Raises Stopped if it has a field that the class lacks."""
+        """Continue from the state in the store. Fields that the class lacks stay stored."""
         super().reload()
         self._stored = StoredRows(self._store)
         self._overlay = Overlay(self._store)
         self._newest = StoredRows(self._overlay.pending)
-        for row_key in self._stored.field_rows():
-            self._check_field(row_key)
-
-    def _check_field(self, row_key: bytes) -> None:
-        """Raise Stopped if the class lacks a field. After a rename, the data would seem to be gone."""
-        if row_key not in self._schema.known_rows:
-            label = row_key[1:-1].decode()
-            kind = self._kind.__name__
-            name = label.removesuffix(TABLE_MARK)
-            raise Stopped(
-                f"the stored state has the {'field' if name == label else 'Table'} {name!r}, which {kind}"
-                f" lacks; declare it again, or list it in {kind}.dropped if its data is not needed"
+        declared = {row_key for row_key, *_ in self._schema.fields.values()}
+        if unknown := [key[1:-1].decode() for key in self._stored.field_rows() if key not in declared]:
+            log.warning(
+                "%s does not declare the stored fields %s; they are kept", self._kind.__name__, unknown
             )
 
     # -- making entries ---------------------------------------------------------------------
@@ -238,10 +228,7 @@ class RowMachine(LibraryMachine):
         super()._advance(entry_id, time_ms, membership)
 
     def store(self) -> int:
-        """Store the applied rows. Return 0, as no ranges are deleted. Raises Stopped for an unknown field."""
-        puts = self._overlay.unstored.puts
-        for row_key in {field_row_of(key) for key, row in puts.items() if row and key < EXPIRIES_FIRST}:
-            self._check_field(row_key)
+        """Store the applied rows. Return 0, as no ranges are deleted."""
         self._stored.note_stored(self._overlay.write(self.applied).puts)
         return 0
 
@@ -270,17 +257,18 @@ class RowMachine(LibraryMachine):
         context = CallContext(view, time_ms, time_ms)
         state = open_state(self._kind, context)
         try:
+            if once:  # first, because this version may lack the command, or one of its parameters
+                key = once[0].decode()
+                call = _decode_fingerprint(once[2])
+                if (kept := state._once.get(key)) is not None:
+                    first_call = _decode_fingerprint(kept[0])
+                    is_retry = all(call[path] == first_call[path] for path in call.keys() & first_call.keys())
+                    reused = KeyReused(f"the key {key!r} was used for another command or other arguments")
+                    return kept[1] if is_retry else error_reply(reused), {}
             if (method := self._schema.commands.get(name.decode())) is None:
                 raise TypeError("the leader's class has no such command")
-            arguments = method.decode_call(data)
-            if once:
-                key = once[0].decode()
-                digest = _digest_of(name, arguments, data)
-                if (kept := state._once.get(key)) is not None:
-                    reused = KeyReused(f"the key {key!r} was used for another command or other arguments")
-                    return kept[1] if kept[0] == digest else error_reply(reused), {}
             try:
-                reply = RESULT + method.run(state, arguments)
+                reply = RESULT + method.run(state, data)
             except Refusal as refusal:
                 # Drops its changes.
                 reply = error_reply(refusal)
@@ -288,7 +276,7 @@ class RowMachine(LibraryMachine):
             if not may_add and _grown_bytes(view, changes_of(state)) > 0:
                 return error_reply(NotDone(NO_SPACE_TEXT)), {}
             if once:
-                state._once[key] = digest, reply
+                state._once[key] = once[2], reply
                 state._once.expire(key, int(once[1]) / 1000)
             return reply, changes_of(state)
         except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the leader
@@ -309,24 +297,6 @@ class RowMachine(LibraryMachine):
 def _grown_bytes(view: RowView, changes: Changes) -> int:
     """Return by how much these changes make the rows larger."""
     return sum(len(row) - len(view.get(row_key)) for row_key, row in changes.items())
-
-
-def _digest_of(name: bytes, arguments: dict[str, Any], data: bytes) -> bytes:
-    """Return a digest of a call, which does not depend on the order of sets and of keyword arguments."""
-    try:
-        data = msgspec.msgpack.encode(arguments, order="deterministic")
-    except TypeError:  # a set or a dict that can't be sorted, as of enums
-        data = _unordered(msgspec.msgpack.decode(data))
-    return blake2b(b"%b %b" % (name, data), digest_size=16).digest()
-
-
-def _unordered(value: object) -> bytes:
-    """Encode a plain value with its lists and dicts sorted. Sets were lists on their way."""
-    if isinstance(value, dict):
-        value = sorted(_unordered(key) + _unordered(each) for key, each in value.items())
-    elif isinstance(value, list):
-        value = sorted(map(_unordered, value))
-    return msgspec.msgpack.encode(value)
 
 
 class StateMachine(Protocol):

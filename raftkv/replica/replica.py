@@ -222,7 +222,7 @@ class Replica(ClusterMember, Commands[S]):
     async def _serve(self, words: list[bytes], wait_for_room: WaitForRoom) -> bytes:
         await self._wait_for_leader(2 * self._config.election_timeout_ms)  # then the client tries another
         match words:
-            case [operation, *call] if operation == APPLY and len(call) in (2, 4):
+            case [operation, *call] if operation == APPLY and len(call) in (2, 5):
                 try:
                     return await self._submit(call)
                 except ValueError as too_large:
@@ -238,9 +238,7 @@ class Replica(ClusterMember, Commands[S]):
         try:
             method = self._schema.read(name)
             try:
-                reply = (
-                    RESULT + self._read_local(lambda state: method.run(state, method.decode_call(data)))[0]
-                )
+                reply = RESULT + self._read_local(lambda state: method.run(state, data))[0]
             except Refusal as refusal:
                 reply = error_reply(refusal)
         except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the replica

@@ -28,9 +28,10 @@ from typing import (
 
 import msgspec
 
-from raftkv.replica.errors import OutcomeUnknown, result_in
+from raftkv.replica.errors import CommandFailed, OutcomeUnknown, result_in
 from raftkv.replica.rows import TABLE_MARK, Changes, RowView, field_row
 from raftkv.replica.table import CallContext, Codec, Table, add_changes
+from raftkv.replica.upgrades import fingerprint
 
 S_contra = TypeVar("S_contra", bound="State", contravariant=True)
 S = TypeVar("S", bound="State")
@@ -113,7 +114,7 @@ class _Field:
             value: Any = Table(context, *field)
         else:
             row_key, *codecs = field
-            value = codecs[0].decode(context.view.get(row_key) or _encode(self.default))
+            value = context.decode(codecs[0], context.view.get(row_key) or _encode(self.default), row_key)
         vars(state)[self.name] = value
         return value
 
@@ -131,11 +132,9 @@ class State:
     `Bank()` makes a state outside of any replica, for unit tests.
     """
 
-    #: Names of former fields whose data may still be stored. Any other unknown field stops a replica.
-    dropped: ClassVar[tuple[str, ...]] = ()
     _schema: ClassVar[Schema | None] = None
 
-    #: By the key of `once`: a digest of the call, and its reply.
+    #: By the key of `once`: the fingerprint of the call, and its reply.
     _once: Table[str, tuple[bytes, bytes]] = _Field("_once", _NO_DEFAULT)  # type: ignore[assignment]  # as all fields
 
     def __init_subclass__(cls) -> None:
@@ -174,6 +173,8 @@ class State:
                 )
             if field is not None and len(field) == 3:
                 raise AttributeError(f"the Table {name!r} can't be replaced; use clear() and update()")
+            if field is not None and field[-1].has_members:
+                getattr(self, name)  # the former value may have unknown members
             self._call_context.assigned |= {name}
             object.__setattr__(self, name, value)
 
@@ -189,7 +190,7 @@ def changes_of(state: State) -> Changes:
     """Return the rows that a command has changed. Raises an exception for a value of a wrong type."""
     changes: Changes = {}
     fields = schema_of(type(state)).fields
-    view = state._call_context.view
+    context = state._call_context
     for name, value in vars(state).items():
         if name not in fields:
             continue
@@ -198,13 +199,14 @@ def changes_of(state: State) -> Changes:
             if len(codecs) == 2:
                 add_changes(value, changes)
                 continue
-            former = view.get(row_key)
-            if not former and name not in state._call_context.assigned:  # looking at a default stores nothing
+            former = context.view.get(row_key)
+            if not former and name not in context.assigned:  # looking at a default stores nothing
                 former = _encode(getattr(type(state), name).default)
-            if (row := codecs[0].encode(value, former)) != former:
+            if (row := context.encode(codecs[0], value, row_key, former)) != former:
                 changes[row_key] = row
         except (msgspec.MsgspecError, TypeError, OverflowError) as fault:
             raise TypeError(f"a value in the field {name!r} can't be stored: {fault}") from None
+    context.unknown_members.check_stored()
     return changes
 
 
@@ -248,19 +250,26 @@ class Method:
         except (OverflowError, UnicodeError) as fault:
             raise ValueError(f"an argument can't be sent: {fault}") from None
 
-    def decode_call(self, data: bytes) -> dict[str, Any]:
-        """Return the arguments from `encode_call`, by name. Raises TypeError if they do not fit."""
+    def fingerprint(self, name: str, data: bytes) -> bytes:
+        """Return what identifies a call of this command for `once`. Raises CommandFailed if it is invalid."""
         try:
-            values = msgspec.structs.asdict(self._arguments.decode(data))
+            return _encode(fingerprint(self._arguments.decode(data)) | {"": name.encode()})
+        except msgspec.DecodeError as fault:
+            raise CommandFailed(f"{name}: the arguments do not fit: {fault}") from None
+
+    def run(self, state: State, data: bytes) -> bytes:
+        """Call the method with the arguments from `encode_call`, and return its encoded result."""
+        context = state._call_context
+        if not context.is_read or self._result.has_members:
+            context.preserve_unknown_members()
+        try:
+            values = msgspec.structs.asdict(context.decode(self._arguments, data))
         except msgspec.DecodeError as fault:
             raise TypeError(f"the arguments do not fit: {fault}") from None
-        return {name: each for name, each in values.items() if each is not msgspec.UNSET}
-
-    def run(self, state: State, arguments: dict[str, Any]) -> bytes:
-        """Call the method, and return its encoded result."""
+        arguments = {name: each for name, each in values.items() if each is not msgspec.UNSET}
         result = self.function(state, **arguments)
         try:
-            return self._result.encode(result)
+            return context.encode(self._result, result)
         except (msgspec.MsgspecError, TypeError, OverflowError) as fault:
             raise TypeError(f"the result does not fit its annotation: {fault}") from None
 
@@ -294,9 +303,6 @@ class Schema:
         for name in hints.keys() - self.fields.keys():
             if not _is_constant(hints[name]):
                 raise TypeError(f"{kind.__name__}.{name}: the class that declares it must inherit from State")
-        dropped = [kind.dropped] if isinstance(kind.dropped, str) else kind.dropped
-        self.known_rows = {row_key for row_key, *_ in self.fields.values()}
-        self.known_rows.update(field_row(name + mark) for name in dropped for mark in ("", TABLE_MARK))
 
     def read(self, name: str) -> Method:
         """Return a public method that only reads, for a client. Raises TypeError."""
@@ -327,7 +333,7 @@ def _field_of(field: _Field, hint: Any) -> tuple[bytes, *tuple[Codec, ...]]:
     codec = Codec(hint)
     if field.default is _NO_DEFAULT:
         raise TypeError("a field that is no Table needs a default")
-    codec.encode(field.default)
+    codec.decode(_encode(field.default))
     return field_row(field.name), codec
 
 

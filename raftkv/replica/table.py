@@ -7,14 +7,16 @@ command, each object is encoded again and compared with its row. So changes in p
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, MutableMapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec import inspect
 
 from raftkv.replica.rows import Changes, RowView, expiry_row
+from raftkv.replica.upgrades import UnknownMembers
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -37,32 +39,26 @@ _AMBIGUOUS: Final = (
 
 
 class Codec:
-    """Encodes and decodes the values of one annotation. Raises TypeError if they can't be stored."""
+    """Decodes the values of one annotation. Raises TypeError if they can't be stored."""
 
     def __init__(self, kind: Any, *, is_key: bool = False) -> None:
         self.decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(kind).decode
         left: list[Any] = [root := inspect.type_info(kind)]
         #: The type without NewType and Annotated, if it is str, bytes or int.
         self.kind = _PLAIN_KINDS.get(type(root.type if isinstance(root, inspect.Metadata) else root), kind)
+        #: True if decoding may skip members that another version has added.
+        self.has_members = False
         seen: set[int] = set()  # types may refer to themselves
         for info in left:
             if is_key and isinstance(info, _AMBIGUOUS):
                 raise TypeError("a key can't contain a set, a dict, a Decimal or Any")
             if isinstance(info, inspect.CustomType) and info.cls is not object:
                 raise TypeError(f"{info.cls.__name__} can't be stored; make it a dataclass or msgspec.Struct")
+            if isinstance(info, inspect.StructType | inspect.DataclassType | inspect.TypedDictType):
+                self.has_members |= not getattr(info, "forbid_unknown_fields", False)
             if isinstance(info, msgspec.Struct | tuple) and id(info) not in seen:
                 seen.add(id(info))
                 left += info if isinstance(info, tuple) else msgspec.structs.astuple(info)
-
-    def encode(self, value: object, former: bytes = b"") -> bytes:
-        """Return a value's bytes, or `former` if the value is still the one that was decoded from it."""
-        data = _encode(value)
-        if data != former:
-            self.decode(data)  # what is stored must be readable
-            # `former` may have members that only a newer release knows. Merely looking must not drop them.
-            if former and len(data) != len(former) and _encode(self.decode(former)) == data:
-                return former
-        return data
 
 
 @dataclass(slots=True)
@@ -78,6 +74,31 @@ class CallContext:
     is_over: bool = False
     #: The plain fields that were assigned.
     assigned: frozenset[str] = frozenset()
+    unknown_members: UnknownMembers = field(default_factory=UnknownMembers)
+    _is_preserving: bool = False
+
+    def preserve_unknown_members(self) -> None:
+        """Let `encode` restore the members that `decode` skips. A local read encodes nothing."""
+        self._is_preserving = True
+
+    def decode(self, codec: Codec, data: bytes, row_key: bytes | None = None) -> Any:
+        """Return the value of this row, or else of the arguments."""
+        value = codec.decode(data)
+        if codec.has_members and self._is_preserving:
+            self.unknown_members.note(value, data, None if self.is_read else row_key)
+        return value
+
+    def encode(self, codec: Codec, value: object, row_key: bytes | None = None, former: bytes = b"") -> bytes:
+        """Return the bytes of a value for this row, or else of the result. `former` is the stored value."""
+        data = _encode(value)
+        if data != former:
+            codec.decode(data)  # what is stored must be readable
+        if self.unknown_members.are_present:
+            return self.unknown_members.encode(value, row_key)
+        # Merely looking at a value must not store the defaults of members that this version has added.
+        if former and len(data) != len(former) and _encode(codec.decode(former)) == data:
+            return former
+        return data
 
     def check(self, *, changes: bool) -> None:
         """Raise RuntimeError if the call has ended, or if a read is about to make `changes`."""
@@ -155,8 +176,22 @@ class Table(MutableMapping[K, V]):
 
     def __iter__(self) -> Iterator[K]:
         """Entries may be deleted meanwhile. Those that are added meanwhile are left out."""
+        return self._keys_from(self._first)
+
+    def page(self, after: K | None = None, limit: int = 100) -> list[tuple[K, V]]:
+        """Return up to `limit` pairs of key and value, in the order of iteration.
+
+        For the next page, pass the last key as `after`; it may have been deleted since. A page with fewer
+        than `limit` entries is the last one. Raises ValueError unless `limit` is positive.
+        """
+        if limit < 1:
+            raise ValueError(f"the limit of a page must be positive, not {limit}")
+        first = self._first if after is None else self._row_key(after) + b"\0"
+        return [(key, self[key]) for key in islice(self._keys_from(first), limit)]
+
+    def _keys_from(self, first: bytes) -> Iterator[K]:
         self._call_context.check(changes=False)
-        row_keys = self._call_context.view.row_keys(self._first, self._row + b"\2", self._loaded)
+        row_keys = self._call_context.view.row_keys(first, self._row + b"\2", self._loaded)
         decode = _ORDERED_KEYS[self._keys.kind][1] if self._keys.kind in _ORDERED_KEYS else self._keys.decode
         return (decode(row_key[len(self._first) :]) for row_key in row_keys if self._exists(row_key))
 
@@ -173,20 +208,23 @@ class Table(MutableMapping[K, V]):
     def __repr__(self) -> str:
         return f"<Table {self._row[1:-3].decode()}>"
 
-    def _entry(self, key: K, *, changes: bool = False) -> _LoadedEntry:
-        self._call_context.check(changes=changes)
+    def _row_key(self, key: K) -> bytes:
         kind = self._keys.kind
         if (ordered := _ORDERED_KEYS.get(kind)) is None:
-            row_key = self._first + _encode(self._keys.decode(_encode(key)))  # 1 and 1.0 get the same row
-        elif isinstance(key, kind):
-            row_key = self._first + ordered[0](key)
-        else:
+            return self._first + _encode(self._keys.decode(_encode(key)))  # 1 and 1.0 get the same row
+        if not isinstance(key, kind):
             raise TypeError(f"the keys of {self!r} are {kind.__name__}, not {type(key).__name__}")
+        return self._first + ordered[0](key)
+
+    def _entry(self, key: K, *, changes: bool = False) -> _LoadedEntry:
+        self._call_context.check(changes=changes)
+        row_key = self._row_key(key)
         entry = self._loaded.get(row_key)
         if entry is None:
             row = self._call_context.view.get(row_key)
-            value = self._values.decode(row[8:]) if row else _ABSENT
-            entry = _LoadedEntry(row, value, int.from_bytes(row[:8]))
+            entry = _LoadedEntry(row, _ABSENT, int.from_bytes(row[:8]))
+            if self._is_alive(row):
+                entry.value = self._call_context.decode(self._values, row[8:], row_key)
             if not self._call_context.is_read:  # a read may go through more than fits in memory
                 self._loaded[row_key] = entry
         if entry.expires_ms and self._is_due(entry.expires_ms):
@@ -213,7 +251,9 @@ def add_changes(table: Table[Any, Any], changes: Changes) -> None:
     for row_key, entry in table._loaded.items():
         row = b""
         if entry.value is not _ABSENT:
-            row = entry.expires_ms.to_bytes(8) + table._values.encode(entry.value, entry.row[8:])
+            former = entry.row[8:] if table._is_alive(entry.row) else b""
+            data = table._call_context.encode(table._values, entry.value, row_key, former)
+            row = entry.expires_ms.to_bytes(8) + data
         if row == entry.row:
             continue
         changes[row_key] = row

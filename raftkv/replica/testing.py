@@ -16,7 +16,7 @@ import asyncio
 import random
 import shutil
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from itertools import combinations, zip_longest
@@ -32,7 +32,7 @@ from raftkv.replica.client import Client
 from raftkv.replica.machines import StateMachine
 from raftkv.replica.member import ClusterMember
 from raftkv.replica.replica import ByteReplica, Replica
-from raftkv.replica.state import S
+from raftkv.replica.state import S, State
 from raftkv.replica.virtual_time import VirtualLoop, simulated_environment
 
 #: With these, a short test also sees flushes, and replicas that need a snapshot.
@@ -90,12 +90,18 @@ class Simulation:
         finally:
             random.setstate(former)
 
-    async def start(self, kind: type[S], size: int = 3, **settings: Any) -> SimulatedCluster[Replica[S]]:
+    async def start(
+        self, kind: type[S] | Sequence[type[S]], size: int | None = None, **settings: Any
+    ) -> SimulatedCluster[Replica[S]]:
         """Return a cluster of `size` Replicas, 1 to 9, once all are ready. `settings` are as for `Replica`.
 
+        `kind` is one class for all replicas, three by default, or a list with a class for each replica.
         By default they flush after 50 commands and keep a short log, so that short tests meet snapshots too.
         """
-        return await self._start(partial(Replica, kind), size, settings)
+        kinds = list(kind) if isinstance(kind, Sequence) else [kind] * (3 if size is None else size)
+        if size not in (None, len(kinds)):
+            raise ValueError(f"size is {size}, but there are {len(kinds)} classes")
+        return await self._start(Replica, kinds, settings)
 
     async def start_bytes(
         self, make_machine: Callable[[], StateMachine], size: int = 3, **settings: Any
@@ -105,18 +111,20 @@ class Simulation:
         Equal states must give equal snapshots, so sort sets in `snapshot`.
         """
         return await self._start(
-            lambda *args, **kwargs: ByteReplica(make_machine(), *args, **kwargs), size, settings
+            lambda make, *args, **kwargs: ByteReplica(make(), *args, **kwargs),
+            [make_machine] * size,
+            settings,
         )
 
     async def _start(
-        self, make: Callable[..., _Member], size: int, settings: dict[str, Any]
+        self, make: Callable[..., _Member], kinds: list[Any], settings: dict[str, Any]
     ) -> SimulatedCluster[_Member]:
         if not isinstance(asyncio.get_running_loop(), VirtualLoop):
             raise RuntimeError("this is not the simulation's event loop; use Simulation.run")
-        if not 1 <= size <= 9:
+        if not 1 <= len(kinds) <= 9:
             raise ValueError("a simulated cluster has 1 to 9 replicas")
         directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-")))
-        cluster = SimulatedCluster(self, make, size, directory, _SETTINGS | settings)
+        cluster = SimulatedCluster(self, make, kinds, directory, _SETTINGS | settings)
         self._clusters.append(cluster)
         self._stack.push_async_callback(cluster._close)
         for number in cluster.ids:
@@ -177,11 +185,13 @@ class SimulatedCluster(Generic[_Member]):
         self,
         simulation: Simulation,
         make: Callable[..., _Member],
-        size: int,
+        kinds: list[Any],
         directory: Path,
         settings: dict[str, Any],
     ) -> None:
-        self.ids = range(1, size + 1)
+        self.ids = range(1, len(kinds) + 1)
+        #: The code of each replica: the first argument of `make`.
+        self._kinds = dict(enumerate(kinds, 1))
         self._simulation = simulation
         self._make = make
         self._directory = directory
@@ -207,12 +217,17 @@ class SimulatedCluster(Generic[_Member]):
         """Yield the replicas that run."""
         return (self[number] for number in self._running())
 
-    def client(self: SimulatedCluster[Replica[S]], **settings: Any) -> Client[S]:
-        """Return a new `Client`. It reaches all replicas that run, also those that are cut off."""
+    def client(self: SimulatedCluster[Replica[S]], kind: type[S] | None = None, **settings: Any) -> Client[S]:
+        """Return a new `Client`. It reaches all replicas that run, also those that are cut off.
+
+        `kind` is its class, by default that of the first replica.
+        """
         addresses = self._random.sample(self._addresses, len(self._addresses))
         network = self._network.host("client")
         settings = self._settings | settings
-        return Client(self[1]._kind, addresses, network=network, **settings | {"protected_mode": False})
+        return Client(
+            kind or self._kinds[1], addresses, network=network, **settings | {"protected_mode": False}
+        )
 
     def run(self, program: Callable[[_Member], Coroutine[Any, Any, object]]) -> None:
         """Run `program(replica)` on each replica, now and after each restart. A crash cancels it."""
@@ -235,11 +250,17 @@ class SimulatedCluster(Generic[_Member]):
             self._note(f"crash {number}")
             await self._kill(number)
 
-    async def restart(self, number: int) -> None:
-        """Start a replica again from its disk. If it still runs, it crashes first."""
+    async def restart(
+        self, number: int, kind: type[State] | Callable[[], StateMachine] | None = None
+    ) -> None:
+        """Start a replica again from its disk. If it still runs, it crashes first.
+
+        With `kind`, it runs that class from now on, as in a rolling upgrade or a rollback.
+        """
         self._check(number)
         async with self._changing:
-            self._note(f"restart {number}")
+            self._note(f"restart {number}" + (f" as {getattr(kind, '__name__', kind)}" if kind else ""))
+            self._kinds[number] = kind or self._kinds[number]
             await self._kill(number)
             await self._boot(number)
 
@@ -316,7 +337,8 @@ class SimulatedCluster(Generic[_Member]):
             "members": self._addresses,
             "protected_mode": False,
         }
-        replica = self._make(self._directory / str(number), network=network, **self._settings | arguments)
+        directory = self._directory / str(number)
+        replica = self._make(self._kinds[number], directory, network=network, **self._settings | arguments)
         replica._environment = simulated_environment(
             self._new_random(), network, partial(self._open_log, number)
         )
@@ -372,7 +394,7 @@ class SimulatedCluster(Generic[_Member]):
             await asyncio.sleep(TICK_SECONDS)
         contents: dict[object, bytes] = {number: _content_of(each) for number, each in replicas.items()}
         if isinstance(leader, ByteReplica):
-            restored: Any = self._make(None)
+            restored: Any = self._make(self._kinds[1], None)
             restored._state_machine.restore(_content_of(leader))
             contents["a restored one"] = _content_of(restored)
         _check_equal(contents)

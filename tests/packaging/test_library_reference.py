@@ -250,6 +250,25 @@ def test_example_of_a_simulation_passes_only_with_once(module: Any) -> None:
             testing.Simulation(seed).run(module.test_each_deposit_counts_once)
 
 
+def test_examples_of_an_upgrade_and_a_migration_work(module: Any) -> None:
+    execute(module, *examples_of("upgrades.md"))
+    testing.Simulation(0).run(module.test_upgrade_and_rollback)
+
+    async def migrate(simulation: testing.Simulation) -> None:
+        cluster = await simulation.start(module.Bank)
+        owners = [str(number) for number in range(1200)]
+        await asyncio.gather(*(cluster[1].apply(module.Bank.deposit, owner, 5) for owner in owners))
+        for number in cluster.ids:
+            await cluster.restart(number, module.MigratingBank)
+        await cluster[1].apply(module.Bank.deposit, "7", 1)
+        await module.migrate(cluster[1])
+        await cluster[1].apply(module.Bank.deposit, "8", 1)
+        tables = await cluster[1].read(lambda state: (dict(state.cents), dict(state.balances)))
+        assert tables == ({}, dict.fromkeys(owners, 5) | {"7": 6, "8": 6})
+
+    testing.Simulation(0).run(migrate)
+
+
 def test_example_of_a_command_for_the_server_works(tmp_path: Path) -> None:
     _, _, _, example = examples_of("running.md")
     (tmp_path / "shop.py").write_text(example)

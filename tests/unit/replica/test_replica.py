@@ -50,15 +50,17 @@ async def test_an_added_parameter_loses_nothing(tmp_path: Path, storage: str) ->
 
 @pytest.mark.slow
 @on_a_loop
-async def test_a_renamed_field_is_named_at_the_start(tmp_path: Path) -> None:
+async def test_a_renamed_field_is_named_at_the_start(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     class Renamed(State):
         balances: Table[str, int]
 
     async with Replica(Bank, tmp_path) as bank:
         await bank.apply(Bank.deposit, "ann", 100)
-    with pytest.raises(Stopped, match="'cents', which Renamed lacks"):
-        async with Replica(Renamed, tmp_path) as renamed:
-            await renamed.ready()
+    async with Replica(Renamed, tmp_path) as renamed:
+        await renamed.ready()
+    assert "Renamed does not declare the stored fields ['cents[]']" in caplog.text
     async with Replica(Bank, tmp_path) as bank:
         assert await bank.read(Bank.balance, "ann") == 100
 

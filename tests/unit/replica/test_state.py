@@ -4,10 +4,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from enum import Enum
 from typing import Any, ClassVar, Final, NewType
 
-import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -16,9 +14,9 @@ from raftkv.engine.group.batch import Answer, Payload, SubBatch
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.raft.types import EntryId
-from raftkv.replica import CommandFailed, State, Stopped, Table, at, command
+from raftkv.replica import CommandFailed, State, Table, at, command
 from raftkv.replica.errors import NotDone
-from raftkv.replica.machines import RowMachine, _digest_of
+from raftkv.replica.machines import RowMachine
 from raftkv.replica.state import Command, schema_of
 from raftkv.server.core.config.settings import ServerConfig
 from tests.support.effort import examples
@@ -151,7 +149,6 @@ def test_a_field_of_a_plain_mixin_is_refused() -> None:
 
 
 def test_a_default_is_only_stored_if_it_was_assigned() -> None:
-    """Older releases stop at a stored field that they lack."""
     house = Leader(House)
     house.apply(House.run, "assert not (self.total or self.notes)")
     assert not list(house.rows.scan(b"\x20", b"\x30"))
@@ -188,11 +185,22 @@ def test_a_read_keeps_no_rows() -> None:
     assert house.read(lambda state: (sum(state.numbers.values()), state.numbers._loaded)) == (5, {})
 
 
-def test_once_knows_a_set_of_enums_in_any_order() -> None:
-    unsortable = {"colours": set(Enum("Colour", "RED BLUE"))}
-    sent = [msgspec.msgpack.encode({"colours": each}) for each in ([1, 2], [2, 1], [1, 3])]
-    first, same, other = (_digest_of(b"paint", unsortable, data) for data in sent)
-    assert first == same != other
+def test_a_page_begins_after_its_key_and_sees_the_changes_of_its_command() -> None:
+    house = Leader(House)
+    house.apply(House.run, "self.numbers.update({key: 7 for key in range(-2, 4)}); self.numbers.expire(1, 1)")
+    house.time_ms += 1000
+    code = "del self.numbers[2]; self.numbers[9] = 8; assert self.numbers.page(0) == [(3, 7), (9, 8)]"
+    house.apply(House.run, code)
+    pages = house.read(lambda state: [state.numbers.page(after, 2) for after in (None, -1, 2, 3, 9)])
+    assert pages == [[(-2, 7), (-1, 7)], [(0, 7), (3, 7)], [(3, 7), (9, 8)], [(9, 8)], []]
+    with pytest.raises(ValueError, match="must be positive"):
+        house.read(lambda state: state.numbers.page(limit=0))
+
+
+def test_a_page_includes_keys_that_extend_the_last_one() -> None:
+    cents = Bank().cents
+    cents.update(dict.fromkeys(["", "a", "a\0", "ab"], 1))
+    assert [cents.page(after, 1)[0][0] for after in (None, "", "a", "a\0")] == list(cents)
 
 
 def test_changes_in_place_are_stored() -> None:
@@ -285,33 +293,11 @@ def rows_of_a_bank() -> MemoryRows:
     return bank.rows
 
 
-def test_a_renamed_field_stops_the_replica_unless_it_is_dropped() -> None:
-    class Renamed(State):
-        balances: Table[str, int]
-
-    class Dropped(Renamed):
-        dropped = ("cents",)
-
-    with pytest.raises(Stopped, match="the Table 'cents', which Renamed lacks"):
-        Leader(Renamed, rows_of_a_bank())
-    assert Leader(Dropped, rows_of_a_bank()).read(lambda state: len(state.balances)) == 0
-
-
 def test_a_new_name_for_the_type_of_the_keys_hides_nothing() -> None:
     class Newer(State):
         cents: Table[NewType("Owner", str), int]
 
     assert Leader(Newer, rows_of_a_bank()).read(lambda state: dict(state.cents)) == {"ann": 100}
-
-
-def test_an_older_release_stops_before_it_stores_a_field_that_it_lacks() -> None:
-    older = Leader(House)
-    newer = Leader(Bank)
-    coder = schema_of(Bank).commands["deposit"]
-    entry, _ = newer.make_entry([b"deposit", coder.encode_call(("ann", 5), {})])
-    with pytest.raises(Stopped, match="'cents', which House lacks"):
-        older.store(entry)
-    assert older.rows.applied.index == 0
 
 
 def test_looking_at_a_value_keeps_what_a_newer_release_has_added() -> None:

@@ -1,0 +1,327 @@
+"""Two versions of a class take turns on the same rows. No cluster runs here.
+
+The version without a member is called `old`. Removing a member is the same case with the roles swapped.
+"""
+
+import asyncio
+import dataclasses
+import itertools
+from collections.abc import Callable
+from enum import Enum
+from functools import cache, partial
+from typing import Any, NamedTuple, NotRequired, TypedDict
+
+import msgspec
+import pytest
+from msgspec import Struct, defstruct
+
+from raftkv.replica import CommandFailed, KeyReused, Refusal, State, Table, command
+from raftkv.replica.client import Commands
+from raftkv.replica.state import schema_of
+from raftkv.replica.upgrades import fingerprint
+from tests.support.memory_rows import MemoryRows
+from tests.unit.replica.test_state import Leader
+
+STYLES: dict[str, Callable[..., type]] = {
+    "dataclass": dataclasses.make_dataclass,
+    "struct": defstruct,
+    "renamed": partial(defstruct, rename="upper", tag=True, omit_defaults=True),
+    "array": partial(defstruct, array_like=True, tag=True, omit_defaults=True),
+}
+
+
+def shop_of(item: Any) -> Any:
+    @dataclasses.dataclass
+    class Box:
+        top: item | None = None
+        row: list[item] = dataclasses.field(default_factory=list)
+        named: dict[str, item] = dataclasses.field(default_factory=dict)
+
+    class Shop(State):
+        Item = item
+        items: Table[str, item]
+        best: item | None = None
+        box: Box = Box()
+        count: int = 0
+
+        @command
+        def run(self, code: str) -> None:
+            exec(code, {"self": self, "items": self.items, "Item": item, "Box": Box, "Refusal": Refusal})
+
+        @command
+        def put(self, key: str, value: item) -> int:
+            self.items[key] = value
+            self.count += 1
+            return self.count
+
+        @command
+        def take(self, key: str) -> item:
+            return self.items.pop(key)
+
+        def get(self, key: str) -> item:
+            return self.items[key]
+
+    return Shop
+
+
+@cache
+def versions(style: str = "struct") -> tuple[Any, Any]:
+    members = [("price", int), ("size", int, 0)]
+    make = STYLES[style]
+    return shop_of(make("Item", members)), shop_of(make("Item", [*members, ("note", str, "")]))
+
+
+class Caller(Commands[Any]):
+    """Sends the calls of one version to a leader of another."""
+
+    def __init__(self, kind: type[State], leader: type[State], rows: MemoryRows) -> None:
+        super().__init__(kind)
+        self._leader = Leader(leader, rows)
+
+    def call(self, name: str, *args: Any, once: str = "") -> Any:
+        return asyncio.run((self.once(once) if once else self).apply(getattr(self._kind, name), *args))
+
+    async def _submit(self, words: list[bytes]) -> bytes:
+        payload, answer = self._leader.make_entry(words)
+        self._leader.store(payload)
+        return answer.replies[0]
+
+    async def read(self, function: Any, /, *args: Any) -> Any:
+        method = self._schema.read(function.__name__)
+        served = schema_of(self._leader.kind).read(function.__name__)
+        data = method.encode_call(args, {})
+        return method.result_of(b"=" + self._leader.read(lambda state: served.run(state, data)))
+
+
+def run(kind: Any, rows: MemoryRows, code: str) -> None:
+    Leader(kind, rows).apply(kind.run, code)
+
+
+def stocked(old: Any, new: Any) -> MemoryRows:
+    rows = MemoryRows()
+    run(old, rows, "items['plain'] = Item(1)")
+    run(new, rows, "items.update(a=Item(1, 0, 'A'), b=Item(1, 0, 'B')); self.best = Item(3, 0, 'C')")
+    run(
+        new,
+        rows,
+        "self.box = Box(Item(4, 0, 'D'), [Item(5, 0, 'E'), Item(6, 0, 'F')], {'g': Item(7, 0, 'G')})",
+    )
+    return rows
+
+
+@pytest.mark.parametrize("style", STYLES)
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ("items['a'].price = 9", "items['a'] == Item(9, 0, 'A')"),
+        ("items['a'] = Item(9)", "items['a'] == Item(9, 0, 'A')"),
+        ("items['z'] = items.pop('a')", "items['z'].note == 'A' and 'a' not in items"),
+        ("items['a'], items['b'] = items['b'], items['a']", "items['a'].note + items['b'].note == 'BA'"),
+        ("items['a'] = items['plain']", "items['a'].note == ''"),
+        ("items['plain'].price = 2; del items['a']", "list(items) == ['b', 'plain']"),
+        ("items['z'] = Item(items['a'].price)", "items['a'].note + items['z'].note == 'A'"),
+        ("self.best = Item(9)", "self.best == Item(9, 0, 'C')"),
+        ("self.best = None", "self.best is None"),
+        ("self.box.top = Item(9)", "self.box.top == Item(9, 0, 'D')"),
+        ("self.box.row.reverse()", "self.box.row == [Item(6, 0, 'F'), Item(5, 0, 'E')]"),
+        ("self.box.row.insert(0, Item(5))", "[each.note for each in self.box.row] == ['', 'E', 'F']"),
+        ("del self.box.row[0]", "self.box.row == [Item(6, 0, 'F')]"),
+        ("items['a'] = self.box.row.pop()", "items['a'] == Item(6, 0, 'F')"),
+        ("self.box.named = {'g': Item(9)}", "self.box.named == {'g': Item(9, 0, 'G')}"),
+        ("self.box.named |= {str(n): Item(n) for n in range(20)}", "self.box.named['g'].note == 'G'"),
+        ("self.box = Box()", "self.box == Box()"),
+    ],
+)
+def test_a_command_preserves_unknown_members(style: str, change: str, expected: str) -> None:
+    old, new = versions(style)
+    rows = stocked(old, new)
+    run(old, rows, change)
+    run(old, rows, "self.box, self.best, dict(items)")
+    assert Leader(new, rows).read(
+        lambda state: eval(
+            expected, {"self": state, "items": state.items, "Item": new.Item, "Box": type(state.box)}
+        )
+    )
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "self.box.row = [Item(each.price + 1) for each in self.box.row]",
+        "self.box.row[0] = Item(9)",
+        "items['z'] = Item(items.pop('a').price)",
+        "items['b'] = Item(items.pop('a').price)",
+    ],
+)
+def test_a_command_fails_if_it_may_have_copied_an_object_without_its_unknown_members(change: str) -> None:
+    old, new = versions()
+    rows = stocked(old, new)
+    before = list(rows.scan(b"\x20", b"\x30"))
+    with pytest.raises(CommandFailed, match=r"Item would lose members .* \['note'\]"):
+        run(old, rows, change)
+    assert list(rows.scan(b"\x20", b"\x30")) == before
+    run(new, rows, change)
+
+
+def test_an_expired_entry_passes_nothing_on() -> None:
+    old, new = versions()
+    leader = Leader(old, stocked(old, new))
+    leader.apply(old.run, "items.expire('a', 1)")
+    leader.time_ms += 1000
+    leader.apply(old.run, "items['a'] = Item(1)")
+    assert Leader(new, leader.rows).read(lambda state: state.items["a"]) == new.Item(1)
+
+
+def test_a_renamed_member_of_the_same_size_is_preserved() -> None:
+    old, new = (shop_of(defstruct("Item", [(name, int, 0)])) for name in ("cost", "paid"))
+    rows = MemoryRows()
+    run(old, rows, "items['a'] = Item(5)")
+    run(new, rows, "items['a'].paid = 6")
+    run(old, rows, "assert items['a'].cost == 5")
+    run(new, rows, "assert items['a'].paid == 6")
+
+
+def test_unknown_keys_of_a_typed_dict_are_preserved() -> None:
+    class Old(TypedDict):
+        price: int
+
+    class New(Old):
+        note: NotRequired[str]
+
+    rows = MemoryRows()
+    run(shop_of(New), rows, "items['a'] = Item(note='A', price=1)")
+    run(shop_of(Old), rows, "items['a']['price'] = 2")
+    run(shop_of(New), rows, "assert items['a'] == Item(note='A', price=2)")
+
+
+def test_a_longer_named_tuple_fails_the_command() -> None:
+    class Old(NamedTuple):
+        price: int
+
+    class New(NamedTuple):
+        price: int
+        note: str = ""
+
+    rows = MemoryRows()
+    run(shop_of(New), rows, "items['a'] = Item(1, 'A')")
+    with pytest.raises(CommandFailed, match="length"):
+        run(shop_of(Old), rows, "items['a'] = Item(2)")
+
+
+@pytest.mark.parametrize("is_set", [True, False])
+def test_set_elements_and_dict_keys_with_unknown_members_cannot_change(is_set: bool) -> None:
+    def version(*more: Any) -> Any:
+        tag = defstruct("Tag", [("name", str), *more], frozen=True)
+        members = [("tags", set[tag] if is_set else dict[tag, None]), ("price", int, 0)]
+        return shop_of(defstruct("Item", members, namespace={"Tag": tag}))
+
+    old = version()
+    new = version(("color", str, ""))
+    rows = MemoryRows()
+    make = "set" if is_set else "dict.fromkeys"
+    run(old, rows, f"items['a'] = Item({make}([Item.Tag('x')]))")
+    run(new, rows, f"items['a'].tags |= {make}([Item.Tag('y', 'red')])")
+    run(old, rows, "items['a'].price = 2")
+    with pytest.raises(CommandFailed, match="would lose members"):
+        run(old, rows, f"items['a'].tags = items['a'].tags | {make}([Item.Tag('z')])")
+    run(new, rows, f"assert items['a'] == Item({make}([Item.Tag('x'), Item.Tag('y', 'red')]), 2)")
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_arguments_and_results_keep_members_that_the_leader_lacks(style: str) -> None:
+    old, new = versions(style)
+    caller = Caller(new, old, stocked(old, new))
+    item = new.Item(5, 0, "gift")
+    caller.call("put", "a", item)
+    assert asyncio.run(caller.read(new.get, "a")) == item
+    assert caller.call("take", "a") == item
+
+
+def test_entries_of_an_unknown_table_stay_and_expire() -> None:
+    old, new = versions()
+    rows = stocked(old, new)
+    run(new, rows, "items.expire('a', 1)")
+    leader = Leader(State, rows)
+    leader.time_ms += 1000
+    leader.store(leader.make_entry()[0])
+    run(new, rows, "assert (len(items), list(items), self.best.note) == (2, ['b', 'plain'], 'C')")
+
+
+# -- once -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("style", STYLES)
+def test_once_returns_the_first_result_for_all_versions_of_callers_and_leaders(style: str) -> None:
+    for caller, leader, next_caller, next_leader in itertools.product(versions(style), repeat=4):
+        rows = MemoryRows()
+        assert Caller(caller, leader, rows).call("put", "a", caller.Item(5), once="key") == 1
+        retry = Caller(next_caller, next_leader, rows)
+        assert retry.call("put", "a", next_caller.Item(5), once="key") == 1
+        with pytest.raises(KeyReused):
+            retry.call("put", "a", next_caller.Item(6), once="key")
+
+
+def test_once_compares_the_members_that_both_callers_declare() -> None:
+    old, new = versions()
+    rows = MemoryRows()
+    assert Caller(new, old, rows).call("put", "a", new.Item(5, 0, "gift"), once="key") == 1
+    assert Caller(old, new, rows).call("put", "a", old.Item(5), once="key") == 1
+    with pytest.raises(KeyReused):
+        Caller(new, old, rows).call("put", "a", new.Item(5), once="key")
+
+
+def test_once_outlives_its_command_and_its_parameters() -> None:
+    class Old(State):
+        @command
+        def pay(self, cents: float) -> str:
+            return f"{cents}"
+
+        @command
+        def refund(self, cents: float) -> None: ...
+
+    class New(State):
+        @command
+        def pay(self, cents: float, currency: str = "USD") -> str:
+            return f"{cents} {currency}"
+
+    rows = MemoryRows()
+    for leader in (New, Old, State):
+        assert Caller(New, leader, rows).call("pay", 5, "EUR", once="key") == "5.0 EUR"
+        assert Caller(Old, leader, rows).call("pay", 5.0, once="key") == "5.0 EUR"
+    for caller, name in [(New, "pay"), (Old, "refund")]:
+        with pytest.raises(KeyReused):
+            Caller(caller, Old, rows).call(name, 5, once="key")
+    for leader, cents, complaint in [(Old, 5, "`currency`"), (State, 5, "no such"), (New, "5", "got `str`")]:
+        with pytest.raises(CommandFailed, match=complaint):
+            Caller(New, leader, rows).call("pay", cents, "EUR", once="other")
+    assert Caller(New, New, rows).call("pay", 6, once="other") == "6.0 USD"
+
+
+def test_once_keeps_a_refusal_that_has_seen_unknown_members() -> None:
+    old, new = versions()
+    rows = stocked(old, new)
+    for leader in (old, State):
+        with pytest.raises(Refusal, match="sold"):
+            Caller(old, leader, rows).call("run", "del items['a']; raise Refusal('sold')", once="key")
+
+
+class Point(Struct, frozen=True):
+    x: int
+    y: int = 0
+
+
+def test_fingerprints_of_different_values_differ_in_a_shared_path() -> None:
+    values: list[object] = [None, msgspec.UNSET, 1, "1", [], [1, 2], [2, 1], [[1], 2], [[1, 2]], Point(1)]
+    values += [[Point(1), None], [None, Point(1)], {Point(1, 2), Point(2, 1)}, {Point(1, 1), Point(2, 2)}]
+    values += [{"a": Point(1), "b": Point(2)}, {"a": Point(2), "b": Point(1)}]
+    values += [defstruct(name, [], tag=True)() for name in ("Open", "Close")]
+    for one, other in itertools.combinations(map(fingerprint, values), 2):
+        assert any(one[path] != other[path] for path in one.keys() & other.keys())
+
+
+def test_a_fingerprint_ignores_the_order_of_sets_and_dicts() -> None:
+    red, blue = Enum("Color", "RED BLUE")
+    one = {red: set(iter([0, 8])), blue: set()}
+    other = {blue: set(), red: set(iter([8, 0]))}
+    assert list(one[red]) != list(other[red])
+    assert fingerprint(one) == fingerprint(other)
