@@ -141,7 +141,11 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     "only two voters": (lambda _id, _: {"raftkv_voters": 2, SURVIVABLE: 0}, {}),
     "four of five voters": (lambda _id, _: {"raftkv_voters": 5, SURVIVABLE: 1}, {}),
     "no commits": (lambda _id, _: {"raftkv_commit_stalled": 1}, {"NothingCommitted": 1}),
-    "forgotten import": (lambda _id, _: {HEALTH: 1}, {"Degraded": 60}),
+    "forgotten import": (
+        lambda _id, _: {HEALTH: 0, "raftkv_importing": 1},
+        {"ImportBlocksWrites": 5, "Degraded": 60},
+    ),
+    "a follower has missed the end of an import": (lambda node_id, _: {"raftkv_importing": node_id == 3}, {}),
     "damage that heals": (
         lambda _id, minutes: {'raftkv_member_damaged{member="3"}': minutes == 0},
         {"StateDamaged": 0},

@@ -100,7 +100,7 @@ class GroupStatus:
     health: Health = "failed"
     #: True unless the health is "failed".
     is_serving: bool = False
-    #: True if the group serves reads, even while full disks stop the writes.
+    #: True if the group serves reads, even while full disks or an import stop the writes.
     serves_reads: bool = False
     #: How many more nodes may fail, whichever they are, without stopping reads or writes.
     survivable_failures: int = 0
@@ -155,6 +155,7 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     count += " answers" if answering_count == 1 else " answer"
     # The leader may reach voters that the caller does not reach.
     heard = {each.node_id for each in newest.members if each.is_heard}
+    is_read_only = newest.is_refusing_writes or newest.import_source is not None
     serves_reads = False
     if _spare_votes(newest, answering | heard) < 0:
         verdict = f"does not serve: {count}"
@@ -164,8 +165,10 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         verdict = f"does not serve: {obstacle}; {count}"
     else:
         serves_reads = True
-        verdict = f"serves only reads: {count}" if newest.is_refusing_writes else f"serves: {count}"
-    is_serving = serves_reads and not newest.is_refusing_writes
+        verdict = f"serves only reads: {count}" if is_read_only else f"serves: {count}"
+    is_serving = serves_reads and not is_read_only
+    # An import does not reduce the fault tolerance, so it must not trigger the alert for that.
+    can_commit = serves_reads and not newest.is_refusing_writes
 
     problems = [f"node {node.id} {text}" for node in nodes for _, text in _faults_of(node)]
     if newest.time_lead_ms > SKEW_MS_MAX:
@@ -183,7 +186,7 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         health="failed" if not is_serving else "degraded" if problems else "ok",
         is_serving=is_serving,
         serves_reads=serves_reads,
-        survivable_failures=_survivable_failures(newest, nodes) if is_serving else 0,
+        survivable_failures=_survivable_failures(newest, nodes) if can_commit else 0,
         problems=problems,
         notes=notes,
         cluster_id=newest.cluster_id,

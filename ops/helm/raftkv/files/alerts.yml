@@ -59,6 +59,13 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} of {{ $labels.job }} released slots {{ $value | humanizeDuration }} ago, and their move has not ended."
 
+      - alert: RaftkvImportBlocksWrites
+        expr: max by (job, shard) (raftkv_importing and raftkv_server_is_leader == 1) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is read-only until `raftkv import` is finished or aborted."
+
       - alert: RaftkvNoFailureToSpare
         expr: max by (job, shard) (raftkv_survivable_failures and raftkv_voters > 2) == 0
         for: 10m

@@ -47,9 +47,9 @@ def test_command_line_api_and_metrics_give_the_same_verdict(tmp_path: Path) -> N
             done = raftkv("status", "--port", str(leader.port), cwd=tmp_path)
             assert (done.returncode, done.stderr) == (1, f"raftkv: 127.0.0.1:{leader.port} {full}\n")
         wait_until(lambda: agree_on(0, "ok", 1, []), "room for clients")
-        nodes.wait_for_leader().ask("RAFT", "IMPORT", "BEGIN", "x", "dump.rdb", "MERGE")
+        nodes.wait_for_leader().ask("RAFT", "IMPORT", "BEGIN", "x", "dump.rdb")
         problems = ["clients can't write until the import of dump.rdb has ended"]
-        wait_until(lambda: agree_on(0, "degraded", 1, problems), "the import")
+        wait_until(lambda: agree_on(3, "failed", 1, problems), "the import")
 
 
 def test_unreachable_node_ends_the_command_with_code_1(tmp_path: Path) -> None:

@@ -58,18 +58,18 @@ def test_full_disks_are_a_failure() -> None:
     assert (status.is_serving, status.serves_reads) == (False, True)
 
 
-def test_an_import_degrades_the_cluster() -> None:
+def test_a_cluster_is_not_healthy_while_an_import_makes_it_read_only() -> None:
     cluster = three_nodes()
-    cluster[1].ask("RAFT IMPORT BEGIN x dump.rdb MERGE")
+    cluster[1].ask("RAFT IMPORT BEGIN x dump.rdb")
     status = judge(reports_of(cluster), {})
     assert gist(status) == (
-        SERVES,
-        "degraded",
+        "serves only reads: 3 of 3 voters answer",
+        "failed",
         1,
         ["clients can't write until the import of dump.rdb has ended"],
     )
     lines = render_metrics(cluster[1].server.probe, status).splitlines()
-    assert {b"raftkv_health 1", b"raftkv_survivable_failures 1", b"raftkv_importing 1"} <= set(lines)
+    assert {b"raftkv_health 0", b"raftkv_survivable_failures 1", b"raftkv_importing 1"} <= set(lines)
 
 
 def test_a_voter_that_answers_but_is_cut_off_is_not_spare() -> None:
