@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import Final
 
-from raftkv.cli.help import TOPICS, Click, subcommands_of
+from raftkv.cli.help import TOPICS, Click, default_of, subcommands_of
 
 
 class Shell(StrEnum):
@@ -60,7 +60,9 @@ def completions(root: Click, words: Sequence[str]) -> list[str]:
     rest = before[1:] if is_help else list(before)
     while rest and rest[0] in subcommands_of(command):
         command = command.commands[rest.pop(0)]
-    options = [each for each in command.params if each.param_type_name == "option" and not each.hidden]
+    options = [
+        each for each in default_of(command).params if each.param_type_name == "option" and not each.hidden
+    ]
     awaiting_value = [each for each in options if rest and rest[-1] in each.opts and not each.is_flag]
     if awaiting_value:
         candidates = _choices_of(awaiting_value)
@@ -69,7 +71,7 @@ def completions(root: Click, words: Sequence[str]) -> list[str]:
     elif rest:
         candidates = []
     else:
-        arguments = [each for each in command.params if each.param_type_name == "argument"]
+        arguments = [each for each in default_of(command).params if each.param_type_name == "argument"]
         candidates = [*subcommands_of(command), *_choices_of(arguments)]
         if before == ["help"]:
             candidates += TOPICS

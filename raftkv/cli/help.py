@@ -21,6 +21,8 @@ from raftkv.server.core.config.sources import SETTINGS
 Click = Any
 
 SETTINGS_TOPIC: Final = "settings"
+#: The name of the command that a `DefaultGroup` runs if no other one is named.
+DEFAULT_COMMAND: Final = "run"
 _WIDTH: Final = 79
 _EXIT_CODES: Final = "Exit codes: 0 done, 1 failed, 2 the command line or a setting is wrong."
 #: The paragraph that stands for the options of each topic.
@@ -49,10 +51,31 @@ class Group(TyperGroup):
         formatter.write(_page_of(self, ctx.command_path))
 
 
+class DefaultGroup(Group):
+    """A command that also has subcommands, such as `raftkv backup URL` and `raftkv backup list URL`.
+
+    Its command `DEFAULT_COMMAND` supplies the group's own help and parameters, and is not listed.
+    """
+
+    def parse_args(self, ctx: Click, args: list[str]) -> list[str]:
+        if not args or args[0] not in (*subcommands_of(self), "--help"):
+            args = [DEFAULT_COMMAND, *args]
+        return super().parse_args(ctx, args)
+
+    def resolve_command(self, ctx: Click, args: list[str]) -> tuple[str | None, Click, list[str]]:
+        name, command, rest = super().resolve_command(ctx, args)
+        return "" if name == DEFAULT_COMMAND else name, command, rest  # usage errors show this name
+
+
+def default_of(command: Click) -> Click:
+    """Return the command that runs if no subcommand is named."""
+    return command.commands[DEFAULT_COMMAND] if isinstance(command, DefaultGroup) else command
+
+
 def subcommands_of(command: Click) -> dict[str, Click]:
     """Return the visible commands of a group by their names. Other commands have none."""
     commands = command.commands if isinstance(command, TyperGroup) else {}
-    return {name: each for name, each in commands.items() if not each.hidden}
+    return {name: each for name, each in commands.items() if not each.hidden and name != DEFAULT_COMMAND}
 
 
 def help_text(root: Click, words: Sequence[str]) -> str:
@@ -70,25 +93,34 @@ def help_text(root: Click, words: Sequence[str]) -> str:
 
 
 def _page_of(command: Click, path: str) -> str:
+    subcommands = subcommands_of(command)
+    command = default_of(command)
+    is_group = isinstance(command, TyperGroup)
     about, _, examples = inspect.cleandoc(command.help).partition("\n\nExamples:\n")
     visible = [each for each in command.params if not each.hidden]
     arguments = [each for each in visible if each.param_type_name == "argument"]
-    subcommands = subcommands_of(command)
-    usage = ["Usage:", path, *(each.metavar if each.required else f"[{each.metavar}]" for each in arguments)]
-    if subcommands:
+    usage = [
+        "Usage:",
+        path.strip(),
+        *(each.metavar if each.required else f"[{each.metavar}]" for each in arguments),
+    ]
+    if is_group:
         usage.append("COMMAND")
     elif len(visible) > len(arguments):
         usage.append("[OPTIONS]")
-    rows = [(name, each.help.partition(".")[0]) for name, each in subcommands.items()]
-    rows += [_row_of(each) for each in visible if each.rich_help_panel not in TOPICS]
+    summaries = _table(
+        [(name, default_of(each).help.partition(".")[0]) for name, each in subcommands.items()]
+    )
+    rows = [_row_of(each) for each in visible if each.rich_help_panel not in TOPICS]
     topics = {each.rich_help_panel for each in visible}
     return _joined(
         " ".join(usage),
         *map(_wrapped, about.split("\n\n")),
         _table(rows),
+        f"Subcommands:\n{summaries}" if summaries and not is_group else summaries,
         *(_wrapped(text) for topic, text in TOPICS.items() if topic in topics),
         _examples(*textwrap.dedent(examples).splitlines()),
-        "" if subcommands else _wrapped(command.epilog or _EXIT_CODES),
+        "" if is_group else _wrapped(command.epilog or _EXIT_CODES),
     )
 
 

@@ -10,7 +10,7 @@ import pytest
 import typer
 
 from raftkv.cli.completion import completions
-from raftkv.cli.help import TOPICS, Click, help_text, subcommands_of
+from raftkv.cli.help import TOPICS, Click, default_of, help_text, subcommands_of
 from raftkv.cli.main import app
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.core.config.sources import SETTINGS, TOOL_VARIABLES
@@ -37,7 +37,7 @@ def test_a_page_fits_on_two_screens_and_has_a_valid_example(name: str) -> None:
     for example in examples:
         assert name in TOPICS or example.startswith(name)
         path = max((each for each in COMMANDS if example.startswith(each)), key=len)
-        COMMANDS[path].make_context(path, shlex.split(example.removeprefix(path)))
+        default_of(COMMANDS[path]).make_context(path, shlex.split(example.removeprefix(path)))
 
 
 def test_the_option_and_the_command_show_the_same(capsys: pytest.CaptureFixture[str]) -> None:
