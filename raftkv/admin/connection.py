@@ -12,16 +12,24 @@ from typing import Any
 import hiredis
 
 from raftkv.engine.config.addresses import join_address
-from raftkv.engine.status import WAITING_PREFIX
+from raftkv.engine.status import ErrorCode
 from raftkv.engine.transport.resolver import Resolver
 from raftkv.engine.transport.sockets import failure_text
-from raftkv.server.core.clients.errors import USE_CLUSTER_PORT
 
 _READ_BYTES = 1 << 18
 
 
 class AdminError(Exception):
-    """The command could not do what it was asked for. The text says why."""
+    """An operation has failed. The text tells the operator why."""
+
+
+class Refused(AdminError):
+    """A node has answered with an error. Match `code`, because the wording may change between releases."""
+
+    def __init__(self, reply: object) -> None:
+        #: The first word of the error, such as TRYAGAIN or an `ErrorCode`, and the text after it.
+        self.code, _, self.reason = str(reply).partition(" ")
+        super().__init__(self.reason if self.code in tuple(ErrorCode) else str(reply))
 
 
 class NodeUnavailable(AdminError):
@@ -108,6 +116,11 @@ class NodeClient:
         self._login = login
         self._encoding = encoding
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+
+    @property
+    def is_connected(self) -> bool:
+        """True if a connection is open, and the node is not known to have closed it."""
+        return self._streams is not None and not (self._streams[0].at_eof() or self._streams[1].is_closing())
 
     async def ask(self, *requests: bytes, seconds_max: float) -> list[object]:
         """Send encoded requests and return the replies. Errors are returned as hiredis.ReplyError.
@@ -212,16 +225,17 @@ class NodeClient:
     def _check_admission(self, error: str, *, is_login: bool) -> None:
         """Raise NodeUnavailable if an error reply refuses the connection or its user."""
         address = str(self.address)
-        if error.startswith("ERR max number of clients"):
+        code, _, reason = error.partition(" ")
+        if error.startswith("ERR max number of clients"):  # Redis defines this text, without a code
             raise TooManyClients(address, "has reached maxclients, and refuses new connections")
-        if error.startswith(WAITING_PREFIX):
-            raise NotMemberYet(address, f"is not a member yet: {error.removeprefix(WAITING_PREFIX)}")
-        if error.startswith(("NOAUTH", "WRONGPASS")):
-            verb = "requires a" if error.startswith("NOAUTH") else "refuses the"
+        if code == ErrorCode.NOT_MEMBER:
+            raise NotMemberYet(address, f"is not a member yet: {reason}")
+        if code in ("NOAUTH", "WRONGPASS"):
+            verb = "requires a" if code == "NOAUTH" else "refuses the"
             raise PasswordRefused(address, f"{verb} password: {error}")
-        if error.startswith("NOPERM"):
+        if code == "NOPERM":
             raise NotPermitted(address, f"refuses the user: {error}")
-        if is_login and error.startswith("LOADING"):
+        if is_login and code == "LOADING":
             raise UsersNotLoaded(address, f"can't check the login yet: {error}")
         if is_login:
             raise NodeUnavailable(address, f"refuses the user: {error}")
@@ -230,8 +244,8 @@ class NodeClient:
 def _referred_port(replies: list[object]) -> int | None:
     """Return the port to which a Sentinel port refers in one of these replies. None if none does."""
     for reply in replies:
-        if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(USE_CLUSTER_PORT):
-            return int(str(reply).removeprefix(USE_CLUSTER_PORT))
+        if isinstance(reply, hiredis.ReplyError) and Refused(reply).code == ErrorCode.WRONG_PORT:
+            return int(str(reply).split()[1])
     return None
 
 

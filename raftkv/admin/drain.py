@@ -6,19 +6,15 @@ The node asks its leader itself; see `raftkv.engine.membership.drain`.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections.abc import Callable
 from typing import Final
 
+from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import (
-    Address,
     AdminError,
-    Login,
-    NodeClient,
     NotMemberYet,
+    Refused,
     UsersNotLoaded,
-    encode_request,
 )
 
 _POLL_SECONDS: Final = 0.25
@@ -26,34 +22,30 @@ _POLL_SECONDS: Final = 0.25
 _LOGIN_SECONDS_MAX: Final = 30
 
 
-async def drain(
-    address: Address, *, login: Login, timeout_seconds: float, on_wait: Callable[[str], None]
-) -> str:
-    """Wait until the node at `address` may stop, and return why it may. `on_wait` is told why it may not.
+async def drain(cluster: ClusterClient) -> str:
+    """Wait until the client's only node is safe to stop, and return the reason why it is.
 
     Raises NodeUnavailable, and AdminError after the timeout.
     """
+    (node,) = cluster.nodes
     began_s = time.monotonic()
-    with contextlib.closing(NodeClient(address, login=login)) as client:
-        while True:
-            waited_s = time.monotonic() - began_s
-            seconds_max = max(timeout_seconds - waited_s, 2.0)
-            try:
-                (reply,) = await client.ask(encode_request("RAFT", "DRAIN"), seconds_max=seconds_max)
-            except NotMemberYet:
-                return "it is not a member yet"
-            except UsersNotLoaded as failure:
-                if waited_s > _LOGIN_SECONDS_MAX:
-                    raise
-                reason = str(failure)
-            else:
-                if isinstance(reply, str):
-                    return reply
-                prefix, _, reason = str(reply).partition(" ")
-                is_catching_up = prefix == "LOADING" and waited_s <= _LOGIN_SECONDS_MAX
-                if prefix != "TRYAGAIN" and not is_catching_up:
-                    raise AdminError(f"{address} refuses to drain: {reply}")
-            if waited_s >= timeout_seconds:
-                raise AdminError(f"{address} may not stop after {timeout_seconds:g} s: {reason}")
-            on_wait(reason)
-            await asyncio.sleep(_POLL_SECONDS)
+    while True:
+        waited_s = time.monotonic() - began_s
+        may_be_loading = waited_s <= _LOGIN_SECONDS_MAX
+        seconds_max = max(cluster.timeout_seconds - waited_s, 2.0)
+        try:
+            return str(await cluster.on_node(node, "RAFT", "DRAIN", seconds_max=seconds_max), "utf-8")
+        except NotMemberYet:
+            return "it is not a member yet"
+        except UsersNotLoaded as failure:
+            if not may_be_loading:
+                raise
+            reason = str(failure)
+        except Refused as refusal:
+            if refusal.code != "TRYAGAIN" and not (refusal.code == "LOADING" and may_be_loading):
+                raise AdminError(f"{node} refuses to drain: {refusal}") from None
+            reason = refusal.reason
+        if waited_s >= cluster.timeout_seconds:
+            raise AdminError(f"{node} may not stop after {cluster.timeout_seconds:g} s: {reason}")
+        cluster.reporter.waiting(reason)
+        await asyncio.sleep(_POLL_SECONDS)

@@ -6,13 +6,14 @@ nodes may join or replace themselves meanwhile. No member is removed before all 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from raftkv.admin.connection import AdminError
-from raftkv.admin.members import Leader, MemberRow, maybe_promote, remove
+from raftkv.admin.cluster import ClusterClient, MemberRow
+from raftkv.admin.connection import AdminError, Refused
+from raftkv.admin.members import maybe_promote, remove
 from raftkv.engine.config.addresses import Member
-from raftkv.engine.status import NO_NEWCOMER
+from raftkv.engine.status import ErrorCode
 
 _POLL_SECONDS = 0.5
 
@@ -67,39 +68,39 @@ def plan_for(rows: Sequence[MemberRow], listed: Sequence[Member], ids: Mapping[M
 
 
 async def set_members(
-    leader: Leader, listed: Sequence[Member], on_step: Callable[[str], None], *, keeps_others: bool
+    cluster: ClusterClient, listed: Sequence[Member], *, keeps_others: bool
 ) -> list[MemberRow]:
     """Make the listed nodes the voters, remove the others unless `keeps_others`, and return the members.
 
     It waits for listed nodes that do not run yet. Raises AdminError if the leader refuses a change, or after
-    the deadline of `leader`.
+    the deadline of `cluster`.
     """
     ids: dict[Member, int] = {}
     while True:
-        rows = await leader.members()
+        rows = await cluster.members()
         plan = plan_for(rows, listed, ids)
         awaited = []
         for member in plan.to_add:
             words = (member.peer_host, str(member.port), "PEERPORT", str(member.peer_port))
             try:
-                reply = await leader.say("RAFT", "ADD", *words)
-            except AdminError as refusal:
-                if not str(refusal).startswith(NO_NEWCOMER):
+                reply = await cluster.try_on_leader("RAFT", "ADD", *words)
+            except Refused as refusal:
+                if refusal.code != ErrorCode.NOT_JOINING:
                     raise AdminError(f"{member.address} can't be added: {refusal}") from None
                 awaited.append(f"{member.address}: {refusal}")
                 continue
             if isinstance(reply, int):
                 ids[member] = reply
-                on_step(f"{member.address} is node {reply}")
+                cluster.reporter.message(f"{member.address} is node {reply}")
         for row in plan.to_promote:
-            if not await maybe_promote(leader, row):
+            if not await maybe_promote(cluster, row):
                 awaited.append(f"node {row.id} at {row.address} has not caught up")
 
         if plan.to_add or plan.to_promote:
-            await leader.pause("; ".join(awaited) or "the members are changing", seconds=_POLL_SECONDS)
+            await cluster.wait("; ".join(awaited) or "the members are changing", seconds=_POLL_SECONDS)
         elif plan.to_remove and not keeps_others:
             row = plan.to_remove[0]
-            await remove(leader, row.id)
-            on_step(f"node {row.id} at {row.address} was removed")
+            await remove(cluster, row.id)
+            cluster.reporter.message(f"node {row.id} at {row.address} was removed")
         else:
             return rows

@@ -5,24 +5,23 @@ Exit codes: 0 done, 1 failed, 2 the command line is wrong.
 
 from __future__ import annotations
 
-import asyncio
 import re
 import sys
-from collections.abc import Callable, Coroutine
-from functools import partial
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from raftkv.admin.connection import Address, Login
+from raftkv.admin.connection import Address
 from raftkv.cli.help import Command, Group
 from raftkv.cli.options import Options, with_options
-from raftkv.cli.output import write_result
+from raftkv.cli.output import table_console, write_result
 from raftkv.engine.config.addresses import Member, Members, parse_address
 from raftkv.engine.config.settings import ConfigError
 
 if TYPE_CHECKING:
-    from raftkv.admin.members import Leader, MemberName, MemberRow
+    from raftkv.admin.cluster import ClusterClient, MemberRow
+    from raftkv.admin.members import MemberName
 
 _Outcome = TypeVar("_Outcome")
 
@@ -50,15 +49,13 @@ def list_members(options: Options) -> None:
     Examples:
         raftkv member list --node db1:7001
     """
-    rows = _ask_leader(options, lambda leader: leader.members())
+    rows = _run(options, lambda cluster: cluster.members())
     if options.is_json:
         write_result("", [row.as_json() for row in rows], is_json=True)
         return
-    from rich.console import Console
+    from raftkv.cli.status import table_of_members
 
-    from raftkv.admin.members import table_of
-
-    Console(width=None if sys.stdout.isatty() else 1000).print(table_of(rows))
+    table_console().print(table_of_members(rows))
 
 
 @app.command("set", cls=Command)
@@ -80,25 +77,21 @@ def set_members(
         raftkv member set db1:7001 db2:7001 db4:7001 --node db1:7001
     """
     from raftkv.admin import reconcile
-    from raftkv.admin.members import PatientLeader
 
     listed = _listed_in(texts)
-    first, *others = options.addresses
+    first = options.addresses[0]
     # The list has no TLS ports. They are usually the same on all hosts.
-    others += [Address(each.host, first.port if options.tls else each.port) for each in listed]
-    connect = partial(PatientLeader, first, others=others, on_wait=_reporter("waiting: "))
+    nodes = [Address(each.host, first.port if options.tls else each.port, options.tls) for each in listed]
     if is_dry_run:
-        rows = _ask_leader(options, lambda leader: leader.members(), connect)
+        rows = _run(options, lambda cluster: cluster.members(), nodes)
         changes = reconcile.plan_for(rows, listed, {}).addresses()
         if keeps_others:
             changes["remove"] = []
         lines = [f"would {verb} {each}" for verb, addresses in changes.items() for each in addresses]
         write_result("\n".join(lines) or "nothing would change", changes, is_json=options.is_json)
         return
-    rows = _ask_leader(
-        options,
-        lambda leader: reconcile.set_members(leader, listed, _reporter(), keeps_others=keeps_others),
-        connect,
+    rows = _run(
+        options, lambda cluster: reconcile.set_members(cluster, listed, keeps_others=keeps_others), nodes
     )
     text = "\n".join(f"node {row.id} at {row.address} is a voter" for row in rows if row.is_voting)
     write_result(text, [row.as_json() for row in rows], is_json=options.is_json)
@@ -118,17 +111,10 @@ def add(
     Examples:
         raftkv member add db4:7001 --node db1:7001
     """
-    from rich.console import Console
-
     from raftkv.admin.members import add as add_member
-    from raftkv.admin.members import shown_progress
 
     newcomer, peer_port = _newcomer_of(address)
-    with shown_progress(Console(quiet=options.is_json)) as on_progress:
-        work = partial(
-            add_member, address=newcomer, peer_port=peer_port, is_learner=is_learner, on_progress=on_progress
-        )
-        row = _ask_leader(options, work)
+    row = _run(options, lambda cluster: add_member(cluster, newcomer, peer_port, is_learner=is_learner))
     write_result(f"node {row.id} at {row.address} is a {row.role}", row.as_json(), is_json=options.is_json)
 
 
@@ -140,18 +126,15 @@ def promote(options: Options, member: _Member) -> None:
     Examples:
         raftkv member promote 4
     """
-    from rich.console import Console
-
-    from raftkv.admin.members import id_of, shown_progress
+    from raftkv.admin.members import id_of
     from raftkv.admin.members import promote as promote_member
 
     name = _name_in(member)
 
-    async def work(leader: Leader) -> MemberRow:
-        with shown_progress(Console(quiet=options.is_json)) as on_progress:
-            return await promote_member(leader, await id_of(leader, name), on_progress)
+    async def work(cluster: ClusterClient) -> MemberRow:
+        return await promote_member(cluster, await id_of(cluster, name))
 
-    row = _ask_leader(options, work)
+    row = _run(options, work)
     write_result(f"node {row.id} at {row.address} is a voter", row.as_json(), is_json=options.is_json)
 
 
@@ -163,21 +146,18 @@ def replace(options: Options, member: _Member, address: _Address) -> None:
     Examples:
         raftkv member replace 3 db4:7001
     """
-    from rich.console import Console
-
     from raftkv.admin.members import add as add_member
-    from raftkv.admin.members import id_of, shown_progress
+    from raftkv.admin.members import id_of
 
     name = _name_in(member)
     newcomer, peer_port = _newcomer_of(address)
 
-    async def work(leader: Leader) -> tuple[int, MemberRow]:
-        old_id = await id_of(leader, name)
-        with shown_progress(Console(quiet=options.is_json)) as on_progress:
-            row = await add_member(leader, newcomer, peer_port, replaced_id=old_id, on_progress=on_progress)
+    async def work(cluster: ClusterClient) -> tuple[int, MemberRow]:
+        old_id = await id_of(cluster, name)
+        row = await add_member(cluster, newcomer, peer_port, replaced_id=old_id)
         return old_id, row
 
-    replaced_id, row = _ask_leader(options, work)
+    replaced_id, row = _run(options, work)
     text = f"node {row.id} at {row.address} has replaced node {replaced_id}"
     write_result(text, row.as_json(), is_json=options.is_json)
 
@@ -195,11 +175,11 @@ def remove(options: Options, member: _Member) -> None:
 
     name = _name_in(member)
 
-    async def work(leader: Leader) -> tuple[int, bool]:
-        node_id = await id_of(leader, name)
-        return node_id, await remove_member(leader, node_id)
+    async def work(cluster: ClusterClient) -> tuple[int, bool]:
+        node_id = await id_of(cluster, name)
+        return node_id, await remove_member(cluster, node_id)
 
-    node_id, was_member = _ask_leader(options, work)
+    node_id, was_member = _run(options, work)
     outcome = "was removed; you can stop it and delete its data directory"
     text = f"node {node_id} {outcome if was_member else 'had already been removed'}"
     write_result(text, {"id": node_id, "was_member": was_member}, is_json=options.is_json)
@@ -226,10 +206,10 @@ def transfer_leader(
 
     name = None if to is None else _name_in(to, source="--to")
 
-    async def work(leader: Leader) -> int:
-        return await transfer(leader, None if name is None else await id_of(leader, name))
+    async def work(cluster: ClusterClient) -> int:
+        return await transfer(cluster, None if name is None else await id_of(cluster, name))
 
-    leader_id = _ask_leader(options, work)
+    leader_id = _run(options, work)
     write_result(f"node {leader_id} is the leader", {"leader": leader_id}, is_json=options.is_json)
 
 
@@ -247,8 +227,7 @@ def drain(options: Options) -> None:
     address, *others = options.addresses
     if others:
         raise ConfigError("must name only the node that is to stop", source="--node")
-    work = partial(drain_node, address, timeout_seconds=options.timeout_s, on_wait=_reporter("waiting: "))
-    reason = options.with_login(lambda login: asyncio.run(work(login=login)))
+    reason = options.run(drain_node)
     value = {"node": str(address), "reason": reason}
     write_result(f"{address} may stop: {reason}", value, is_json=options.is_json)
 
@@ -259,38 +238,20 @@ def add_to(root: typer.Typer) -> None:
     root.command(cls=Command)(drain)
 
 
-def _ask_leader(
+def _run(
     options: Options,
-    work: Callable[[Leader], Coroutine[None, None, _Outcome]],
-    connect: Callable[..., Leader] | None = None,
+    work: Callable[[ClusterClient], Awaitable[_Outcome]],
+    starting_nodes: Sequence[Address] = (),
 ) -> _Outcome:
-    """Run `work` with a client of the leader. With shards, name the shard ahead of the result.
+    """Run `work` in one Raft group. With shards, name the shard, because member ids repeat among shards."""
 
-    `connect` makes that client, instead of the class `Leader`.
-    """
-    from raftkv.admin.members import Leader
-
-    def run(login: Login) -> _Outcome:
-        make = connect or partial(Leader, options.node(login, needs_one_group=True))
-        leader = make(login=login, timeout_seconds=options.timeout_s)
-        outcome = asyncio.run(work(leader))
-        if leader.shard and not options.is_json:  # the nodes of different shards can have the same ids
-            sys.stdout.write(f"in shard {leader.shard}:\n")
+    async def run(cluster: ClusterClient) -> _Outcome:
+        outcome = await work(cluster)
+        if cluster.shard and not options.is_json:
+            sys.stdout.write(f"in shard {cluster.shard}:\n")
         return outcome
 
-    return options.with_login(run)
-
-
-def _reporter(prefix: str = "") -> Callable[[str], None]:
-    """Return a function that writes a line to standard error, unless it has written that line before."""
-    written: set[str] = set()
-
-    def report(text: str) -> None:
-        if text not in written:
-            written.add(text)
-            sys.stderr.write(f"{prefix}{text}\n")
-
-    return report
+    return options.run(run, needs_one_group=True, starting_nodes=starting_nodes)
 
 
 def _name_in(text: str, *, source: str = "MEMBER") -> MemberName:

@@ -5,22 +5,27 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import math
 import os
 import re
 import ssl
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from getpass import getpass
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
 from raftkv.admin.addresses import Url, address_of, client_context, is_url, parse_url, split_list
 from raftkv.admin.connection import Address, Login, PasswordRefused
+from raftkv.cli.output import ProgressDisplay
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.config.values import Size
+
+if TYPE_CHECKING:
+    from raftkv.admin.cluster import ClusterClient
 
 _Result = TypeVar("_Result")
 _Command = Callable[..., None]
@@ -131,6 +136,9 @@ class ClusterOptions:
     cert: Annotated[str, _tls_option("cert", "Connect with TLS, and show the certificate in this file.")] = ""
     key: Annotated[str, _tls_option("key", "The private key of --cert, unless that file has it.")] = ""
 
+    #: By user. A command that connects several times asks only once.
+    _typed_passwords: dict[str, str] = field(default_factory=dict, init=False, repr=False)
+
     @property
     def has_address(self) -> bool:
         """True if the command line itself names a node."""
@@ -172,14 +180,43 @@ class ClusterOptions:
         files = {"cacert": self.cacert, "cert": self.cert, "key": self.key} | url.tls_files
         return client_context(**files) if self.uses_tls or url.has_tls or any(files.values()) else None
 
-    def node(self, login: Login, *, needs_one_group: bool = False) -> Address:
-        """Return the node at which the command begins. Raises AdminError; see `choose_node`."""
-        addresses = self.addresses
-        if len(addresses) == 1:
-            return addresses[0]
-        from raftkv.cli.discovery import choose_node
+    def node(self, _login: Login) -> Address:
+        """Return the node at which the command begins. Raises AdminError."""
 
-        return asyncio.run(choose_node(addresses, login=login, needs_one_group=needs_one_group))
+        async def chosen(cluster: ClusterClient) -> Address:
+            return cluster.node
+
+        return self.run(chosen)
+
+    def run(
+        self,
+        work: Callable[[ClusterClient], Awaitable[_Result]],
+        *,
+        needs_one_group: bool = False,
+        starting_nodes: Sequence[Address] = (),
+    ) -> _Result:
+        """Run `work` with a client of the cluster, and display its progress. Raises AdminError.
+
+        For `needs_one_group`, see `ClusterClient.select_node`. With `starting_nodes`, the client tries those
+        too, and waits even if no node is running yet.
+        """
+        from raftkv.admin.cluster import ClusterClient
+
+        async def run_as(login: Login) -> _Result:
+            display = ProgressDisplay()
+            cluster = ClusterClient(
+                [*self.addresses, *starting_nodes],
+                login=login,
+                timeout_seconds=self.timeout_s if isinstance(self, Options) else math.inf,
+                reporter=display,
+                waits_for_start=bool(starting_nodes),
+            )
+            with display, cluster:
+                if not starting_nodes:
+                    await cluster.select_node(needs_one_group=needs_one_group)
+                return await work(cluster)
+
+        return self.with_login(lambda login: asyncio.run(run_as(login)))
 
     def with_login(self, run: Callable[[Login], _Result]) -> _Result:
         """Return `run(login)`. If a node needs a password and none was given, ask for one on the terminal.
@@ -190,13 +227,15 @@ class ClusterOptions:
         user = self.user or url.user or os.environ.get(USER_VARIABLE, "default")
         environ = {PASSWORD_VARIABLE: url.password} if url.password else os.environ
         given = given_password(password=self.password, path=self.password_path, environ=environ)
+        given = given or self._typed_passwords.get(user, "")
         try:
             return run(Login(user, given))
         except PasswordRefused as refusal:
             if given or not sys.stdin.isatty():
                 raise
             address = refusal.address
-        return run(Login(user, getpass(f"Password of {address}: ")))
+        self._typed_passwords[user] = getpass(f"Password of {address}: ")
+        return run(Login(user, self._typed_passwords[user]))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import re
 import sys
-from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raftkv.admin.addresses import address_of
-from raftkv.admin.connection import AdminError, Login
+from raftkv.admin.connection import AdminError
 from raftkv.cli.help import Command, Group
 from raftkv.cli.options import Options, ask_for_confirmation, with_options
-from raftkv.cli.output import write_result
+from raftkv.cli.output import table_console, write_result
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 
 if TYPE_CHECKING:
-    from raftkv.admin.shards.moves import Cluster, OnProgress
+    from raftkv.admin.cluster import ClusterClient
     from raftkv.admin.shards.plan import PlannedMove
     from raftkv.server.core.keyspace.ownership import SlotRanges
 
-_Outcome = TypeVar("_Outcome")
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
 _IgnoreClocks = Annotated[
     bool, typer.Option("--ignore-clocks", help="Move even if the clocks of the shards differ by over 2 s.")
@@ -60,11 +56,7 @@ def init(
     """
     from raftkv.admin.shards import first_shard
 
-    async def preview(cluster: Cluster) -> tuple[Cluster, first_shard.InitPreview]:
-        # `cluster` has the password, which is asked for only once.
-        return cluster, await first_shard.preview(cluster)
-
-    cluster, found = _run(options, preview)
+    found = options.run(first_shard.preview)
     if not found.state.has_table:
         (sys.stderr if options.is_json else sys.stdout).write(first_shard.explanation_of(found) + "\n")
         sys.stdout.flush()
@@ -73,8 +65,7 @@ def init(
     if is_dry_run:
         text = "this is shard 1 already" if found.state.has_table else "nothing was changed"
     else:
-        with _shown_progress(options, "keys checked") as on_progress:
-            asyncio.run(first_shard.init_and_wait(cluster, on_progress))
+        options.run(first_shard.init_and_wait)
         text = "this is shard 1; add `shard = 1` to the settings of its nodes, and start the other shards"
     value = {
         "shard": 1,
@@ -94,15 +85,15 @@ def list_shards(options: Options) -> None:
     Examples:
         raftkv shard list --node db1:7001
     """
-    from rich.console import Console
 
-    from raftkv.admin.shards.status import ask_overview, table_of_shards
+    from raftkv.admin.shards.status import ask_overview
+    from raftkv.cli.status import table_of_shards
 
-    overview = _run(options, lambda each: ask_overview(each.address, login=each.login))
+    overview = options.run(ask_overview)
     if options.is_json:
         write_result("", list(map(asdict, overview.shards)), is_json=True)
     else:
-        console = Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else 1000)
+        console = table_console()
         console.print(table_of_shards(overview))
         if lines := [*overview.problems, *overview.moves]:
             console.print("", *lines, sep="\n", soft_wrap=True)
@@ -131,7 +122,7 @@ def move_slots(
 
     slots = parse_slots(text)
     if is_dry_run:
-        state = _run(options, lambda cluster: moves.ask_state(cluster.leader_of()))
+        state = options.run(moves.ask_state)
         by_source: dict[int, SlotRanges] = {}
         for source, batch in moves.plan(state, slots, target):
             by_source[source.number] = union(by_source.get(source.number, ()), batch)
@@ -139,13 +130,9 @@ def move_slots(
         last_line = "" if planned else f"shard {target} owns these slots already"
         _write_moves(options, planned, last_line, is_dry_run=True)
         return
-    with _shown_progress(options) as on_progress:
-        moved_count = _run(
-            options,
-            lambda cluster: moves.move(
-                cluster, slots, target, ignores_clocks=ignores_clocks, on_progress=on_progress
-            ),
-        )
+    moved_count = options.run(
+        lambda cluster: moves.move(cluster, slots, target, ignores_clocks=ignores_clocks),
+    )
     result = f"shard {target} owns the slots {slots_text(slots)}; {moved_count} of them were moved"
     write_result(
         result, {"to": target, "slots": slots_text(slots), "moved": moved_count}, is_json=options.is_json
@@ -169,16 +156,13 @@ def rebalance(
 
     weights = parse_weights(weight_texts or [])
 
-    async def work(cluster: Cluster) -> list[PlannedMove]:
-        with _shown_progress(options) as on_progress:
-            planned = await resize.plan(cluster, weights, on_progress)
-            if not is_dry_run:
-                await resize.carry_out(
-                    cluster, planned, ignores_clocks=ignores_clocks, on_progress=on_progress
-                )
+    async def work(cluster: ClusterClient) -> list[PlannedMove]:
+        planned = await resize.plan(cluster, weights)
+        if not is_dry_run:
+            await resize.carry_out(cluster, planned, ignores_clocks=ignores_clocks)
         return planned
 
-    planned = _run(options, work)
+    planned = options.run(work)
     last_line = "" if is_dry_run and planned else "each shard has its share of the slots"
     _write_moves(options, planned, last_line, is_dry_run=is_dry_run)
 
@@ -201,15 +185,12 @@ def remove(
 
     weights = parse_weights(weight_texts or [])
 
-    async def work(cluster: Cluster) -> list[PlannedMove] | None:
-        with _shown_progress(options) as on_progress:
-            if is_dry_run:
-                return await resize.plan_removal(cluster, number, weights, on_progress)
-            return await resize.remove(
-                cluster, number, weights, ignores_clocks=ignores_clocks, on_progress=on_progress
-            )
+    async def work(cluster: ClusterClient) -> list[PlannedMove] | None:
+        if is_dry_run:
+            return await resize.plan_removal(cluster, number, weights)
+        return await resize.remove(cluster, number, weights, ignores_clocks=ignores_clocks)
 
-    planned = _run(options, work)
+    planned = options.run(work)
     last_line = f"shard {number} is removed; stop its nodes, and delete their data"
     if is_dry_run and planned is not None:
         last_line = f"would remove shard {number}"
@@ -246,8 +227,8 @@ def repair(
 
     addresses = [address_of(each, options.tls, source="HOST:PORT") for each in others or ()]
 
-    async def work(cluster: Cluster) -> list[Effect]:
-        job = Repair(cluster, addresses, lambda doing: on_progress(0, 0, doing))
+    async def work(cluster: ClusterClient) -> list[Effect]:
+        job = Repair(cluster, addresses)
         surveys = await job.survey()
         if all(each.is_restored for each in surveys) and not (is_whole or is_dry_run):
             numbers = ", ".join(str(each.group.number) for each in surveys)
@@ -263,8 +244,7 @@ def repair(
             )
         return effects_of(surveys) if is_dry_run else await job.run(surveys, accepts_loss=accepts_loss)
 
-    with _shown_progress(options) as on_progress:
-        effects = _run(options, work)
+    effects = options.run(work)
     lines = [line for effect in effects for line in effect.lines()]
     outcome = "nothing was changed" if is_dry_run else "all shards serve their slots"
     rows = [
@@ -295,31 +275,6 @@ def _write_moves(options: Options, planned: list[PlannedMove], last_line: str, *
     write_result("\n".join([*lines, last_line]).strip(), value, is_json=options.is_json)
 
 
-@contextlib.contextmanager
-def _shown_progress(options: Options, unit: str = "slots") -> Iterator[OnProgress]:
-    """Show the progress of moves on standard error: as a bar on a terminal, else as a line for each batch."""
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
-
-    console = Console(stderr=True, quiet=options.is_json, highlight=False, markup=False)
-    columns = BarColumn(), MofNCompleteColumn(), TextColumn("{task.description}", markup=False)
-    progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
-    task = progress.add_task("", total=None)
-    logged: int | str = ""
-
-    def on_progress(done_count: int, total_count: int, doing: str) -> None:
-        nonlocal logged
-        progress.update(task, completed=done_count, total=total_count or None, description=doing)
-        stage = done_count if total_count else doing
-        if not console.is_terminal and stage != logged:
-            logged = stage
-            counts = f"{done_count} of {total_count} {unit}; " if total_count else ""
-            console.print(counts + doing, soft_wrap=True)
-
-    with progress if console.is_terminal else contextlib.nullcontext():
-        yield on_progress
-
-
 def parse_weights(texts: list[str]) -> dict[int, float]:
     """Parse weights such as `2=1.5`. Raises ConfigError."""
     weights = {}
@@ -342,12 +297,3 @@ def parse_slots(text: str) -> SlotRanges:
             raise ConfigError(reason, source="SLOTS")
         ranges.append((int(found[1]), int(found[2] or found[1]) + 1))
     return union(ranges)
-
-
-def _run(options: Options, work: Callable[[Cluster], Coroutine[None, None, _Outcome]]) -> _Outcome:
-    from raftkv.admin.shards.moves import Cluster
-
-    def run(login: Login) -> _Outcome:
-        return asyncio.run(work(Cluster(options.node(login), login, options.timeout_s)))
-
-    return options.with_login(run)

@@ -1,42 +1,54 @@
-"""`raftkv status`: prints the nodes of one Raft group, and in a sharded cluster also all shards."""
+"""The output of `raftkv status`, and the tables of nodes, members and shards that other commands print."""
 
 from __future__ import annotations
 
-import asyncio
-import json
-import sys
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
+from rich.table import Table
 
-from raftkv.admin.connection import Address, Login
-from raftkv.admin.status import address_lines, ask_cluster, releases, table_of, usage_table_of
+from raftkv.admin.cluster import ClusterClient, MemberRow
+from raftkv.admin.status import ask_cluster
+from raftkv.cli.options import ClusterOptions
+from raftkv.cli.output import table_console, write_result
+from raftkv.engine.config.addresses import name_nodes
+from raftkv.server.monitoring.report import ADDRESS_KINDS
+from raftkv.server.monitoring.verdict import DISK_TEXTS, REFUSAL_TEXTS, GroupStatus, NodeSummary
+
+if TYPE_CHECKING:
+    from raftkv.server.monitoring.overview import Overview
 
 _STYLES = {"ok": "bold green", "degraded": "bold yellow", "failed": "bold red"}
+_SHARD_STYLES = {"ok": "", "degraded": "yellow", "failed": "red"}
+_ROLE_STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", None: "red"}
 
 
-def run_status(address: Address, *, login: Login, is_json: bool) -> bool:
+def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
     """Print the status. Return True if the cluster serves all reads and writes. Raises AdminError."""
-    group = asyncio.run(ask_cluster(address, login=login))
-    fields = asdict(group)
-    if group.shard:
-        from raftkv.admin.shards.status import NotSharded, ask_overview, table_of_shards
-        from raftkv.server.monitoring.overview import sharded_status, without_table
 
-        try:
-            overview = asyncio.run(ask_overview(address, group, login=login))
-        except NotSharded as failure:
-            overview = without_table(group, repair_reason=failure.repair_reason)
+    async def ask(cluster: ClusterClient) -> tuple[GroupStatus, Overview | None]:
+        group = await ask_cluster(cluster)
+        if not group.shard:
+            return group, None
+        from raftkv.admin.shards.status import sharded_overview
+
+        return group, await sharded_overview(cluster, group)
+
+    group, overview = options.run(ask)
+    fields = asdict(group)
+    if overview is not None:
+        from raftkv.server.monitoring.overview import sharded_status
+
         fields = sharded_status(group, overview)
     if is_json:
-        sys.stdout.write(json.dumps(fields, indent=2) + "\n")
+        write_result("", fields, is_json=True)
         return bool(fields["is_serving"])
 
-    # In a pipe, each row stays one line, so that grep finds it.
-    console = Console(highlight=False, markup=False, width=None if sys.stdout.isatty() else 1000)
+    console = table_console()
     _show_verdict(console, fields)
-    if group.shard:
+    if overview is not None:
         if overview.shards:
             console.print("", table_of_shards(overview))
         console.print(f"\nshard {group.shard} {group.verdict}", style=_STYLES[group.health], soft_wrap=True)
@@ -57,3 +69,167 @@ def _show_verdict(console: Console, fields: dict[str, Any]) -> None:
         console.print(f"the backup lags by {lag_ms // 1000} s")
     for line in (*fields["problems"], *fields.get("moves", ()), *fields["notes"]):
         console.print(line, soft_wrap=True)
+
+
+def headline(status: GroupStatus) -> str:
+    """Return the cluster's id, term, leader and version in one line."""
+    leader = "no leader" if status.leader is None else f"leader {status.leader}"
+    cluster_version = f"cluster version {shown(status.cluster_version)}"
+    if status.cluster_version_held_back_by:
+        cluster_version += f", held back by {status.cluster_version_held_back_by}"
+    name = f"cluster {status.cluster_id or 'unknown'}"
+    if status.shard:
+        name = f"shard {status.shard}   {name}"
+    return f"{name}   term {shown(status.term)}   {leader}   {cluster_version}"
+
+
+def releases(status: GroupStatus) -> str:
+    """Return the raftkv versions of the nodes that answer, and who runs which if they differ."""
+    by_release: dict[str, list[int]] = {}
+    for node in status.nodes:
+        if node.release:
+            by_release.setdefault(node.release, []).append(node.id)
+    if len(by_release) == 1:
+        return f"raftkv {next(iter(by_release))}"
+    return "; ".join(f"raftkv {release} on {name_nodes(ids)}" for release, ids in by_release.items())
+
+
+def table_of(status: GroupStatus, *, notes: Mapping[int, str]) -> Table:
+    """Return a table with one row per node. `notes` are texts by node, such as how its process ended."""
+    title = headline(status)
+    table = Table(
+        title=title, title_justify="left", title_style="", box=None, pad_edge=False, min_width=len(title)
+    )
+    for column in ("node", "address", "role"):
+        table.add_column(column)
+    for column in ("term", "commit", "applied", "last", "lag", "pid"):
+        table.add_column(column, justify="right")
+    if notes:
+        table.add_column("")
+    for node in status.nodes:
+        indexes = (node.commit_index, node.applied_index, node.last_index, node.lag)
+        cells = [str(node.id), node.address, _role_of(node), *map(shown, (node.term, *indexes, node.pid))]
+        if notes:
+            cells.append(notes.get(node.id, ""))
+        table.add_row(*cells, style=_ROLE_STYLES.get(node.role, ""))
+    return table
+
+
+def address_lines(status: GroupStatus) -> list[str]:
+    """Return a line for each kind of address that applications can use, except for those in `table_of`."""
+    width = max((len(ADDRESS_KINDS[kind]) for kind in status.addresses), default=0)
+    lines: list[str] = []
+    for kind, addresses in status.addresses.items():
+        master = f", master name {status.sentinel_name}" if kind.endswith("sentinel") else ""
+        lines.append(f"{ADDRESS_KINDS[kind]:{width}}  {' '.join(addresses)}{master}")
+    return lines
+
+
+def usage_table_of(status: GroupStatus) -> Table:
+    """Return a table with the keys, data, memory and clients of each node."""
+    table = Table("node", box=None, pad_edge=False)
+    for column in ("keys", "data on disk", "memory", "clients"):
+        table.add_column(column, justify="right")
+    for node in status.nodes:
+        sizes = (
+            "-" if size is None else f"{size / (1 << 20):,.1f} MB"
+            for size in (node.data_bytes, node.memory_bytes)
+        )
+        table.add_row(str(node.id), shown(node.keys_count), *sizes, shown(node.clients_count))
+    return table
+
+
+def _role_of(node: NodeSummary) -> str:
+    words = [node.state]
+    if node.is_open:
+        words.append("accepts nodes without cluster_secret")
+    if node.plain_links is not None:
+        words.append(f"{node.plain_links} links without TLS" if node.plain_links else "TLS")
+    return ", ".join(words)
+
+
+def changes(before: GroupStatus | None, now: GroupStatus) -> list[str]:
+    """Return a line for each change between two statuses, except for changed indexes."""
+    lines: list[str] = []
+    earlier = {} if before is None else {node.id: node for node in before.nodes}
+    for node in now.nodes:
+        former = earlier.get(node.id)
+        if node.damage and not (former is not None and former.damage):
+            lines.append(f"node {node.id} is damaged: {node.damage}")
+        if former is not None and (former.reachable, former.refusal) == (node.reachable, node.refusal):
+            if node.disk not in (former.disk, None):
+                lines.append(f"node {node.id} {DISK_TEXTS.get(node.disk, 'has a working disk again')}")
+            if node.suffrage == "removed" != former.suffrage:
+                lines.append(f"node {node.id} was removed from the cluster")
+            continue
+        if node.refusal:
+            lines.append(f"node {node.id} {REFUSAL_TEXTS[node.refusal]}")
+        elif node.reachable:
+            role = "removed node" if node.suffrage == "removed" else node.role
+            lines.append(f"node {node.id} answers at {node.address} as {role}, term {node.term}")
+        elif former is not None:
+            lines.append(f"node {node.id} does not answer")
+    if now.leader is not None and (before is None or (before.leader, before.term) != (now.leader, now.term)):
+        lines.append(f"node {now.leader} is the leader of term {now.term}")
+    if any(node.refusal and now.leader in (None, node.id) for node in now.nodes):
+        return lines  # that node may be a working leader
+    if before is not None and before.leader is not None and now.leader is None:
+        lines.append("no leader")
+    if now.serves_reads and not (before is not None and before.serves_reads):
+        lines.append("the cluster is ready")
+    elif before is not None and before.serves_reads and not now.serves_reads:
+        lines.append("the cluster can't serve requests")
+    return lines
+
+
+def shown(number: int | None) -> str:
+    """Return the text for a cell of a table."""
+    return "-" if number is None else str(number)
+
+
+def table_of_shards(overview: Overview) -> Table:
+    from raftkv.server.sharding.state.table import slots_text
+
+    table = Table("shard", "health", box=None, pad_edge=False)
+    table.add_column("leader", no_wrap=True)
+    for column in ("voters", "survives", "keys", "size", "slots"):
+        table.add_column(column, justify="right", no_wrap=True)
+    table.add_column("ranges", overflow="fold")
+    for row in overview.shards:
+        table.add_row(
+            str(row.shard),
+            row.health,
+            row.leader or "-",
+            "-" if row.answering_count is None else f"{row.answering_count} of {row.voters_count}",
+            "-" if row.health == "failed" else str(row.survivable_failures),
+            "-" if row.keys is None else f"{row.keys:,}",
+            "-" if row.bytes is None else f"{row.bytes / (1 << 20):,.1f} MB",
+            str(row.slots_count),
+            " ".join(slots_text(((first, last + 1),)) for first, last in row.slots),
+            style=_SHARD_STYLES[row.health],
+        )
+    return table
+
+
+def table_of_members(rows: Sequence[MemberRow]) -> Table:
+    table = Table(box=None, pad_edge=False)
+    for column in ("node", "address"):
+        table.add_column(column, no_wrap=True)
+    table.add_column("role")
+    for column in ("match", "behind", "heard ms ago"):
+        table.add_column(column, justify="right")
+    table.add_column("state")
+    for row in rows:
+        will_replace = "" if row.replaces is None else f", will replace {row.replaces}"
+        state = "" if row.state in ("self", None) else row.state
+        if total := row.snapshot_bytes_total:
+            state = f"snapshot {(row.snapshot_bytes_done or 0) / (1 << 20):.1f} of {total / (1 << 20):.1f} MB"
+        table.add_row(
+            str(row.id),
+            str(row.address),
+            row.role + will_replace,
+            *(shown(number) for number in (row.match_index, row.lag, row.heard_ms_ago)),
+            state,
+            style="bold green" if row.role == "leader" else "red" if row.state == "unreachable" else "",
+        )
+    return table

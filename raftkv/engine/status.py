@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, StrEnum
 from typing import Final
 
 from raftkv.raft.membership import Membership
@@ -12,10 +12,28 @@ from raftkv.raft.types import NOBODY, RaftStatus
 
 #: A time of day that differs by more than this from the majority's is reported as wrong.
 SKEW_MS_MAX: Final = 1000
-#: Starts the error with which a node that has no cluster answers a request for its status.
-WAITING_PREFIX = "LOADING this node is not a member yet: "
-#: Begins the reason why an addition fails if the invited address does not answer.
-NO_NEWCOMER = "no node is waiting to join at this address"
+
+
+class ErrorCode(StrEnum):
+    """The first word of an error reply to an admin command. Tools match it, and never the text after it."""
+
+    OTHER = "ERR"
+    #: A follower's reply on the standalone port, whose clients don't know MOVED.
+    NOT_LEADER = "NOTLEADER"
+    #: The node is waiting to form or join a cluster.
+    NOT_MEMBER = "NOTMEMBER"
+    #: A Sentinel port's reply to RAFT. The second word is the node's cluster port.
+    WRONG_PORT = "WRONGPORT"
+    #: No node is waiting to join at the address to be added.
+    NOT_JOINING = "NOTJOINING"
+    #: The learner to be promoted lags behind the leader.
+    NOT_CAUGHT_UP = "NOTCAUGHTUP"
+    #: The request names a member that was removed.
+    REMOVED = "REMOVED"
+    #: The cluster is not sharded.
+    NO_SHARDS = "NOSHARDS"
+    #: The shard has no valid slot table, because it is new or needs a repair.
+    NO_SLOTS = "NOSLOTS"
 
 
 class Suffrage(Enum):
@@ -281,6 +299,7 @@ class Failed:
     reason: str
     #: True if the same request may succeed soon.
     is_temporary: bool = False
+    code: ErrorCode = ErrorCode.OTHER
 
 
 @dataclass(frozen=True, slots=True)

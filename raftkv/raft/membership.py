@@ -34,6 +34,10 @@ class ChangeRefused(Exception):
     """A change of the membership is impossible, or not possible now. Nothing was changed."""
 
 
+class NotCaughtUp(ChangeRefused):
+    """A learner can't be promoted yet, because it lags behind the leader."""
+
+
 class ChangeDeferred(ChangeRefused):
     """Try again later: another change is in progress, or the leader has committed no entry of its term."""
 

@@ -28,6 +28,7 @@ from raftkv.raft.membership import (
     ChangeRefused,
     Membership,
     MembershipChange,
+    NotCaughtUp,
     PromoteLearner,
     changed,
     decode_membership,
@@ -39,8 +40,6 @@ from raftkv.raft.state import LeaderState, MembershipAt, RaftState, new_progress
 from raftkv.raft.transfer import choose_successor, transfer_leadership
 from raftkv.raft.types import LEADER, MEMBERSHIP, Entry, EntryId, NotLeader, ProposalDropped
 
-#: Ends the reason why a learner can't be promoted yet.
-NOT_CAUGHT_UP = "has not caught up"
 #: Number of election timeouts for which a removed node is told of its removal.
 _REMOVAL_NOTICE_TIMEOUTS = 10
 _READ_BYTES_MAX = 1 << 20
@@ -135,7 +134,7 @@ def change_membership(state: RaftState, change: MembershipChange) -> EntryId:
         raise ChangeDeferred("another membership change is in progress")
     membership = changed(state.membership, change)
     if isinstance(change, PromoteLearner) and not has_caught_up(state, leader.progresses[change.node_id]):
-        raise ChangeRefused(f"node {change.node_id} {NOT_CAUGHT_UP}")
+        raise NotCaughtUp(f"node {change.node_id} has not caught up")
     if membership.is_joint:
         _check_majority_is_active(state, leader, membership)
     return _append(state, leader, membership)

@@ -11,7 +11,7 @@ import hmac
 from typing import Final, cast
 
 from raftkv.engine.config.settings import is_loopback
-from raftkv.engine.status import WAITING_PREFIX
+from raftkv.engine.status import ErrorCode
 from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, BoundPort
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
@@ -104,6 +104,6 @@ class _Connection(asyncio.Protocol):
             password = requests[0][-1] if requests[0][0].upper() == b"AUTH" else b""
             host, *_ = self._transport.get_extra_info("peername") or ("",)
             reason = self._ports.reason_for(password, host)
-            self._transport.write(f"-{WAITING_PREFIX}{reason}\r\n".encode(errors="replace"))
+            self._transport.write(f"-{ErrorCode.NOT_MEMBER} {reason}\r\n".encode(errors="replace"))
         if requests or self._parser.error is not None:
             self._transport.close()

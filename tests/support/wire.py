@@ -188,7 +188,10 @@ class AsyncWire:
 async def answering(answer: Callable[[list[bytes]], bytes], port: int = 0) -> AsyncIterator[int]:
     """Answer each request with the bytes that `answer` returns. Yields the port."""
 
+    writers = []
+
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
         decoder = Decoder()
         while received := await reader.read(_READ_BYTES):
             for request in decoder.feed(received):
@@ -196,7 +199,12 @@ async def answering(answer: Callable[[list[bytes]], bytes], port: int = 0) -> As
         writer.close()
 
     async with await asyncio.start_server(serve, LOOPBACK, port) as server:
-        yield server.sockets[0].getsockname()[1]
+        try:
+            yield server.sockets[0].getsockname()[1]
+        finally:
+            for writer in writers:
+                writer.close()
+                await writer.wait_closed()
 
 
 class Decoder:

@@ -5,17 +5,16 @@ The leader completes the work even if this program is gone. So it can be interru
 
 from __future__ import annotations
 
-import asyncio
 import textwrap
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from msgspec import json
 
+from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import AdminError
-from raftkv.admin.members import Leader, MemberRow
-from raftkv.admin.shards.moves import Cluster, OnProgress, init
+from raftkv.admin.shards.moves import client_of, init
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
@@ -41,9 +40,9 @@ class InitPreview:
     silent_ids: list[int]
 
 
-async def preview(cluster: Cluster) -> InitPreview:
+async def preview(cluster: ClusterClient) -> InitPreview:
     """Ask all nodes. Raises AdminError, also if the cluster can't become shard 1."""
-    leader = cluster.leader_of()
+    leader = client_of(cluster)
     state = await _ask_leader(leader)
     if state.shard > FIRST_SHARD:
         raise AdminError(
@@ -54,28 +53,22 @@ async def preview(cluster: Cluster) -> InitPreview:
     if state.is_importing and not state.has_table:
         raise AdminError(INIT_IN_IMPORT.text.removeprefix("ERR "))
     members = await leader.members()
-    states = await asyncio.gather(*(_ask_member(cluster, member) for member in members))
+    states, _ = await cluster.for_nodes(member.address for member in members).on_all(
+        *("RAFT", "SHARD", "INITSTATE"),
+        reply_type=InitState,
+        seconds_max=_ANSWER_SECONDS,
+        is_sufficient=lambda _state: False,
+    )
     return InitPreview(
         state,
         [str(member.address) for member in members],
-        sum((Counter(each.clients_by_host) for each in states if each), Counter()),
-        [member.id for member, each in zip(members, states, strict=True) if each is None],
+        sum((Counter(each.clients_by_host) for each in states.values()), Counter()),
+        [member.id for member in members if member.address not in states],
     )
 
 
-async def _ask_leader(leader: Leader) -> InitState:
-    return json.decode(str(await leader.ask("RAFT", "SHARD", "INITSTATE")), type=InitState)
-
-
-async def _ask_member(cluster: Cluster, member: MemberRow) -> InitState | None:
-    """Return None if it does not answer."""
-    address = replace(member.address, tls=cluster.address.tls)
-    node = replace(cluster, address=address, timeout_seconds=_ANSWER_SECONDS).leader_of()
-    try:
-        reply = await node.say("RAFT", "SHARD", "INITSTATE")  # any node answers this itself
-    except AdminError:
-        return None
-    return json.decode(reply, type=InitState) if isinstance(reply, str) else None
+async def _ask_leader(leader: ClusterClient) -> InitState:
+    return json.decode(await leader.on_leader("RAFT", "SHARD", "INITSTATE"), type=InitState)
 
 
 def explanation_of(found: InitPreview) -> str:
@@ -127,10 +120,10 @@ def _counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
-async def init_and_wait(cluster: Cluster, on_progress: OnProgress) -> None:
-    """Make a cluster shard 1, and wait until slots can move. Progress is in keys. Raises AdminError."""
+async def init_and_wait(cluster: ClusterClient) -> None:
+    """Make a cluster shard 1, and wait until slots can move. Raises AdminError."""
     await init(cluster)
-    leader = cluster.leader_of()
+    leader = client_of(cluster)
     last = None
     while True:
         state = await _ask_leader(leader)
@@ -141,7 +134,8 @@ async def init_and_wait(cluster: Cluster, on_progress: OnProgress) -> None:
             doing = f"{_counted(state.relocation.copied_pages_count, 'page')} of renamed collections copied"
             doing += "; paused, because a disk is nearly full" * state.is_short_of_space
             checked_count = state.relocation.checked_keys_count
-            on_progress(checked_count, max(checked_count, state.keys_by_db.get(0, 0)), doing)
+            total = state.keys_by_db.get(0, 0)
+            cluster.reporter.progress("checking", checked_count, total, unit="keys", detail=doing)
         if state.relocation != last:  # the timeout only counts time without progress
             last = state.relocation
             leader.restart_timeout()

@@ -7,15 +7,16 @@ So an interrupted command can be run again, and continues with the slots that ar
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import dataclass
+import math
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from itertools import chain
 from typing import Final
 
 from msgspec import json
 
-from raftkv.admin.connection import Address, AdminError, Login
-from raftkv.admin.members import Leader
+from raftkv.admin.cluster import ClusterClient
+from raftkv.admin.connection import Address, AdminError
 from raftkv.server.core.keyspace.ownership import SlotRanges, common, minus, union
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.sharding.state.removal import removed_text
@@ -26,43 +27,30 @@ from raftkv.server.sharding.state.views import ClusterView, ShardState
 BATCH_SLOTS_MAX: Final = 256
 _POLL_SECONDS: Final = 0.02
 
-#: Gets the number of slots that have arrived, the number of all (0 outside of moves), and what happens now.
-OnProgress = Callable[[int, int, str], None]
+
+def client_of(
+    cluster: ClusterClient, shard: ShardState | None = None, *, seconds_max: float = math.inf
+) -> ClusterClient:
+    """Return a client of a shard, by default of `cluster`'s own. Its timeout begins now.
+
+    So the timeout applies to each step of an operation, such as one batch of slots.
+    """
+    nodes = [Address(*node) for node in shard.nodes] if shard else cluster.nodes
+    return cluster.for_nodes(nodes, seconds_max=seconds_max)
 
 
-@dataclass(frozen=True, slots=True)
-class Cluster:
-    """How to reach a sharded cluster."""
-
-    #: Of any node.
-    address: Address
-    login: Login
-    #: For each question, and for each batch.
-    timeout_seconds: float = 600
-
-    def leader_of(self, shard: ShardState | None = None) -> Leader:
-        """Return a client of a shard's leader. By default, that is the shard of `address`."""
-        nodes = [Address(*node, self.address.tls) for node in shard.nodes] if shard else [self.address]
-        return Leader(
-            nodes[0],
-            login=self.login,
-            timeout_seconds=self.timeout_seconds,
-            others=nodes[1:],
-        )
-
-
-async def ask_state(leader: Leader) -> ClusterView:
+async def ask_state(leader: ClusterClient) -> ClusterView:
     """Return all shards as a leader sees them. It is sure only of its own. Raises AdminError."""
     while True:
-        state = json.decode(str(await leader.ask("RAFT", "SHARDS")), type=ClusterView)
+        state = json.decode(await leader.on_leader("RAFT", "SHARDS"), type=ClusterView)
         if state.is_leader:
             return state
         await leader.pause("the leader has changed")
 
 
-async def init(cluster: Cluster) -> None:
+async def init(cluster: ClusterClient) -> None:
     """Make a cluster shard 1, unless it is. Raises AdminError."""
-    await cluster.leader_of().ask("RAFT", "SHARD", "INIT")
+    await client_of(cluster).on_leader("RAFT", "SHARD", "INIT")
 
 
 def find_shard(state: ClusterView, number: int) -> ShardState:
@@ -96,15 +84,14 @@ def _batches_of(slots: SlotRanges, size: int) -> Iterator[SlotRanges]:
         yield union((slot, slot + 1) for slot in numbers[first : first + size])
 
 
-async def move(
-    cluster: Cluster, slots: SlotRanges, target: int, *, ignores_clocks: bool, on_progress: OnProgress
-) -> int:
+async def move(cluster: ClusterClient, slots: SlotRanges, target: int, *, ignores_clocks: bool) -> int:
     """Move slots to a shard, from wherever they are. Return how many it lacked. Raises AdminError."""
-    state = await ask_state(cluster.leader_of())
+    state = await ask_state(client_of(cluster))
+    report = partial(cluster.reporter.progress, f"moving to shard {target}", unit="slots")
     total_count = None
     while True:
         # Only the target is sure of what it owns.
-        leader = cluster.leader_of(find_shard(state, target))
+        leader = client_of(cluster, find_shard(state, target))
         while True:
             state = await ask_state(leader)
             missing_count = count_slots(minus(slots, find_shard(state, target).slots))
@@ -117,15 +104,15 @@ async def move(
         done_count = total_count - missing_count
         for source, batch in batches:
             words = [str(target), *["IGNORECLOCKS"] * ignores_clocks]
-            async for doing in _move_batch(cluster.leader_of(source), batch, words):
-                on_progress(done_count, total_count, f"shard {source.number}: {doing}")
+            async for doing in _move_batch(client_of(cluster, source), batch, words):
+                report(done_count, total_count, detail=f"shard {source.number}: {doing}")
             done_count += count_slots(batch)
-        on_progress(done_count, total_count, "done")
+        report(done_count, total_count)
 
 
-async def _move_batch(leader: Leader, batch: SlotRanges, words: list[str]) -> AsyncIterator[str]:
+async def _move_batch(leader: ClusterClient, batch: SlotRanges, words: list[str]) -> AsyncIterator[str]:
     """Move those slots of a batch that the source still owns, and yield what happens meanwhile."""
-    epoch: int | str | None = None
+    epoch: int | None = None
     while True:
         state = await ask_state(leader)
         if state.own_number in state.removed:
@@ -143,15 +130,15 @@ async def _move_batch(leader: Leader, batch: SlotRanges, words: list[str]) -> As
             await asyncio.sleep(_POLL_SECONDS * (epoch is None))  # the plan came from an outdated map
             return
         bounds = chain.from_iterable((str(first), str(end - 1)) for first, end in batch)
-        epoch = await leader.say("RAFT", "SHARD", "MOVE", *words, *bounds)
+        epoch = await leader.try_on_leader("RAFT", "SHARD", "MOVE", *words, *bounds)
 
 
-async def spread(cluster: Cluster, shards_count: int) -> None:
+async def spread(cluster: ClusterClient, shards_count: int) -> None:
     """Give each shard of a new cluster an equal share of the slots. Raises AdminError."""
     await init(cluster)
-    leader = cluster.leader_of()
+    leader = client_of(cluster)
     while len((await ask_state(leader)).shards) < shards_count:
         await leader.pause("not all shards have registered")
     for number in range(2, shards_count + 1):
         slots = (((number - 1) * SLOT_COUNT // shards_count, number * SLOT_COUNT // shards_count),)
-        await move(cluster, slots, number, ignores_clocks=False, on_progress=lambda *_: None)
+        await move(cluster, slots, number, ignores_clocks=False)

@@ -7,15 +7,20 @@ It keeps no state, so it can be interrupted and run again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
 from msgspec import json, structs
 
-from raftkv.admin.connection import Address, AdminError, ConnectionBroken, NodeUnavailable, PasswordRefused
-from raftkv.admin.members import Leader
-from raftkv.admin.shards.moves import Cluster
+from raftkv.admin.cluster import ClusterClient
+from raftkv.admin.connection import (
+    Address,
+    AdminError,
+    ConnectionBroken,
+    NodeUnavailable,
+    PasswordRefused,
+)
 from raftkv.server.core.keyspace.ownership import SlotRanges, minus
 from raftkv.server.sharding.state import repair
 from raftkv.server.sharding.state.repair import Fence, RepairRefused, Settle, Survey
@@ -99,19 +104,14 @@ def effects_of(surveys: Sequence[Survey]) -> list[Effect]:
 class Repair:
     """One run of the command."""
 
-    def __init__(
-        self, cluster: Cluster, others: Sequence[Address], on_progress: Callable[[str], None]
-    ) -> None:
-        """`others` are nodes of more shards than that of `cluster.address`."""
+    def __init__(self, cluster: ClusterClient, others: Sequence[Address]) -> None:
+        """`others` are nodes of more shards than that of `cluster.node`."""
         self._cluster = cluster
-        self._named = [cluster.address, *others]
-        self._on_progress = on_progress
+        self._named = [cluster.node, *others]
         #: By number: the shards that were found.
-        self._leaders: dict[int, Leader] = {}
+        self._leaders: dict[int, ClusterClient] = {}
         #: By number: the addresses that have led to them. Those that the members announce may differ.
         self._addresses: dict[int, list[Address]] = {}
-        #: Only used for pauses. `_leaders` are replaced, and their timeouts then begin again.
-        self._timer = cluster.leader_of()
 
     async def survey(self) -> list[Survey]:
         """Return a survey of each shard. Raises AdminError, also if the shards can't be repaired."""
@@ -121,7 +121,7 @@ class Repair:
         while self._named:
             await self._add([self._named.pop()], found)
         while listed := _next_to_ask(repair.classified(list(found.values()))):
-            is_tls = self._cluster.address.tls is not None
+            is_tls = self._cluster.tls is not None
             nodes = [Address(node.host, node.port_for(is_tls=is_tls)) for node in listed.nodes]
             try:
                 await self._add(nodes, found)
@@ -131,7 +131,9 @@ class Repair:
                         f"shard {listed.number} can't be asked: {failure}\nAll shards must accept the same"
                         " user and password. If the shard has new addresses, name one of them"
                     ) from None
-                self._on_progress(f"shard {listed.number} is not at its last addresses: {failure}")
+                self._cluster.reporter.message(
+                    f"shard {listed.number} is not at its last addresses: {failure}"
+                )
             if listed.number not in found:
                 break
         surveys = repair.classified(list(found.values()))
@@ -151,13 +153,14 @@ class Repair:
         self._leaders[number] = leader
         self._addresses[number] = nodes
 
-    async def _connect(self, nodes: list[Address]) -> Leader:
+    async def _connect(self, nodes: list[Address]) -> ClusterClient:
+        cluster = self._cluster
+        cluster.close()  # a pooled connection would hide that its login is no longer valid
         failures = []
         for node in nodes:
-            cluster = replace(self._cluster, address=replace(node, tls=self._cluster.address.tls))
             # An empty group knows only the default user.
             for user in dict.fromkeys((cluster.login.user, "default")):
-                leader = replace(cluster, login=replace(cluster.login, user=user)).leader_of()
+                leader = cluster.for_nodes([node], login=replace(cluster.login, user=user))
                 try:
                     await leader.members()
                 except NodeUnavailable as failure:
@@ -180,18 +183,20 @@ class Repair:
             source = repair.shared_source(surveys)
             shared = None
             if source is not None and isinstance(steps[0][1], Settle):
-                reply = await self._leaders[source].ask("RAFT", "SHARD", "SHARED")
-                shared = json.decode(str(reply), type=SharedCopy)
+                reply = await self._leaders[source].on_leader("RAFT", "SHARD", "SHARED")
+                shared = json.decode(reply, type=SharedCopy)
             for number, step in steps:
                 if isinstance(step, Fence):
-                    self._on_progress(f"shard {number}: refusing the old nodes of the restored shards")
+                    self._cluster.reporter.message(
+                        f"shard {number}: refusing the old nodes of the restored shards"
+                    )
                     request = json.encode(step)
                 else:
-                    self._on_progress(f"shard {number}: taking its slots")
+                    self._cluster.reporter.message(f"shard {number}: taking its slots")
                     request = json.encode(structs.replace(step, shared=shared))
                     done[number] = effects[number]  # now, because the reply may be lost
                 if not await self._send(number, request):
-                    await self._timer.pause(f"shard {number} does not confirm its step")
+                    await self._cluster.pause(f"shard {number} does not confirm its step")
                     break
             surveys = await self.survey()
         return list(done.values())
@@ -203,13 +208,10 @@ class Repair:
         """
         leader = self._leaders[number]
         members = await leader.members()
-        try:
-            reply = await leader.say("RAFT", "SHARD", "REPAIR", step.decode())
-        except ConnectionBroken:
-            reply = None
+        reply = await leader.try_on_leader("RAFT", "SHARD", "REPAIR", step)
         addresses = [*self._addresses[number], *(member.address for member in members)]
         self._leaders[number] = await self._connect(addresses)
-        return reply == 1
+        return bool(reply == 1)
 
 
 def _has_answered(failure: AdminError) -> bool:
@@ -233,5 +235,5 @@ def _next_to_ask(surveys: list[Survey]) -> ListedShard | None:
     return next((shard for shard in repair.known_shards(trusted).shards if shard.number not in numbers), None)
 
 
-async def _survey(leader: Leader) -> Survey:
-    return json.decode(str(await leader.ask("RAFT", "SHARD", "SURVEY")), type=Survey)
+async def _survey(leader: ClusterClient) -> Survey:
+    return json.decode(await leader.on_leader("RAFT", "SHARD", "SURVEY"), type=Survey)

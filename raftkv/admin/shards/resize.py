@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Final
 
+from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import AdminError
-from raftkv.admin.shards.moves import Cluster, OnProgress, ask_state, find_shard, move
+from raftkv.admin.shards.moves import ask_state, client_of, find_shard, move
 from raftkv.admin.shards.plan import PlannedMove, plan_drain, plan_rebalance
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
-from raftkv.server.sharding.state.table import count_slots, is_partition, slots_text
+from raftkv.server.sharding.state.table import is_partition, slots_text
 from raftkv.server.sharding.state.views import ClusterView, ShardState
 
 #: A shard counts as down if it has no leader for so long.
@@ -20,11 +20,7 @@ _ANSWER_SECONDS: Final = 10
 _CONFIRM_SECONDS: Final = 30
 
 
-def _within(cluster: Cluster, seconds: float) -> Cluster:
-    return replace(cluster, timeout_seconds=min(cluster.timeout_seconds, seconds))
-
-
-async def _settled_state(cluster: Cluster, on_progress: OnProgress) -> ClusterView:
+async def _settled_state(cluster: ClusterClient) -> ClusterView:
     """Return each shard as its own leader sees it, at a time without moves. Raises AdminError.
 
     A plan from one node's map could be outdated, and would then move too many slots.
@@ -33,34 +29,31 @@ async def _settled_state(cluster: Cluster, on_progress: OnProgress) -> ClusterVi
     async def own_view(shard: ShardState) -> ShardState:
         try:
             return find_shard(
-                await ask_state(_within(cluster, _ANSWER_SECONDS).leader_of(shard)), shard.number
+                await ask_state(client_of(cluster, shard, seconds_max=_ANSWER_SECONDS)), shard.number
             )
         except AdminError as failure:
             shard.failure = str(failure)
             return shard
 
-    leader = cluster.leader_of()
+    leader = client_of(cluster)
     while True:
         state = await ask_state(leader)
         state.shards = await asyncio.gather(*map(own_view, state.shards))
         moving = [shard.outgoing.move for shard in state.shards if shard.outgoing and not shard.failure]
         if not moving and is_partition(shard.slots for shard in state.shards):
             return state
-        doing = "waiting for the end of another move"
+        doing = "another move is in progress"
         if moving:
             doing += f": slots {slots_text(moving[0].slots)} to shard {moving[0].target}"
-        on_progress(0, 0, doing)
-        await leader.pause(doing)
+        await leader.wait(doing)
 
 
-async def plan(
-    cluster: Cluster, given: Mapping[int, float], on_progress: OnProgress, *, drained: int = 0
-) -> list[PlannedMove]:
+async def plan(cluster: ClusterClient, given: Mapping[int, float], *, drained: int = 0) -> list[PlannedMove]:
     """Return the moves that balance all shards, or only empty the shard `drained`. Raises AdminError.
 
     `given` has the weights that are not 1.
     """
-    state = await _settled_state(cluster, on_progress)
+    state = await _settled_state(cluster)
     for number in given:
         find_shard(state, number)
     owned = {shard.number: shard.slots for shard in state.shards}
@@ -81,25 +74,15 @@ async def plan(
     return planned
 
 
-async def carry_out(
-    cluster: Cluster, planned: list[PlannedMove], *, ignores_clocks: bool, on_progress: OnProgress
-) -> None:
+async def carry_out(cluster: ClusterClient, planned: list[PlannedMove], *, ignores_clocks: bool) -> None:
     """Do the moves, one after the other. Raises AdminError."""
-    total_count = sum(count_slots(each.slots) for each in planned)
-    earlier_count = 0
-
-    def on_move_progress(done_count: int, _total_count: int, doing: str) -> None:
-        on_progress(earlier_count + done_count, total_count, doing)
-
-    for each in planned:
-        await move(
-            cluster, each.slots, each.target, ignores_clocks=ignores_clocks, on_progress=on_move_progress
-        )
-        earlier_count += count_slots(each.slots)
+    for done_count, each in enumerate(planned):
+        cluster.reporter.progress("rebalancing", done_count, len(planned), unit="moves")
+        await move(cluster, each.slots, each.target, ignores_clocks=ignores_clocks)
 
 
 async def plan_removal(
-    cluster: Cluster, number: int, weights: Mapping[int, float], on_progress: OnProgress
+    cluster: ClusterClient, number: int, weights: Mapping[int, float]
 ) -> list[PlannedMove] | None:
     """Return the moves that must precede a shard's removal. None if it was removed. Raises AdminError."""
     if number == FIRST_SHARD:
@@ -107,43 +90,36 @@ async def plan_removal(
             "shard 1 can't be removed, because it keeps the list of shards, the users and the settings."
             " To empty it, run `raftkv shard rebalance --weight 1=0`"
         )
-    state = await ask_state(cluster.leader_of())
+    state = await ask_state(client_of(cluster))
     if number in state.removed:
         return None
-    return (
-        await plan(cluster, weights, on_progress, drained=number) if find_shard(state, number).slots else []
-    )
+    return await plan(cluster, weights, drained=number) if find_shard(state, number).slots else []
 
 
 async def remove(
-    cluster: Cluster,
-    number: int,
-    weights: Mapping[int, float],
-    *,
-    ignores_clocks: bool,
-    on_progress: OnProgress,
+    cluster: ClusterClient, number: int, weights: Mapping[int, float], *, ignores_clocks: bool
 ) -> list[PlannedMove]:
     """Empty a shard, and remove it from the list. Return the moves that were needed. Raises AdminError."""
     done: list[PlannedMove] = []
-    while (planned := await plan_removal(cluster, number, weights, on_progress)) is not None:
-        await carry_out(cluster, planned, ignores_clocks=ignores_clocks, on_progress=on_progress)
+    while (planned := await plan_removal(cluster, number, weights)) is not None:
+        await carry_out(cluster, planned, ignores_clocks=ignores_clocks)
         done += planned
-        if not planned and await _remove_empty(cluster, number, on_progress):
+        if not planned and await _remove_empty(cluster, number):
             break
     return done
 
 
-async def _remove_empty(cluster: Cluster, number: int, on_progress: OnProgress) -> bool:
+async def _remove_empty(cluster: ClusterClient, number: int) -> bool:
     """Let shard 1 remove an empty shard. Return False if that has slots after all. Raises AdminError."""
-    first = find_shard(await ask_state(cluster.leader_of()), FIRST_SHARD)
-    leader = _within(cluster, _CONFIRM_SECONDS).leader_of(first)
+    first = find_shard(await ask_state(client_of(cluster)), FIRST_SHARD)
+    leader = client_of(cluster, first, seconds_max=_CONFIRM_SECONDS)
     while number not in (state := await ask_state(leader)).removed:
         if find_shard(state, number).slots:
             await leader.pause(f"shard {number} has slots again")
             return False
         if number in state.leaving:
-            on_progress(0, 0, f"removing shard {number}: {state.leaving[number]}")
+            cluster.reporter.waiting(f"removing shard {number}: {state.leaving[number]}")
             await leader.pause(f"{state.leaving[number]}. The removal goes on without this command")
         else:
-            await leader.say("RAFT", "SHARD", "REMOVE", str(number))
+            await leader.try_on_leader("RAFT", "SHARD", "REMOVE", str(number))
     return True

@@ -1,7 +1,6 @@
 """`raftkv up`: runs a whole cluster on this machine, with one process per node, and shows its status.
 
-It uses `directory` for files, `ports` for ports, `process` for processes, and `cli.status.tables` to ask the
-nodes and draw the table.
+It uses `directory` for files, `ports` for ports, `process` for processes, and `cli.status` for the table.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from msgspec import json
 from rich.console import Console, Group
 from rich.live import Live
 
+from raftkv.admin.cluster import ClusterClient, decode_reply
 from raftkv.admin.connection import Address, AdminError, Login
-from raftkv.admin.members import Leader
 from raftkv.admin.shards import moves
-from raftkv.admin.status import ask_group, changes, table_of
+from raftkv.admin.status import collect_reports
 from raftkv.cli.options import DEFAULT_PORT
+from raftkv.cli.status import changes, table_of
 from raftkv.cli.up.directory import HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
 from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
@@ -138,7 +137,7 @@ class Supervisor:
                 number: {each.node_id: self._addresses[each.node_id] for each in group}
                 for number, group in shape.groups().items()
             }
-            now = dict(zip(groups, await asyncio.gather(*map(self._ask_group, groups.values())), strict=True))
+            now = dict(zip(groups, await asyncio.gather(*map(self._status_of, groups.values())), strict=True))
             answering = [node.id for node in now[1].nodes if node.reachable]
             if shape.shards and answering and await self._maybe_stop_removed_shards(answering[0]):
                 continue  # their answers would look like an outage
@@ -158,21 +157,22 @@ class Supervisor:
                 node.rotate_log()
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _ask_group(self, addresses: Mapping[int, Address]) -> GroupStatus:
+    async def _status_of(self, addresses: Mapping[int, Address]) -> GroupStatus:
         """Return the status of a group, with a row for exactly these nodes.
 
         A node that has replaced its former self has a new id. Its row keeps the number of its files.
         """
-        reports, refusals = await ask_group(
-            addresses.values(), login=self._login, on_waiting=self._on_waiting
-        )
-        status = judge(reports, refusals)
+        with ClusterClient(addresses.values(), login=self._login) as cluster:
+            found = await collect_reports(cluster)
+        for reason in found.join_reasons:
+            self._on_waiting(reason)
+        status = judge(found.reports, found.refusals)
         by_id = {node.id: node for node in status.nodes}
         by_address = {node.address: node for node in status.nodes}  # the newest member at each
         leader = status.leader
         nodes = []
         for node_id, address in addresses.items():
-            refusal = refusals.get(str(address))
+            refusal = found.refusals.get(str(address))
             unknown = NodeSummary(node_id, str(address), suffrage="removed" if status.leader else None)
             if refusal is not None:
                 unknown = replace(unknown, state=REFUSAL_MARKS[refusal], reachable=True, refusal=refusal)
@@ -198,9 +198,12 @@ class Supervisor:
         if not shape.shards:
             return True
         if not shape.began_unsharded and not directory.spread_path.exists():
-            cluster = moves.Cluster(self._addresses[node_id], self._login, timeout_seconds=_SPREAD_SECONDS)
+            cluster = ClusterClient(
+                [self._addresses[node_id]], login=self._login, timeout_seconds=_SPREAD_SECONDS
+            )
             try:
-                await moves.spread(cluster, shape.shards)
+                with cluster:
+                    await moves.spread(cluster, shape.shards)
             except AdminError as failure:
                 self._screen.say(f"the slots are not spread yet: {failure}")
                 return False
@@ -237,10 +240,10 @@ class Supervisor:
 
     async def _shards_at(self, node_id: int) -> ClusterView | None:
         """Return the shards as a node sees them. None if it does not answer, or is not a shard yet."""
-        node = Leader(self._addresses[node_id], login=self._login, timeout_seconds=_ANSWER_SECONDS)
-        with contextlib.suppress(AdminError):
-            if isinstance(reply := await node.say("RAFT", "SHARDS"), str):
-                return json.decode(reply, type=ClusterView)
+        node = self._addresses[node_id]
+        with ClusterClient([node], login=self._login) as cluster, contextlib.suppress(AdminError):
+            reply = await cluster.on_node(node, "RAFT", "SHARDS", seconds_max=_ANSWER_SECONDS)
+            return decode_reply(node, reply, ClusterView)
         return None
 
     def _on_reload_signal(self) -> None:

@@ -18,7 +18,7 @@ from raftkv.engine.health.leadership import Leadership
 from raftkv.engine.membership.address_book import decode_address, id_of
 from raftkv.engine.membership.admission import Admission, AlreadyMember, Invitation, Invite, InviteAccepted
 from raftkv.engine.membership.moves import Moves
-from raftkv.engine.status import NO_NEWCOMER, Failed, Operation, Outcome, Succeeded, Waiting
+from raftkv.engine.status import ErrorCode, Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.engine.transport.duplicates import ISOLATED
 from raftkv.engine.transport.handshake import INVITE, Address, decode_struct
 from raftkv.raft.membership import (
@@ -26,6 +26,7 @@ from raftkv.raft.membership import (
     ChangeRefused,
     Membership,
     MembershipChange,
+    NotCaughtUp,
     PromoteLearner,
     RemoveMember,
     StageLearner,
@@ -200,6 +201,8 @@ class _Change:
             self.entry_id = group.change_membership(self.change)
         except ChangeDeferred as refusal:
             return Waiting(str(refusal))
+        except NotCaughtUp as refusal:
+            return Failed(str(refusal), code=ErrorCode.NOT_CAUGHT_UP)
         except ChangeRefused as refusal:
             return Failed(str(refusal))
         except (NotLeader, ProposalDropped):
@@ -219,7 +222,8 @@ class _Addition:
     def on_answer(self, payload: bytes | str) -> None:
         """Handle the node's answer, or the reason why there is none."""
         if isinstance(payload, str):
-            self._answer = _IS_CLONE if ISOLATED in payload else Failed(f"{NO_NEWCOMER}: {payload}")
+            reason = f"no node is waiting to join at this address: {payload}"
+            self._answer = _IS_CLONE if ISOLATED in payload else Failed(reason, code=ErrorCode.NOT_JOINING)
             return
         try:
             answer: InviteAccepted | AlreadyMember = decode_struct(InviteAccepted | AlreadyMember, payload)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from raftkv.engine.status import ErrorCode
 from raftkv.server.core.command_table import READ, WRITE, CommandSpec, keys_of
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.ownership import Ownership
@@ -41,17 +42,13 @@ ONLY_CLUSTER_PORT: Final = Error(
 ONLY_FIRST_SHARD: Final = Error(
     "ERR this node is not in shard 1; only the nodes of shard 1 serve standalone and Sentinel clients"
 )
-#: The start and the end of the error of `needs_repair`. It is no CLUSTERDOWN, because clients would retry
-#: that, and then replace its text by their own.
-_REPAIR_START: Final = "ERR this shard "
-_REPAIR_END: Final = "; it serves nothing until you run `raftkv shard repair`"
 #: The remedies for a shard 1 without a slot table. `init` would take the slots of other shards as well.
 INIT_OR_REPAIR: Final = (
     "run `raftkv shard init` if the cluster is new, or `raftkv shard repair` if this replaces a lost shard 1"
 )
 NOT_SHARDED: Final = Error(
-    "ERR this cluster has no shards yet; run `raftkv shard init`. But if it replaces a lost shard 1, give its"
-    " nodes the setting `shard = 1`, and run `raftkv shard repair`"
+    f"{ErrorCode.NO_SHARDS} this cluster has no shards yet; run `raftkv shard init`. But if it replaces a"
+    " lost shard 1, give its nodes the setting `shard = 1`, and run `raftkv shard repair`"
 )
 NO_TABLE: Final = Error(f"ERR this shard has no slot table yet, and serves nothing; {INIT_OR_REPAIR}")
 #: The slot table is a part of the state. Without it, a node can't even tell whether the cluster has shards.
@@ -183,14 +180,10 @@ def unserved_slot(reply: Reply) -> int | None:
 def needs_repair(reason: str) -> Error:
     """Return the error of a shard that serves nothing until `raftkv shard repair` is run.
 
-    `reason` continues the words "this shard"; see `Ownership.repair_reason`.
+    `reason` continues the words "this shard"; see `Ownership.repair_reason`. The error is not CLUSTERDOWN,
+    because clients would retry that, and then replace its text by their own.
     """
-    return Error(_REPAIR_START + reason + _REPAIR_END)
-
-
-def repair_reason_in(text: str) -> str:
-    """Return the reason in the `text` of an error that `needs_repair` has made, or "" for any other error."""
-    return text.removeprefix(_REPAIR_START).removesuffix(_REPAIR_END) if text.endswith(_REPAIR_END) else ""
+    return Error(f"ERR this shard {reason}; it serves nothing until you run `raftkv shard repair`")
 
 
 def repair_advice(reason: str) -> str:

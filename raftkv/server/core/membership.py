@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from raftkv.engine.config.addresses import PEER_PORT_OFFSET, PORT_MAX, join_address
 from raftkv.engine.engine import Engine
-from raftkv.engine.status import Failed, Operation, Outcome, Succeeded, Waiting
+from raftkv.engine.status import ErrorCode, Failed, Operation, Outcome, Succeeded, Waiting
 from raftkv.raft.types import NOBODY
-from raftkv.server.core.clients.errors import ONLY_LEADER, WAS_REMOVED
 from raftkv.server.core.clients.tasks import wait_until
 from raftkv.server.core.command_table import integer_of
 from raftkv.server.core.resp.replies import (
@@ -79,17 +78,18 @@ def check_leader(session: Session) -> None:
         raise CommandError(_NO_LEADER)
     if session.is_standalone:
         where = f"node {leader.node_id} at {join_address(leader.host, leader.port)}"
-        raise CommandError(Error(f"{ONLY_LEADER}: send it to {where}"))
+        raise CommandError(Error(f"{ErrorCode.NOT_LEADER} only the leader can do this: send it to {where}"))
     raise CommandError(moved(0, leader.host, leader.port))
 
 
 def check_member(session: Session, node_id: int) -> None:
     """Raise CommandError if the node is not a member. The error tells whether the node once was one."""
     membership = session.node.status().membership
-    if node_id not in membership.member_ids:
-        was_member = node_id <= membership.newest_id
-        reason = WAS_REMOVED if was_member else "is not a member and has never been one"
-        raise CommandError(Error(f"ERR node {node_id} {reason}"))
+    if node_id in membership.member_ids:
+        return
+    if node_id <= membership.newest_id:
+        raise CommandError(Error(f"{ErrorCode.REMOVED} node {node_id} was removed from the cluster"))
+    raise CommandError(Error(f"ERR node {node_id} is not a member and has never been one"))
 
 
 async def complete(
@@ -116,5 +116,7 @@ async def complete(
             raise CommandError(try_again(f"{outcome.reason}; nothing was done")) from None
         raise CommandError(late) from None
     if isinstance(ended, Failed):
-        raise CommandError(try_again(ended.reason) if ended.is_temporary else Error(f"ERR {ended.reason}"))
+        raise CommandError(
+            try_again(ended.reason) if ended.is_temporary else Error(f"{ended.code} {ended.reason}")
+        )
     return ended.number

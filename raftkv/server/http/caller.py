@@ -36,14 +36,13 @@ _NOT_STARTED: Final = "TRYAGAIN the node has closed the connection, nothing was 
 _STATUSES: Final = {
     **dict.fromkeys(("NOAUTH", "WRONGPASS"), 401),
     "NOPERM": 403,
-    "WRONGTYPE": 409,
+    **dict.fromkeys(("WRONGTYPE", "NOTLEADER"), 409),
     **dict.fromkeys(("CLUSTERDOWN", "TRYAGAIN", "LOADING"), 503),
     "UNKNOWN": 504,
     **dict.fromkeys(("MISCONF", "OOM"), 507),
 }
 #: The HTTP status of errors whose first word is ERR, by their beginning.
 _ERR_STATUSES: Final = {
-    "ERR only the leader can": 409,
     "ERR the request is larger than": 413,
     OTHER_COMMAND.text: 422,
 }

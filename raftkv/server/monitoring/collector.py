@@ -99,7 +99,7 @@ class StatusCollector(logging.Handler):
         if not own.shard:
             return asdict(own)
         if probe.shards.map.own_table is None:
-            return sharded_status(own, without_table(own, repair_reason=probe.shards.repair_reason))
+            return sharded_status(own, without_table(own))
         seconds = _ASK_SECONDS * max(1, len(probe.shards.map.reports) / _ASKED_SHARDS_MAX)
         view, others = await self._shards.get(lambda: _ask_shards(probe), seconds)
         answers = {view.own_number: view} if view.is_leader else {}

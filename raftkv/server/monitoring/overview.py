@@ -7,11 +7,11 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from raftkv.engine.config.addresses import join_address
-from raftkv.server.core.checks import INIT_OR_REPAIR, repair_advice
+from raftkv.server.core.checks import INIT_OR_REPAIR
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.monitoring.report import NodeReport
-from raftkv.server.monitoring.verdict import GroupStatus, Health, Refusal, judge
+from raftkv.server.monitoring.verdict import GroupStatus, Health, Refusal, down_status, judge
 from raftkv.server.sharding.state.table import SharedVersion, count_slots, slots_text
 from raftkv.server.sharding.state.views import NO_LEADER, ClusterView, ShardState
 
@@ -80,7 +80,7 @@ def judge_shard(
     listed = [each for each in reports if each.cluster_id == shard.cluster_id]
     restored = [each for each in reports if each.shard == shard.number and each.repair_advice]
     if reports and not (listed or restored):
-        return GroupStatus("does not serve: another group of nodes has its addresses")
+        return down_status("another group of nodes has its addresses")
     return judge(listed or restored, refusals)
 
 
@@ -101,7 +101,7 @@ def overview_of(
     for seen, shard in zip(view.shards, states, strict=True):
         group = groups[shard.number]
         is_own = shard.number == view.own_number
-        failure = "" if group.serves_reads else group.verdict.removeprefix("does not serve: ")
+        failure = group.outage
         if is_own and seen.failure not in ("", NO_LEADER):
             failure = seen.failure  # it is not registered
         elif seen.failure and not group.nodes:
@@ -155,7 +155,7 @@ def overview_of(
     )
 
 
-def without_table(own: GroupStatus, *, repair_reason: str) -> Overview:
+def without_table(own: GroupStatus) -> Overview:
     """Return the "failed" overview for a node that can't list the shards, with the reason.
 
     Either its shard has no slot table yet, or waits for `raftkv shard repair`, or has a damaged state. `own`
@@ -164,8 +164,8 @@ def without_table(own: GroupStatus, *, repair_reason: str) -> Overview:
     number = own.shard
     advice = INIT_OR_REPAIR if number == FIRST_SHARD else "its leader will make one"
     verdict = f"does not serve: shard {number} has no slot table yet; {advice}"
-    if repair_reason:
-        verdict = f"does not serve: shard {number} {repair_advice(repair_reason)}"
+    if own.repair_advice:
+        verdict = f"does not serve: shard {number} {own.repair_advice}"
     elif any(node.damage for node in own.nodes):  # the table is a part of the damaged state
         verdict = f"can't be judged by a damaged node; shard {number} {own.verdict}"
     return Overview(verdict, _in_shard(number, own.problems), _in_shard(number, own.notes))

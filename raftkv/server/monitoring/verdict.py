@@ -97,6 +97,10 @@ class GroupStatus:
     """
 
     verdict: str = "does not serve: none of its nodes answers"
+    #: Why the group serves no reads. "" if it does.
+    outage: str = "none of its nodes answers"
+    #: Why the shard waits for `raftkv shard repair`, as in `NodeReport`. "" if it does not.
+    repair_advice: str = ""
     health: Health = "failed"
     #: True unless the health is "failed".
     is_serving: bool = False
@@ -138,11 +142,11 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     """
     if not answers:
         reasons = [f"{address} {REFUSAL_TEXTS[refusal]}" for address, refusal in refusals.items()]
-        return GroupStatus(f"does not serve: {reasons[0]}") if reasons else GroupStatus()
+        return down_status(reasons[0]) if reasons else GroupStatus()
     reports = {each.node_id: each for each in answers if each.cluster_id == answers[0].cluster_id}
     newest = max(reports.values(), key=_authority)
     if not any(newest.quorums):
-        return GroupStatus(f"does not serve: node {newest.node_id} waits for its data; ask another node")
+        return down_status(f"node {newest.node_id} waits for its data; ask another node")
     # A removed node may still run, and believe that it is a member.
     members = {each.node_id: each.myself for each in reports.values()}
     members |= {each.node_id: each for each in newest.members}
@@ -156,15 +160,17 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     # The leader may reach voters that the caller does not reach.
     heard = {each.node_id for each in newest.members if each.is_heard}
     is_read_only = newest.is_refusing_writes or newest.import_source is not None
-    serves_reads = False
+    outage = ""
     if _spare_votes(newest, answering | heard) < 0:
-        verdict = f"does not serve: {count}"
+        outage = count
     elif newest.repair_advice:
-        verdict = f"does not serve: it {newest.repair_advice}"
+        outage = f"it {newest.repair_advice}"
     elif obstacle := _obstacle(newest, nodes):
-        verdict = f"does not serve: {obstacle}; {count}"
+        outage = f"{obstacle}; {count}"
+    serves_reads = not outage
+    if outage:
+        verdict = f"does not serve: {outage}"
     else:
-        serves_reads = True
         verdict = f"serves only reads: {count}" if is_read_only else f"serves: {count}"
     is_serving = serves_reads and not is_read_only
     # An import does not reduce the fault tolerance, so it must not trigger the alert for that.
@@ -183,6 +189,8 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         notes.append("the backup does not keep up; read the log of `raftkv backup --follow`")
     return GroupStatus(
         verdict=verdict,
+        outage=outage,
+        repair_advice=next(filter(None, (each.repair_advice for each in reports.values())), ""),
         health="failed" if not is_serving else "degraded" if problems else "ok",
         is_serving=is_serving,
         serves_reads=serves_reads,
@@ -202,6 +210,11 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         backup_lag_ms=lag_ms,
         nodes=nodes,
     )
+
+
+def down_status(outage: str) -> GroupStatus:
+    """Return the status of a group of which nothing is known but the reason why it is down."""
+    return GroupStatus(f"does not serve: {outage}", outage)
 
 
 def _authority(report: NodeReport) -> tuple[int, ...]:

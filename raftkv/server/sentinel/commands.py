@@ -15,8 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftkv.engine.status import MemberStatus, NodeStatus
-from raftkv.server.core.clients.errors import USE_CLUSTER_PORT
+from raftkv.engine.status import ErrorCode, MemberStatus, NodeStatus
 from raftkv.server.core.command_table import CommandSpec, CommandTable, decode_text
 from raftkv.server.core.commands.connection import client, connection, pubsub
 from raftkv.server.core.commands.specs import command, container, unsupported
@@ -243,7 +242,8 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
 
 def on_raft(session: Session, _args: list[bytes]) -> Reply:
     """Refer a tool to the cluster port of this node."""
-    return Error(f"{USE_CLUSTER_PORT}{session.cluster_status().myself.port}")
+    port = session.cluster_status().myself.port
+    return Error(f"{ErrorCode.WRONG_PORT} {port} is this node's cluster port; send RAFT commands there")
 
 
 def on_info(session: Session, args: list[bytes]) -> Reply:

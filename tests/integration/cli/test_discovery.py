@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login, PasswordRefused
-from raftkv.admin.members import Leader
-from raftkv.cli.discovery import choose_node
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
@@ -27,7 +26,13 @@ def output_of(line: str, directory: Path, **variables: str) -> str:
 
 def chosen(*ports: int, user: str = "default", needs_one_group: bool = False) -> int:
     addresses = [Address("127.0.0.1", port) for port in ports]
-    return asyncio.run(choose_node(addresses, login=Login(user), needs_one_group=needs_one_group)).port
+
+    async def choose() -> int:
+        with ClusterClient(addresses, login=Login(user)) as client:
+            await client.select_node(needs_one_group=needs_one_group)
+            return client.node.port
+
+    return asyncio.run(choose())
 
 
 @pytest.mark.parametrize("kind", ["standalone_port", "sentinel_port"])
@@ -42,10 +47,16 @@ def test_any_port_of_a_follower_will_do(mended: Cluster, tmp_path: Path, kind: s
         assert output_of(f"compare redis://127.0.0.1:{source} -p {port}", tmp_path).endswith(" in 2 keys\n")
     for line in ("status", "export out.rdb", "backup archive", "shard init --dry-run"):
         output_of(f"{line} -u redis://127.0.0.1:{port}", tmp_path)
-    # Without a look at the members first, as if the leader had changed since.
-    client = Leader(Address("127.0.0.1", port), login=Login(), timeout_seconds=SECONDS_MAX)
+
+    async def remove() -> None:
+        """Without a look at the members first, as if the leader had changed since."""
+        with ClusterClient(
+            [Address("127.0.0.1", port)], login=Login(), timeout_seconds=SECONDS_MAX
+        ) as client:
+            await client.try_on_leader("RAFT", "REMOVE", "9")
+
     with pytest.raises(AdminError, match="node 9 is not a member"):
-        asyncio.run(client.say("RAFT", "REMOVE", "9"))
+        asyncio.run(remove())
 
 
 def test_dead_hanging_and_removed_nodes_are_skipped(

@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 
 from raftkv.admin.connection import Address, Login, NodeUnavailable, PasswordRefused
-from raftkv.admin.status import ask_cluster, changes, table_of
 from raftkv.cli.options import given_password
+from raftkv.cli.status import changes, table_of
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.monitoring.verdict import GroupStatus
+from tests.support.admin import status_at
 from tests.support.cli import COMMAND, environment, raftkv
 from tests.support.ports import free_port_run
 from tests.support.waiting import SECONDS_MAX
@@ -36,10 +37,10 @@ async def guarded(passwords: Mapping[int, bytes], places: Mapping[int, Address])
     """Yield nodes that require their passwords. The first one is the leader (redis AUTH)."""
 
     async def serve(node_id: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        request = await reader.readuntil(b"RAFT INFO JSON\r\n")
+        request = await reader.readuntil(b"JSON\r\n")
         role = "leader" if node_id == 1 else "follower"
         replies = replies_of(node_id, dict(places), role=role, leader=1)
-        if not request.startswith(b"*"):
+        if b"AUTH" not in request:
             replies = [NO_AUTH]
         elif request.startswith(auth(passwords[node_id])):
             replies = [b"+OK\r\n", *replies]
@@ -64,7 +65,7 @@ def look_at(passwords: Mapping[int, bytes], password: str) -> GroupStatus:
 
     async def ask() -> GroupStatus:
         async with guarded(passwords, places):
-            return await ask_cluster(places[1], login=Login(password=password))
+            return await status_at(places[1], login=Login(password=password))
 
     return asyncio.run(ask())
 

@@ -215,7 +215,7 @@ def test_long_replies_arrive_whole(call: Any) -> None:
         ("POST", "/v1/commands", ["XREAD", "BLOCK", 0, "STREAMS", "k", "$"], 400, "ERR 'xread' needs a"),
         ("POST", "/v1/commands", ["client", "REPLY", "off"], 400, "ERR 'client|reply' needs a"),
         ("POST", "/v1/members", {"address": "nowhere"}, 400, "ERR the address must be HOST:PORT"),
-        ("POST", "/v1/leader", {}, 409, "ERR only the leader can do this: send it to node"),
+        ("POST", "/v1/leader", {}, 409, "NOTLEADER only the leader can do this: send it to node"),
     ],
     ids=lambda value: str(value)[:20],
 )

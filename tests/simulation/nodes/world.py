@@ -21,7 +21,6 @@ from typing import Any, Final
 from greenlet import getcurrent
 
 from raftkv.admin.connection import Address, AdminError, Login
-from raftkv.admin.status import ask_cluster
 from raftkv.cli.main import main as command_line
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.server.monitoring.verdict import GroupStatus
@@ -30,6 +29,7 @@ from tests.simulation.nodes.kernel import Host, Kernel, Process, Thread
 from tests.simulation.nodes.machine import CLUSTER_PORT, STANDALONE_PORT, Machine
 from tests.simulation.nodes.network import Network
 from tests.simulation.nodes.system_calls import intercepted
+from tests.support.admin import status_at
 from tests.support.wire import NoAnswer
 
 #: With the short log, a node that has missed a few hundred writes needs a snapshot.
@@ -178,7 +178,7 @@ class World:
 
     async def status(self, node: Machine) -> GroupStatus:
         """Return what `raftkv status` would print. Raises AdminError."""
-        return await ask_cluster(Address(node.ip, CLUSTER_PORT), login=Login(password=self.password))
+        return await status_at(Address(node.ip, CLUSTER_PORT), login=Login(password=self.password))
 
     # -- the log ----------------------------------------------------------------------------
 

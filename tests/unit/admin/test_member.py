@@ -5,27 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace as changed
 
 import pytest
 from rich.console import Console
 
-from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
-from raftkv.admin.members import (
-    Leader,
-    MemberRow,
-    PatientLeader,
-    add,
-    id_of,
-    remove,
-    shown_progress,
-    table_of,
-    transfer,
-)
+from raftkv.admin.cluster import ClusterClient, MemberRow
+from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable, NotPermitted, PasswordRefused
+from raftkv.admin.members import add, id_of, remove, transfer
 from raftkv.admin.reconcile import plan_for
+from raftkv.cli.status import table_of_members
 from raftkv.engine.config.addresses import Member
 from raftkv.server.core.resp.replies import Error, Reply, encode
+from tests.support.admin import RecordingReporter
 from tests.support.ports import free_port_run
 from tests.support.wire import answering
 
@@ -91,9 +84,18 @@ class FakeMember:
         return self.replies.pop(0)
 
 
-def leader_at(member: FakeMember, *, timeout_seconds: float = 10) -> Leader:
-    """Return a client for the leader, beginning at this member."""
-    return Leader(Address("127.0.0.1", member.port), login=Login(), timeout_seconds=timeout_seconds)
+def client_of(*members: FakeMember, timeout_seconds: float = 30) -> ClusterClient:
+    nodes = [Address("127.0.0.1", member.port) for member in members]
+    return ClusterClient(nodes, login=Login(), timeout_seconds=timeout_seconds)
+
+
+@contextlib.asynccontextmanager
+async def connected(*members: FakeMember, timeout_seconds: float = 30) -> AsyncIterator[ClusterClient]:
+    """Run the members, and yield a client that knows only the first one."""
+    async with contextlib.AsyncExitStack() as stack:
+        for member in members:
+            await stack.enter_async_context(member.serving())
+        yield stack.enter_context(client_of(members[0], timeout_seconds=timeout_seconds))
 
 
 def two_members() -> tuple[FakeMember, FakeMember]:
@@ -110,8 +112,8 @@ def test_the_leader_is_found_from_any_member() -> None:
     follower, leader = two_members()
 
     async def ask() -> list[MemberRow]:
-        async with follower.serving(), leader.serving():
-            return await leader_at(follower).members()
+        async with connected(follower, leader) as cluster:
+            return await cluster.members()
 
     assert asyncio.run(ask()) == leader.rows
 
@@ -120,28 +122,21 @@ def test_a_newcomer_is_watched_until_it_votes() -> None:
     """RAFT ADD, then RAFT MEMBERS repeatedly."""
     member = FakeMember(free_port_run(1))
     member.replies = [Error("TRYAGAIN a moment"), 4]
-    looks = iter(["none", "staged", "voter"])
+    looks = iter(["none", "none", "staged", "voter"])
 
     def on_look() -> None:
         role = next(looks, "voter")
         member.rows = member.rows[:1] + ([] if role == "none" else [row(4, role, port=7004)])
 
     member.on_look = on_look
-    seen: list[str] = []
 
     async def work() -> MemberRow:
-        async with member.serving():
-            return await add(
-                leader_at(member),
-                Address("h", 7004),
-                17004,
-                is_learner=False,
-                on_progress=lambda each: seen.append(each.role),
-            )
+        async with connected(member) as cluster:
+            return await add(cluster, Address("h", 7004), 17004, is_learner=False)
 
     assert asyncio.run(work()).id == 4
     assert member.told == ["RAFT ADD h 7004 PEERPORT 17004"] * 2
-    assert seen == ["staged", "voter"]
+    assert next(looks, None) is None
 
 
 def test_a_learner_is_awaited_until_it_is_up_to_date() -> None:
@@ -153,10 +148,8 @@ def test_a_learner_is_awaited_until_it_is_up_to_date() -> None:
     member.on_look = lambda: member.rows.__setitem__(slice(1, None), [next(states)])
 
     async def work() -> MemberRow:
-        async with member.serving():
-            return await add(
-                leader_at(member), Address("h", 1), 2, is_learner=True, on_progress=lambda _: None
-            )
+        async with connected(member) as cluster:
+            return await add(cluster, Address("h", 1), 2, is_learner=True)
 
     assert asyncio.run(work()).lag == 0
     assert member.told == ["RAFT ADD LEARNER h 1 PEERPORT 2"]
@@ -170,10 +163,8 @@ def test_an_addition_of_unknown_outcome_is_looked_for() -> None:
     member.on_look = lambda: next(counted) == 1 and member.rows.append(row(4))
 
     async def work() -> MemberRow:
-        async with member.serving():
-            return await add(
-                leader_at(member), Address("h", 7004), 17004, is_learner=False, on_progress=lambda _: None
-            )
+        async with connected(member) as cluster:
+            return await add(cluster, Address("h", 7004), 17004, is_learner=False)
 
     assert asyncio.run(work()).id == 4
 
@@ -188,8 +179,8 @@ def test_a_replacement_is_done_when_the_replaced_is_gone() -> None:
     member.on_look = lambda: member.rows.__setitem__(slice(1, None), next(states, [row(4)]))
 
     async def work() -> MemberRow:
-        async with member.serving():
-            return await add(leader_at(member), Address("h", 1), 2, replaced_id=3, on_progress=lambda _: None)
+        async with connected(member) as cluster:
+            return await add(cluster, Address("h", 1), 2, replaced_id=3)
 
     assert asyncio.run(work()).id == 4
     assert member.told == ["RAFT REPLACE 3 h 1 PEERPORT 2"]
@@ -200,8 +191,8 @@ def test_a_replacement_is_done_when_the_replaced_is_gone() -> None:
     ("replies", "was_member"),
     [
         ([b"OK"], True),
-        ([Error("ERR node 3 was removed from the cluster")], False),
-        ([UNKNOWN, Error("ERR node 3 was removed from the cluster")], True),
+        ([Error("REMOVED any text")], False),
+        ([UNKNOWN, Error("REMOVED any text")], True),
         ([Error("CLUSTERDOWN no leader"), b"OK"], True),
     ],
 )
@@ -211,8 +202,8 @@ def test_a_removal_may_be_said_again(replies: list[Reply], was_member: bool) -> 
     member.replies = replies.copy()
 
     async def work() -> bool:
-        async with member.serving():
-            return await remove(leader_at(member), 3)
+        async with connected(member) as cluster:
+            return await remove(cluster, 3)
 
     assert asyncio.run(work()) is was_member
     assert member.told == ["RAFT REMOVE 3"] * len(replies)
@@ -224,8 +215,8 @@ def test_what_is_refused_fails_with_the_nodes_reason() -> None:
     member.replies = [Error("ERR node 1 is the last voter")]
 
     async def work() -> None:
-        async with member.serving():
-            await remove(leader_at(member), 1)
+        async with connected(member) as cluster:
+            await remove(cluster, 1)
 
     with pytest.raises(AdminError, match=r"^node 1 is the last voter$"):
         asyncio.run(work())
@@ -237,35 +228,81 @@ def test_too_late_is_said_with_what_it_waited_for() -> None:
     member.rows = [row(1, port=member.port, state="self")]
 
     async def work() -> None:
-        async with member.serving():
-            await leader_at(member, timeout_seconds=0.3).members()
+        async with connected(member, timeout_seconds=0.3) as cluster:
+            await cluster.members()
 
     with pytest.raises(AdminError, match=r"^not complete after 0\.3 s: no leader is known$"):
         asyncio.run(work())
 
 
-def test_a_node_that_is_no_member_is_no_help() -> None:
-    """A removed node has no contact to a leader."""
-    member = FakeMember(free_port_run(1))
-    member.rows = [row(3, "stranger", port=member.port, state="self"), row(1)]
+def test_a_node_that_knows_no_leader_is_passed_over() -> None:
+    """It may be partitioned from the others, or removed."""
+    isolated, leader = two_members()
+    isolated.rows[1] = row(2, port=leader.port, state="unreachable")
+
+    async def work() -> list[MemberRow]:
+        async with connected(isolated, leader) as cluster:
+            return await cluster.members()
+
+    assert asyncio.run(work()) == leader.rows
+
+
+@pytest.mark.parametrize("code", ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "UNKNOWN", "WRONGPASS"])
+def test_an_idempotent_command_moves_on_to_the_next_member(code: str) -> None:
+    first, second = two_members()
+    first.replies = [Error(f"{code} any text")]
+    second.replies = [7]
+
+    async def work() -> object:
+        async with connected(first, second) as cluster:
+            await cluster.discover()
+            return await cluster.on_any("DBSIZE")
+
+    assert asyncio.run(work()) == 7
+
+
+@pytest.mark.parametrize(("code", "error"), [("WRONGPASS", PasswordRefused), ("NOPERM", NotPermitted)])
+def test_a_revoked_login_is_not_retried(code: str, error: type[Exception]) -> None:
+    members = two_members()
+    for member in members:
+        member.replies = [Error(f"{code} any text")]
 
     async def work() -> None:
-        async with member.serving():
-            await leader_at(member).members()
+        async with connected(*members) as cluster:
+            await cluster.discover()
+            await cluster.on_any("DBSIZE")
 
-    with pytest.raises(AdminError, match="is node 3, which is not a member; use another node"):
+    with pytest.raises(error):
         asyncio.run(work())
+
+
+def test_a_cluster_that_has_answered_is_awaited_while_all_nodes_are_down() -> None:
+    member = FakeMember(free_port_run(1))
+    reporter = RecordingReporter()
+
+    async def work() -> list[MemberRow]:
+        with ClusterClient([member.rows[0].address], login=Login(), reporter=reporter) as cluster:
+            async with member.serving():
+                await cluster.members()
+            asking = asyncio.create_task(cluster.members())
+            while not (reporter.reasons or asking.done()):
+                await asyncio.sleep(0.001)
+            async with member.serving():
+                return await asking
+
+    assert asyncio.run(work()) == member.rows
 
 
 def test_a_change_follows_the_leader() -> None:
     """The reply is MOVED, as for clients of a Redis Cluster."""
     old, new = two_members()
-    old.rows, new.rows = [row(1, "leader", port=old.port, state="self"), row(2, port=new.port)], []
+    views = iter([[row(1, "leader", port=old.port, state="self"), row(2, port=new.port)], old.rows])
+    old.on_look = lambda: setattr(old, "rows", next(views))
     old.replies, new.replies = [Error(f"MOVED 0 127.0.0.1:{new.port}")], [b"OK"]
 
     async def work() -> bool:
-        async with old.serving(), new.serving():
-            return await remove(leader_at(old), 3)
+        async with connected(old, new) as cluster:
+            return await remove(cluster, 3)
 
     assert asyncio.run(work())
     assert (old.told, new.told) == (["RAFT REMOVE 3"], ["RAFT REMOVE 3"])
@@ -278,15 +315,15 @@ def test_another_member_is_asked_when_one_goes_away() -> None:
     alive.rows = [row(1, port=gone.port), row(2, "leader", port=alive.port, state="self")]
 
     async def work() -> list[MemberRow]:
-        leader = leader_at(gone)
-        async with alive.serving():
-            async with gone.serving():
-                await leader.members()
-            return await leader.members()
+        with client_of(gone) as cluster:
+            async with alive.serving():
+                async with gone.serving():
+                    await cluster.members()
+                return await cluster.members()
 
     assert asyncio.run(work()) == alive.rows
     with pytest.raises(NodeUnavailable, match="can't be reached"):
-        asyncio.run(leader_at(gone).members())
+        asyncio.run(client_of(gone).members())
 
 
 def test_leadership_is_handed_over() -> None:
@@ -295,28 +332,29 @@ def test_leadership_is_handed_over() -> None:
     member.replies = [2, 3]
 
     async def work() -> list[int]:
-        async with member.serving():
-            return [await transfer(leader_at(member), None), await transfer(leader_at(member), 3)]
+        async with connected(member) as cluster:
+            return [await transfer(cluster, None), await transfer(cluster, 3)]
 
     assert asyncio.run(work()) == [2, 3]
     assert member.told == ["RAFT TRANSFER", "RAFT TRANSFER 3"]
 
 
-def test_a_patient_client_passes_over_nodes_that_are_down_or_removed() -> None:
+def test_the_client_passes_over_nodes_that_are_down_or_removed() -> None:
     port = free_port_run(3)
     down, *others = (Address("127.0.0.1", port + offset) for offset in range(3))
     removed = FakeMember(port + 1)
     removed.rows = [row(3, "stranger", port=removed.port, state="self")]
     leader = FakeMember(port + 2)
-    reasons: list[str] = []
+    reporter = RecordingReporter()
 
     async def work() -> list[MemberRow]:
-        client = PatientLeader(down, login=Login(), timeout_seconds=30, others=others, on_wait=reasons.append)
+        client = ClusterClient([down, *others], login=Login(), reporter=reporter)
         async with removed.serving(), leader.serving():
-            return await client.members()
+            with client:
+                return await client.members()
 
     assert asyncio.run(work()) == leader.rows
-    assert reasons == [f"{down} can't be reached: Connection refused", f"{others[0]} knows no leader"]
+    assert reporter.reasons == [f"{down} can't be reached: Connection refused", "no leader is known"]
 
 
 def test_an_address_must_name_exactly_one_member() -> None:
@@ -324,8 +362,8 @@ def test_an_address_must_name_exactly_one_member() -> None:
     member.rows += [changed(row(2), port=7102), row(3), row(4, "staged", port=7003)]
 
     async def find(port: int) -> int:
-        async with member.serving():
-            return await id_of(leader_at(member), ("127.0.0.1", port, port + 10_000))
+        async with connected(member) as cluster:
+            return await id_of(cluster, ("127.0.0.1", port, port + 10_000))
 
     assert asyncio.run(find(7002)) == asyncio.run(find(7102)) == 2, "its plain port, and its TLS port"
     with pytest.raises(AdminError, match=r"^nodes 3 and 4 have the address 127.0.0.1:7003; name one"):
@@ -358,7 +396,7 @@ def test_members_are_shown_in_a_table() -> None:
         changed(row(5, "learner", state="unreachable"), match_index=None, lag=None, heard_ms_ago=None),
     ]
     output = io.StringIO()
-    Console(file=output, width=120).print(table_of(rows))
+    Console(file=output, width=120).print(table_of_members(rows))
     lines = [" ".join(line.split()) for line in output.getvalue().splitlines()]
     assert lines[1:] == [
         "1 127.0.0.1:7001 leader 100 0 10",
@@ -367,47 +405,11 @@ def test_members_are_shown_in_a_table() -> None:
     ]
 
 
-def stages() -> list[MemberRow]:
-    """Return the states of a new member in order."""
-    new = row(4, "staged", state="snapshot")
-    counts = (0, 1, 9, 10, 55)
-    sent = [changed(new, snapshot_bytes_done=each * MB, snapshot_bytes_total=100 * MB) for each in counts]
-    late = changed(row(4, "staged"), lag=50, match_index=50)
-    return [changed(new, state="unreachable"), new, *sent, late, row(4)]
-
-
-def test_without_a_terminal_a_line_says_what_is_new() -> None:
-    """Every ten percent, and whatever begins."""
-    output = io.StringIO()
-    with shown_progress(Console(file=output, width=20)) as watch:
-        for stage in stages():
-            watch(stage)
-            watch(stage)
-    assert output.getvalue().splitlines() == [
-        "node 4: staged, not connected",
-        "node 4: staged, creating a snapshot",
-        "node 4: staged, snapshot 0.0 of 100.0 MB",
-        "node 4: staged, snapshot 10.0 of 100.0 MB",
-        "node 4: staged, snapshot 55.0 of 100.0 MB",
-        "node 4: staged, 50 entries behind",
-        "node 4: voter, caught up",
-    ]
-
-
-def test_on_a_terminal_a_bar_says_it() -> None:
-    """The text next to the bar is the same."""
-    output = io.StringIO()
-    with shown_progress(Console(file=output, width=100, force_terminal=True)) as watch:
-        for stage in stages()[:7]:
-            watch(stage)
-    assert "node 4: staged, snapshot 55.0 of 100.0 MB" in output.getvalue()
-
-
 @pytest.mark.parametrize("host", ["a..b", "\udcff"])
 def test_what_can_be_no_host_name_is_told(host: str) -> None:
     """As raftkv status."""
     with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
-        asyncio.run(Leader(Address(host, 1), login=Login(), timeout_seconds=1).members())
+        asyncio.run(ClusterClient([Address(host, 1)], login=Login(), timeout_seconds=1).members())
 
 
 def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
@@ -416,9 +418,9 @@ def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
     member.replies = [Error("ERR Invalid node address specified")]
 
     async def work() -> None:
-        async with member.serving():
+        async with connected(member) as cluster:
             newcomer = Address("\udcff", 1)
-            await add(leader_at(member), newcomer, 10_001, is_learner=False, on_progress=lambda _: None)
+            await add(cluster, newcomer, 10_001, is_learner=False)
 
     with pytest.raises(AdminError, match="Invalid node address"):
         asyncio.run(work())

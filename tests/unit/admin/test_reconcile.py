@@ -7,30 +7,32 @@ import asyncio
 import hiredis
 import pytest
 
+from raftkv.admin.cluster import POLL_SECONDS, ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login
-from raftkv.admin.members import POLL_SECONDS, Leader
 from raftkv.admin.reconcile import set_members
 from tests.support.driven.cluster import Node, three_nodes
+from tests.support.wire import Decoder
 
 TIMEOUT_SECONDS = 2
 
 
-class DrivenLeader(Leader):
+class DrivenLeader(ClusterClient):
     """Sends its requests to a driven node, and waits in that node's virtual time."""
 
     def __init__(self, node: Node) -> None:
         member = node.settings.config.member
-        super().__init__(Address(member.host, member.port), login=Login(), timeout_seconds=TIMEOUT_SECONDS)
+        super().__init__([Address(member.host, member.port)], login=Login(), timeout_seconds=TIMEOUT_SECONDS)
         self._client = node.connect()
         self._paused_seconds = 0.0
 
-    async def _ask(self, _seconds_max: float, *words: str) -> object:
+    async def pipeline(self, _node: Address, *requests: bytes, **_limits: float) -> list[object]:
         client = self._client
-        client.send(" ".join(words))
+        (words,) = Decoder().feed(b"".join(requests))
+        client.send(b" ".join(words).decode())
         client.cluster.run_until(lambda: client.owes_nothing)
-        reader = hiredis.Reader(encoding="utf-8")
+        reader = hiredis.Reader()
         reader.feed(client.take())
-        return reader.gets()
+        return [reader.gets()]
 
     async def pause(self, reason: str = "", *, seconds: float = POLL_SECONDS) -> None:
         await super().pause(reason, seconds=0)
@@ -49,7 +51,7 @@ def test_a_voter_is_removed_only_after_its_replacement_votes() -> None:
     listed = [*leader.settings.config.members[:2], cluster.add_newcomer(7004).member]
 
     def reconcile() -> None:
-        asyncio.run(set_members(DrivenLeader(leader), listed, lambda _step: None, keeps_others=False))
+        asyncio.run(set_members(DrivenLeader(leader), listed, keeps_others=False))
 
     cluster.cut.add((4, 1))
     with pytest.raises(AdminError, match=r"node 4 at \S+ has not caught up"):

@@ -50,12 +50,6 @@ UNBLOCKED: Final = Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
 NOT_AUTHENTICATED: Final = Error("NOAUTH Authentication required.")
 #: Encoded as RESP2, because the client's protocol is not known yet.
 TOO_MANY_CLIENTS: Final = encode(Error("ERR max number of clients reached"), 2)
-#: The start of a Sentinel port's reply to RAFT. The number of the port follows, and the tools go there.
-USE_CLUSTER_PORT: Final = "ERR RAFT is not supported on this port: use this node's cluster port "
-#: The start of the error that a standalone client gets instead of MOVED.
-ONLY_LEADER: Final = "ERR only the leader can do this"
-#: The end of the error for a request that names a removed member.
-WAS_REMOVED: Final = "was removed from the cluster"
 
 
 def while_subscribed(name: bytes) -> Error:

@@ -22,6 +22,7 @@ from typing import Final
 
 from msgspec import json
 
+from raftkv.engine.status import ErrorCode
 from raftkv.server.core.checks import NOT_SHARDED, TABLE_DAMAGED, refusal_of_all
 from raftkv.server.core.clients.tasks import wait_for_callback
 from raftkv.server.core.command_table import Needs, integer_of
@@ -161,7 +162,9 @@ def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     if session.node.is_damaged:
         return TABLE_DAMAGED
     if shards.map.own_table is None:
-        return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
+        if (refusal := refusal_of_all(session.node.keyspace.ownership)) is None:
+            return NOT_SHARDED
+        return Error(f"{ErrorCode.NO_SLOTS} {refusal.text.removeprefix('ERR ')}")
     return json.encode(cluster_view(shards, session.node, is_tls=session.connection.is_tls))
 
 

@@ -63,7 +63,7 @@ async def listener(replies: Iterable[bytes], port: int) -> AsyncIterator[None]:
     """Listen, and answer the first bytes of each connection with these replies."""
 
     async def on_connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"RAFT INFO JSON\r\n")
+        await reader.readuntil(b"JSON\r\n")
         writer.writelines(replies)
         await writer.drain()
         writer.close()

@@ -12,8 +12,9 @@ from rich.console import Console
 
 from raftkv.admin import status as status_module
 from raftkv.admin.connection import Address, Login, NodeUnavailable
-from raftkv.admin.status import ask_cluster, changes, headline, releases, table_of
+from raftkv.cli.status import changes, headline, releases, table_of
 from raftkv.server.monitoring.verdict import GroupStatus
+from tests.support.admin import status_at
 from tests.unit.cli.status.reports import cluster, listener, node, places_of, replies_of
 
 
@@ -26,7 +27,7 @@ def test_every_member_is_asked_for_its_own_figures() -> None:
             listener(replies_of(1, places, role="follower", leader=2), places[1].port),
             listener(replies_of(2, places, role="leader", leader=2), places[2].port),
         ):
-            return await ask_cluster(places[1], login=Login())
+            return await status_at(places[1], login=Login())
 
     status = asyncio.run(ask())
     rows = [(each.state, each.keys_count) for each in status.nodes]
@@ -45,7 +46,7 @@ def test_answer_of_another_node_is_not_counted() -> None:
             listener(replies_of(1, places, role="leader", leader=1), places[1].port),
             listener(replies_of(1, places, role="leader", leader=1), places[2].port),
         ):
-            return await ask_cluster(places[1], login=Login())
+            return await status_at(places[1], login=Login())
 
     assert [node.reachable for node in asyncio.run(ask()).nodes] == [True, False]
 
@@ -66,7 +67,7 @@ def test_what_is_no_ready_node_is_said_to_be_none(replies: list[bytes], reason: 
 
     async def ask() -> None:
         async with listener(replies, place.port):
-            await ask_cluster(place, login=Login())
+            await status_at(place, login=Login())
 
     with pytest.raises(NodeUnavailable) as caught:
         asyncio.run(ask())
@@ -80,7 +81,7 @@ def test_silent_node_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         place = Address("127.0.0.1", silent.getsockname()[1])
         with pytest.raises(NodeUnavailable, match=r"did not answer within 0\.05 s"):
-            asyncio.run(ask_cluster(place, login=Login()))
+            asyncio.run(status_at(place, login=Login()))
 
 
 def test_only_changes_are_lines() -> None:
@@ -150,4 +151,4 @@ def test_table_shows_unreachable_nodes_and_notes() -> None:
 def test_what_can_be_no_host_name_is_told(host: str) -> None:
     """Python's codecs refuse it before any resolver is asked."""
     with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
-        asyncio.run(ask_cluster(Address(host, 1), login=Login()))
+        asyncio.run(status_at(Address(host, 1), login=Login()))

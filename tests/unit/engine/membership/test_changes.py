@@ -104,7 +104,7 @@ def test_who_has_not_caught_up_is_not_promoted() -> None:
     assert ask(cluster[1], "RAFT ADD LEARNER 127.0.0.1 7004") == 4
     cluster.isolate(4)
     cluster.run(1000)
-    assert ask(cluster[1], "RAFT PROMOTE 4") == "ERR node 4 has not caught up"
+    assert ask(cluster[1], "RAFT PROMOTE 4") == "NOTCAUGHTUP node 4 has not caught up"
 
 
 def test_a_replacement_votes_and_the_replaced_goes_in_one_step() -> None:
@@ -116,7 +116,7 @@ def test_a_replacement_votes_and_the_replaced_goes_in_one_step() -> None:
     assert members_at(cluster[1])[4]["replaces"] == 3
     cluster.run_until(lambda: cluster[1].core.committed_membership.voters == (1, 2, 4))
     assert ask(cluster[1], "RAFT REPLACE 3 127.0.0.1 7005").startswith(
-        "ERR node 3 was removed from the cluster"
+        "REMOVED node 3 was removed from the cluster"
     )
 
 
@@ -143,7 +143,7 @@ def test_where_nobody_waits_nobody_is_taken_in() -> None:
     """The error has the reason of the operating system."""
     cluster = told_cluster()
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7009") == (
-        "ERR no node is waiting to join at this address: Connection refused"
+        "NOTJOINING no node is waiting to join at this address: Connection refused"
     )
 
 
@@ -176,7 +176,7 @@ def test_a_removed_node_counts_no_more_and_knows_it() -> None:
     cluster = told_cluster()
     assert ask(cluster[1], "RAFT REMOVE 3") == b"OK"
     assert cluster[1].core.committed_membership.voters == (1, 2)
-    assert ask(cluster[1], "RAFT REMOVE 3") == "ERR node 3 was removed from the cluster"
+    assert ask(cluster[1], "RAFT REMOVE 3") == "REMOVED node 3 was removed from the cluster"
     assert ask(cluster[1], "RAFT REMOVE 9") == "ERR node 9 is not a member and has never been one"
     cluster.run_seconds(2)
     assert cluster[3].has_left
@@ -295,7 +295,7 @@ def test_clients_that_know_no_cluster_are_told_where_the_leader_is() -> None:
     client = cluster[2].connect_standalone()
     client.send("RAFT REMOVE 3")
     assert str(reply_of(cluster, client)) == (
-        "ERR only the leader can do this: send it to node 1 at 127.0.0.1:7001"
+        "NOTLEADER only the leader can do this: send it to node 1 at 127.0.0.1:7001"
     )
 
 

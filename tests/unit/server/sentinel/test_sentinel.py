@@ -229,7 +229,7 @@ def test_no_command_of_the_port_reaches_the_data(cluster: Cluster) -> None:
         if spec.name not in names:
             assert texts(client, [spec.name, b"a"])[0].startswith("ERR unknown command")
     assert texts(client, "RAFT REMOVE 2") == [
-        "ERR RAFT is not supported on this port: use this node's cluster port 7001"
+        "WRONGPORT 7001 is this node's cluster port; send RAFT commands there"
     ]
     for word in ("LIST", "KILL", "PAUSE", "UNPAUSE", "UNBLOCK"):
         assert texts(client, f"CLIENT {word} 1")[0].startswith("ERR unknown subcommand")

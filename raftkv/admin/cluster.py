@@ -1,0 +1,421 @@
+"""The client with which all tools find and ask the nodes of a cluster, or of one of its shards.
+
+There is one retry policy. A request that fails temporarily moves on to the next known node, until the
+deadline. It gives up earlier only if waiting is unlikely to help: when all nodes have failed, and either
+none has ever answered, which suggests a wrong address, or one has refused the password.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Self, TypeVar
+
+import hiredis
+import msgspec
+
+from raftkv.admin.connection import (
+    Address,
+    AdminError,
+    ConnectionBroken,
+    Login,
+    NodeClient,
+    NodeUnavailable,
+    NotPermitted,
+    PasswordRefused,
+    Refused,
+    as_map,
+    encode_request,
+)
+from raftkv.admin.reporter import SILENT, Reporter
+from raftkv.engine.status import ErrorCode
+from raftkv.engine.transport.resolver import Resolver
+from raftkv.server.monitoring.report import NodeReport
+
+_Value = TypeVar("_Value")
+Word = str | bytes | int
+
+#: The interval between two attempts.
+POLL_SECONDS: Final = 0.2
+#: The default timeout of one attempt. It is longer than a script may block a node.
+_REPLY_SECONDS: Final = 100.0
+#: The timeout of RAFT MEMBERS while looking for the leader, which is the delay that a frozen node causes.
+_MEMBERS_SECONDS: Final = 2.0
+#: The timeout of `select_node`.
+_SELECT_SECONDS: Final = 10.0
+#: How long `on_all` waits for the remaining nodes, once it has a sufficient reply.
+_STRAGGLER_SECONDS: Final = 1.0
+#: The error codes of requests that had no effect, and may succeed later or on another node.
+_TEMPORARY_CODES: Final = ("CLUSTERDOWN", "TRYAGAIN", "LOADING")
+
+
+@dataclass(frozen=True, slots=True)
+class MemberRow:
+    """One member, as reported by the leader (RAFT MEMBERS)."""
+
+    id: int
+    name: str
+    #: "leader", "voter", "learner", "staged", "outgoing" or, for a non-member, "stranger".
+    role: str
+    host: str
+    port: int
+    peer_port: int
+    match_index: int | None
+    #: Number of committed entries that it does not have yet.
+    lag: int | None
+    heard_ms_ago: int | None
+    state: str | None
+    replaces: int | None
+    snapshot_bytes_done: int | None
+    snapshot_bytes_total: int | None
+    #: 0 in a cluster without shards.
+    shard: int = 0
+
+    @property
+    def address(self) -> Address:
+        return Address(self.host, self.port)
+
+    @property
+    def is_voting(self) -> bool:
+        """True if the member votes and is not about to leave."""
+        return self.role in ("leader", "voter")
+
+    def is_at(self, host: str, port: int, peer_port: int) -> bool:
+        """True if the member has this host and one of these ports. With TLS, `self.port` is its TLS port."""
+        return self.host.lower() == host.lower() and (self.port == port or self.peer_port == peer_port)
+
+    def as_json(self) -> dict[str, object]:
+        """Return the object that `--json` prints."""
+        return {key: getattr(self, key) for key in MemberRow.__slots__ if key != "shard" or self.shard}
+
+
+@dataclass(slots=True)
+class _Pool:
+    """The connections that the clients of all shards share."""
+
+    resolver: Resolver = field(default_factory=Resolver)
+    idle: defaultdict[tuple[Address, Login], list[NodeClient]] = field(
+        default_factory=lambda: defaultdict(list)
+    )
+    #: The address that has answered for a node. For a Sentinel port, that is the node's cluster port.
+    redirects: dict[Address, Address] = field(default_factory=dict)
+
+
+class ClusterClient:
+    """Sends commands to the leader, to any node, or to all nodes of one Raft group.
+
+    Several tasks may use it at once. Connections are pooled, so commands must not leave state on them. Use it
+    as a context manager inside the event loop. Strings in replies are `bytes`. All requests raise AdminError:
+    Refused for an error reply, and NodeUnavailable if a node is unreachable or rejects the login.
+    """
+
+    def __init__(
+        self,
+        nodes: Iterable[Address],
+        *,
+        login: Login,
+        timeout_seconds: float = math.inf,
+        reporter: Reporter = SILENT,
+        waits_for_start: bool = False,
+        pool: _Pool | None = None,
+    ) -> None:
+        """Begin with the first of `nodes`, whose TLS context also applies to the members found later.
+
+        `timeout_seconds` sets the deadline for all retries together. `reporter` is told why requests are
+        retried. With `waits_for_start`, they are retried even if no node has ever answered.
+        """
+        #: All known nodes, in the order in which they are tried.
+        self.nodes = list(dict.fromkeys(nodes))
+        self.tls = self.nodes[0].tls
+        self.login = login
+        self.reporter = reporter
+        self.timeout_seconds = timeout_seconds
+        #: The number of the shard, once its members are known. 0 in a cluster without shards.
+        self.shard = 0
+        self._deadline_s = time.monotonic() + timeout_seconds
+        self._retries_outages = waits_for_start
+        self._pool = pool or _Pool()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the idle connections, also those of `for_nodes`. Later requests open new ones."""
+        for connections in self._pool.idle.values():
+            while connections:
+                connections.pop().close()
+
+    def for_nodes(
+        self, nodes: Iterable[Address], *, seconds_max: float = math.inf, login: Login | None = None
+    ) -> ClusterClient:
+        """Return a client of these nodes, such as another shard's, that shares this client's connections.
+
+        Its timeout begins now, and is at most `seconds_max`.
+        """
+        return ClusterClient(
+            [replace(node, tls=self.tls) for node in nodes],
+            login=login or self.login,
+            timeout_seconds=min(self.timeout_seconds, seconds_max),
+            reporter=self.reporter,
+            pool=self._pool,
+        )
+
+    @property
+    def node(self) -> Address:
+        """The node that gets the next request. After `on_any` or `on_leader`, it is the one that answered."""
+        return self._pool.redirects.get(self.nodes[0], self.nodes[0])
+
+    # -- requests without retries ------------------------------------------------------------
+
+    async def pipeline(
+        self, node: Address, *requests: bytes, seconds_max: float = _REPLY_SECONDS
+    ) -> list[Any]:
+        """Send encoded requests over one connection. Error replies are returned as hiredis.ReplyError."""
+        pool = self._pool
+        idle = pool.idle[node, self.login]
+        while idle and not idle[-1].is_connected:
+            idle.pop().close()
+        if idle:
+            connection = idle.pop()
+        else:
+            address = pool.redirects.get(node, node)
+            connection = NodeClient(address, login=self.login, encoding=None, resolver=pool.resolver)
+        try:
+            replies = await connection.ask(*requests, seconds_max=seconds_max)
+        except ConnectionBroken:
+            while idle:  # after a power loss, they would all time out in turn
+                idle.pop().close()
+            raise
+        idle.append(connection)
+        pool.redirects[node] = connection.address
+        return replies
+
+    async def on_node(self, node: Address, *words: Word, seconds_max: float = _REPLY_SECONDS) -> Any:
+        """Send a command to one node, and return its reply."""
+        (reply,) = await self.pipeline(node, encode_request(*words), seconds_max=seconds_max)
+        if isinstance(reply, hiredis.ReplyError):
+            raise Refused(reply)
+        return reply
+
+    async def on_all(
+        self,
+        *words: Word,
+        reply_type: type[Any] | None = None,
+        seconds_max: float = _REPLY_SECONDS,
+        is_sufficient: Callable[[Any], bool] = lambda _reply: True,
+    ) -> tuple[dict[Address, Any], dict[Address, NodeUnavailable]]:
+        """Send a command to all known nodes at once. Return the replies and the failures, in node order.
+
+        With `reply_type`, the replies are decoded from JSON. Once a reply `is_sufficient`, the other nodes
+        get one more second, and slower ones are left out of both results.
+        """
+        nodes = list(self.nodes)
+        replies = {}
+        failures = {}
+
+        async def ask(node: Address) -> None:
+            try:
+                reply = await self.on_node(node, *words, seconds_max=seconds_max)
+                replies[node] = reply if reply_type is None else decode_reply(node, reply, reply_type)
+            except Refused as refusal:
+                failures[node] = _not_ready(node, refusal)
+            except NodeUnavailable as failure:
+                failures[node] = failure
+            else:
+                if timeout.when() is None and is_sufficient(replies[node]):
+                    timeout.reschedule(asyncio.get_running_loop().time() + _STRAGGLER_SECONDS)
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                await asyncio.gather(*map(ask, nodes))
+        return (
+            {node: replies[node] for node in nodes if node in replies},
+            {node: failures[node] for node in nodes if node in failures},
+        )
+
+    async def select_node(self, *, needs_one_group: bool = False) -> None:
+        """Choose the healthiest of the nodes that a user has named, and forget those outside its group.
+
+        With `needs_one_group`, nodes of different shards or clusters are an error, because the same member id
+        would mean another node whenever the first one is down.
+        """
+        if len(self.nodes) == 1:
+            return
+        reports, failures = await self.on_all(
+            *("RAFT", "INFO", "JSON"),
+            reply_type=NodeReport,
+            seconds_max=_SELECT_SECONDS,
+            is_sufficient=lambda report: report.is_current and not report.damage,
+        )
+        if needs_one_group and len({report.cluster_id for report in reports.values()}) > 1:
+            raise AdminError("these nodes belong to different shards or clusters; name only nodes of one")
+        if reports:
+            ranked = sorted(
+                reports, key=lambda node: (bool(reports[node].damage), not reports[node].is_current)
+            )
+            self.nodes = [
+                node for node in ranked if reports[node].cluster_id == reports[ranked[0]].cluster_id
+            ]
+        elif running := [node for node, failure in failures.items() if isinstance(failure, NotPermitted)]:
+            self.nodes = running[:1]  # the user may not read reports, but may have other permissions
+        else:
+            raise combined(failures.values())
+
+    # -- requests with retries ---------------------------------------------------------------
+
+    async def on_any(self, *words: Word, seconds_max: float = _REPLY_SECONDS) -> Any:
+        """Send an idempotent command to one node after the other until it is answered, and return the reply.
+
+        `seconds_max` is the timeout of each attempt. Call `discover` first to include all members.
+        """
+        failures: dict[Address, NodeUnavailable] = {}
+        while True:
+            node = self.nodes[0]
+            try:
+                reply = await self.on_node(node, *words, seconds_max=seconds_max)
+            except NotPermitted:
+                raise
+            except NodeUnavailable as failure:
+                failures[node] = failure
+                if failures.keys() >= set(self.nodes):
+                    cause = combined(failures.values())
+                    if isinstance(cause, PasswordRefused) or not self._retries_outages:
+                        raise cause from None
+                reason = str(failure)
+            except Refused as refusal:
+                if refusal.code not in (*_TEMPORARY_CODES, "UNKNOWN"):
+                    raise
+                self._retries_outages = True
+                reason = f"{node} answers {refusal}"
+            else:
+                self._retries_outages = True
+                return reply
+            self._try_last(node)
+            await self.wait(reason)
+
+    async def discover(self, *, seconds_max: float = _REPLY_SECONDS) -> list[MemberRow]:
+        """Ask any node for the members, add them to the known nodes, and return them."""
+        try:
+            reply = await self.on_any("RAFT", "MEMBERS", seconds_max=seconds_max)
+        except Refused as refusal:
+            raise _not_ready(self.node, refusal) from None
+        rows = _rows_of(self.node, reply)
+        addresses = [replace(row.address, tls=self.tls) for row in rows]
+        self.nodes = list(dict.fromkeys(self.nodes + addresses))
+        self.shard = max((row.shard for row in rows), default=0)
+        return rows
+
+    async def members(self) -> list[MemberRow]:
+        """Find the leader, and return the members as it sees them. The next request goes to the leader."""
+        was_redirected = False
+        while True:
+            rows = await self.discover(seconds_max=_MEMBERS_SECONDS)
+            leader = next((row for row in rows if row.role == "leader"), None)
+            if leader is None:
+                self._try_last(self.nodes[0])  # it may be partitioned from the others
+            elif leader.state == "self":
+                return rows
+            else:
+                self._try_first(leader.address)
+            if leader is None or was_redirected:
+                await self.wait("no leader is known")
+            was_redirected = leader is not None
+
+    async def on_leader(self, *words: Word) -> Any:
+        """Send an idempotent command to the leader until it is answered, and return the reply."""
+        while True:
+            await self.members()
+            if (reply := await self.try_on_leader(*words)) is not None:
+                return reply
+            await self.wait("the leader has not answered")
+
+    async def try_on_leader(self, *words: Word) -> Any:
+        """Run a command that only the leader accepts, at most once. Call `members` first.
+
+        Return the reply, or None if it is unknown whether the command has taken effect.
+        """
+        while True:
+            node = self.nodes[0]
+            try:
+                return await self.on_node(node, *words, seconds_max=min(self._seconds_left(), _REPLY_SECONDS))
+            except NotPermitted:
+                raise
+            except NodeUnavailable:
+                self._try_last(node)
+                return None
+            except Refused as refusal:
+                if refusal.code == "UNKNOWN":
+                    return None
+                if refusal.code not in (*_TEMPORARY_CODES, "MOVED", ErrorCode.NOT_LEADER):
+                    raise
+                await self.wait(str(refusal))
+            await self.members()
+
+    def _try_first(self, node: Address) -> None:
+        self.nodes.sort(key=lambda each: each != node)
+
+    def _try_last(self, node: Address) -> None:
+        self.nodes.sort(key=lambda each: each == node)
+
+    # -- the deadline ------------------------------------------------------------------------
+
+    async def pause(self, reason: str, *, seconds: float = POLL_SECONDS) -> None:
+        """Sleep before the next attempt. After the deadline, raise an AdminError with `reason` instead."""
+        if self._seconds_left() <= POLL_SECONDS:
+            raise AdminError(f"not complete after {self.timeout_seconds:g} s: {reason}")
+        await asyncio.sleep(seconds)
+
+    async def wait(self, reason: str, *, seconds: float = POLL_SECONDS) -> None:
+        """Report `reason` to the user, and `pause`."""
+        self.reporter.waiting(reason)
+        await self.pause(reason, seconds=seconds)
+
+    def restart_timeout(self) -> None:
+        """Move the deadline, for an operation that has made progress."""
+        self._deadline_s = time.monotonic() + self.timeout_seconds
+
+    def _seconds_left(self) -> float:
+        return max(0.001, self._deadline_s - time.monotonic())
+
+
+def combined(failures: Collection[NodeUnavailable]) -> AdminError:
+    """Return one error for the failures of all nodes. A refused password wins, so the CLI can ask for it."""
+    for failure in failures:
+        if isinstance(failure, PasswordRefused) or len(failures) == 1:
+            return failure
+    return AdminError("; ".join(map(str, failures)))
+
+
+def decode_reply(node: Address, reply: Any, reply_type: type[_Value]) -> _Value:
+    """Decode a node's reply from JSON. Raises NodeUnavailable if it has another shape."""
+    try:
+        return msgspec.json.decode(reply, type=reply_type)
+    except (msgspec.DecodeError, TypeError) as error:
+        raise NodeUnavailable(str(node), f"is not a raftkv node of a compatible version: {error}") from None
+
+
+def _not_ready(node: Address, refusal: Refused) -> NodeUnavailable:
+    return NodeUnavailable(
+        str(node), f"is not a raftkv node or is not ready: {refusal.code} {refusal.reason}"
+    )
+
+
+def _rows_of(node: Address, reply: Any) -> list[MemberRow]:
+    """Decode the reply to RAFT MEMBERS. Raises NodeUnavailable."""
+    rows = []
+    try:
+        for member in reply:
+            fields = as_map([each.decode() if isinstance(each, bytes) else each for each in member])
+            fields.setdefault("shard", 0)
+            rows.append(MemberRow(**{name: fields[name.replace("_", "-")] for name in MemberRow.__slots__}))
+    except (KeyError, TypeError, ValueError) as error:
+        raise NodeUnavailable(str(node), f"is not a raftkv node of a compatible version: {error}") from None
+    return rows
