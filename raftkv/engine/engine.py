@@ -177,7 +177,7 @@ class Engine:
         self.health = HealthMonitor(group, disk_stalls, disk_space, clock_drift, disks.kv_store, links)
         self.leadership = self.health.leadership
         self.drain = Drain(self.admission, self.address_book, self.leadership, resources.random)
-        self.skew = ClockSkewDetector(group)
+        self.skew = ClockSkewDetector(group, settings.config.CLOCK_RESET_ADVICE)
         self.lost_state = LostStateDetector(group, disks.data_dir)
         self.corruption_check = CorruptionCheck(
             node_id=config.node_id, group=group, peer_addresses=book.peer_addresses, disks=disks, links=links

@@ -45,6 +45,8 @@ class ReplicaConfig(EngineConfig):
     #: Where both clients and peers reach the replica. A client has none.
     address: Address = ("", 0)
 
+    CLOCK_RESET_ADVICE = "call reset_clock() on a replica"
+
     def __post_init__(self) -> None:
         EngineConfig.__post_init__(self)  # super() does not work in a dataclass with slots
         if self.protected_mode and not (self.cluster_secret_file or is_loopback(self.bind)):
@@ -79,7 +81,7 @@ def network_of(network: str | Network) -> Network:
         return GrpcNetwork()
     if network != "tcp":
         raise ValueError(f"network: {network!r} must be 'tcp', 'grpc' or a Network")
-    return TcpNetwork()
+    return TcpNetwork("address and listen")
 
 
 def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:

@@ -269,6 +269,9 @@ class EngineConfig:
         scope=Scope.NODE,
     )
 
+    #: For log messages. Not a setting.
+    CLOCK_RESET_ADVICE = "run RAFT CLOCK RESET"
+
     def __post_init__(self) -> None:
         _check_sizes(self)
         for key, reason in self._needed_for_tls():

@@ -24,7 +24,8 @@ _SAMPLES_COUNT: Final = 5
 class ClockSkewDetector:
     """Compares the members' clocks while this node leads, and logs when one begins or ceases to be wrong."""
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: Group, reset_advice: str) -> None:
+        self._reset_advice = reset_advice
         self._group = group
         self._sampled_ns = group.clock.now_ns()
         #: The times of the last attempts to take a sample, each with the contact round of that time.
@@ -82,8 +83,9 @@ class ClockSkewDetector:
     def _note_lead(self, lead_ms: int) -> None:
         if self.lead_ms <= SKEW_MS_MAX < lead_ms:
             log.warning(
-                "the cluster's time is %.1f s ahead of the clocks: if these are right, run RAFT CLOCK RESET",
+                "the cluster's time is %.1f s ahead of the clocks: if these are right, %s",
                 lead_ms / 1000,
+                self._reset_advice,
                 extra={"event": "time_ahead", "seconds": lead_ms / 1000},
             )
         elif lead_ms <= SKEW_MS_MAX < self.lead_ms:

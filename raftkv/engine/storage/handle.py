@@ -100,7 +100,7 @@ def check_volume(data_dir: str, data_mount: str) -> None:
     if not os.path.ismount(mount):
         raise DataDirRefused(path, f"no volume is mounted at {data_mount}; mount it, or change data_mount")
     if not path.resolve().is_relative_to(mount):
-        raise DataDirRefused(path, f"it is not on the volume at {data_mount}; correct data_dir or data_mount")
+        raise DataDirRefused(path, f"it is not on the volume at {data_mount}; move it, or change data_mount")
 
 
 def _is_replaced(path: Path, descriptor: int) -> bool:

@@ -101,7 +101,7 @@ class GrpcNetwork:
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
         """Start a gRPC server, and give each stream to a new protocol; see `Network`. Raises OSError."""
         # gRPC doesn't say why it can't listen, so try it first.
-        bound = await bind_port(self.resolver, *address, "bind and peer_port", users="other nodes")
+        bound = await bind_port(self.resolver, *address, "address and listen", users="other nodes")
         with bound.socket:
             target = join_address(bound.socket.getsockname()[0], address[1])
         port = _GrpcPort(self._grpc_loop, make_protocol, context)

@@ -79,15 +79,17 @@ class TcpNetwork:
 
     supports_tls = True
 
-    def __init__(self) -> None:
+    def __init__(self, address_settings: str = "bind and peer_port") -> None:
+        """`address_settings` names the settings to check if listening fails."""
         self.resolver = Resolver()
+        self._address_settings = address_settings
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
         """Listen with an `Acceptor`, which uses the keyring's TLS; see `Network`. Raises OSError."""
         keyring = context.keyring
         limits = context.limits
         timeout_s = limits.handshake_timeout_ms / 1000
-        bound = await bind_port(self.resolver, *address, "bind and peer_port", users="other nodes")
+        bound = await bind_port(self.resolver, *address, self._address_settings, users="other nodes")
         return Acceptor(
             bound.socket,
             make_protocol,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import subprocess
 import sys
 from contextlib import aclosing
@@ -77,6 +78,23 @@ async def test_a_directory_is_only_for_its_own_replica(tmp_path: Path) -> None:
         await Replica(Bank, tmp_path, storage="sqlite").__aenter__()
     async with Replica(Bank, tmp_path) as bank:
         assert await bank.read(Bank.balance, "ann") == 100
+
+
+@pytest.mark.parametrize("network", ["tcp", pytest.param("grpc", marks=pytest.mark.slow)])
+@on_a_loop
+async def test_a_busy_port_is_named_by_the_settings_of_the_library(tmp_path: Path, network: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        address = f"127.0.0.1:{busy.getsockname()[1]}"
+        with pytest.raises(Stopped, match=r"already in use; check the settings address and listen$"):
+            await Replica(Bank, tmp_path, address=address, network=network).__aenter__()
+
+
+@on_a_loop
+async def test_the_advice_for_a_wrong_time_names_the_method(caplog: pytest.LogCaptureFixture) -> None:
+    async with Replica(Bank) as bank:
+        await bank.ready()
+        bank._engine.skew._note_lead(60_000)
+    assert "if these are right, call reset_clock() on a replica" in caplog.text
 
 
 @on_a_loop
