@@ -8,6 +8,7 @@ import logging
 import os
 import shutil
 import tempfile
+import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -172,6 +173,7 @@ class ClusterMember(ABC):
         if self._directory is not None and self._environment.durability_warning:
             log.warning("%s", self._environment.durability_warning)
         self._loop = asyncio.get_running_loop()
+        self._thread_id = threading.get_ident()
         self._end = None
         self._ended = asyncio.Event()
         self._is_listening = asyncio.Event()
@@ -307,12 +309,16 @@ class ClusterMember(ABC):
         error.__cause__ = self._cause
         return error
 
-    def _check(self) -> None:
-        """Raise an exception unless the replica runs, in this process and on this event loop. End a rest."""
+    def _check_running(self) -> None:
+        """Raise Stopped unless the replica runs in this process. Any thread may call this."""
         if self._end is not None:
             raise self._stopped()
         if os.getpid() != self._pid:
             raise Stopped("a replica can't be used after a fork; use a Client in the child")
+
+    def _check(self) -> None:
+        """Raise an exception unless the replica runs, in this process and on this event loop. End a rest."""
+        self._check_running()
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError("the replica runs on another event loop; use Blocking, or a Client")
         if self._is_started:
@@ -437,6 +443,14 @@ class ClusterMember(ABC):
     def leader(self) -> int | None:
         """The id of the leader, or None if this replica knows none."""
         return (self._engine.group.leader_id or None) if self._is_started and self._end is None else None
+
+    @property
+    def is_leader(self) -> bool:
+        """True if this replica considers itself the leader. Any thread may ask.
+
+        A partitioned leader takes a moment to notice, so use `lead` and its fencing token for exclusive work.
+        """
+        return (leader := self.leader) is not None and leader == self.id
 
     @property
     def members(self) -> tuple[MemberInfo, ...]:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
+import threading
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,7 +18,7 @@ from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.network import Network
 from raftkv.replica.client import Commands
-from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, error_reply, result_in
+from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, Stopped, error_reply, result_in
 from raftkv.replica.machines import ByteMachine, RowMachine, StateMachine
 from raftkv.replica.member import DAMAGED_TEXT, ClusterMember, OpenLog
 from raftkv.replica.rpc import APPLY, READ, WaitForRoom
@@ -119,12 +122,33 @@ class Replica(ClusterMember, Commands[S]):
     def read_stale(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Like `read`, but at once and without a majority, so the result may be arbitrarily old.
 
-        Raises NotDone until the cluster is bootstrapped or joined, and while a damaged state heals.
+        Any thread may call it. The function always runs on the replica's event loop, so that it sees a
+        consistent state, and another thread blocks until then.
+
+        Raises NotDone until the cluster is bootstrapped or joined, while a damaged state heals, and if the
+        event loop does not answer another thread within `request_timeout_ms`.
         """
+        self._check_running()
+        if threading.get_ident() != self._thread_id:
+            return self._call_on_loop(lambda: self.read_stale(function, *args, **kwargs))
         self._check()
         if not self._is_started:
             raise NotDone("the cluster is not bootstrapped or joined yet")
         return self._read_local(self._bound(function, args, kwargs))[0]
+
+    def _call_on_loop(self, function: Callable[[], R]) -> R:
+        async def call() -> R:
+            return function()
+
+        try:
+            future = asyncio.run_coroutine_threadsafe(call(), self._loop)
+        except RuntimeError:
+            raise Stopped("the replica's event loop was closed") from None
+        concurrent.futures.wait([future], self._config.request_timeout_ms / 1000)
+        if future.cancel():
+            self._check_running()
+            raise NotDone("the replica's event loop was blocked for request_timeout_ms")
+        return future.result()
 
     def _bound(
         self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]

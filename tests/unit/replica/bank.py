@@ -85,7 +85,7 @@ class Replicas:
         replicas = list(self.running.values())
         await until(lambda: any(all(one.leader == each.id != None for one in replicas) for each in replicas))  # noqa: E711
         await asyncio.gather(*(each.ready() for each in replicas))
-        return sorted(replicas, key=lambda each: each.id != each.leader)
+        return sorted(replicas, key=lambda each: not each.is_leader)
 
 
 @asynccontextmanager

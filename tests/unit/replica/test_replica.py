@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from datetime import timedelta
 from pathlib import Path
@@ -258,6 +259,45 @@ async def test_a_replica_without_a_majority_says_not_done(tmp_path: Path) -> Non
     async with Replica(Bank, tmp_path, address=members[0], members=members, leader_wait_ms=10) as alone:
         with pytest.raises(NotDone, match="no leader"):
             await alone.apply(Bank.deposit, "ann", 1)
+
+
+@on_a_loop
+async def test_a_replica_is_no_leader_before_the_bootstrap_or_after_its_end(tmp_path: Path) -> None:
+    members = free_addresses(3)
+    async with Replica(Bank, tmp_path, address=members[0], members=members) as alone, Replica(Bank) as bank:
+        await bank.ready()
+        assert (alone.is_leader, bank.is_leader) == (False, True)
+    assert not bank.is_leader
+
+
+@on_a_loop
+async def test_other_threads_get_consistent_stale_reads() -> None:
+    def read_until_paid() -> set[int]:
+        totals = set()
+        while True:
+            cents = bank.read_stale(lambda state: dict(state.cents))
+            totals.add(sum(cents.values()))
+            if not cents["ann"]:
+                return totals
+
+    async with Replica(Bank) as bank:
+        await bank.apply(Bank.deposit, "ann", 10)
+        readers = asyncio.gather(*(asyncio.to_thread(read_until_paid) for _ in range(2)))
+        for _ in range(10):
+            await bank.apply(Bank.transfer, "ann", "bob", 1)
+        assert await readers == [{10}, {10}]
+        with pytest.raises(KeyError):
+            await asyncio.to_thread(bank.read_stale, lambda state: state.cents["cid"])
+    with pytest.raises(Stopped):
+        await asyncio.to_thread(read_until_paid)
+
+
+@pytest.mark.slow
+@on_a_loop
+async def test_a_stale_read_gives_up_if_the_loop_waits_for_its_thread() -> None:
+    async with Replica(Bank, request_timeout_ms=200) as bank:
+        with ThreadPoolExecutor() as pool, pytest.raises(NotDone, match="event loop was blocked"):
+            pool.submit(bank.read_stale, Bank.balance, "ann").result()
 
 
 @on_a_loop
