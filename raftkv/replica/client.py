@@ -110,9 +110,9 @@ class Once(Generic[S]):
 class Client(Commands[S]):
     """Calls the replicas from a process that has none. It has `apply` and `once`, and works with `lock`.
 
-    It connects at its first call, and belongs to that process and event loop. `async with` closes it. If a
-    replica fails, has no leader or is silent for 3 s, the client tries the next one, for `leader_wait_ms` in
-    total. After an unknown outcome it repeats only reads and calls with `once`.
+    It connects at its first call, and belongs to that event loop. In a forked child, it connects again.
+    `async with` closes it. If a replica fails, has no leader or is silent for 3 s, the client tries the next
+    one, for `leader_wait_ms` in total. After an unknown outcome it repeats only reads and calls with `once`.
     """
 
     def __init__(
@@ -137,19 +137,28 @@ class Client(Commands[S]):
         self._config = make_config(settings)
         self._network = network_of(network)
         self._secrets = Secrets(self._config, purpose="replica")
+        #: What a parent process has left. Closing or freeing it would remove the parent's sockets too.
+        self._inherited: list[object] = []
         self._forget_connection()
+
+    def _reset_if_forked(self) -> None:
+        if os.getpid() != self._pid:
+            self._inherited += [self._loop, self._connection, self._connecting]
+            self._forget_connection()
 
     def _forget_connection(self) -> None:
         self._connection: RpcClient | None = None
         self._connecting: asyncio.Task[RpcClient | str] | None = None
-        #: The process and the event loop of the first call.
-        self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
+        self._pid = os.getpid()
+        #: The event loop of the first call.
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._reset_if_forked()
         self._is_closed = True
         if self._connection is not None:
             self._connection.abort()
@@ -171,11 +180,10 @@ class Client(Commands[S]):
         """Try the replicas in turn for `leader_wait_ms`. An unknown outcome ends it unless `may_repeat`."""
         loop = asyncio.get_running_loop()
         config = self._config
-        self._home = self._home or (os.getpid(), loop)
-        if self._home != (os.getpid(), loop):
-            raise RuntimeError(
-                "a Client belongs to one process and event loop; make another, or use Blocking"
-            )
+        self._reset_if_forked()
+        self._loop = self._loop or loop
+        if self._loop is not loop:
+            raise RuntimeError("a Client belongs to one event loop; make another, or use Blocking")
         if (size_bytes := sum(map(len, words))) > config.command_bytes_max:
             raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
         deadline = loop.time() + config.leader_wait_ms / 1000

@@ -25,7 +25,7 @@ from raftkv.engine.group.pending import NoSpace
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.node import Application, Node
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
-from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded
+from raftkv.engine.storage.errors import DataDirInUse, DataDirRefused, RestartNeeded
 from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage, MemoryLog
 from raftkv.engine.storage.log.sqlite import SqliteLog
 from raftkv.engine.transport.memory_network import MemoryNetwork
@@ -48,6 +48,7 @@ from raftkv.replica.settings import address_of, make_config, members_of, network
 log = logging.getLogger(__name__)
 
 _NOT_TAKEN_TEXT = "the leader has changed, or is overloaded"
+_FORKED_TEXT = "a started replica can't be used after a fork; start it in the child, or use a Client there"
 DAMAGED_TEXT = "this replica is damaged or was removed, and it waits for a snapshot"
 
 #: Events that a slow reader of `events` may have left. Older ones are dropped.
@@ -168,6 +169,12 @@ class ClusterMember(ABC):
 
     async def __aenter__(self) -> Self:
         """Return once the replica listens. Raises Stopped, or ValueError for wrong arguments."""
+        if os.getpid() != self._pid:
+            if self._task is not None:
+                raise Stopped(_FORKED_TEXT)
+            # A preloading server forks this object for each new worker, and their nonces must differ.
+            self._environment.random.seed()
+            self._pid = os.getpid()
         if self._task is not None:
             raise RuntimeError("a replica runs only once; make a new one")
         if self._directory is not None and self._environment.durability_warning:
@@ -267,6 +274,8 @@ class ClusterMember(ABC):
             self._start_again(error)
             return
         reason = str(error) or type(error).__name__
+        if isinstance(error, DataDirInUse):
+            reason += "; only one process can run a replica, so use a Client in the other workers of a server"
         if self._is_listening.is_set():  # otherwise `async with` raises it
             log.critical("the replica stops: %s", reason, exc_info=None if type(error) is Stopped else error)
         if self._end is None or isinstance(error, DataDirRefused):
@@ -314,7 +323,7 @@ class ClusterMember(ABC):
         if self._end is not None:
             raise self._stopped()
         if os.getpid() != self._pid:
-            raise Stopped("a replica can't be used after a fork; use a Client in the child")
+            raise Stopped(_FORKED_TEXT)
 
     def _check(self) -> None:
         """Raise an exception unless the replica runs, in this process and on this event loop. End a rest."""

@@ -112,6 +112,10 @@ class DataDirRefused(Exception):
         self.is_damage = is_damage
 
 
+class DataDirInUse(DataDirRefused):
+    """Another process has locked the data directory."""
+
+
 class SnapshotErrorCode(IntEnum):
     """Why the transfer of a snapshot has failed, as far as the sender can do something about it."""
 

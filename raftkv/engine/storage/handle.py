@@ -15,7 +15,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from raftkv.engine.storage.errors import DataDirRefused, disk_failures
+from raftkv.engine.storage.errors import DataDirInUse, DataDirRefused, disk_failures
 from raftkv.engine.storage.files import make_directory
 from raftkv.engine.system import IS_LINUX, has_open_files_below
 
@@ -53,7 +53,7 @@ class DirectoryHandle:
             except BlockingIOError:
                 holder = os.pread(lock, 20, 0).decode(errors="replace").strip() or "unknown"
                 advice = "; stop the node first" if is_shared else ""
-                raise DataDirRefused(self.path, f"it is in use by process {holder}{advice}") from None
+                raise DataDirInUse(self.path, f"it is in use by process {holder}{advice}") from None
             finally:
                 os.close(lock)
         return self._lock

@@ -228,6 +228,59 @@ def test_threads_and_forked_workers_call_a_replica_in_its_own_process(tmp_path: 
         assert replica.read(Bank.balance, "ann") == 101
 
 
+PRELOADING_SERVER = """
+import asyncio, gc, multiprocessing, sys
+from raftkv.replica import Blocking, Client, Replica, Stopped
+from tests.unit.replica.bank import Bank
+
+directory, address = sys.argv[1:]
+replica = Replica(Bank, directory, address=address)
+blocking = Blocking(replica)
+client = Client(Bank, address, leader_wait_ms=60_000)
+
+def in_worker(function):
+    worker = multiprocessing.get_context("fork").Process(target=function)
+    worker.start()
+    worker.join()
+
+async def use(target):
+    async with target:
+        print(await target.apply(Bank.deposit, "ann", 1))
+    gc.collect()
+
+def run_replica():
+    random = replica._environment.random
+    random.seed(0)
+    inherited = {random.getrandbits(32) for _ in range(100_000)}
+    random.seed(0)
+    asyncio.run(use(replica))
+    print("same nonces" if {random.getrandbits(32) for _ in range(4)} <= inherited else "new nonces")
+
+def use_parents_replica():
+    try:
+        blocking.read(Bank.balance, "ann")
+    except Stopped as error:
+        print(str(error).partition(";")[0])
+
+in_worker(run_replica)
+in_worker(run_replica)
+with blocking, asyncio.Runner() as runner:
+    print(runner.run(client.apply(Bank.deposit, "ann", 1)))
+    in_worker(lambda: asyncio.run(use(client)))
+    in_worker(lambda: asyncio.run(client.__aexit__()))
+    in_worker(use_parents_replica)
+    runner.run(use(client))
+"""
+
+
+def test_workers_use_a_replica_and_a_client_that_were_made_before_the_fork(tmp_path: Path) -> None:
+    """As with `gunicorn --preload`. The parent's connection survives its workers."""
+    words = [sys.executable, "-c", PRELOADING_SERVER, tmp_path, *free_addresses(1)]
+    lines = subprocess.check_output(words, cwd=ROOT, text=True, timeout=120).splitlines()
+    refusal = "a started replica can't be used after a fork"
+    assert lines == ["1", "new nonces", "2", "new nonces", "3", "4", refusal, "5"]
+
+
 @on_a_loop
 async def test_a_client_leaves_a_frozen_replica_even_if_its_calls_are_cancelled(tmp_path: Path) -> None:
     async with three_replicas(tmp_path) as cluster:

@@ -71,7 +71,7 @@ async def test_a_renamed_field_is_named_at_the_start(
 async def test_a_directory_is_only_for_its_own_replica(tmp_path: Path) -> None:
     async with Replica(Bank, tmp_path) as bank:
         await bank.apply(Bank.deposit, "ann", 100)
-        with pytest.raises(Stopped, match=r"another process|in use"):
+        with pytest.raises(Stopped, match=r"in use by process .* use a Client in the other workers"):
             await Replica(Bank, tmp_path).__aenter__()
     with pytest.raises(Stopped, match="another kind of replica"):
         await ByteReplica(None, tmp_path).__aenter__()
