@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import select
@@ -16,6 +17,7 @@ from datetime import UTC, datetime
 from http.client import HTTPConnection
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -252,6 +254,37 @@ def test_the_store_does_a_repeated_request_once_across_leaders(start: Start) -> 
     assert killed.line().startswith("serving")
     assert request(killed, "GET /city") == (200, b"Rome")
     assert killed.end_with(CTRL_C) == 0
+
+
+def test_the_fastapi_service_survives_a_failover_and_serves_stale_reads_without_quorum(start: Start) -> None:
+    example = start("web.py")
+
+    def request(to: Terminal, line: str, body: object = None, key: str = "") -> tuple[int, Any]:
+        headers = {"Content-Type": "application/json", "Idempotency-Key": key}
+        with closing(HTTPConnection("127.0.0.1", example.ports[2 + to.number], timeout=SECONDS_MAX)) as http:
+            http.request(*line.split(), None if body is None else json.dumps(body), headers)
+            response = http.getresponse()
+            return response.status, json.load(response)
+
+    def leaders() -> list[Terminal]:
+        return [each for each in example.terminals if request(each, "GET /status")[1]["is_leader"]]
+
+    wait_until(lambda: all("Uvicorn running" in each.log for each in example.terminals), "the HTTP ports")
+    wait_until(lambda: leaders() == [example.leader()], "one leader")
+    flag = {"enabled": True, "note": ""}
+    for revision, (terminal, name) in enumerate(zip(example.terminals, "abc", strict=True), 1):
+        assert request(terminal, f"PUT /flags/{name}", flag, key=name) == (200, {"revision": revision})
+    _, first, second = example.kill_leader()
+    assert request(first, "PUT /flags/a", flag, key="a") == (200, {"revision": 1})
+    assert request(first, "PUT /flags/b", flag, key="a")[0] == 409
+    assert request(first, "PUT /flags/b", {"enabled": "maybe"})[0] == 422
+    assert request(first, "GET /flags?limit=2") == (200, {"flags": {"a": flag, "b": flag}, "next": "b"})
+    assert request(second, "GET /flags?limit=2&after=b") == (200, {"flags": {"c": flag}, "next": None})
+    first.kill()
+    assert request(second, "GET /flags/c") == (200, flag)
+    assert request(second, "GET /flags/d")[0] == 404
+    assert request(second, "PUT /flags/d", flag)[0] in (503, 504)
+    assert second.end_with(CTRL_C) == 0
 
 
 def test_no_job_is_lost_or_planned_twice_when_the_leader_and_a_worker_are_killed(start: Start) -> None:
