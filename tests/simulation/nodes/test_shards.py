@@ -236,9 +236,7 @@ async def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(wor
         "would move 512 slots from shard 1 to shard 3: 15360-15871",
     ]
     interrupted = world.spawn("shard", *rebalance, node=first)
-    await world.until(
-        lambda: "256 of 1024 slots" in interrupted.stderr.getvalue(), "the first slots have moved"
-    )
+    await world.event("slots_moved")
     assert interrupted.is_alive
     interrupted.kill()
     assert "each shard has its share" in await run(*rebalance)
