@@ -243,15 +243,26 @@ def compare(
     Examples:
         raftkv compare redis://old:6379 --node db1:6379
     """
-    from raftkv.migrate.compare import run_compare
+    from raftkv.migrate.compare import compare_data
     from raftkv.migrate.source import source_of
 
     source = source_of(url, os.environ)
     try:
-        is_same = options.with_login(lambda login: run_compare(source, options.node(login), login=login))
+        result = options.run(partial(compare_data, source))
     except AdminError as failure:
         complain(str(failure), EXIT_NOT_COMPARED)
-    raise typer.Exit(0 if is_same else EXIT_FAILURE)
+    for difference in result.differences:
+        typer.echo(difference)
+    count = result.differences_count
+    if count > len(result.differences):
+        typer.echo(f"... and {count - len(result.differences)} more")
+    summary = _counted(count, "difference") if count else "no difference"
+    typer.echo(f"{summary} between {source} and {result.node} in {_counted(result.keys_count, 'key')}")
+    raise typer.Exit(EXIT_FAILURE if count else 0)
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"
 
 
 def add_to(root: typer.Typer) -> None:

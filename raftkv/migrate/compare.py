@@ -8,18 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
 import hiredis
 
-from raftkv.admin.connection import Address, AdminError, Login, NodeClient, as_map, info_fields
+from raftkv.admin.cluster import ClusterClient, decode_reply
+from raftkv.admin.connection import Address, AdminError, NodeClient, as_map, info_fields
 from raftkv.admin.shards.view import ASK_SHARDS
-from raftkv.admin.status import ask_node
-from raftkv.cli.offline.inspect import progress_bar
-from raftkv.engine.offline.findings import OnProgress
 from raftkv.migrate.differences import (
     PAGE_BYTES,
     SOURCE,
@@ -31,12 +29,12 @@ from raftkv.migrate.differences import (
     SourceState,
     only_in,
 )
-from raftkv.migrate.shards import NO_SHARD, Shard, reachable_node, shards_in
+from raftkv.migrate.shards import NO_SHARD, Shard, shards_in
 from raftkv.migrate.source import ANSWER_SECONDS_MAX, Source, SourceClient, masters_of
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.core.resp.replies import quoted
-from raftkv.server.monitoring.report import ADDRESS_KINDS
+from raftkv.server.monitoring.report import ADDRESS_KINDS, NodeReport
 
 _Owner = TypeVar("_Owner", bound="_Server")
 
@@ -44,28 +42,28 @@ _Owner = TypeVar("_Owner", bound="_Server")
 _BATCH_COUNT: Final = 1000
 #: Size of the values that are read from one server at a time.
 _BATCH_BYTES: Final = 8 * PAGE_BYTES
-_SHOWN_COUNT_MAX: Final = 100
+_DESCRIBED_COUNT_MAX: Final = 100
 #: These errors tell something about a key. All others end the comparison.
 _ERRORS_OF_KEYS: Final = ("WRONGTYPE", "NOGROUP", "ERR no such key", "Existing key has wrong Redis type")
 
 
-def run_compare(source: Source, node: Address, *, login: Login) -> bool:
-    """Print the differences and a verdict. Return True if there are none. Raises AdminError."""
-    with progress_bar() as on_progress:
-        comparison = _Comparison(login, on_progress)
-        asyncio.run(comparison.run(source, node))
-    for line in comparison.shown:
-        sys.stdout.write(f"{line}\n")
-    count = comparison.differences_count
-    if count > len(comparison.shown):
-        sys.stdout.write(f"... and {count - len(comparison.shown)} more\n")
-    verdict = _counted(count, "difference") if count else "no difference"
-    sys.stdout.write(f"{verdict} between {source} and {node} in {_counted(comparison.keys_count, 'key')}\n")
-    return not count
+@dataclass(slots=True)
+class ComparisonResult:
+    """What a comparison has found. The data is the same if `differences_count` is 0."""
+
+    #: The node of raftkv that was asked first.
+    node: Address
+    keys_count: int = 0
+    differences_count: int = 0
+    #: A description of each of the first 100 differences.
+    differences: list[str] = field(default_factory=list)
 
 
-def _counted(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
+async def compare_data(source: Source, cluster: ClusterClient) -> ComparisonResult:
+    """Compare `source` with all shards of a cluster. Progress goes to its reporter. Raises AdminError."""
+    comparison = _Comparison(cluster)
+    await comparison.run(source)
+    return comparison.result
 
 
 class _Server:
@@ -150,17 +148,14 @@ class _Master(_Server):
 class _Comparison:
     """One run of the comparison, and its results."""
 
-    def __init__(self, login: Login, on_progress: OnProgress) -> None:
-        self._login = login
-        self._on_progress = on_progress
+    def __init__(self, cluster: ClusterClient) -> None:
+        self._cluster = cluster
+        self._reporter = cluster.reporter
         self._db = 0
-        self.keys_count = 0
-        self.differences_count = 0
-        #: The first differences.
-        self.shown: list[str] = []
+        self.result = ComparisonResult(cluster.node)
 
-    async def run(self, source: Source, node: Address) -> None:
-        given = self._server_at(node, ALL_SLOTS)
+    async def run(self, source: Source) -> None:
+        given = self._server_at(self._cluster.node, ALL_SLOTS)
         masters = [_Master(each) for each in await masters_of(source)]
         if sum(len(slots) for master in masters for slots in master.slots) != SLOT_COUNT:
             raise AdminError(f"{source} is part of a Redis Cluster in which some slots have no master")
@@ -174,8 +169,7 @@ class _Comparison:
             shards = await _shards_of(given, node)
             targets = []
             for shard in shards:
-                address = await reachable_node(shard, login=self._login)
-                targets.append(target := self._server_at(address, shard.slots))
+                targets.append(target := await self._server_of(shard))
                 stack.callback(target.client.close)
                 await target.ask([(b"READONLY",)])  # so that a follower answers on its cluster port
             cluster_ids = [await target.cluster_id() for target in targets]
@@ -203,13 +197,23 @@ class _Comparison:
             if [shard.slots for shard in await _shards_of(given, node)] != [shard.slots for shard in shards]:
                 raise AdminError("slots have moved in raftkv meanwhile; compare when that is over")
 
+    async def _server_of(self, shard: Shard) -> _Server:
+        """Return a dedicated connection to a node of a shard, because READONLY and SELECT leave state."""
+        nodes = self._cluster.for_nodes(shard.nodes, seconds_max=ANSWER_SECONDS_MAX)
+        if shard.number != NO_SHARD:  # otherwise its only node has answered already
+            try:
+                await nodes.on_any("INFO", "raft")
+            except AdminError as failure:
+                raise AdminError(f"no node of shard {shard.number} can be reached: {failure}") from None
+        return self._server_at(nodes.node, shard.slots)
+
     def _server_at(self, address: Address, slots: SlotRanges) -> _Server:
-        client = NodeClient(address, login=self._login, encoding=None)
+        client = NodeClient(address, login=self._cluster.login, encoding=None)
         return _Server(client, str(address), [range(*each) for each in slots])
 
     async def _at_standalone_port(self, node: Address) -> _Server:
         """Return a connection to the standalone port of `node`. Only that port has the databases above 0."""
-        report = await ask_node(node, login=self._login, seconds_max=ANSWER_SECONDS_MAX)
+        report = decode_reply(node, await self._cluster.on_node(node, "RAFT", "INFO", "JSON"), NodeReport)
         own = next(each for each in report.members if each.node_id == report.node_id)
         port = own.ports[list(ADDRESS_KINDS).index("tls_standalone" if node.tls else "standalone")]
         if not port:
@@ -222,9 +226,9 @@ class _Comparison:
         return server
 
     def _report(self, difference: str) -> None:
-        self.differences_count += 1
-        if len(self.shown) < _SHOWN_COUNT_MAX:
-            self.shown.append(difference)
+        self.result.differences_count += 1
+        if len(self.result.differences) < _DESCRIBED_COUNT_MAX:
+            self.result.differences.append(difference)
 
     async def _compare_functions(self, masters: list[_Master], target: _Server, number: int) -> None:
         where = "" if number == NO_SHARD else f"shard {number}: "
@@ -260,7 +264,7 @@ class _Comparison:
                 for master, its_keys in _grouped(keys, master_of):
                     await self._compare_keys(master, target, its_keys, are_gone_in_target=False)
                 done_count += len(keys)
-                self._on_progress(f"database {db}: comparing", done_count, our_count)
+                self._reporter.progress(f"database {db}: comparing", done_count, our_count, unit="keys")
 
         target_of = _by_slot(targets)
         done_count = 0
@@ -269,7 +273,9 @@ class _Comparison:
                 for target, its_keys in _grouped(keys, target_of):
                     await self._compare_keys(master, target, its_keys, are_gone_in_target=True)
                 done_count += len(keys)
-                self._on_progress(f"database {db}: looking for missing keys", done_count, their_count)
+                self._reporter.progress(
+                    f"database {db}: looking for missing keys", done_count, their_count, unit="keys"
+                )
 
     async def _compare_keys(
         self, master: _Master, target: _Server, keys: list[bytes], *, are_gone_in_target: bool
@@ -279,7 +285,7 @@ class _Comparison:
         target_times = zip(keys, await target.expiries(keys), strict=True)
         chosen = {key: ms for key, ms in target_times if state.is_gone(ms) == are_gone_in_target}
         keys = list(chosen)
-        self.keys_count += len(keys)
+        self.result.keys_count += len(keys)
         kinds = await master.call_all([(b"TYPE", key) for key in keys])
         source_times = await master.expiries(keys)
         sizes = await master.ask([(b"MEMORY", b"USAGE", key) for key in keys])  # some providers forbid it

@@ -18,7 +18,7 @@ from itertools import count, zip_longest
 from typing import Any, Final, TypeVar
 
 from raftkv.admin.connection import as_map
-from raftkv.cli.offline.rows import time_text
+from raftkv.backup.archive.history import format_time
 from raftkv.server.core.commands.data.hyperloglog import have_same_registers
 from raftkv.server.core.resp.replies import SHOWN_BYTES_MAX, quoted
 from raftkv.server.json.rounding import first_rounded, stored_integer
@@ -87,7 +87,7 @@ def _expiry_difference(source_ms: int, target_ms: int) -> str:
 
 
 def _expiry_text(expires_ms: int) -> str:
-    return "never" if expires_ms == NO_EXPIRY else f"at {time_text(expires_ms)}"
+    return "never" if expires_ms == NO_EXPIRY else f"at {format_time(expires_ms)}"
 
 
 def _ask(side: int, *request: bytes | int) -> Exchange[Any]:

@@ -72,8 +72,8 @@ def _versus(source: str, target: str) -> str:
     return f"{source} in the source, but {target} in raftkv"
 
 
-_LATE = "at 2096-10-02 07:06:40.000+00:00"
-_LATER = "at 2096-10-02 07:06:40.001+00:00"
+_LATE = "at 2096-10-02T07:06:40.000Z"
+_LATER = "at 2096-10-02T07:06:40.001Z"
 #: Rounds of changes of raftkv's data. Each is named with the difference that it causes.
 _CHANGES: list[dict[str, str]] = [
     {
