@@ -142,7 +142,7 @@ def _measure(stack: contextlib.ExitStack, directory: Path, options: argparse.Nam
     restore = _Tool(stack, environment, "restore", url, f"--config={node.directory / 'node.toml'}")
     yield f"restore: {restore.finish()}"
     shutil.rmtree(node.data_dir)
-    yield f"verify: {_Tool(stack, environment, 'backup', url, '--verify').finish()}"
+    yield f"verify: {_Tool(stack, environment, 'backup', 'verify', url).finish()}"
 
 
 def _run_mix(cluster: Cluster, keys: Keys, seconds: float) -> _Run:

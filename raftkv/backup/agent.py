@@ -11,11 +11,9 @@ import asyncio
 import logging
 import os
 import signal
-import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -25,7 +23,6 @@ from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError
 from raftkv.backup.archive.history import format_time
 from raftkv.backup.copier import Copier, Job
 from raftkv.backup.source import Nodes
-from raftkv.cli.offline.inspect import progress_bar
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.threads import log_before_exit
@@ -49,19 +46,15 @@ _WARNING_SECONDS: Final = 60.0
 _STOP_SECONDS_MAX: Final = 20.0
 
 
-def run_backup(archive: Archive, job: Job) -> None:
-    """Copy a snapshot of each shard, or follow the cluster until a signal arrives.
+def run_backup(archive: Archive, job: Job) -> int:
+    """Copy a snapshot of each shard, or with `job.is_following`, follow the cluster until a signal arrives.
 
+    Return the Unix time in milliseconds at which a single backup can be restored, or 0 after following.
     Raises AdminError, StorageFailure and OSError. While it follows, it logs these and tries again.
     Raises ConfigError instead of adding plain data to an encrypted archive.
     """
-    with progress_bar(is_in_bytes=True, is_logged=True) as on_progress, archive.as_owner():
-        # Only now, because a progress bar replaces standard error, to keep the lines above itself.
-        logging.basicConfig(
-            format="%(asctime)s %(levelname)s %(message)s" if job.is_following else "raftkv: %(message)s"
-        )
-        logging.getLogger(__package__).setLevel(logging.INFO)
-        asyncio.run(_Run(archive, replace(job, on_progress=on_progress)).run())
+    with archive.as_owner():
+        return asyncio.run(_Run(archive, job).run())
 
 
 class _Run:
@@ -77,18 +70,23 @@ class _Run:
         self._tasks: dict[Copier, list[asyncio.Task[None]]] = {}
         self._task_group = asyncio.TaskGroup()
 
-    async def run(self) -> None:
+    async def run(self) -> int:
+        moment_ms = 0
         try:
             async with self._task_group:
-                await (self._follow() if self._job.is_following else self._copy_once())
+                if self._job.is_following:
+                    await self._follow()
+                else:
+                    moment_ms = await self._copy_once()
                 for copier in list(self._tasks):
                     self._stop(copier)
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from None
         finally:
             self._nodes.close()
+        return moment_ms
 
-    async def _copy_once(self) -> None:
+    async def _copy_once(self) -> int:
         await self._discover()
         moment_ms = 0
         for _ in range(_COMMON_TIME_ATTEMPTS_MAX):
@@ -109,9 +107,9 @@ class _Run:
         for copier in self._copiers.values():
             self._stop(copier)
             await copier.release_log()
-        sys.stdout.write(f"{self._archive.url}: can be restored at {format_time(moment_ms)}\n")
         for copier in self._copiers.values():
             await self._retry(copier, copier.prune)
+        return moment_ms
 
     async def _follow(self) -> None:
         stopping = asyncio.Event()

@@ -23,13 +23,13 @@ from functools import partial
 from typing import Final
 
 from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
+from raftkv.admin.reporter import BYTES, SILENT, Reporter
 from raftkv.backup.archive.cluster import ClusterArchive
 from raftkv.backup.archive.errors import ArchiveDamaged
 from raftkv.backup.archive.history import History, Position, newest_history, reverts_before, reverts_in
 from raftkv.backup.archive.pruning import prune
 from raftkv.backup.source import Download, Nodes, States, backup_request, leader_of
 from raftkv.engine.group.batch import decode_payload
-from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.snapshots.limits import TokenBucket
 from raftkv.engine.storage.errors import SnapshotRefused
 from raftkv.raft.types import COMMAND, NOBODY, Entry
@@ -62,10 +62,10 @@ class Job:
     shard: int | None = None
     #: How far back the archive must reach. None if nothing is deleted.
     keep_ms: int | None = None
-    snapshot_interval_ms: int
-    #: Limits the rate of snapshots.
-    bucket: TokenBucket
-    on_progress: OnProgress = lambda *_: None
+    snapshot_interval_ms: int = 24 * 3600 * 1000
+    #: Limits the rate of snapshots. By default there is no limit.
+    bucket: TokenBucket = field(default_factory=lambda: TokenBucket(0))
+    reporter: Reporter = SILENT
     #: Held during a snapshot or pruning, so that memory and scratch space don't grow with the shards.
     heavy_work: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -362,7 +362,7 @@ class Copier:
                     manifest,
                     download.read,
                     node_id=state.node_id,
-                    on_bytes=partial(job.on_progress, f"{self}: snapshot of node {state.node_id}"),
+                    on_bytes=partial(job.reporter.progress, f"{self}: snapshot", unit=BYTES),
                 )
             except SnapshotRefused as damage:
                 await download.end(is_complete=False)

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 
 from raftkv.admin.connection import AdminError
+from raftkv.admin.reporter import SILENT, Reporter
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.cluster import ClusterInfo, Moment
 from raftkv.backup.archive.history import Target
@@ -44,19 +45,18 @@ class RestoreRequest:
     superseded: Sequence[str]
 
 
-def restore_if_new(request: RestoreRequest, config: ServerConfig) -> None:
+def restore_if_new(request: RestoreRequest, config: ServerConfig, reporter: Reporter = SILENT) -> list[str]:
     """Restore the node's directory if all listed nodes are empty. Wait for them however long it takes.
 
-    The node may start when this returns. Raises AdminError, ConfigError, DataDirRefused, StorageFailure and
-    OSError; the node must not start then.
+    Return a summary like `restore_node`. The node may then start. Raises AdminError, ConfigError,
+    DataDirRefused, StorageFailure and OSError; the node must not start then.
     """
     check_volume(config.data_dir, config.data_mount)
     if not may_be_restored_into(Path(config.data_dir)):
-        _say(f"nothing to restore: {config.data_dir} is not empty")
-    elif config.listed is None:
-        _say("nothing to restore: this node is not in `members`, so it can only join a cluster")
-    else:
-        asyncio.run(_FirstStart(request, config).run())
+        return [f"nothing to restore: {config.data_dir} is not empty"]
+    if config.listed is None:
+        return ["nothing to restore: this node is not in `members`, so it can only join a cluster"]
+    return asyncio.run(_FirstStart(request, config).run(reporter))
 
 
 class _FirstStart:
@@ -67,9 +67,8 @@ class _FirstStart:
         self._config = config
         #: The moment that was chosen last.
         self._moment: Moment | None = None
-        self._printed_reason = ""
 
-    async def run(self) -> None:
+    async def run(self, reporter: Reporter) -> list[str]:
         config = self._config
         members = tuple((member.node_id, member.peer_address) for member in config.members)
         empty = Identity(config.member.node_id, members, os.urandom(NONCE_BYTES))
@@ -82,11 +81,10 @@ class _FirstStart:
                     survey,
                     lambda index: asyncio.to_thread(self._choose, index),
                     wants_newest=self._request.target == Target(),
-                    on_waiting=self._on_waiting,
+                    on_waiting=cache(reporter.message),  # each reason only once
                 ):
                     assert self._moment is not None, "no moment was chosen"
-                    await asyncio.to_thread(restore_node, self._moment, config)
-                    return
+                    return await asyncio.to_thread(restore_node, self._moment, config, reporter)
         finally:
             await transport.close()
         # Save the cluster's id: if the cluster fails right now, this node must not bootstrap an empty one.
@@ -98,9 +96,8 @@ class _FirstStart:
             data_dir.save_identity(replace(empty, heard_of=survey.heard_of))
             data_dir.end_restore()
         if survey.heard_of:
-            _say(f"nothing to restore: cluster {survey.heard_of.hex()} runs, and this node will join it")
-        else:
-            _say(f"nothing to restore: shard {config.shard} is not in the archive, so it begins empty")
+            return [f"nothing to restore: cluster {survey.heard_of.hex()} runs, and this node will join it"]
+        return [f"nothing to restore: shard {config.shard} is not in the archive, so it begins empty"]
 
     def _choose(self, index: int | None) -> tuple[int, bytes] | None:
         """Look up a moment for `agree_on_restore`. Blocks. Raises AdminError."""
@@ -115,11 +112,6 @@ class _FirstStart:
             self._moment = choose_moment(archive, request.target, cluster=request.cluster, shard=shard)
             _refuse_second_use(archive, self._moment.cluster.info, request)
         return self._moment.position.index, self._moment.restored_id
-
-    def _on_waiting(self, reason: str) -> None:
-        if reason != self._printed_reason:
-            self._printed_reason = reason
-            _say(reason)
 
 
 def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequest) -> None:
@@ -139,10 +131,5 @@ def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequ
     if info.predecessors and not (request.cluster or successors):
         raise AdminError(
             f"cluster {info.cluster_id} is the successor of another one in the archive. Check with"
-            f" `raftkv backup --list` that it has your data, and add --cluster {info.cluster_id}"
+            f" `raftkv backup list` that it has your data, and add --cluster {info.cluster_id}"
         )
-
-
-def _say(text: str) -> None:
-    sys.stdout.write(f"{text}\n")
-    sys.stdout.flush()

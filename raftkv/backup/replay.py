@@ -11,11 +11,11 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from raftkv.admin.reporter import BYTES, Reporter
 from raftkv.backup.archive.cluster import Moment
 from raftkv.backup.archive.errors import ArchiveDamaged, HistoryMismatch, NotRestorable
 from raftkv.backup.archive.history import Position
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
-from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.storage.errors import StorageFailure, WriteStalled, disk_failures
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.storage.overlay import ROW_BYTES, Overlay
@@ -34,27 +34,27 @@ _RANGES_MAX: Final = 64
 _STALL_SECONDS: Final = 0.05
 
 
-def build_state(moment: Moment, path: Path, on_progress: OnProgress) -> None:
+def build_state(moment: Moment, path: Path, reporter: Reporter) -> None:
     """Durably make the new directory `path` a RocksDB state with the moment's rows, and without members.
 
     Raises ArchiveError, StorageFailure. The directory must not be used then.
     """
-    _fetch_snapshot(moment, path, on_progress)
+    _fetch_snapshot(moment, path, reporter)
     store = KvStore(path, create=False, block_cache_bytes=_BUFFER_BYTES, write_buffer_bytes=_BUFFER_BYTES)
     with closing(store):
         store.stop_waiting()  # for disk space
         _check_is_at(store, Position.of(moment.manifest), moment)
         try:
-            _replay(moment, store, on_progress)
+            _replay(moment, store, reporter)
         except UnknownClusterVersion as unknown:
             raise NotRestorable(f"{moment.cluster.url}: {unknown}") from None
         _check_is_at(store, moment.position, moment)
         _flush(store)
 
 
-def _fetch_snapshot(moment: Moment, path: Path, on_progress: OnProgress) -> None:
+def _fetch_snapshot(moment: Moment, path: Path, reporter: Reporter) -> None:
     done_bytes = 0
-    total_mb = moment.manifest.size_bytes >> 20
+    total_bytes = moment.manifest.size_bytes
     with disk_failures(f"restoring into {path}"):
         path.mkdir()
         for file in moment.manifest.files:
@@ -62,16 +62,17 @@ def _fetch_snapshot(moment: Moment, path: Path, on_progress: OnProgress) -> None
                 for piece in moment.pieces(file):
                     copy.write(piece)
                     done_bytes += len(piece)
-                    on_progress("fetching the snapshot (MB)", done_bytes >> 20, total_mb)
+                    reporter.progress("fetching the snapshot", done_bytes, total_bytes, unit=BYTES)
                 copy.flush()
                 os.fsync(copy.fileno())
         sync_directory(path)
         sync_directory(path.parent)
 
 
-def _replay(moment: Moment, store: KvStore, on_progress: OnProgress) -> None:
+def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
     overlay = Overlay(store)
     start = store.applied
+    entries_count = moment.position.index - start.index
     applied = AppliedState(start.index, start.term, start.log_time_ms)
     cluster_version = decode_cluster_version(store.get(CLUSTER_VERSION_ROW))
     batch_bytes = 0
@@ -106,7 +107,7 @@ def _replay(moment: Moment, store: KvStore, on_progress: OnProgress) -> None:
         if ranges_count >= _RANGES_MAX:
             _flush(store)
             ranges_count = 0
-        on_progress("replaying entries", entry.index - start.index, moment.position.index - start.index)
+        reporter.progress("replaying the log", entry.index - start.index, entries_count, unit="entries")
     _write(overlay, store, applied)
 
 

@@ -1,23 +1,23 @@
-"""`raftkv restore` and `raftkv backup --verify`, and the temporary states that an export reads."""
+"""Restores a node's data directory or a temporary state from an archive, and verifies archives."""
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 
 from raftkv.admin.connection import AdminError
+from raftkv.admin.reporter import BYTES, SILENT, Reporter
 from raftkv.backup.archive.cluster import Moment
 from raftkv.backup.archive.errors import ArchiveDamaged, NotRestorable
 from raftkv.backup.archive.history import format_time
 from raftkv.backup.moments import Selection, at_of
 from raftkv.backup.replay import build_state
-from raftkv.cli.offline.inspect import progress_bar
-from raftkv.cli.signals import interrupt_on_sigterm
-from raftkv.engine.offline.findings import Findings, OnProgress
+from raftkv.engine.offline.findings import Findings
 from raftkv.engine.offline.owner import as_owner
 from raftkv.engine.offline.restore import restoring
 from raftkv.engine.offline.state_check import check_tables, closed_state
@@ -35,9 +35,10 @@ from raftkv.server.sharding.state.table import SlotTable, decode_table, slots_te
 StoredSlots = tuple[SlotTable, SlotRanges] | None
 
 
-def restore_node(moment: Moment, config: ServerConfig) -> None:
-    """Create the data directory of an initial member of a new cluster, and print what it has.
+def restore_node(moment: Moment, config: ServerConfig, reporter: Reporter = SILENT) -> list[str]:
+    """Create the data directory of an initial member of a new cluster.
 
+    Return a summary for the operator, line by line: what was restored, warnings, and the next steps.
     Raises AdminError, DataDirRefused, StorageFailure, OSError. No node can start on an unfinished directory.
     """
     if config.listed is None:
@@ -46,28 +47,25 @@ def restore_node(moment: Moment, config: ServerConfig) -> None:
     node_id = config.member.node_id
     members = tuple((member.node_id, member.peer_address) for member in config.members)
     at = at_of(moment)
-    with (
-        progress_bar(is_logged=True) as on_progress,
-        restoring(Path(config.data_dir), node_id, members, moment.restored_id) as state_path,
-    ):
-        build_state(moment, state_path, on_progress)
+    with restoring(Path(config.data_dir), node_id, members, moment.restored_id) as state_path:
+        build_state(moment, state_path, reporter)
         notes = _notes_on(state_path)
         is_shard = bool(config.shard or read_slots(state_path))
     info = moment.cluster.info
     names = ", ".join(str(each) for each, _ in members)
-    _say(f"{config.data_dir}: node {node_id} of a new cluster of nodes {names}, with {describe(moment)}")
     if not moment.is_last:
         notes.append(f"the archive goes on to {moment.history.end}")
-    if info.predecessors:
-        notes.append(f"the archive also has earlier clusters, for --cluster: {', '.join(info.predecessors)}")
-    for note in notes:
-        _say(f"note: {note}")
+    lines = [f"{config.data_dir}: node {node_id} of a new cluster of nodes {names}, with {describe(moment)}"]
+    lines += [f"note: {note}" for note in notes]
     if len(members) > 1:
-        _say(f"restore each of them with --cluster {info.cluster_id} --at {at}, then start them")
+        lines.append(f"restore each of them with --cluster {info.cluster_id} --at {at}, then start them")
     else:
-        _say("start it")
+        lines.append("start it")
     if is_shard:
-        _say(f"restored shard {info.shard or FIRST_SHARD}; it serves nothing until `raftkv shard repair`")
+        lines.append(
+            f"restored shard {info.shard or FIRST_SHARD}; it serves nothing until `raftkv shard repair`"
+        )
+    return lines
 
 
 def describe(moment: Moment) -> str:
@@ -102,7 +100,7 @@ def _notes_on(state_path: Path) -> list[str]:
 
 @contextmanager
 def restored_state(
-    moment: Moment, scratch: Path | None = None, on_progress: OnProgress = lambda *_: None
+    moment: Moment, scratch: Path | None = None, reporter: Reporter = SILENT
 ) -> Iterator[Path]:
     """Yield the path of a temporary, closed state of a moment, in `scratch` or in the temporary directory.
 
@@ -111,7 +109,7 @@ def restored_state(
     scratch = scratch or Path(gettempdir())
     with as_owner(scratch), TemporaryDirectory(".part", "raftkv-", scratch) as directory:
         path = Path(directory, "state")
-        build_state(moment, path, on_progress)
+        build_state(moment, path, reporter)
         yield path
 
 
@@ -161,50 +159,42 @@ def visit_shards(selection: Selection, visit: Callable[[int], StoredSlots]) -> d
     return {number: owners[number] for number in sorted(complete)}
 
 
-def run_verify(selection: Selection, shard: int | None = None) -> int:
-    """Read all backups, restore the selected moment, and check its rows. Return the exit code.
+@dataclass(slots=True)
+class Verification:
+    """The result of `verify`."""
+
+    #: The restore point of each shard that could be restored, and its number of keys.
+    restored: list[tuple[Moment, int]] = field(default_factory=list)
+    #: A description of each corrupt or missing object or row. Empty if the archive is intact.
+    faults: set[str] = field(default_factory=set)
+
+
+def verify(selection: Selection, shard: int | None = None, reporter: Reporter = SILENT) -> Verification:
+    """Read all objects of the selected cluster, restore the selected point, and check its rows.
 
     With `shard`, only that shard is verified. Raises ArchiveError, StorageFailure, OSError.
     """
-    interrupt_on_sigterm()  # so that the temporary state is deleted
-    faults: set[str] = set()
-
-    def report(fault: str) -> None:
-        if fault not in faults:
-            faults.add(fault)
-            _say(f"DAMAGED: {fault}")
+    result = Verification()
 
     def check(number: int) -> StoredSlots:
         moment = selection.moment_of(number)
         findings = Findings()
-        with progress_bar(is_logged=True) as on_progress, restored_state(moment, None, on_progress) as path:
-            keys_count = sum(check_rows(path, findings, on_progress).values())
-            check_tables(path, findings, on_progress)
-            stored = read_slots(path)
-        _say(f"{f'shard {number}' if stored else selection.url}: {describe(moment)} has {keys_count:,} keys")
-        for finding in findings.all():
-            report(finding.text)
-        return stored
+        with restored_state(moment, None, reporter) as path:
+            result.restored.append((moment, sum(check_rows(path, findings, reporter.progress).values())))
+            check_tables(path, findings, reporter.progress)
+            result.faults.update(finding.text for finding in findings.all())
+            return read_slots(path)
 
     groups = [each for number, some in selection.groups.items() if shard in (None, number) for each in some]
-    with progress_bar(is_logged=True) as on_progress:
-
-        def on_bytes(done: int, total: int) -> None:
-            on_progress("reading the backups (MB)", done >> 20, total >> 20)
-
-        found = [fault for group in groups for fault in group.faults(on_bytes)]
-    for fault in found:
-        report(fault)
+    for group in groups:
+        result.faults.update(group.faults(partial(reporter.progress, "reading the backups", unit=BYTES)))
     try:
         if shard is None:
             visit_shards(selection, check)
         else:
             check(shard)
-    except ArchiveDamaged as damage:
-        report(str(damage))
-    _say(f"problems found: {len(faults)}" if faults else "no damage found")
-    return 1 if faults else 0
-
-
-def _say(text: str) -> None:
-    sys.stdout.write(f"{text}\n")
+    except (ArchiveDamaged, NotRestorable) as failure:
+        if isinstance(failure, NotRestorable) and not result.faults:
+            raise  # the request is wrong, not the archive
+        result.faults.add(str(failure))
+    return result

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import os
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -9,24 +11,31 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftkv.admin.connection import AdminError, Login
-from raftkv.cli.help import Command
+from raftkv.admin.reporter import Reporter
+from raftkv.cli.help import DEFAULT_COMMAND, Command, DefaultGroup
 from raftkv.cli.options import (
     ClusterOptions,
     duration_ms_of,
     rate_bytes_of,
     with_options,
 )
+from raftkv.cli.output import EXIT_FAILURE, ProgressDisplay
 from raftkv.cli.settings import (
     config_of,
     table_in,
     with_settings,
 )
+from raftkv.cli.signals import interrupt_on_sigterm
 from raftkv.engine.config.settings import ConfigError
 
 if TYPE_CHECKING:
     from raftkv.backup.archive import history
     from raftkv.backup.moments import Selection
 
+UrlArgument = Annotated[
+    str, typer.Argument(metavar="URL", help="The archive: a directory, or a URL with s3://, gs:// or az://.")
+]
+ShardOption = Annotated[int | None, typer.Option("--shard", min=1, metavar="NUMBER", help="Only this shard.")]
 AtOption = Annotated[
     str | None,
     typer.Option(
@@ -69,13 +78,21 @@ def selection_of(url: str, at: str | None, cluster: str, key_file: Path | None) 
     return Selection(Archive(url, key_file=key_file), _target_of(at), cluster)
 
 
+class _ReportingHandler(logging.Handler):
+    """Writes log lines through the progress display, so that they appear above its bars."""
+
+    def __init__(self, reporter: Reporter) -> None:
+        super().__init__()
+        self._reporter = reporter
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._reporter.message(self.format(record))
+
+
 @with_options()
 def backup(
     options: ClusterOptions,
-    url: Annotated[
-        str,
-        typer.Argument(metavar="URL", help="The archive: a directory, or a URL with s3://, gs:// or az://."),
-    ],
+    url: UrlArgument,
     follows: Annotated[
         bool, typer.Option("--follow", help="Keep running, and copy each write within seconds.")
     ] = False,
@@ -109,48 +126,32 @@ def backup(
         bool,
         typer.Option("--stale", help="Accept a node without a leader. Its data may be old."),
     ] = False,
-    shard_number: Annotated[
-        int | None,
-        typer.Option("--shard", min=1, metavar="NUMBER", help="Back up or verify only this shard."),
-    ] = None,
-    is_listing: Annotated[
-        bool, typer.Option("--list", help="List the moments that the archive can restore instead.")
-    ] = False,
-    is_verification: Annotated[bool, typer.Option("--verify", help="Verify the archive instead.")] = False,
-    at: AtOption = None,
-    cluster: ClusterOption = "",
-    key_file: KeyFileOption = None,
+    shard_number: ShardOption = None,
 ) -> None:
     """Back up a running cluster with all its shards, or list or verify its archive.
 
     Examples:
         raftkv backup s3://bucket/prod --follow --keep 14d -u db1:7001,db2:7001
-        raftkv backup s3://bucket/prod --list
+        raftkv backup list s3://bucket/prod
     """
     from raftkv.backup.agent import run_backup
     from raftkv.backup.archive.archive import Archive
+    from raftkv.backup.archive.history import format_time
     from raftkv.backup.copier import Job
     from raftkv.engine.snapshots.limits import TokenBucket
 
-    if follows + is_listing + is_verification + may_be_stale > 1:
-        raise ConfigError("give only one of --follow, --list, --verify and --stale")
-    if (at or cluster) and not is_verification:
-        raise ConfigError("needs --verify", source="--at" if at else "--cluster")
-    if key_file and not (public_keys or is_listing or is_verification):
-        raise ConfigError("only decrypts; give the public key with --encrypt-to", source="--key-file")
+    if follows and may_be_stale:
+        raise ConfigError("can't be given with --follow", source="--stale")
+    if os.environ.get("RAFTKV_KEY_FILE") and not public_keys:
+        raise ConfigError("only decrypts; give the public key with --encrypt-to", source="RAFTKV_KEY_FILE")
     keep_ms = None if keep is None else duration_ms_of(keep, option="--keep")
     interval_ms = duration_ms_of(snapshot_interval, option="--snapshot-every")
     rate_bytes = rate_bytes_of(rate, option="--rate")
     archive = Archive(url, encrypt_to=public_keys or ())
-    if is_listing:
-        from raftkv.backup.archive.listing import run_list
-
-        run_list(archive)
-        return
-    if is_verification:
-        from raftkv.backup.restore import run_verify
-
-        raise typer.Exit(run_verify(selection_of(url, at, cluster, key_file), shard_number))
+    display = ProgressDisplay()
+    line_format = "%(asctime)s %(levelname)s %(message)s" if follows else "raftkv: %(message)s"
+    logging.basicConfig(format=line_format, handlers=[_ReportingHandler(display)])
+    logging.getLogger("raftkv.backup").setLevel(logging.INFO)
 
     def run(login: Login) -> None:
         job = Job(
@@ -162,15 +163,62 @@ def backup(
             keep_ms=keep_ms,
             snapshot_interval_ms=interval_ms,
             bucket=TokenBucket(rate_bytes),
+            reporter=display,
         )
-        run_backup(archive, job)
+        with display:
+            time_ms = run_backup(archive, job)
+        if not follows:
+            typer.echo(f"{archive.url}: can be restored at {format_time(time_ms)}")
 
     options.with_login(run)
 
 
+def list_backups(url: UrlArgument) -> None:
+    """List the clusters in an archive, and the periods that can be restored.
+
+    Examples:
+        raftkv backup list s3://bucket/prod
+    """
+    from raftkv.backup.archive.archive import Archive
+    from raftkv.backup.archive.listing import list_archive
+
+    for line in list_archive(Archive(url)):
+        typer.echo(line)
+
+
+def verify_backups(
+    url: UrlArgument,
+    at: AtOption = None,
+    cluster: ClusterOption = "",
+    shard_number: ShardOption = None,
+    key_file: KeyFileOption = None,
+) -> None:
+    """Read all objects of an archive, and test a restore in the temporary directory.
+
+    Exits with 1 if an object is corrupt or missing.
+
+    Examples:
+        raftkv backup verify s3://bucket/prod
+    """
+    from raftkv.backup.restore import describe, verify
+
+    interrupt_on_sigterm()  # so that the temporary state is deleted
+    with ProgressDisplay() as display:
+        result = verify(selection_of(url, at, cluster, key_file), shard_number, display)
+    for moment, keys_count in result.restored:
+        shard = moment.cluster.info.shard
+        typer.echo(f"{f'shard {shard}' if shard else url}: {describe(moment)} has {keys_count:,} keys")
+    for fault in sorted(result.faults):
+        typer.echo(f"DAMAGED: {fault}")
+    if result.faults:
+        typer.echo(f"problems found: {len(result.faults)}")
+        raise typer.Exit(EXIT_FAILURE)
+    typer.echo("no damage found")
+
+
 @with_settings
 def restore(
-    url: Annotated[str, typer.Argument(metavar="URL", help="The archive that `raftkv backup` has written.")],
+    url: UrlArgument,
     at: AtOption = None,
     cluster: ClusterOption = "",
     key_file: KeyFileOption = None,
@@ -217,12 +265,20 @@ def restore(
 
     target = _target_of(at)
     open_archive = partial(Archive, url, key_file=key_file)
-    if is_conditional:
-        restore_if_new(RestoreRequest(open_archive, target, cluster, superseded or ()), config)
-    else:
-        restore_node(choose_moment(open_archive(), target, cluster, config.shard), config)
+    with ProgressDisplay() as display:
+        if is_conditional:
+            request = RestoreRequest(open_archive, target, cluster, superseded or ())
+            lines = restore_if_new(request, config, display)
+        else:
+            moment = choose_moment(open_archive(), target, cluster, config.shard)
+            lines = restore_node(moment, config, display)
+    typer.echo("\n".join(lines))
 
 
 def add_to(root: typer.Typer) -> None:
-    root.command(cls=Command)(backup)
+    group = typer.Typer(cls=DefaultGroup)
+    group.command(DEFAULT_COMMAND, cls=Command)(backup)
+    group.command("list", cls=Command)(list_backups)
+    group.command("verify", cls=Command)(verify_backups)
+    root.add_typer(group, name="backup")
     root.command(cls=Command)(restore)

@@ -263,7 +263,7 @@ def _convert(
         def restore(number: int) -> StoredSlots:
             moment = selection.moment_of(number)
             sys.stderr.write(f"reading {describe(moment)}\n")
-            paths[number] = stack.enter_context(restored_state(moment, output.directory, output.on_progress))
+            paths[number] = stack.enter_context(restored_state(moment, output.directory))
             return read_slots(paths[number])
 
         shards = visit_shards(selection, restore)

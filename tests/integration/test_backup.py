@@ -106,7 +106,7 @@ def test_backup_under_load_is_a_moment_of_the_log(cluster: Cluster, tmp_path: Pa
     finally:
         is_over.set()
         writer.join()
-    told = raftkv("backup", "--verify", str(backup), cwd=tmp_path)
+    told = raftkv("backup", "verify", str(backup), cwd=tmp_path)
     assert told.returncode == 0, told.stdout
     with Cluster(tmp_path / "alone", node_count=1) as alone:
         restore(alone.node(1), backup)

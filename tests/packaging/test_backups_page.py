@@ -29,7 +29,7 @@ def wait_for_listed(shell: Shell, pattern: str) -> str:
     """Wait until the archive's list has a match, and return that match."""
 
     def matches() -> list[str]:
-        return re.findall(pattern, shell.attempt("raftkv", "backup", "backups", "--list").stdout)
+        return re.findall(pattern, shell.attempt("raftkv", "backup", "list", "backups").stdout)
 
     return wait_until(matches, f"{pattern} is listed", interval_seconds=1)[0]
 

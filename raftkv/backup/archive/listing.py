@@ -1,8 +1,7 @@
-"""`raftkv backup --list`: prints the periods that an archive can restore, its gaps, and each flush."""
+"""Describes the periods that an archive can restore, its gaps, and each flush."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from itertools import pairwise
 
@@ -12,8 +11,8 @@ from raftkv.backup.archive.errors import ArchiveDamaged, NotRestorable
 from raftkv.backup.archive.history import History, Period, Point, format_time
 
 
-def run_list(archive: Archive) -> None:
-    """Print the list. That needs no secret key, and verifies little. Raises ArchiveError."""
+def list_archive(archive: Archive) -> Iterator[str]:
+    """Yield the lines of `raftkv backup list`. That needs no secret key. Raises ArchiveError."""
     clusters = archive.clusters()
     if not clusters:
         raise NotRestorable(f"{archive.url} has no backups")
@@ -22,9 +21,9 @@ def run_list(archive: Archive) -> None:
         title = f"cluster {info.cluster_id}" + (f", shard {info.shard}" if info.shard else "")
         if successors := [each.info for each in clusters if info.cluster_id in each.info.predecessors]:
             title += f", replaced by {successors[0].cluster_id}"
-        sys.stdout.write(f"{title}\n")
+        yield title
         for line in _lines_of(cluster):
-            sys.stdout.write(f"  {line}\n")
+            yield f"  {line}"
 
 
 def _lines_of(cluster: ClusterArchive) -> Iterator[str]:

@@ -57,7 +57,7 @@ def faults(stage: Stage) -> None:
     else:
         for time_ms in _cut_times(stage, oracles, firsts, lasts):
             _check_cut(stage, oracles, time_ms)
-    stage.start_tool("backup", stage.url, "--verify").finish()
+    stage.start_tool("backup", "verify", stage.url).finish()
 
 
 def _inject(stage: Stage, fault: str, copier: Tool) -> Tool:
@@ -270,7 +270,7 @@ def pruning(stage: Stage) -> None:
         at, index = oracle.draw(stage.source, stage.source.choice((first, min(kept, last))), last)
         refusal = stage.restore(at, (oracle, index))
         assert not refusal or index < kept, f"lost moment {at}: {refusal}"
-    stage.start_tool("backup", stage.url, "--verify").finish()
+    stage.start_tool("backup", "verify", stage.url).finish()
 
 
 SCENARIOS: dict[str, Callable[[Stage], None]] = {

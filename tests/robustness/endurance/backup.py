@@ -67,7 +67,7 @@ class Backup:
         assert node.terminate() == 0, node.log_tail()
         self.wait_until_archived()
         self.copier.terminate()
-        self._tool("verify", "backup", str(self._path), "--verify").finish()
+        self._tool("verify", "backup", "verify", str(self._path)).finish()
         (index, _, _), rows = stored_state(node.data_dir)
         (spare,) = Cluster(self._cluster.directory / "restored", node_count=1).nodes
         config = f"--config={spare.directory / 'node.toml'}"

@@ -74,7 +74,7 @@ class Backup:
         self.agent.send_signal(signal.SIGTERM)
         assert (await self.world.wait(self.agent)).returncode == 0
         await asyncio.gather(*(machine.stop() for machine in self.group))
-        await self.world.cli("backup", self.archive, "--verify")
+        await self.world.cli("backup", "verify", self.archive)
         oracle = Oracle(self.records)
         assert [oracle.difference(machine.data_dir) for machine in self.group] == [""] * 3
         return oracle

@@ -210,5 +210,5 @@ async def test_the_log_that_is_retained_for_a_failing_archive_fills_no_disk(worl
     assert world.logged("writes_refused") == []
     host.disk.heal()
     await world.event(text="stored the state")
-    await world.cli("backup", archive, "--verify")
+    await world.cli("backup", "verify", archive)
     await check_recovery(world, group, 0)

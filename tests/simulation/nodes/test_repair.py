@@ -54,7 +54,7 @@ async def test_the_backup_of_a_damaged_node_comes_from_another_one(world: World)
     await fill(world, group, value_bytes=10_000)
     flip_bit(largest_table(node.data_dir / "state"))
     await world.cli("backup", world.path / "archive", node=node)
-    await world.cli("backup", world.path / "archive", "--verify")
+    await world.cli("backup", "verify", world.path / "archive")
     await until_logged(world, node, HEALED)
 
 

@@ -149,7 +149,7 @@ def test_forgotten_public_key_writes_no_plain_data(node: Node, tmp_path: Path) -
     """The encrypted snapshot is of a predecessor, as after a restore."""
     Sample(tmp_path / "old", "01" * 16, encrypt_to=[make_key(tmp_path / "key")]).fill(10)
     before = set(tmp_path.rglob("*"))
-    for arguments in (["new", "--key-file", "key"], ["old"], ["old", "--follow"]):
+    for arguments in (["old"], ["old", "--follow"]):
         told = raftkv("backup", *arguments, "--node", str(node.place), cwd=tmp_path)
         assert told.returncode == 2, told.stderr
         assert "--encrypt-to" in told.stderr

@@ -130,7 +130,7 @@ def test_backup_creates_no_file_through_a_link(public: Path, tmp_path: Path, sha
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("line", ["export dump.rdb --backup", "import --check", "backup --verify"])
+@pytest.mark.parametrize("line", ["export dump.rdb --backup", "import --check", "backup verify"])
 def test_temporary_states_are_read_as_root_and_leave_no_file_of_root(
     public: Path, tmp_path: Path, line: str
 ) -> None:

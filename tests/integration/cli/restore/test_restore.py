@@ -148,7 +148,7 @@ def test_a_snapshot_of_a_node_with_other_rows_is_noticed(group: ArchivedGroup, t
     row = group.store.get(row_key)
     group.store.write({row_key: None}, [], group.store.applied)
     group.add_snapshot()
-    told = raftkv("backup", "archive", "--verify", cwd=tmp_path)
+    told = raftkv("backup", "verify", "archive", cwd=tmp_path)
     assert (told.returncode, told.stdout.count("DAMAGED: ") > 0) == (1, True)
     group.store.write({row_key: row}, [], group.store.applied)
     group.write("HSET hash b 1")

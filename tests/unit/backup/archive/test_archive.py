@@ -22,7 +22,7 @@ from raftkv.backup.archive.errors import (
     WrongKey,
 )
 from raftkv.backup.archive.history import Target, format_time, parse_target, reverts_before
-from raftkv.backup.archive.listing import run_list
+from raftkv.backup.archive.listing import list_archive
 from raftkv.backup.archive.segments import FULL_SEGMENT_BYTES
 from raftkv.backup.archive.stores import Directory
 from raftkv.engine.storage.errors import SnapshotDamaged
@@ -329,7 +329,7 @@ def test_target_is_an_entry_or_a_time_with_a_zone() -> None:
             parse_target(text)
 
 
-def test_list_shows_periods_gaps_and_flushes(sample: Sample, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_shows_periods_gaps_and_flushes(sample: Sample) -> None:
     sample.fill(10)
     sample.cluster.add_entries(sample.history, position_at(20), [entry_at(21), entry_at(22, is_flush=True)])
     sample.begin_history()
@@ -338,8 +338,7 @@ def test_list_shows_periods_gaps_and_flushes(sample: Sample, capsys: pytest.Capt
     sample.snapshot(25, shift_ms=500)
     sample.log(28, 29, shift_ms=500)
     sample.archive.register("01" * 16, 1)
-    run_list(sample.archive)
-    assert capsys.readouterr().out.replace("1970-01-01T00:00:", "").splitlines() == [
+    assert [line.replace("1970-01-01T00:00:", "") for line in list_archive(sample.archive)] == [
         f"cluster {CLUSTER_ID}, replaced by {'01' * 16}",
         "  restorable from entry 10 (00.100Z) to entry 22 (00.220Z)",
         "    snapshot at entry 10 (00.100Z)",
