@@ -3,6 +3,10 @@
 All calls into gRPC run on one event loop that has a thread of its own and never closes. gRPC finishes its
 operations after their channel was closed, and offers no way to wait for that. On the application's loop, they
 would raise errors once that loop is closed.
+
+Each handover between the two loops takes several turns of the application's loop, which may be slow. So a
+handover carries all bytes that have accumulated, in both directions. With one message per handover, a busy
+replica would fall further behind with each heartbeat.
 """
 
 from __future__ import annotations
@@ -28,20 +32,20 @@ from raftkv.raft.types import ProtocolError
 
 try:
     import grpc
-
-    from raftkv.engine.transport.grpc_codec import ENVELOPE_BYTES_MAX, Translator
+    from google.protobuf.message import DecodeError
+    from google.protobuf.wrappers_pb2 import BytesValue
 except ModuleNotFoundError as missing:
     raise ModuleNotFoundError(f"gRPC needs {missing.name}: pip install 'raftkv[grpc]'") from missing
 
 _SERVICE: Final = "raftkv.v1.Raft"
 #: The listener's first metadata. A call that fails gets none.
 _ACCEPTED: Final = "raftkv-accepted"
-#: A dialer only translates what its own `SendQueue` has let through, so it needs no limit but protobuf's.
-_PROTOBUF_BYTES_MAX: Final = (2 << 30) - 1
+#: gRPC has one size limit for members and unauthenticated peers, so it must be low.
+_BATCH_BYTES_MAX: Final = CHUNK_BYTES_MAX
 #: What gRPC raises for a stream that has ended.
 _RPC_ERRORS: Final = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 _OPTIONS: Final = (
-    ("grpc.max_receive_message_length", ENVELOPE_BYTES_MAX),
+    ("grpc.max_receive_message_length", _BATCH_BYTES_MAX + 64),  # with protobuf's header
     # Detect a peer that vanished within seconds, as `sockets.tune` does for TCP.
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 4000),
@@ -126,7 +130,7 @@ class GrpcNetwork:
         except BaseException:
             close_channel()
             raise
-        pump = _Pump(self._grpc_loop, rpc, protocol, address, _PROTOBUF_BYTES_MAX)
+        pump = _Pump(self._grpc_loop, rpc, protocol, address)
         task = asyncio.create_task(pump.run(is_dialer=True))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -188,7 +192,7 @@ class _GrpcPort:
             await _run_on(self._own_loop, self._serve, rpc, (host.strip("[]"), int(port)))
 
     async def _serve(self, rpc: Any, peer: Address) -> None:
-        pump = _Pump(self._grpc_loop, rpc, self._make_protocol(), peer, self._limits.frame_bytes_max)
+        pump = _Pump(self._grpc_loop, rpc, self._make_protocol(), peer)
         self._streams.add(pump.stream)
         try:
             await pump.run(is_dialer=False)
@@ -196,20 +200,53 @@ class _GrpcPort:
             self._streams.discard(pump.stream)
 
 
+class _ReadAhead:
+    """Collects received bytes while the protocol's loop is busy. Runs on gRPC's loop."""
+
+    def __init__(self, rpc: Any) -> None:
+        self._rpc = rpc
+        #: Reading pauses at _BATCH_BYTES_MAX, so that gRPC's flow control slows the sender down.
+        self._buffer = bytearray()
+        self._changed = asyncio.Condition()
+        self._has_ended = False
+
+    async def fill(self) -> OSError | None:
+        """Read until the stream ends. Return the error, or None if the other side has closed it."""
+        try:
+            while isinstance(batch := await self._rpc.read(), bytes):
+                async with self._changed:
+                    self._buffer += BytesValue.FromString(batch).value
+                    self._changed.notify()
+                    await self._changed.wait_for(lambda: len(self._buffer) < _BATCH_BYTES_MAX)
+        except DecodeError as error:
+            return OSError(f"invalid gRPC message: {error}")
+        except _RPC_ERRORS:
+            return ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
+        finally:
+            async with self._changed:
+                self._has_ended = True
+                self._changed.notify()
+        return None
+
+    async def take(self) -> bytes:
+        """Wait for bytes, and return all that have arrived. Empty at the end of the stream."""
+        async with self._changed:
+            await self._changed.wait_for(lambda: self._buffer or self._has_ended)
+            data = bytes(self._buffer)
+            self._buffer.clear()
+            self._changed.notify()
+            return data
+
+
 class _Pump:
     """Moves data between a protocol and one end of a gRPC stream. Runs on the protocol's loop."""
 
     def __init__(
-        self,
-        grpc_loop: asyncio.AbstractEventLoop,
-        rpc: Any,
-        protocol: asyncio.Protocol,
-        peer: Address,
-        frame_bytes_max: int,
+        self, grpc_loop: asyncio.AbstractEventLoop, rpc: Any, protocol: asyncio.Protocol, peer: Address
     ) -> None:
         self._grpc_loop = grpc_loop
         self._rpc = rpc
-        self._translator = Translator(frame_bytes_max)
+        self._incoming = _ReadAhead(rpc)
         self._may_write = asyncio.Event()
         self._may_read = asyncio.Event()
         self._ended = asyncio.Event()
@@ -240,26 +277,26 @@ class _Pump:
             self._ended.set()
 
     async def _read(self) -> None:
+        filling = asyncio.run_coroutine_threadsafe(self._incoming.fill(), self._grpc_loop)
         try:
-            while isinstance(envelope := await _run_on(self._grpc_loop, self._rpc.read), bytes):
-                for data in self._translator.unpack(envelope):
-                    while not (self.stream.is_reading() or self.stream.is_closing()):
-                        self._may_read.clear()
-                        await self._may_read.wait()
-                    self.stream.receive(data)
-                self.stream.note_held(self._translator.held_bytes)
-        except ProtocolError as error:
-            self.stream.end(OSError(str(error)))
-        except _RPC_ERRORS:
-            self.stream.end(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
+            while data := await _run_on(self._grpc_loop, self._incoming.take):
+                while not (self.stream.is_reading() or self.stream.is_closing()):
+                    self._may_read.clear()
+                    await self._may_read.wait()
+                self.stream.receive(data)
+            self.stream.end(await asyncio.wrap_future(filling))
+        finally:
+            filling.cancel()
 
     async def _write(self, is_dialer: bool) -> None:
         # A write fails once the other side has ended the stream. `_read` still gets what that side has sent.
         with contextlib.suppress(*_RPC_ERRORS):
-            while (data := self.stream.take(CHUNK_BYTES_MAX)) or not self.stream.is_closing():
-                for envelope in self._translator.pack(data):
-                    await _run_on(self._grpc_loop, self._rpc.write, envelope)
-                if not data:
+            while (data := self.stream.take(_BATCH_BYTES_MAX)) or not self.stream.is_closing():
+                if data:
+                    await _run_on(
+                        self._grpc_loop, self._rpc.write, BytesValue(value=data).SerializeToString()
+                    )
+                else:
                     self._may_write.clear()
                     await self._may_write.wait()
             if not is_dialer:

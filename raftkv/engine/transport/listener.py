@@ -60,7 +60,6 @@ from raftkv.engine.transport.handshake import (
 )
 from raftkv.engine.transport.network import Context, MakeProtocol, OpenPort
 from raftkv.engine.transport.sockets import PeerTimer, end_address, tune
-from raftkv.engine.transport.streams import BufferedStream
 from raftkv.engine.transport.tls import TLS_FIRST_BYTE
 from raftkv.raft.codec import decode
 from raftkv.raft.types import Message, ProtocolError
@@ -326,9 +325,8 @@ class IncomingConnection(asyncio.Protocol):
 
     @property
     def incomplete_bytes(self) -> int:
-        """The received size of an incomplete frame, including the parts that the network still holds."""
-        stream = self._transport
-        return self._reader.held_bytes + (stream.held_bytes if isinstance(stream, BufferedStream) else 0)
+        """The received size of an incomplete frame."""
+        return self._reader.held_bytes
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preamble and the challenge, and start the timeout of the handshake."""

@@ -19,8 +19,6 @@ class BufferedStream(asyncio.Transport):
         """`wake` tells the network that the protocol has written, closed or resumed reading, or has ended."""
         super().__init__({"peername": peer})
         self.has_ended = False
-        #: See `note_held`.
-        self.held_bytes = 0
         self._protocol = protocol
         self._wake = wake
         self._loop = asyncio.get_running_loop()
@@ -48,10 +46,6 @@ class BufferedStream(asyncio.Transport):
         """Pass on bytes from the other side. They are dropped if the stream is closing."""
         if not self._is_closing:
             self._call(self._protocol.data_received, data)
-
-    def note_held(self, size_bytes: int) -> None:
-        """Record how many received bytes the network holds back until their message is complete."""
-        self.held_bytes = size_bytes
 
     def end(self, error: Exception | None = None) -> None:
         """Drop the unsent bytes, and tell the protocol that the connection is lost."""

@@ -6,11 +6,19 @@ import asyncio
 import subprocess
 import sys
 from functools import partial
+from importlib.resources import files
 from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
 
+import grpc
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.wrappers_pb2 import BytesValue
+from grpc_tools import protoc
 
-from raftkv.engine.transport.grpc_network import GrpcNetwork
+from raftkv.engine.transport.frames import PREAMBLE
+from raftkv.engine.transport.grpc_network import GrpcNetwork, _ReadAhead
 from tests.unit.engine.transport import (
     test_changing_peers,
     test_pubsub_channel,
@@ -21,6 +29,7 @@ from tests.unit.engine.transport import (
 )
 from tests.unit.engine.transport.conftest import WithNet
 from tests.unit.engine.transport.loopback import HOST, LOOPS, Net, eventually, run_with
+from tests.unit.replica.bank import on_a_loop
 
 for module in (
     test_rpc,
@@ -38,6 +47,49 @@ for module in (
 @pytest.fixture(params=LOOPS)
 def with_any_net(request: pytest.FixtureRequest) -> WithNet:
     return partial(run_with, request.param, lambda: Net(GrpcNetwork()))
+
+
+class Received:
+    """A gRPC stream whose messages have all arrived."""
+
+    def __init__(self, messages: list[bytes]) -> None:
+        self.messages = messages
+
+    async def read(self) -> object:
+        return self.messages.pop(0) if self.messages else grpc.aio.EOF
+
+
+@on_a_loop
+async def test_a_busy_loop_gets_its_backlog_in_bounded_batches() -> None:
+    stream = Received([BytesValue(value=bytes(1024)).SerializeToString()] * 300 + [b"\xff"])
+    incoming = _ReadAhead(stream)
+    filling = asyncio.create_task(incoming.fill())
+    assert [len(await incoming.take()) >> 10 for _ in range(3)] == [256, 44, 0]
+    assert "invalid gRPC message" in str(await filling)
+
+
+def test_the_listener_serves_what_the_proto_file_describes(with_any_net: WithNet, tmp_path: Path) -> None:
+    includes = [f"-I{files('raftkv.engine.transport')}", f"-I{files('grpc_tools') / '_proto'}"]
+    assert protoc.main(["protoc", *includes, f"-o{tmp_path}/compiled", "raft.proto"]) == 0
+    (file,) = FileDescriptorSet.FromString((tmp_path / "compiled").read_bytes()).file
+    (service,) = file.service
+    (method,) = service.method
+    assert method.input_type == method.output_type == f".{BytesValue.DESCRIPTOR.full_name}"
+
+    def first_batch(port: int) -> bytes:
+        requests: SimpleQueue[bytes] = SimpleQueue()
+        with grpc.insecure_channel(f"{HOST}:{port}", [("grpc.enable_http_proxy", 0)]) as channel:
+            connect: Any = channel.stream_stream(f"/{file.package}.{service.name}/{method.name}")
+            try:
+                return BytesValue.FromString(next(connect(iter(requests.get, b"")))).value
+            finally:
+                requests.put(b"")
+
+    async def body(net: Net) -> None:
+        node = await net.listen(1)
+        assert (await asyncio.to_thread(first_batch, node.transport.port)).startswith(PREAMBLE)
+
+    with_any_net(body)
 
 
 def test_the_largest_entry_arrives(with_any_net: WithNet) -> None:

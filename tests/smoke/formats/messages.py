@@ -24,7 +24,6 @@ from raftkv.engine.snapshots import messages as snapshots
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.log import rows
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile
-from raftkv.engine.transport import grpc_codec
 from raftkv.raft import codec
 from raftkv.raft.membership import Membership, Staged, decode_membership, encode_membership
 from raftkv.raft.types import Entry, EntryId, EntryKind, HardState, Message
@@ -109,7 +108,7 @@ def formats() -> dict[str, Format]:
 
 
 def constants() -> dict[str, Any]:
-    """Return the values of `_CONSTANTS`, and the numbers of gRPC's fields, by name."""
+    """Return the values of `_CONSTANTS` by name."""
     found = {}
     for module, names in _CONSTANTS.items():
         for name in names.split():
@@ -117,8 +116,6 @@ def constants() -> dict[str, Any]:
             found[name] = (
                 {each.name: each.value for each in list[Any](value)} if isinstance(value, EnumType) else value
             )
-    for message in grpc_codec.describe().message_type:
-        found[f"grpc {message.name}"] = {field.name: field.number for field in message.field}
     return found
 
 
