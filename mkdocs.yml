@@ -41,6 +41,7 @@ nav:
       - library/tutorial.md
       - library/running.md
       - library/upgrades.md
+      - library/recovery.md
       - library/api.md
   - Reference:
       - reference/commands.md

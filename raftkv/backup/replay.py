@@ -6,7 +6,6 @@ No command runs, because the entries carry the rows that the commands have chang
 from __future__ import annotations
 
 import os
-import time
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -16,7 +15,8 @@ from raftkv.backup.archive.cluster import Moment
 from raftkv.backup.archive.errors import ArchiveDamaged, HistoryMismatch, NotRestorable
 from raftkv.backup.archive.history import Position
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
-from raftkv.engine.storage.errors import StorageFailure, WriteStalled, disk_failures
+from raftkv.engine.offline.restore import flush_rows, store_rows
+from raftkv.engine.storage.errors import disk_failures
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.storage.overlay import ROW_BYTES, Overlay
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
@@ -31,7 +31,6 @@ _BUFFER_BYTES: Final = 16 << 20
 _BATCH_BYTES: Final = 4 << 20
 #: Number of deleted ranges that triggers a flush. Each one slows all reads until then.
 _RANGES_MAX: Final = 64
-_STALL_SECONDS: Final = 0.05
 
 
 def build_state(moment: Moment, path: Path, reporter: Reporter) -> None:
@@ -49,7 +48,7 @@ def build_state(moment: Moment, path: Path, reporter: Reporter) -> None:
         except UnknownClusterVersion as unknown:
             raise NotRestorable(f"{moment.cluster.url}: {unknown}") from None
         _check_is_at(store, moment.position, moment)
-        _flush(store)
+        flush_rows(store)
 
 
 def _fetch_snapshot(moment: Moment, path: Path, reporter: Reporter) -> None:
@@ -102,30 +101,13 @@ def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
             cluster_version = decode_cluster_version(entry.payload)
         applied = AppliedState(entry.index, entry.term, time_ms)
         if batch_bytes >= _BATCH_BYTES or ranges_count >= _RANGES_MAX:
-            _write(overlay, store, applied)
+            store_rows(overlay, store, applied)
             batch_bytes = 0
         if ranges_count >= _RANGES_MAX:
-            _flush(store)
+            flush_rows(store)
             ranges_count = 0
         reporter.progress("replaying the log", entry.index - start.index, entries_count, unit="entries")
-    _write(overlay, store, applied)
-
-
-def _write(overlay: Overlay, store: KvStore, applied: AppliedState) -> None:
-    """Store the overlay's rows. Wait if RocksDB has to flush or compact first."""
-    while True:
-        try:
-            overlay.write(applied)
-            return
-        except WriteStalled:
-            _flush(store)
-            time.sleep(_STALL_SECONDS)
-
-
-def _flush(store: KvStore) -> None:
-    store.flush()
-    if not store.is_flushed:
-        raise StorageFailure("restoring the state", "the disk is full")
+    store_rows(overlay, store, applied)
 
 
 def _check_is_at(store: KvStore, expected: Position, moment: Moment) -> None:

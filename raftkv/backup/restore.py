@@ -18,7 +18,7 @@ from raftkv.backup.archive.history import format_time
 from raftkv.backup.moments import Selection, at_of
 from raftkv.backup.replay import build_state
 from raftkv.engine.offline.findings import Findings
-from raftkv.engine.offline.owner import as_owner
+from raftkv.engine.offline.owner import as_owner, as_owner_of_data
 from raftkv.engine.offline.restore import restoring
 from raftkv.engine.offline.state_check import check_tables, closed_state
 from raftkv.engine.storage.handle import check_volume
@@ -47,7 +47,10 @@ def restore_node(moment: Moment, config: ServerConfig, reporter: Reporter = SILE
     node_id = config.member.node_id
     members = tuple((member.node_id, member.peer_address) for member in config.members)
     at = at_of(moment)
-    with restoring(Path(config.data_dir), node_id, members, moment.restored_id) as state_path:
+    with (
+        as_owner_of_data(Path(config.data_dir), create=True),
+        restoring(Path(config.data_dir), node_id, members, moment.restored_id) as state_path,
+    ):
         build_state(moment, state_path, reporter)
         notes = _notes_on(state_path)
         is_shard = bool(config.shard or read_slots(state_path))

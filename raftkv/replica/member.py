@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self, TypeVar
 
@@ -25,12 +26,13 @@ from raftkv.engine.group.pending import NoSpace
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.node import Application, Node
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
+from raftkv.engine.storage.directory import REPLICA_FOLDERS
 from raftkv.engine.storage.errors import DataDirInUse, DataDirRefused, RestartNeeded
-from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage, MemoryLog
-from raftkv.engine.storage.log.sqlite import SqliteLog
+from raftkv.engine.storage.log.backends import PLUGGABLE, OpenLog, open_log
 from raftkv.engine.transport.memory_network import MemoryNetwork
 from raftkv.engine.transport.network import Network
 from raftkv.raft.types import NOBODY, ProposalDropped, ProtocolError
+from raftkv.replica import recovery
 from raftkv.replica.errors import (
     NO_SPACE_TEXT,
     RESULT,
@@ -43,7 +45,7 @@ from raftkv.replica.errors import (
 )
 from raftkv.replica.machines import ByteMachine, RowMachine
 from raftkv.replica.rpc import CHANGE, RpcClient, RpcServer, WaitForRoom
-from raftkv.replica.settings import address_of, make_config, members_of, network_of
+from raftkv.replica.settings import ReplicaConfig, address_of, make_config, members_of, network_of
 
 log = logging.getLogger(__name__)
 
@@ -56,14 +58,7 @@ _EVENTS_MAX: Final = 1000
 #: Time after which `lead` starts its work again.
 _RETRY_SECONDS: Final = 1.0
 #: What marks a directory as that of a Redis node, of a Replica or of a ByteReplica.
-_OWNERS: Final = ("IDENTITY", "replica", "byte-replica")
-
-#: Gets the directory for a log, and True if the log is to be created.
-OpenLog = Callable[[Path, bool], LogStorage]
-_LOGS: Final[dict[str, OpenLog]] = {
-    "sqlite": lambda path, is_new: SqliteLog(path / "log.sqlite3", create=is_new),
-    "memory": lambda _path, _is_new: MemoryLog(),
-}
+_OWNERS: Final = ("IDENTITY", *REPLICA_FOLDERS)
 
 _Result = TypeVar("_Result")
 _Event = TypeVar("_Event")
@@ -129,15 +124,12 @@ class ClusterMember(ABC):
         if not address and (members or listen):
             raise ValueError("a replica in a cluster needs its own address")
         storage = storage or ("memory" if directory is None else "rocksdb")
-        if isinstance(storage, str) and storage not in ("rocksdb", *_LOGS):
+        if isinstance(storage, str) and storage not in ("rocksdb", *PLUGGABLE):
             raise ValueError(f"storage: {storage!r} must be 'rocksdb', 'sqlite', 'memory' or a function")
         # Without an address it is a cluster of one, which nobody can reach.
         self._network = network_of(network or "tcp") if address else MemoryNetwork()
-        self._environment = Environment(network=self._network)
-        if (open_log := _LOGS.get(storage) if isinstance(storage, str) else storage) is not None:
-            self._environment = replace(
-                self._environment, open_log=lambda *args: BufferedLog(open_log(*args))
-            )
+        self._storage = storage
+        self._environment = Environment(network=self._network, open_log=partial(open_log, storage))
         self._directory = None if directory is None else Path(directory).absolute()
         address = address or "localhost:1"
         bind, port = address_of(listen or address, "listen" if listen else "address")
@@ -238,10 +230,7 @@ class ClusterMember(ABC):
             if (directory := self._directory) is None:
                 # A TemporaryDirectory would be deleted when a forked child exits.
                 stack.callback(shutil.rmtree, directory := Path(tempfile.mkdtemp(prefix="raftkv-")))
-            if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
-                raise Stopped(f"{directory} has the data of another kind of replica, or of a Redis node")
-            path = directory / self._KIND
-            self._config = replace(self._config, data_dir=str(path))
+            self._config = self._config_in(directory)
             self._secrets = Secrets(self._config, purpose=self._KIND)
             application = Application(
                 make_engine=self._make_engine,
@@ -256,6 +245,12 @@ class ClusterMember(ABC):
             self._is_listening.set()
         except Exception as error:  # noqa: BLE001 - the callers get it as the cause of Stopped
             self._fail(error)
+
+    def _config_in(self, directory: Path) -> ReplicaConfig:
+        """Return the settings with this replica's subfolder as `data_dir`. Raises Stopped."""
+        if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
+            raise Stopped(f"{directory} has the data of another kind of replica, or of a Redis node")
+        return replace(self._config, data_dir=str(directory / self._KIND))
 
     def _make_engine(self, settings: RuntimeSettings, resources: Resources) -> Engine:
         machine = self._make_machine(resources)
@@ -365,8 +360,19 @@ class ClusterMember(ABC):
                 timer.cancel()
 
     async def ready(self) -> None:
-        """Wait until the cluster has a leader and this replica has caught up, however long that takes."""
-        await self._until(lambda: self._engine.group.is_current)
+        """Wait until the cluster has a leader and this replica has caught up, however long that takes.
+
+        A replica that is listed in its `members` also waits until it is a voter. So in a rolling replacement,
+        the next replica may be stopped once this call returns.
+        """
+        await self._until(self._is_ready)
+
+    def _is_ready(self) -> bool:
+        group = self._engine.group
+        membership = group.core.committed_membership
+        # A joint configuration still needs a quorum of the old voters, which include the replaced one.
+        is_voter = self.id in membership.voters and not membership.is_joint
+        return group.is_current and (is_voter or self._config.listed is None)
 
     async def serve_forever(self) -> None:
         """Wait until this call is cancelled. Raises Stopped if the replica fails."""
@@ -527,6 +533,49 @@ class ClusterMember(ABC):
         for queue in self._listeners.values():
             queue.extend([event for event in now if event not in self._last_events])
         self._last_events = now
+
+    # -- disaster recovery ------------------------------------------------------------------
+
+    async def backup(self, file: str | Path) -> None:
+        """Write a snapshot with every command that was acknowledged before the call. Any replica can do so.
+
+        Commands continue meanwhile. The new file is synced and verified, and then replaces `file` atomically.
+
+        Raises:
+            NotDone: There is no quorum, or this replica's disk is full or failing.
+            OSError: The file can't be written.
+        """
+        await self._catch_up()
+        if not self._has_state:
+            raise NotDone(DAMAGED_TEXT)
+        await recovery.back_up(self._node, Path(file), self._KIND)
+
+    def restore(self, file: str | Path) -> None:
+        """Fill this replica's empty directory from a `backup`. Call it before `async with`; it blocks.
+
+        Restore the same file on all `members`. They form a new cluster, whose addresses, size and `storage`
+        may differ from the old one's. An interrupted restore can be repeated.
+
+        Raises:
+            ValueError: The file is corrupt or from another kind of replica, or `members` lacks this replica.
+            Stopped: The directory is not empty, or can't be written.
+            OSError: The file can't be read or copied.
+        """
+        recovery.restore(self._offline_config(), self._storage, Path(file), self._KIND)
+
+    def force_new_cluster(self) -> None:
+        """Make this replica the only voter of a new cluster. The last resort after a loss of quorum.
+
+        Acknowledged commands that only the other replicas had are lost. Call it once, on one replica, before
+        `async with`; it blocks. See docs/library/recovery.md. Raises Stopped if the directory is in use,
+        empty or corrupt.
+        """
+        recovery.recover(self._offline_config(), self._storage)
+
+    def _offline_config(self) -> ReplicaConfig:
+        if self._directory is None:
+            raise ValueError("only a replica with a directory can be restored or recovered")
+        return self._config_in(self._directory)
 
     # -- changes of the members, at any replica ---------------------------------------------
 

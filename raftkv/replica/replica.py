@@ -15,12 +15,13 @@ import msgspec
 
 from raftkv.engine.engine import Resources
 from raftkv.engine.group.ticker import NEVER_NS
+from raftkv.engine.storage.log.backends import OpenLog
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.transport.network import Network
 from raftkv.replica.client import Commands
 from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, Stopped, error_reply, result_in
 from raftkv.replica.machines import ByteMachine, RowMachine, StateMachine
-from raftkv.replica.member import DAMAGED_TEXT, ClusterMember, OpenLog
+from raftkv.replica.member import DAMAGED_TEXT, ClusterMember
 from raftkv.replica.rpc import APPLY, READ, WaitForRoom
 from raftkv.replica.settings import arguments_in
 from raftkv.replica.state import Command, P, R, S
@@ -187,7 +188,7 @@ class Replica(ClusterMember, Commands[S]):
         except (TypeError, OverflowError):
             key = bound  # arguments that can't be compared are not shared
         while True:
-            await self.ready()
+            await self._until(lambda: self._engine.group.is_current)
             with suppress(NotDone):
                 await self._catch_up()
                 break

@@ -26,6 +26,7 @@ from raftkv.server.scripting import python
 from tests.support.cluster import CHECKOUT
 from tests.support.driven.cluster import single_node
 from tests.support.ports import free_ports
+from tests.unit.replica.bank import on_a_loop, until
 
 PAGES = CHECKOUT / "docs/library"
 WIDTH = 120
@@ -228,6 +229,22 @@ def test_three_replicas_serve_a_blocking_client(
                 task.cancel()
 
     asyncio.run(run())
+
+
+@on_a_loop
+async def test_examples_of_recovery_work(module: Any, tmp_path: Path) -> None:
+    execute(module, *examples_of("recovery.md"))
+    old, new = ({"directory": tmp_path / str(port), "address": f"127.0.0.1:{port}"} for port in free_ports(2))
+    async with Replica.configured(module.Bank, old) as bank:
+        await bank.apply(module.Bank.deposit, "ann", 5)
+    module.recover(old)
+    serving = asyncio.create_task(module.serve_with_backups(old, backup := tmp_path / "backup"))
+    await until(backup.exists)
+    serving.cancel()
+    await asyncio.wait([serving])
+    module.restore(new, backup)
+    async with Replica.configured(module.Bank, new) as bank:
+        assert await bank.read(module.Bank.balance, "ann") == 5
 
 
 def test_example_of_a_settings_file_is_accepted(module: Any, tmp_path: Path) -> None:

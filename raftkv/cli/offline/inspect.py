@@ -23,6 +23,7 @@ from raftkv.engine.offline.log_check import ClosedLog, closed_log
 from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
+from raftkv.engine.storage.log.backends import storage_of
 from raftkv.engine.storage.log.integrity import check_integrity
 from raftkv.engine.storage.log.store import log_options
 from raftkv.engine.storage.state.installs import read_pointer
@@ -176,7 +177,8 @@ def run_log(
         path = handle.path
         # The path may also be a copy of the log/ directory alone.
         log_path = path if (path / "CURRENT").exists() else path / "log"
-        with closed_log(log_path) as log:
+        storage = storage_of(path)
+        with closed_log(log_path, storage) as log:
             try:
                 write(*_head_of(path, log))
             except LogCorrupted as fault:
@@ -185,7 +187,8 @@ def run_log(
                 is_intact = is_intact and not isinstance(entry, LogCorrupted)
                 write(*describe(entry, has_rows=has_rows))
         try:
-            check_integrity(log_path, log_options())
+            if storage == "rocksdb":
+                check_integrity(log_path, log_options())
         except LogCorrupted as fault:
             # RocksDB took the damage for the end of the log, which hides the entries after it.
             write({"damaged": fault.detail}, [f"DAMAGED: {fault.detail}"])

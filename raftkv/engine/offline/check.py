@@ -14,10 +14,11 @@ from raftkv.engine.offline.findings import Finding, Findings, OnProgress
 from raftkv.engine.offline.log_check import LogSummary, check_log
 from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.offline.state_check import RowsCheck, check_applied, check_tables
-from raftkv.engine.storage.directory import Identity, check_format_is_known, read_identity
+from raftkv.engine.storage.directory import REPLICA_FOLDERS, Identity, check_format_is_known, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
 from raftkv.engine.storage.format_file import refuse_development_format
 from raftkv.engine.storage.handle import DirectoryHandle
+from raftkv.engine.storage.log.backends import Storage, is_replica, storage_of
 from raftkv.engine.storage.replacement import NEXT_IDENTITY
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.damage import SUSPECT_FILE
@@ -56,6 +57,17 @@ class Report:
         return not self.findings
 
 
+def data_directory_in(path: Path) -> Path:
+    """Return the data directory of the library replica at `path`. Return any other path unchanged."""
+    folders = (path, *(path / name for name in REPLICA_FOLDERS))
+    return next((each for each in folders if _has_data(each)), path)
+
+
+def _has_data(path: Path) -> bool:
+    """True for a data directory, even if it has lost some files."""
+    return any((path / name).exists() for name in ("FORMAT", "IDENTITY", "MEMBERS", "RESTORING"))
+
+
 @contextmanager
 def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
     """Lock a directory against nodes, without changing it. A copy without a LOCK file is not locked.
@@ -64,6 +76,7 @@ def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
     directory, a development build made it, or the path leads elsewhere at the end. Also raises what
     `as_owner_of_data` raises.
     """
+    path = data_directory_in(path)
     with as_owner_of_data(path):
         if not path.is_dir():
             raise DataDirRefused(path, "there is no such directory")
@@ -80,18 +93,26 @@ def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
             handle.check_path()
 
 
-def check_quickly(path: Path, on_progress: OnProgress) -> Report:
-    """Check everything but the rows. The directory must be locked by `locked_for_reading`. Raises OSError."""
-    return _DirectoryCheck(path, on_progress).run(None)
+def check_quickly(path: Path, on_progress: OnProgress, storage: Storage = "") -> Report:
+    """Check everything but the rows. The directory must be locked by `locked_for_reading`.
+
+    `storage` is only needed for a log in a custom storage. Raises OSError, and DataDirRefused if it is needed
+    but not given, or if `path` is not a data directory.
+    """
+    return _DirectoryCheck(path, on_progress, storage or storage_of(path)).run(None)
 
 
 def check_fully(path: Path, on_progress: OnProgress, check_rows: RowsCheck) -> Report:
-    """Like `check_quickly`, and then check all rows with the application's `check_rows`."""
+    """Like `check_quickly`, and then check all rows with the server's `check_rows`.
+
+    The rows of a library replica are verified only by their checksums. A log in a custom storage is skipped.
+    """
     return _DirectoryCheck(path, on_progress).run(check_rows)
 
 
 class _DirectoryCheck:
-    def __init__(self, path: Path, on_progress: OnProgress) -> None:
+    def __init__(self, path: Path, on_progress: OnProgress, storage: Storage = "") -> None:
+        self._storage = storage
         self._path = path
         self._on_progress = on_progress
         self._findings = Findings()
@@ -101,19 +122,29 @@ class _DirectoryCheck:
         report = self._report
         if (self._path / NEXT_IDENTITY).exists():
             report.notes.append("its node has a new id; the next start sets the old files aside")
+        elif not _has_data(self._path):
+            raise DataDirRefused(self._path, "it is not the directory of a node or a replica; check the path")
         elif self._check_files() and not self._is_empty():
-            report.log = check_log(self._path / "log", self._findings, self._on_progress)
+            report.log = self._check_log()
             report.applied = check_applied(self._state_path, self._findings)
             if report.log is not None and report.applied is not None:
                 self._compare(report.log, report.applied)
             self._check_incoming()
-            if check_rows is not None and report.applied is not None:
+            if check_rows is not None and report.applied is not None and not is_replica(self._path):
                 report.keys = check_rows(self._state_path, self._findings, self._on_progress)
             needs_tables = check_rows is not None or (self._state_path / SUSPECT_FILE).exists()
             if needs_tables and not self._findings.has("state"):  # or a damaged block would be listed twice
                 check_tables(self._state_path, self._findings, self._on_progress)
         report.findings = self._findings.all()
         return report
+
+    def _check_log(self) -> LogSummary | None:
+        try:
+            storage = self._storage or storage_of(self._path)
+        except DataDirRefused as refusal:
+            self._report.notes.append(f"the log was not checked: {refusal.reason}")
+            return None
+        return check_log(self._path / "log", self._findings, self._on_progress, storage)
 
     @property
     def _state_path(self) -> Path:
@@ -128,8 +159,6 @@ class _DirectoryCheck:
         path = self._path
         with self._refusals_of("FORMAT"):
             check_format_is_known(path)
-            if not (path / "FORMAT").exists():
-                raise DataDirRefused(path, "it is empty")
             with self._refusals_of("IDENTITY"):
                 report.identity = read_identity(path)
                 if report.identity is None and (path / "log").exists():

@@ -17,7 +17,7 @@ from raftkv.engine.offline.check import Report
 from raftkv.engine.storage.directory import DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused, disk_failures
 from raftkv.engine.storage.files import remove_tree
-from raftkv.engine.storage.log.store import LogStore
+from raftkv.engine.storage.log.backends import Storage, open_log, storage_of
 from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.membership import Membership, decode_membership, encode_membership, initial_membership
@@ -79,8 +79,10 @@ def plan_recovery(report: Report) -> Recovery:
     return Recovery(report, identity, old, log.last_id, applied.index)
 
 
-def force_new_cluster(recovery: Recovery) -> bytes:
+def force_new_cluster(recovery: Recovery, storage: Storage = "") -> bytes:
     """Carry out the recovery durably. Return the id of the new cluster. Root must act as the owner.
+
+    `storage` is as for `check_quickly`.
 
     After a crash during this call the node can't become leader until the recovery is repeated. Raises
     DataDirRefused if the directory is in use or has changed since the check, StorageFailure.
@@ -88,7 +90,7 @@ def force_new_cluster(recovery: Recovery) -> bytes:
     path = recovery.report.path
     with (
         closing(DataDir.open(path, recovery.node_id)) as data_dir,
-        closing(LogStore(data_dir.log_path, create=False)) as log_store,
+        closing(open_log(storage or storage_of(path), data_dir.log_path, False)) as log_store,
         closing(KvStore(data_dir.state_path, create=False)) as kv_store,
     ):
         group_log = log_store.log()

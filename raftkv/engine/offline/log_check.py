@@ -5,12 +5,14 @@ A node at its start stops at the first damaged entry. The check goes on after it
 
 from __future__ import annotations
 
+import shutil
 from bisect import bisect_right
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from rocksdict import Rdict
@@ -18,7 +20,9 @@ from rocksdict import Rdict
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
 from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
+from raftkv.engine.storage.log.backends import PLUGGABLE, Storage
 from raftkv.engine.storage.log.integrity import check_integrity
+from raftkv.engine.storage.log.pluggable import LogStorage
 from raftkv.engine.storage.log.rows import (
     BOUNDARY_KEY,
     COUNT_KEY,
@@ -79,11 +83,10 @@ class LogSummary:
         self.is_reset = True
 
 
-class ClosedLog:
-    """Reads the Raft log in a database that is open for reading."""
+class _RocksReader:
+    """Reads the Raft log in a RocksDB database that is open for reading."""
 
     def __init__(self, database: Rdict) -> None:
-        """Use `closed_log` to open one."""
         self._database = database
 
     def head(self) -> tuple[HardState, EntryId]:
@@ -108,18 +111,64 @@ class ClosedLog:
                     yield key
 
 
+class _PluggableReader:
+    """Like `_RocksReader`, for a `LogStorage`."""
+
+    def __init__(self, storage: LogStorage) -> None:
+        self._storage = storage
+        self._stored = storage.load()
+
+    def head(self) -> tuple[HardState, EntryId]:
+        return self._stored.hard_state, self._stored.boundary
+
+    def entries(self, first: int = 0, end: int | None = None) -> Iterator[Entry | LogCorrupted]:
+        indexes = range(self._stored.last_index + 1)
+        for index in indexes[max(first, self._stored.boundary.index + 1) : end]:
+            try:
+                found = list(self._storage.read(index, index + 1))
+            except LogCorrupted as fault:
+                yield fault
+                continue
+            if not found:
+                yield LogCorrupted(index, "its row is missing")
+            for entry in found:  # a database's driver may return a memoryview
+                yield Entry(entry.term, entry.index, entry.kind, bytes(entry.payload))
+
+    def foreign_rows(self) -> Iterator[bytes]:
+        return iter(())
+
+
+ClosedLog = _RocksReader | _PluggableReader
+
+
 @contextmanager
-def closed_log(path: Path, cut: dict[str, int] | None = None) -> Iterator[ClosedLog]:
-    """Open the log at `path` for reading, with the `cut` of `check_integrity`. Raises StorageFailure."""
-    with opened_to_read(path, log_options(), what="the Raft log", cut=cut) as database:
-        yield ClosedLog(database)
+def closed_log(path: Path, storage: Storage, cut: dict[str, int] | None = None) -> Iterator[ClosedLog]:
+    """Open the log at `path` for reading, with the `cut` of `check_integrity`.
+
+    Raises StorageFailure, OSError, and the exceptions of a custom storage.
+    """
+    if not isinstance(storage, str):
+        with closing(storage(path, False)) as opened:
+            yield _PluggableReader(opened)
+    elif storage in PLUGGABLE:
+        # Open a copy, because SQLite writes files even for a read-only connection.
+        with TemporaryDirectory(prefix="raftkv-") as copy:
+            for file in path.glob("*"):
+                shutil.copyfile(file, Path(copy, file.name))
+            with closed_log(Path(copy), PLUGGABLE[storage]) as log:
+                yield log
+    else:
+        with opened_to_read(path, log_options(), what="the Raft log", cut=cut) as database:
+            yield _RocksReader(database)
 
 
-def check_log(path: Path, findings: Findings, on_progress: OnProgress) -> LogSummary | None:
+def check_log(
+    path: Path, findings: Findings, on_progress: OnProgress, storage: Storage = "rocksdb"
+) -> LogSummary | None:
     """Read the whole log at `path`, and return its summary. If it is damaged: None, with findings added."""
     try:
-        cut = check_integrity(path, log_options())
-        with closed_log(path, cut=cut) as log:
+        cut = check_integrity(path, log_options()) if storage == "rocksdb" else None
+        with closed_log(path, storage, cut) as log:
             for key in log.foreign_rows():
                 findings.add(PART, f"unknown row with the key {key[:40].hex()}")
             check = _LogCheck(log, findings)

@@ -14,45 +14,70 @@ Each step is durable before the next one:
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import Final
 
-from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import DataDir, Identity
+from raftkv.engine.storage.errors import StorageFailure, WriteStalled
+from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.store import LogStore
-from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW
-from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of
+from raftkv.engine.storage.overlay import Overlay
+from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
+from raftkv.engine.storage.state.store import APPLIED_KEY, KvStore, applied_of
 from raftkv.raft.types import NOBODY, EntryId, HardState
+
+_STALL_SECONDS: Final = 0.05
 
 
 @contextmanager
 def restoring(
-    path: Path, node_id: int, members: tuple[tuple[int, str], ...], restored: bytes
+    path: Path,
+    node_id: int,
+    members: tuple[tuple[int, str], ...],
+    restored: bytes,
+    open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new),
 ) -> Iterator[Path]:
     """Make a data directory at `path`, which must be empty or not exist. It may be a mount point.
 
-    Yields the path at which the caller must make a durable state without members. Root acts as the owner of
-    the directory meanwhile. `members` and `restored` are as in `Identity`.
+    Yields the path at which the caller must make a durable state without members. `members` and `restored`
+    are as in `Identity`, and `open_log` as in `Environment`.
 
     Raises DataDirRefused, StorageFailure, UnknownClusterVersion. After any exception no node can use the
     directory; repeat the call to start again.
     """
-    with (
-        as_owner_of_data(path, create=True),
-        closing(DataDir.open(path, node_id, is_restore=True)) as data_dir,
-    ):
+    with closing(DataDir.open(path, node_id, is_restore=True)) as data_dir:
         yield data_dir.state_path
         with closed_state(data_dir.state_path, scratch=data_dir.path) as state:
             applied = applied_of(state.get(APPLIED_KEY))
             cluster_version = state.get(CLUSTER_VERSION_ROW)
         assert not applied.membership, "the state has the members of the old cluster"
         data_dir.prepare_cluster_version(cluster_version)
-        with closing(LogStore(data_dir.log_path, create=True)) as log_store:
+        with closing(open_log(data_dir.log_path, True)) as log_store:
             group_log = log_store.log()
             group_log.reset(EntryId(applied.term, applied.index))
             group_log.append(HardState(applied.term, NOBODY), [])
             log_store.sync()
         data_dir.save_identity(Identity(node_id, members, os.urandom(16), restored=restored))
         data_dir.end_restore()
+
+
+def store_rows(overlay: Overlay, store: KvStore, applied: AppliedState) -> None:
+    """Store the overlay's rows. Wait if RocksDB has to flush or compact first."""
+    while True:
+        try:
+            overlay.write(applied)
+            return
+        except WriteStalled:
+            flush_rows(store)
+            time.sleep(_STALL_SECONDS)
+
+
+def flush_rows(store: KvStore) -> None:
+    """Make the stored rows durable. Raises StorageFailure, also on a full disk after `stop_waiting`."""
+    store.flush()
+    if not store.is_flushed:
+        raise StorageFailure("restoring the state", "the disk is full")

@@ -4,6 +4,7 @@
     FORMAT      which releases can use the directory (`format_file`)
     IDENTITY    JSON: the node, its cluster and the members when the cluster was bootstrapped
     log/        the Raft log (`log.store`)
+    STORAGE     only in the library: the storage of that log (`log.backends`)
     state/      the rows (`state.store`), until a snapshot is installed
     state-<n>/  the rows after the n-th snapshot was installed
     STATE       the name of the current state directory (`state.installs`)
@@ -72,6 +73,8 @@ log = logging.getLogger(__name__)
 
 #: Stands for the node id while a node joins a cluster that has not given it an id yet.
 NO_ID = 0
+#: A library replica has its data directory in one of these subfolders, according to its kind.
+REPLICA_FOLDERS = ("replica", "byte-replica")
 #: Files that a directory without FORMAT may hold. A crash of a first start or restore leaves the first three.
 #: File systems make "lost+found" themselves.
 _LEFTOVERS = frozenset({"LOCK", "FORMAT.new", "RESTORING.new", "lost+found"})
@@ -95,7 +98,7 @@ _MARKERS = frozenset({_LOST, _REMOVED, _DIVERGED, SUSPECT_FILE, VERIFIED_FILE})
 #: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
 _DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
 #: These and the state directories belong to one node id. They are set aside when the node gets another.
-_OF_ONE_ID = _DATA | _MARKERS | {"IDENTITY", _COMMITTED, _MEMBERS, TRAFFIC}
+_OF_ONE_ID = _DATA | _MARKERS | {"IDENTITY", _COMMITTED, _MEMBERS, TRAFFIC, "STORAGE"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -500,9 +503,7 @@ def check_format_is_known(path: Path) -> None:
     """Refuse a directory that is not raftkv's, or of another format. Raises OSError, DataDirRefused."""
     refuse_development_format(path)
     if (path / RESTORING).exists():
-        raise DataDirRefused(
-            path, "an interrupted restore is incomplete: run `raftkv restore` again, or empty it"
-        )
+        raise DataDirRefused(path, "an interrupted restore is incomplete: run the restore again, or empty it")
     has_data = (path / "IDENTITY").exists() and (path / "log").exists()
     if has_data or (path / "FORMAT").exists():
         read_format(path)

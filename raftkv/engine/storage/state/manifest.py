@@ -27,6 +27,7 @@ import zlib
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from raftkv.raft.types import EntryId, ProtocolError
 
@@ -170,4 +171,9 @@ def _check(manifest: Manifest) -> None:
 def digest_of(path: Path) -> bytes:
     """Return the digest of a file's current content. Raises OSError."""
     with open(path, "rb", buffering=0) as file:
-        return hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=DIGEST_BYTES)).digest()
+        return read_digest(file)
+
+
+def read_digest(file: Any) -> bytes:
+    """Read an open binary file to its end, and return the digest of the content."""
+    return hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=DIGEST_BYTES)).digest()

@@ -1,0 +1,62 @@
+"""Opens the Raft log of a library replica in the storage that its program has chosen.
+
+The file STORAGE in the data directory records that choice, because the offline tools do not have the
+program's settings. A node of the server always uses RocksDB, and has no such file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from raftkv.engine.storage.errors import DataDirRefused, disk_failures
+from raftkv.engine.storage.files import file_exists, read_file, replace_file
+from raftkv.engine.storage.log.pluggable import BufferedLog, LogStorage, MemoryLog
+from raftkv.engine.storage.log.protocols import AnyLogStore
+from raftkv.engine.storage.log.sqlite import SqliteLog
+from raftkv.engine.storage.log.store import LogStore
+
+#: Gets the directory for a log, and True if the log is to be created.
+OpenLog = Callable[[Path, bool], LogStorage]
+#: The name of a built-in storage, or the program's own.
+Storage = str | OpenLog
+
+#: The built-in storages besides "rocksdb".
+PLUGGABLE: Final[dict[str, OpenLog]] = {
+    "sqlite": lambda path, is_new: SqliteLog(path / "log.sqlite3", create=is_new),
+    "memory": lambda _path, _is_new: MemoryLog(),
+}
+_STORAGE_FILE: Final = "STORAGE"
+
+
+def open_log(storage: Storage, path: Path, is_new: bool) -> AnyLogStore:
+    """Open a replica's log at `path`, or create it and record the storage. Raises StorageFailure."""
+    if is_new:
+        name = storage if isinstance(storage, str) else "custom"
+        with disk_failures(f"saving {path.parent / _STORAGE_FILE}"):
+            replace_file(path.parent / _STORAGE_FILE, f"{name}\n".encode())
+    if storage == "rocksdb":
+        return LogStore(path, create=is_new)
+    open_storage = PLUGGABLE[storage] if isinstance(storage, str) else storage
+    return BufferedLog(open_storage(path, is_new))
+
+
+def is_replica(path: Path) -> bool:
+    """True if a library replica has created its log in this data directory. Raises OSError, ReadFailed."""
+    return file_exists(path / _STORAGE_FILE)
+
+
+def storage_of(path: Path) -> str:
+    """Return the storage of a data directory's log: "rocksdb" or "sqlite".
+
+    Raises DataDirRefused if only the replica's program can open the log, OSError and ReadFailed.
+    """
+    name = read_file(path / _STORAGE_FILE).decode(errors="replace").strip() if is_replica(path) else "rocksdb"
+    if name not in ("rocksdb", "sqlite"):
+        raise DataDirRefused(
+            path,
+            f"its log is in the storage {name!r}, which only its program can read; after a loss of quorum,"
+            " call the replica's `force_new_cluster` there",
+        )
+    return name

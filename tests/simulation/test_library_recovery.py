@@ -1,0 +1,39 @@
+"""Backups and replacements of library replicas, in virtual time."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv.replica import NotDone
+from raftkv.replica.testing import Simulation
+from tests.unit.replica.bank import Bank
+
+pytestmark = [pytest.mark.raftkv_seeds(1), pytest.mark.slow]
+
+
+async def test_the_next_replica_can_be_wiped_once_the_previous_one_is_ready(simulation: Simulation) -> None:
+    cluster = await simulation.start(Bank)
+    await cluster[1].apply(Bank.deposit, "ann", 5)
+    for number in cluster.ids:
+        await cluster.wipe(number)
+        await cluster.restart(number)
+        await cluster[number].ready()
+        suffrages = {each.id: each.suffrage for each in cluster[number].members}
+        assert list(suffrages.values()) == ["voter"] * 3, "ready during the replacement"
+        assert cluster[number].id in suffrages
+    assert await cluster.client().read(Bank.balance, "ann") == 5
+
+
+async def test_a_partitioned_replica_writes_no_stale_backup(simulation: Simulation, tmp_path: Path) -> None:
+    cluster = await simulation.start(Bank)
+    leader = await cluster.leader()
+    follower = leader % 3 + 1
+    await cluster[follower].apply(Bank.deposit, "ann", 5)
+    await cluster[follower].backup(tmp_path / "current")
+    cluster.cut(follower)
+    await cluster[leader].apply(Bank.deposit, "ann", 5)
+    with pytest.raises(NotDone):
+        await cluster[follower].backup(tmp_path / "stale")
+    assert [each.name for each in tmp_path.iterdir()] == ["current"]
