@@ -53,8 +53,8 @@ def run_backup(archive: Archive, job: Job) -> int:
     Raises AdminError, StorageFailure and OSError. While it follows, it logs these and tries again.
     Raises ConfigError instead of adding plain data to an encrypted archive.
     """
-    with archive.as_owner():
-        return asyncio.run(_Run(archive, job).run())
+    archive.become_owner()
+    return asyncio.run(_Run(archive, job).run())
 
 
 class _Run:

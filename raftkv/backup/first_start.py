@@ -25,7 +25,7 @@ from raftkv.engine.environment import Environment
 from raftkv.engine.membership.bootstrap import Survey, agree_on_restore
 from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
 from raftkv.engine.node import make_transport
-from raftkv.engine.offline.owner import as_owner_of_data
+from raftkv.engine.offline.owner import become_owner_of_data
 from raftkv.engine.storage.directory import DataDir, Identity, may_be_restored_into
 from raftkv.engine.storage.handle import check_volume
 from raftkv.server.core.config.secrets import ServerSecrets
@@ -89,10 +89,8 @@ class _FirstStart:
             await transport.close()
         # Save the cluster's id: if the cluster fails right now, this node must not bootstrap an empty one.
         path = Path(config.data_dir)
-        with (
-            as_owner_of_data(path, create=True),
-            closing(DataDir.open(path, empty.node_id, is_restore=True)) as data_dir,
-        ):
+        become_owner_of_data(path, create=True)
+        with closing(DataDir.open(path, empty.node_id, is_restore=True)) as data_dir:
             data_dir.save_identity(replace(empty, heard_of=survey.heard_of))
             data_dir.end_restore()
         if survey.heard_of:

@@ -18,7 +18,7 @@ from raftkv.backup.archive.history import format_time
 from raftkv.backup.moments import Selection, at_of
 from raftkv.backup.replay import build_state
 from raftkv.engine.offline.findings import Findings
-from raftkv.engine.offline.owner import as_owner, as_owner_of_data
+from raftkv.engine.offline.owner import become_owner, become_owner_of_data
 from raftkv.engine.offline.restore import restoring
 from raftkv.engine.offline.state_check import check_tables, closed_state
 from raftkv.engine.storage.handle import check_volume
@@ -47,10 +47,8 @@ def restore_node(moment: Moment, config: ServerConfig, reporter: Reporter = SILE
     node_id = config.member.node_id
     members = tuple((member.node_id, member.peer_address) for member in config.members)
     at = at_of(moment)
-    with (
-        as_owner_of_data(Path(config.data_dir), create=True),
-        restoring(Path(config.data_dir), node_id, members, moment.restored_id) as state_path,
-    ):
+    become_owner_of_data(Path(config.data_dir), create=True)
+    with restoring(Path(config.data_dir), node_id, members, moment.restored_id) as state_path:
         build_state(moment, state_path, reporter)
         notes = _notes_on(state_path)
         is_shard = bool(config.shard or read_slots(state_path))
@@ -107,10 +105,11 @@ def restored_state(
 ) -> Iterator[Path]:
     """Yield the path of a temporary, closed state of a moment, in `scratch` or in the temporary directory.
 
-    Root acts as the owner of that directory meanwhile. Raises ArchiveError, StorageFailure, OSError.
+    Root becomes the owner of that directory. Raises ArchiveError, StorageFailure, OSError.
     """
     scratch = scratch or Path(gettempdir())
-    with as_owner(scratch), TemporaryDirectory(".part", "raftkv-", scratch) as directory:
+    become_owner(scratch)
+    with TemporaryDirectory(".part", "raftkv-", scratch) as directory:
         path = Path(directory, "state")
         build_state(moment, path, reporter)
         yield path

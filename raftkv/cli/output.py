@@ -47,9 +47,9 @@ class ProgressDisplay(Reporter):
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._is_terminal = sys.stderr.isatty()
-        #: Started by the first progress, so that it does not overwrite a password prompt.
-        self._bars: Progress | None = None
+        #: Created now, because root may be unable to import rich once it has dropped its privileges. Started
+        #: by the first progress, so that it does not overwrite a password prompt.
+        self._bars = _new_bars() if sys.stderr.isatty() else None
         self._bar_ids: dict[str, TaskID] = {}
         #: Unfinished task -> when it began, or when its last line was written.
         self._line_times_s: dict[str, float] = {}
@@ -59,15 +59,18 @@ class ProgressDisplay(Reporter):
         return self
 
     def __exit__(self, *_exception: object) -> None:
-        if self._bars is not None:
+        if self._bars is not None and self._bar_ids:
             self._bars.stop()
 
     def progress(self, task: str, done: int, total: int, /, *, unit: str = "", detail: str = "") -> None:
         total = total and max(total, done)  # it may be an estimate
         text = "; ".join(filter(None, (_amount_text(done, total, unit), detail)))
         with self._lock:
-            if self._is_terminal:
-                self._update_bar(task, done, total, text)
+            if self._bars is not None:
+                self._bars.start()
+                if task not in self._bar_ids:
+                    self._bar_ids[task] = self._bars.add_task(task, total=None, text=text)
+                self._bars.update(self._bar_ids[task], completed=done, total=total or None, text=text)
                 return
             now_s = time.monotonic()
             if now_s - self._line_times_s.setdefault(task, now_s) >= _LINE_SECONDS:
@@ -84,24 +87,20 @@ class ProgressDisplay(Reporter):
             self._reasons.add(reason)
             self.message(f"waiting: {reason}")
 
-    def _update_bar(self, task: str, done: int, total: int, text: str) -> None:
-        if self._bars is None:
-            from rich.console import Console
-            from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-            self._bars = Progress(
-                TextColumn("{task.description}", markup=False),
-                BarColumn(bar_width=20),
-                TextColumn("{task.fields[text]}", markup=False),
-                TimeRemainingColumn(),
-                console=Console(stderr=True, soft_wrap=True),
-                transient=True,
-                redirect_stdout=sys.stdout.isatty(),
-            )
-            self._bars.start()
-        if task not in self._bar_ids:
-            self._bar_ids[task] = self._bars.add_task(task, total=None, text=text)
-        self._bars.update(self._bar_ids[task], completed=done, total=total or None, text=text)
+def _new_bars() -> Progress:
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+
+    return Progress(
+        TextColumn("{task.description}", markup=False),
+        BarColumn(bar_width=20),
+        TextColumn("{task.fields[text]}", markup=False),
+        TimeRemainingColumn(),
+        console=Console(stderr=True, soft_wrap=True),
+        transient=True,
+        redirect_stdout=sys.stdout.isatty(),
+    )
 
 
 def _amount_text(done: int, total: int, unit: str) -> str:

@@ -30,7 +30,7 @@ from raftkv.backup.restore import StoredSlots, describe, read_slots, restored_st
 from raftkv.cli.offline.inspect import progress_bar
 from raftkv.cli.signals import interrupt_on_sigterm
 from raftkv.engine.offline.findings import OnProgress
-from raftkv.engine.offline.owner import as_owner
+from raftkv.engine.offline.owner import become_owner
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.migrate.shards import (
@@ -234,13 +234,13 @@ def temporary_export(
 ) -> Iterator[Path]:
     """Yield an RDB file in `directory` with the keys of a moment, or with those that match `pattern`.
 
-    Equal arguments give equal files, so an import can continue with another one. Root acts as the owner of
-    the directory meanwhile. Raises AdminError, StorageFailure, OSError.
+    Equal arguments give equal files, so an import can continue with another one. Root becomes the owner of
+    the directory. Raises AdminError, StorageFailure, OSError.
     """
     interrupt_on_sigterm()  # so that the files are deleted
     with contextlib.ExitStack() as stack, contextlib.ExitStack() as bar:
         on_progress = bar.enter_context(progress_bar(is_logged=True))
-        stack.enter_context(as_owner(directory))
+        become_owner(directory)
         if not directory.exists():
             directory.mkdir(parents=True)
             stack.callback(directory.rmdir)
@@ -286,7 +286,8 @@ def _store(target: Path, produce: Callable[[_Output], None]) -> None:
         raise AdminError(f"the directory {directory} does not exist")
     interrupt_on_sigterm()  # so that the unfinished file is deleted
     part_path = target.with_name(f"{target.name}.{secrets.token_hex(4)}.part")
-    with progress_bar(is_logged=True) as on_progress, as_owner(directory):
+    with progress_bar(is_logged=True) as on_progress:
+        become_owner(directory)
         try:
             with open(part_path, "xb+") as file:
                 output = _Output(file, directory, on_progress)

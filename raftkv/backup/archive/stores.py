@@ -10,7 +10,7 @@ import re
 import secrets
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Final, Protocol
@@ -22,7 +22,7 @@ from raftkv.backup.archive.errors import (
     ObjectMissing,
     StoreUnavailable,
 )
-from raftkv.engine.offline.owner import as_owner, list_as_caller, open_as_caller
+from raftkv.engine.offline.owner import become_owner
 from raftkv.engine.storage.files import make_directory, sync_directory
 
 INSTALL_ADVICE: Final = "install it with `pip install 'raftkv[backup]'`"
@@ -60,8 +60,8 @@ class Store(Protocol):
     def delete(self, names: Sequence[str]) -> None:
         """Delete objects durably, in any order. Missing ones are skipped."""
 
-    def as_owner(self) -> AbstractContextManager[None]:
-        """Return the context in which root may write; see `raftkv.engine.offline.owner`."""
+    def become_owner(self) -> None:
+        """Drop the privileges of root before it writes; see `raftkv.engine.offline.owner`."""
 
 
 def open_store(url: str) -> Store:
@@ -111,7 +111,7 @@ class Directory:
     def get(self, name: str, bytes_max: int) -> bytes:
         with self._failures(f"reading {name}"):
             try:
-                file = open_as_caller(self._path / name)
+                file = (self._path / name).open("rb")
             except FileNotFoundError:
                 raise ObjectMissing(f"{self.url}/{name}") from None
             with file:
@@ -141,20 +141,26 @@ class Directory:
                     with suppress(OSError):  # it is not empty
                         (self._path / each).rmdir()
 
-    def as_owner(self) -> AbstractContextManager[None]:
-        return as_owner(self._path)
+    def become_owner(self) -> None:
+        become_owner(self._path)
 
     def _list(self, folder: str) -> Iterator[tuple[str, bool]]:
-        with self._failures("listing"), suppress(FileNotFoundError):
-            yield from list_as_caller(self._path / folder)
+        with (
+            self._failures("listing"),
+            suppress(FileNotFoundError),
+            os.scandir(self._path / folder) as entries,
+        ):
+            yield from [(entry.name, entry.is_dir(follow_symlinks=False)) for entry in entries]
 
     @contextmanager
     def _failures(self, action: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            kind = AccessDenied if isinstance(error, PermissionError) else StoreUnavailable
-            raise kind(f"{self.url}: {action} failed: {error.strerror or error}") from error
+            message = f"{self.url}: {action} failed: {error.strerror or error}"
+            if isinstance(error, PermissionError):  # root may have become another user by now
+                raise AccessDenied(f"{message}; give user {os.geteuid()} access to the archive") from error
+            raise StoreUnavailable(message) from error
 
 
 class Bucket:
@@ -216,8 +222,8 @@ class Bucket:
                     with suppress(FileNotFoundError):
                         self._store.delete(name)
 
-    def as_owner(self) -> AbstractContextManager[None]:
-        return nullcontext()
+    def become_owner(self) -> None:
+        """Do nothing, because a bucket has no local files."""
 
     @contextmanager
     def _failures(self, action: str) -> Iterator[None]:

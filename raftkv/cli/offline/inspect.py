@@ -15,14 +15,17 @@ from pathlib import Path
 from typing import Final, TextIO
 
 from raftkv.cli.offline.rows import change_lines, changes_as_json, time_text
+from raftkv.cli.output import ProgressDisplay
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
 from raftkv.engine.membership.address_book import decode_address
-from raftkv.engine.offline.check import Report, check_fully, locked_for_reading
+from raftkv.engine.offline.check import Report, check_fully, data_directory_in, locked_for_reading
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.offline.log_check import ClosedLog, closed_log
+from raftkv.engine.offline.owner import become_owner_of_data
 from raftkv.engine.offline.state_check import closed_state
 from raftkv.engine.storage.directory import read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted, StorageFailure
+from raftkv.engine.storage.handle import DirectoryHandle
 from raftkv.engine.storage.log.backends import storage_of
 from raftkv.engine.storage.log.integrity import check_integrity
 from raftkv.engine.storage.log.store import log_options
@@ -37,10 +40,17 @@ from raftkv.server.check.rows import check_rows, shard_notes
 _LINE_SECONDS: Final = 10.0
 
 
+def locked_as_owner(path: Path) -> contextlib.AbstractContextManager[DirectoryHandle]:
+    """Lock the directory of a node or of a library replica for reading. Root first becomes its owner."""
+    path = data_directory_in(path)
+    become_owner_of_data(path)
+    return locked_for_reading(path)
+
+
 def run_check(path: Path, *, is_json: bool) -> int:
     """Check a directory, print the report, and return the exit code. Raises DataDirRefused, OSError."""
-    with locked_for_reading(path) as handle, progress_bar() as on_progress:
-        report = check_fully(handle.path, on_progress, check_rows)
+    with ProgressDisplay() as display, locked_as_owner(path) as handle:
+        report = check_fully(handle.path, display.progress, check_rows)
         if report.is_intact and report.applied is not None:
             report.notes.extend(shard_notes(handle.path / report.pointer.directory))
     report = replace(report, path=path)
@@ -173,7 +183,7 @@ def run_log(
         output.write("".join(f"{line}\n" for line in ([json.dumps(facts)] if is_json else lines)))
 
     is_intact = True
-    with locked_for_reading(path) as handle:
+    with locked_as_owner(path) as handle:
         path = handle.path
         # The path may also be a copy of the log/ directory alone.
         log_path = path if (path / "CURRENT").exists() else path / "log"

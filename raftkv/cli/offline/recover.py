@@ -9,9 +9,10 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftkv.cli.offline.inspect import facts_of, membership_text, progress_bar
+from raftkv.cli.offline.inspect import facts_of, locked_as_owner, membership_text
 from raftkv.cli.options import ask_for_confirmation
-from raftkv.engine.offline.check import check_quickly, locked_for_reading
+from raftkv.cli.output import ProgressDisplay
+from raftkv.engine.offline.check import check_quickly
 from raftkv.engine.offline.force_new_cluster import Recovery, force_new_cluster, plan_recovery
 from raftkv.engine.offline.state_check import closed_state
 from raftkv.server.core.keyspace.layout import SLOT_TABLE_ROW
@@ -24,9 +25,10 @@ def run_recover(path: Path, *, is_confirmed: bool) -> int:
 
     Raises DataDirRefused, StorageFailure, OSError.
     """
-    with locked_for_reading(path) as handle:
-        with progress_bar() as on_progress:
-            recovery = plan_recovery(check_quickly(handle.path, on_progress))
+    display = ProgressDisplay()  # before root drops its privileges
+    with locked_as_owner(path) as handle:
+        with display:
+            recovery = plan_recovery(check_quickly(handle.path, display.progress))
         with closed_state(handle.path / recovery.report.pointer.directory) as state:
             is_shard = state.get(SLOT_TABLE_ROW) is not None
         sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from raftkv.engine.offline.findings import Finding, Findings, OnProgress
 from raftkv.engine.offline.log_check import LogSummary, check_log
-from raftkv.engine.offline.owner import as_owner_of_data
 from raftkv.engine.offline.state_check import RowsCheck, check_applied, check_tables
 from raftkv.engine.storage.directory import REPLICA_FOLDERS, Identity, check_format_is_known, read_identity
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
@@ -72,25 +71,22 @@ def _has_data(path: Path) -> bool:
 def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
     """Lock a directory against nodes, without changing it. A copy without a LOCK file is not locked.
 
-    Root has the rights of the directory's owner meanwhile. Raises DataDirRefused if a node uses the
-    directory, a development build made it, or the path leads elsewhere at the end. Also raises what
-    `as_owner_of_data` raises.
+    Raises DataDirRefused if a node uses the directory, a development build made it, or the path leads
+    elsewhere at the end.
     """
-    path = data_directory_in(path)
-    with as_owner_of_data(path):
-        if not path.is_dir():
-            raise DataDirRefused(path, "there is no such directory")
-        with closing(DirectoryHandle(path)) as handle:
-            try:
-                refuse_development_format(handle.path)
-                with suppress(FileNotFoundError):
-                    handle.lock(is_shared=True)
-                yield handle
-            except OSError as error:
-                if error.filename:
-                    error.filename = real_paths(error.filename)
-                raise
-            handle.check_path()
+    if not path.is_dir():
+        raise DataDirRefused(path, "there is no such directory")
+    with closing(DirectoryHandle(path)) as handle:
+        try:
+            refuse_development_format(handle.path)
+            with suppress(FileNotFoundError):
+                handle.lock(is_shared=True)
+            yield handle
+        except OSError as error:
+            if error.filename:
+                error.filename = real_paths(error.filename)
+            raise
+        handle.check_path()
 
 
 def check_quickly(path: Path, on_progress: OnProgress, storage: Storage = "") -> Report:

@@ -1,6 +1,6 @@
 """Root works in a directory as its owner, whose symbolic links gain nothing from that.
 
-The commands run in a new interpreter, because a lazy import can fail once they have dropped their privileges.
+Each command runs in its own process, because it drops its privileges permanently.
 """
 
 from __future__ import annotations
@@ -13,16 +13,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.errors import AccessDenied
-from raftkv.backup.archive.history import Target
-from raftkv.backup.moments import choose_moment
-from raftkv.backup.restore import restore_node
-from raftkv.cli.offline.inspect import run_check
-from raftkv.cli.offline.recover import run_recover
-from raftkv.engine.storage.errors import DataDirRefused, StorageFailure
-from raftkv.server.core.config.settings import ServerConfig
-from tests.support.cli import fresh_raftkv
+from tests.support.cli import fresh_raftkv, python, raftkv
 from tests.support.cluster import Cluster
 from tests.support.prerequisites import skip_unless_ci
 from tests.unit.backup.groups import small_archive
@@ -40,11 +31,9 @@ def _require_root() -> None:
 @pytest.fixture
 def public() -> Iterator[Path]:
     """Return a directory of root that all users can enter, unlike `tmp_path`."""
-    identity = os.getresuid(), os.getresgid(), os.getgroups()
     with TemporaryDirectory(dir="/tmp") as name:
         os.chmod(name, 0o755)
         yield Path(name)
-    assert (os.getresuid(), os.getresgid(), os.getgroups()) == identity
 
 
 @pytest.fixture
@@ -81,26 +70,76 @@ def owners_in(path: Path) -> set[tuple[int, int]]:
 
 def make_backup(target: Path) -> Path:
     small_archive(target)
-    return target
+    return given_to_user(target)
 
 
-def restore(backup: Path, path: Path) -> None:
-    restore_node(choose_moment(Archive(str(backup)), Target()), ServerConfig(data_dir=str(path)))
+def errors_of(*words: str | Path) -> str:
+    """Run a command. Return its error message, which is empty if it succeeds."""
+    told = raftkv(*map(str, words), cwd=Path("/"))
+    return f"exit code {told.returncode}: {told.stderr}" if told.returncode else ""
+
+
+def restore(backup: Path, path: Path) -> str:
+    return errors_of("restore", backup, "--data-dir", path)
+
+
+def recover(path: Path) -> str:
+    return errors_of("recover", path, "--force-new-cluster", "--yes")
+
+
+def test_privileges_are_dropped_permanently(public: Path) -> None:
+    program = """
+import os, pathlib
+from raftkv.engine.offline.owner import become_owner
+become_owner(pathlib.Path())
+print({*os.getresuid(), *os.getresgid(), *os.getgroups()})
+"""
+    assert python("-c", program, cwd=given_to_user(public)).stdout == f"{{{USER}}}\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "code"),
+    [
+        ("check data", 0),
+        ("check missing", 1),
+        ("recover data --force-new-cluster --yes", 0),
+        ("restore backup --data-dir new", 0),
+    ],
+)
+def test_the_owner_needs_no_access_to_python(public: Path, line: str, code: int) -> None:
+    """It may be installed in root's home. With a terminal, commands also need the progress bar's modules."""
+    program = """
+import os, sys
+from raftkv.cli.main import main
+sys.addaudithook(lambda event, args: event == "import" and os.getuid() and print("late import", args[0]))
+sys.stderr.isatty = lambda: True
+main()
+"""
+    make_closed_node(public / "data")
+    make_backup(public / "backup")
+    told = python("-c", program, *line.split(), cwd=given_to_user(public), TERM="xterm")
+    assert told.returncode == code, told.stderr
+    assert [each for each in told.stdout.splitlines() if "late import" in each] == []
+
+
+def test_restore_names_the_user_who_cannot_read_the_archive(public: Path, tmp_path: Path) -> None:
+    path = given_to_user(public / "data")
+    assert "give user 10001 access to the archive" in restore(make_backup(tmp_path / "backup"), path)
 
 
 def test_recovery_leaves_all_files_to_the_owner(public: Path) -> None:
     """Root's own link to the directory is followed."""
     path = given_to_user(make_closed_node(public / "data"))
     (public / "link").symlink_to(path)
-    assert run_recover(public / "link", is_confirmed=True) == 0
-    assert run_check(path, is_json=False) == 0
+    assert recover(public / "link") == ""
+    assert errors_of("check", path) == ""
     assert owners_in(path) == {(USER, USER)}
 
 
 @pytest.mark.parametrize("below", ["", "new/node"])
-def test_restore_reads_as_root_and_writes_as_the_owner(public: Path, tmp_path: Path, below: str) -> None:
+def test_restore_writes_as_the_owner(public: Path, below: str) -> None:
     path = given_to_user(public / "data")
-    restore(make_backup(tmp_path / "backup"), path / below)
+    assert restore(make_backup(public / "backup"), path / below) == ""
     assert (path / below / "IDENTITY").exists()
     assert owners_in(path) == {(USER, USER)}
 
@@ -109,16 +148,14 @@ def test_restore_reads_as_root_and_writes_as_the_owner(public: Path, tmp_path: P
 def test_recovery_writes_through_no_link(public: Path, secret: Path, name: str) -> None:
     path = given_to_user(make_closed_node(public / "data"))
     plant_link(path / name, secret)
-    with pytest.raises((PermissionError, StorageFailure), match="Permission denied"):
-        run_recover(path, is_confirmed=True)
+    assert "Permission denied" in recover(path)
 
 
 @pytest.mark.parametrize("name", ["LOCK", "RESTORING.new"])
 def test_restore_writes_through_no_link(public: Path, secret: Path, name: str) -> None:
     path = given_to_user(public / "data")
     plant_link(path / name, secret)
-    with pytest.raises(StorageFailure, match="Permission denied"):
-        restore(make_backup(public / "backup"), path)
+    assert "Permission denied" in restore(make_backup(public / "backup"), path)
 
 
 def test_backup_creates_no_file_through_a_link(public: Path, tmp_path: Path, shared: Cluster) -> None:
@@ -131,21 +168,18 @@ def test_backup_creates_no_file_through_a_link(public: Path, tmp_path: Path, sha
 
 
 @pytest.mark.parametrize("line", ["export dump.rdb --backup", "import --check", "backup verify"])
-def test_temporary_states_are_read_as_root_and_leave_no_file_of_root(
-    public: Path, tmp_path: Path, line: str
-) -> None:
+def test_temporary_states_leave_no_file_of_root(public: Path, line: str) -> None:
     home = given_to_user(public / "home")
-    told = fresh_raftkv(*line.split(), str(make_backup(tmp_path / "backup")), cwd=home, TMPDIR=str(home))
+    told = fresh_raftkv(*line.split(), str(make_backup(public / "backup")), cwd=home, TMPDIR=str(home))
     assert "2 keys" in told.stdout, told.stderr
     assert owners_in(home) == {(USER, USER)}
 
 
 def test_restore_copies_no_file_that_a_backup_links_to(public: Path, secret: Path) -> None:
     """The digest would refuse the file only after it was copied to where the user can read it."""
-    backup = given_to_user(make_backup(public / "backup"))
+    backup = make_backup(public / "backup")
     plant_link(next(backup.glob("*/files/*")), secret)
-    with pytest.raises(AccessDenied, match="symbolic link of user 10001"):
-        restore(backup, given_to_user(public / "data"))
+    assert "Permission denied" in restore(backup, given_to_user(public / "data"))
 
 
 def test_link_of_the_user_leads_to_no_directory_of_root(public: Path, tmp_path: Path) -> None:
@@ -153,9 +187,8 @@ def test_link_of_the_user_leads_to_no_directory_of_root(public: Path, tmp_path: 
     backup = make_backup(tmp_path / "backup")
     link = plant_link(home / "link", tmp_path)
     before = fingerprint(tmp_path)
-    for source, path in ((backup, link), (backup, link / "new"), (link / "backup", home / "data")):
-        with pytest.raises((PermissionError, AccessDenied), match="symbolic link of user 10001"):
-            restore(source, path)
+    for path in (link, link / "new"):
+        assert "symbolic link of user 10001" in restore(backup, path)
     assert fingerprint(tmp_path) == before
 
 
@@ -163,10 +196,8 @@ def test_link_of_the_user_leads_to_no_directory_of_root(public: Path, tmp_path: 
 def test_directory_of_root_is_refused_if_the_user_could_plant_a_link_later(public: Path, name: str) -> None:
     path = make_closed_node(public / "home/data")
     shutil.chown(public / name, USER)
-    with pytest.raises(DataDirRefused, match=f"another user can change {public / name}:"):
-        run_recover(path, is_confirmed=True)
+    assert f"another user can change {public / name}:" in recover(path)
 
 
 def test_directory_that_its_owner_cannot_reach_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(PermissionError, match="user 10001, who can't reach it"):
-        run_check(given_to_user(tmp_path / "data"), is_json=False)
+    assert "user 10001, who can't reach it" in errors_of("check", given_to_user(tmp_path / "data"))
