@@ -17,12 +17,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError
+from raftkv.admin.shards.view import ask_view
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError
 from raftkv.backup.archive.history import format_time
 from raftkv.backup.copier import Copier, Job
-from raftkv.backup.source import Nodes
+from raftkv.backup.source import SHORT_SECONDS_MAX, ask_states
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.threads import log_before_exit
@@ -63,7 +65,7 @@ class _Run:
     def __init__(self, archive: Archive, job: Job) -> None:
         self._archive = archive
         self._job = job
-        self._nodes = Nodes(job.login)
+        self._client = ClusterClient(job.seeds, login=job.login)
         #: By the number of the shard. A cluster without shards counts as shard 1, which it may become.
         self._copiers: dict[int, Copier] = {}
         #: The endless tasks of each copier.
@@ -83,7 +85,7 @@ class _Run:
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from None
         finally:
-            self._nodes.close()
+            self._client.close()
         return moment_ms
 
     async def _copy_once(self) -> int:
@@ -141,7 +143,7 @@ class _Run:
         job = self._job
         known_ids = {each.folder.info.cluster_id for each in self._copiers.values()}
         first = self._copiers.get(FIRST_SHARD)
-        answers = await self._nodes.states([*job.seeds, *(first.members if first else ())])
+        answers = await ask_states(self._client, [*job.seeds, *(first.members if first else ())])
         # Only the addresses that the user has named can lead to another cluster.
         usable = [each for each in answers.items() if each[0] in job.seeds or each[1].cluster_id in known_ids]
         if not usable:
@@ -154,7 +156,8 @@ class _Run:
                 each[1].shard == FIRST_SHARD,
             ),
         )
-        view = await self._nodes.shards(node) if state.shard else None
+        asked = self._client.for_nodes([node], seconds_max=SHORT_SECONDS_MAX)
+        view = await ask_view(asked) if state.shard else None
         if view is None:
             if job.shard is not None:
                 raise AdminError(f"{node} is not a node of a sharded cluster; leave out --shard")
@@ -204,7 +207,7 @@ class _Run:
         if copier is not None:
             copier.update(folder, members)
             return
-        copier = Copier(self._job, self._nodes, folder, members)
+        copier = Copier(self._job, self._client, folder, members)
         work = []
         if self._job.is_following:
             await asyncio.to_thread(copier.resume)

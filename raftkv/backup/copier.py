@@ -22,13 +22,22 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
 from raftkv.admin.reporter import BYTES, SILENT, Reporter
 from raftkv.backup.archive.cluster import ClusterArchive
 from raftkv.backup.archive.errors import ArchiveDamaged
 from raftkv.backup.archive.history import History, Position, newest_history, reverts_before, reverts_in
 from raftkv.backup.archive.pruning import prune
-from raftkv.backup.source import Download, Nodes, States, backup_request, leader_of
+from raftkv.backup.source import (
+    Download,
+    States,
+    ask_node,
+    ask_nodes,
+    ask_states,
+    leader_of,
+    read_entries,
+)
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.snapshots.limits import TokenBucket
 from raftkv.engine.storage.errors import SnapshotRefused
@@ -96,9 +105,11 @@ class _Chain:
 class Copier:
     """Copies one group. Its coroutines may run at the same time, raise AdminError, and can be repeated."""
 
-    def __init__(self, job: Job, nodes: Nodes, folder: ClusterArchive, members: Sequence[Address]) -> None:
+    def __init__(
+        self, job: Job, client: ClusterClient, folder: ClusterArchive, members: Sequence[Address]
+    ) -> None:
         self._job = job
-        self._nodes = nodes
+        self._client = client
         self.folder = folder
         self._cluster_id = folder.info.cluster_id
         #: A restarted copier takes over the hold of its predecessor, but a single backup must not end it.
@@ -162,7 +173,9 @@ class Copier:
         """Return the state of each node of the group that answers, and learn the members from them."""
         seeds = self._job.seeds
         states: States = {}
-        for node, state in (await self._nodes.states([*seeds, *self.members], self._cluster_id)).items():
+        for node, state in (
+            await ask_states(self._client, [*seeds, *self.members], self._cluster_id)
+        ).items():
             if all(state.node_id != each.node_id for each in states.values()):
                 states[node] = state
         newest = max(states.values(), key=lambda state: state.applied_index)
@@ -183,13 +196,12 @@ class Copier:
 
     async def release_log(self) -> None:
         """End the hold on the logs. It expires by itself at the nodes that don't answer."""
-        with contextlib.suppress(NodeUnavailable):
+        with contextlib.suppress(AdminError):
             await self._hold(0)
 
     async def _hold(self, *numbers: int) -> None:
         """Send RAFT BACKUP HOLD to all nodes. `numbers` are its arguments `first [time]`."""
-        request = backup_request("HOLD", self._cluster_id, self._hold_name, *numbers)
-        await self._nodes.ask_all(self.members, request)
+        await ask_nodes(self._client, self.members, "HOLD", self._cluster_id, self._hold_name, *numbers)
 
     async def copy_log(self, *, beyond_ms: int = -1) -> None:
         """Copy all entries that are applied now. If none is later than `beyond_ms`, have one logged."""
@@ -255,7 +267,7 @@ class Copier:
             size_bytes = 0
             while size_bytes < SEGMENT_BYTES and not is_done:
                 index = chain.end.index + len(segment)
-                entries = await self._nodes.entries(node, self._cluster_id, index)
+                entries = await read_entries(self._client, node, self._cluster_id, index)
                 if entries is None:
                     raise _NotContinued(f"the nodes no longer have entry {index}")
                 if not entries:
@@ -284,13 +296,12 @@ class Copier:
         """Have the leader log an entry with the present time. Return the leader and the entry's index."""
         if (leader := leader_of(states)) is None:
             raise AdminError("no leader answers")
-        (index,) = await self._nodes.ask(leader, backup_request("MARK", self._cluster_id))
-        return leader, index
+        return leader, await ask_node(self._client, leader, "MARK", self._cluster_id)
 
     async def _wait_for_entry(self, node: Address, index: int) -> States:
         """Return a node's state once it has applied the entry `index`."""
         for _ in range(_POLLS_MAX):
-            states = await self._nodes.states([node], self._cluster_id)
+            states = await ask_states(self._client, [node], self._cluster_id)
             if states[node].applied_index >= index:
                 return states
             await asyncio.sleep(_POLL_SECONDS)

@@ -8,17 +8,17 @@ import json
 import shutil
 import signal
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.cluster import ClusterArchive
 from raftkv.backup.archive.history import Target, parse_target
 from raftkv.backup.copier import Copier, Job
-from raftkv.backup.source import Nodes
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.snapshots.limits import TokenBucket
 from tests.support.cli import raftkv, start_raftkv
@@ -64,8 +64,8 @@ def copy_round(node: NodeProcess, path: Path, *members: NodeProcess) -> None:
     folder = Archive(str(path)).register(json.loads(node.ask("RAFT", "BACKUP", "STATE"))["cluster_id"])
 
     async def work() -> None:
-        with closing(Nodes(job.login)) as nodes:
-            copier = Copier(job, nodes, folder, seeds)
+        with ClusterClient(seeds, login=job.login) as client:
+            copier = Copier(job, client, folder, seeds)
             copier.resume()
             await copier.copy_log()
             if copier.is_snapshot_due:
