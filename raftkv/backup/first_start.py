@@ -39,7 +39,7 @@ class RestoreRequest:
     #: Called only for a new cluster. Other nodes must start while the archive or its key is missing.
     open_archive: Callable[[], Archive]
     target: Target
-    #: The beginning of a cluster id, or empty.
+    #: The option --cluster; see `Selection`.
     cluster: str
     #: The ids of later clusters whose writes the operator gives up.
     superseded: Sequence[str]
@@ -116,8 +116,7 @@ def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequ
     """Raise AdminError if the request may be left from an earlier restore. `info` is the chosen cluster.
 
     The cluster of that restore is in the archive as a successor. Restoring its predecessor again would undo
-    all its writes. Restoring the successor needs a person too: it may be an empty cluster that was started
-    by mistake, or its backups may have stopped long ago.
+    all its writes.
     """
     successors = [each.info.cluster_id for each in archive.successors(info.cluster_id)]
     if unnamed := [each for each in successors if each not in request.superseded]:
@@ -125,9 +124,4 @@ def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequ
             f"cluster {info.cluster_id} has a successor in the archive, whose writes this restore would lose."
             f" For the newest data, use --cluster {successors[-1]} without --at. To give those writes up, add"
             + "".join(f" --supersede {each}" for each in unnamed)
-        )
-    if info.predecessors and not (request.cluster or successors):
-        raise AdminError(
-            f"cluster {info.cluster_id} is the successor of another one in the archive. Check with"
-            f" `raftkv backup list` that it has your data, and add --cluster {info.cluster_id}"
         )

@@ -1,6 +1,9 @@
 """Decides which Raft group of an archive, and which of its entries, the options --at and --cluster mean.
 
 An archive has several groups if the cluster has shards, or if a restore or recovery has replaced a group.
+Nothing in the archive tells production from a restore drill or an empty cluster that was started by mistake.
+So unless the groups are the shards of one cluster, the operator has to choose.
+
 Each node of a new cluster decides by itself, so the result depends on nothing but the archive's content.
 """
 
@@ -12,7 +15,7 @@ from functools import cached_property
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.cluster import ClusterArchive, Moment
 from raftkv.backup.archive.errors import NotRestorable
-from raftkv.backup.archive.history import Target, format_time, newest_history
+from raftkv.backup.archive.history import Target, format_time
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 
 
@@ -60,58 +63,60 @@ class Selection:
     """One moment of a whole cluster. A cluster without shards counts as shard 1, which it can become."""
 
     def __init__(self, archive: Archive, target: Target, cluster: str = "") -> None:
-        """`cluster` is empty, or the beginning of the id of any of its groups. Raises ArchiveError."""
+        """Raises NotRestorable if the archive has several clusters and none is named, or ArchiveError.
+
+        `cluster` is empty, or a prefix of the id of any group of the cluster. If shards were replaced
+        individually, it names one group for each of them, separated by commas.
+        """
         self.url = archive.url
         self.target = target
-        #: By the number of the shard: the groups to choose from, the oldest first.
-        self.groups: dict[int, list[ClusterArchive]] = {}
-        for group in archive.clusters():
-            self.groups.setdefault(group.info.shard or FIRST_SHARD, []).append(group)
-        if not self.groups:
+        # Damage in another cluster's folder must not prevent the restore of a named one.
+        groups = archive.clusters(on_damage=(lambda _: None) if cluster else None)
+        if not groups:
             raise NotRestorable(
                 f"{self.url} has no backups; give the URL that `raftkv backup` has written to"
             )
-        if cluster:
-            self._narrow_to(cluster)
-
-    def _narrow_to(self, prefix: str) -> None:
-        ids = {group.info.cluster_id: group for groups in self.groups.values() for group in groups}
-        found = [group for cluster_id, group in ids.items() if cluster_id.startswith(prefix)]
-        if len(found) != 1:
-            raise NotRestorable(f"--cluster must name one of the clusters in {self.url}: {', '.join(ids)}")
-        named = found[0].info
-        for number, groups in self.groups.items():
-            related = [group for group in groups if group.info.first_shard_id == named.first_shard_id]
-            # After only shard 1 was replaced, the other shards name its successor.
-            self.groups[number] = related or groups
-        self.groups[named.shard or FIRST_SHARD] = found
+        named = []
+        for prefix in filter(None, cluster.split(",")):
+            found = [each for each in groups if each.info.cluster_id.startswith(prefix)]
+            if len(found) != 1:
+                raise NotRestorable(
+                    f"--cluster must name one of the clusters in {self.url}:{_choices(groups)}"
+                )
+            named += found
+        first_ids = {each.info.first_id for each in named or groups}
+        if len(first_ids) > 1 and not named:
+            raise NotRestorable(f"{self.url} has several clusters; choose one:{_choices(groups)}")
+        named_shards = {each.info.number for each in named}
+        #: The candidates for all shards: the named groups, and the other shards of their cluster.
+        self.groups = [
+            each
+            for each in groups
+            if each in named or (each.info.first_id in first_ids and each.info.number not in named_shards)
+        ]
+        self._all_groups = groups
 
     def moment_of(self, shard: int) -> Moment:
         """Return the moment of one shard. Raises ArchiveError."""
-        if shard not in self.groups:
-            numbers = ", ".join(map(str, sorted(self.groups)))
-            raise NotRestorable(f"{self.url} has no backup of shard {shard}, only of shard {numbers}")
-        if self.target == Target():
-            if shard not in self._latest:
-                raise NotRestorable(f"the cluster in {self.url} no longer has a shard {shard}; add --at")
-            return self._latest[shard]
-        moments = []
-        refusals = []
-        for group in self.groups[shard]:
-            try:
-                moments.append(group.locate(self.target))
-            except NotRestorable as refusal:
-                if any(each.has(self.target) for history in group.histories() for each in history.periods):
-                    raise  # the group has the target twice, so another group must not win
-                refusals.append(str(refusal))
-        if not moments:
-            raise NotRestorable("\n".join(refusals))
-        if len(moments) > 1:
-            choices = (f"--cluster {each.cluster.info.cluster_id} for {each.position}" for each in moments)
+        group = self._group_of(shard)
+        if self.target != Target():
+            return group.locate(self.target)
+        if shard not in self._latest:
+            raise NotRestorable(f"the cluster in {self.url} no longer has a shard {shard}; add --at")
+        return self._latest[shard]
+
+    def _group_of(self, shard: int) -> ClusterArchive:
+        """Return the only candidate for a shard. Raises NotRestorable."""
+        candidates = [each for each in self.groups if each.info.number == shard]
+        if len(candidates) == 1:
+            return candidates[0]
+        # After only shard 1 was replaced, the other shards count as those of its successor.
+        if choices := candidates or [each for each in self._all_groups if each.info.number == shard]:
             raise NotRestorable(
-                f"several clusters in {self.url} have {self.target}; add {', or '.join(choices)}"
+                f"{self.url} does not tell which backup of shard {shard} you mean; choose one, and separate"
+                f" the ids of different shards by commas:{_choices(choices)}"
             )
-        return moments[0]
+        raise NotRestorable(f"{self.url} has no backup of shard {shard}")
 
     def fixed_at(self) -> str:
         """Return a value for --at that selects the same after the archive has grown. Raises ArchiveError."""
@@ -126,22 +131,12 @@ class Selection:
 
     @cached_property
     def _latest(self) -> dict[int, Moment]:
-        """The moments of the newest groups, at the latest time that all of them have reached."""
-        first = self.groups[min(self.groups)][-1].info
+        """The moment of each shard, at the latest time that all of them have reached."""
+        archived = {each.info.number for each in self._all_groups}
+        first = self._group_of(min(each.info.number for each in self.groups)).info
         # The folder of a removed shard stays, but its log has ended.
-        numbers = sorted(self.groups.keys() & {first.shard or FIRST_SHARD, *first.shards})
-        ends = {}
-        for number in numbers:
-            *earlier, newest = self.groups[number]
-            try:
-                ends[number] = newest.locate(Target())
-            except NotRestorable as refusal:
-                if not earlier:
-                    raise
-                raise NotRestorable(
-                    f"{refusal}. For the cluster before it, add --cluster {earlier[-1].info.cluster_id}"
-                ) from None
-            _check_ends_last(ends[number], earlier)
+        numbers = sorted(archived & {first.number, *first.shards})
+        ends = {number: self._group_of(number).locate(Target()) for number in numbers}
         common = Target(time_ms=min(end.position.time_ms for end in ends.values()), occurrence="last")
         try:
             return {
@@ -156,13 +151,13 @@ class Selection:
             ) from None
 
 
-def _check_ends_last(end: Moment, predecessors: list[ClusterArchive]) -> None:
-    """Raise NotRestorable if a predecessor has a later entry than `end`, as when its volumes came back."""
-    for group in reversed(predecessors):
-        history = newest_history(group.histories())
-        if history is not None and history.end.time_ms > end.position.time_ms:
-            raise NotRestorable(
-                f"{group.url} was replaced, but ends later than its successor; add --cluster"
-                f" {group.info.cluster_id} for {history.end}, or --cluster {end.cluster.info.cluster_id} for"
-                f" {end.position}"
-            )
+def _choices(groups: list[ClusterArchive]) -> str:
+    """Return a line for each group, with the option that selects it, and the time that its backups cover."""
+    lines = []
+    for group in groups:
+        info = group.info
+        shard = f"shard {info.shard} of {info.first_id[:8]}, " if info.shard else ""
+        periods = [period for history in group.histories() for period in history.periods]
+        span = f"from {periods[0].first} to {periods[-1].last}" if periods else "no complete snapshot"
+        lines.append(f"\n  --cluster {info.cluster_id}  {shard}{span}")
+    return "".join(lines)

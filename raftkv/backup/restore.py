@@ -63,9 +63,7 @@ def restore_node(moment: Moment, config: ServerConfig, reporter: Reporter = SILE
     else:
         lines.append("start it")
     if is_shard:
-        lines.append(
-            f"restored shard {info.shard or FIRST_SHARD}; it serves nothing until `raftkv shard repair`"
-        )
+        lines.append(f"restored shard {info.number}; it serves nothing until `raftkv shard repair`")
     return lines
 
 
@@ -187,9 +185,9 @@ def verify(selection: Selection, shard: int | None = None, reporter: Reporter = 
             result.faults.update(finding.text for finding in findings.all())
             return read_slots(path)
 
-    groups = [each for number, some in selection.groups.items() if shard in (None, number) for each in some]
-    for group in groups:
-        result.faults.update(group.faults(partial(reporter.progress, "reading the backups", unit=BYTES)))
+    for group in selection.groups:
+        if shard in (None, group.info.number):
+            result.faults.update(group.faults(partial(reporter.progress, "reading the backups", unit=BYTES)))
     try:
         if shard is None:
             visit_shards(selection, check)

@@ -48,7 +48,7 @@ AtOption = Annotated[
 ClusterOption = Annotated[
     str,
     typer.Option(
-        "--cluster", metavar="ID", help="The beginning of a cluster's id, if the archive has several."
+        "--cluster", metavar="ID", help="A cluster's id, or its prefix. Required if the archive has several."
     ),
 ]
 KeyFileOption = Annotated[

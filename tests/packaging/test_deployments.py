@@ -703,7 +703,7 @@ def test_the_same_values_restore_only_once(
 
     release.lose_volumes(*pods)
     first, second = (each.info.cluster_id for each in Archive(str(tmp_path / "bucket")).clusters())
-    for cluster, advice in (("", f"add --cluster {second}"), (first, f"add --supersede {second}")):
+    for cluster, advice in (("", f"  --cluster {second}"), (first, f"add --supersede {second}")):
         codes, errors = initialize(f"restore.cluster={cluster}")
         assert codes == {1}
         assert advice in errors

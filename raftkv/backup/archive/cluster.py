@@ -64,6 +64,16 @@ class ClusterInfo:
     #: The numbers of all shards, as the last copier has seen them.
     shards: tuple[int, ...] = ()
 
+    @property
+    def number(self) -> int:
+        """The number of the shard. A cluster without shards counts as shard 1, which it can become."""
+        return self.shard or 1
+
+    @property
+    def first_id(self) -> str:
+        """The id that all shards of the cluster have in common."""
+        return self.first_shard_id or self.cluster_id
+
 
 class _SnapshotContent(Struct):
     manifest: bytes

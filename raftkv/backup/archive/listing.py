@@ -13,14 +13,16 @@ from raftkv.backup.archive.history import History, Period, Point, format_time
 
 def list_archive(archive: Archive) -> Iterator[str]:
     """Yield the lines of `raftkv backup list`. That needs no secret key. Raises ArchiveError."""
-    clusters = archive.clusters()
+    faults: list[ArchiveDamaged] = []
+    clusters = archive.clusters(on_damage=faults.append)
+    yield from (f"DAMAGED: {fault}" for fault in faults)
     if not clusters:
         raise NotRestorable(f"{archive.url} has no backups")
     for cluster in clusters:
         info = cluster.info
         title = f"cluster {info.cluster_id}" + (f", shard {info.shard}" if info.shard else "")
         if successors := [each.info for each in clusters if info.cluster_id in each.info.predecessors]:
-            title += f", replaced by {successors[0].cluster_id}"
+            title += f", followed by {successors[0].cluster_id}"
         yield title
         for line in _lines_of(cluster):
             yield f"  {line}"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.errors import NotRestorable
+from raftkv.backup.archive.errors import ArchiveDamaged, NotRestorable
 from raftkv.backup.archive.history import Target, parse_target
 from raftkv.backup.moments import Selection, at_of, choose_moment, is_new_shard
 from raftkv.backup.restore import StoredSlots, visit_shards
@@ -37,13 +37,18 @@ def chosen(
     return moment.cluster.info.cluster_id[0], moment.position.time_ms
 
 
-@pytest.mark.slow
-def test_a_moment_of_two_clusters_needs_a_choice(archive: Archive) -> None:
+def test_several_clusters_are_listed_and_need_a_choice(archive: Archive) -> None:
+    """The later one may be a drill, so it does not win even at a time that only it has."""
     add(archive, "b", 10, 20, 40)
     add(archive, "a", 30, 50)
-    assert (chosen(archive), chosen(archive, 25)) == (("a", 50), ("b", 20))
-    with pytest.raises(NotRestorable, match=r"add --cluster b+ for entry 2 .*, or --cluster a+ for entry 1"):
-        chosen(archive, 35)
+    for time_ms in (None, 25, 35, 45):
+        with pytest.raises(NotRestorable) as refusal:
+            chosen(archive, time_ms)
+        assert str(refusal.value).replace("1970-01-01T00:00:", "").splitlines() == [
+            f"{archive.url} has several clusters; choose one:",
+            f"  --cluster {'b' * 32}  from entry 1 (00.010Z) to entry 3 (00.040Z)",
+            f"  --cluster {'a' * 32}  from entry 1 (00.030Z) to entry 2 (00.050Z)",
+        ]
     assert (chosen(archive, 35, cluster="b"), chosen(archive, cluster="b")) == (("b", 20), ("b", 40))
     with pytest.raises(NotRestorable, match="--cluster must name one of"):
         chosen(archive, cluster="c")
@@ -52,25 +57,34 @@ def test_a_moment_of_two_clusters_needs_a_choice(archive: Archive) -> None:
 def test_a_successor_without_a_snapshot_is_not_skipped_silently(archive: Archive) -> None:
     add(archive, "a", 10)
     archive.register("b" * 32)
-    with pytest.raises(NotRestorable, match="For the cluster before it, add --cluster aaaa"):
+    with pytest.raises(NotRestorable, match=r"--cluster b+  no complete snapshot"):
         chosen(archive)
 
 
 @pytest.mark.slow
-def test_a_cluster_that_has_outlived_its_successor_is_not_skipped_silently(archive: Archive) -> None:
-    add(archive, "a", 10, 50)
+def test_a_cluster_without_its_info_is_skipped_only_if_another_is_named(archive: Archive) -> None:
+    add(archive, "a", 10)
     add(archive, "b", 20)
-    with pytest.raises(NotRestorable, match="ends later than its successor; add --cluster aaaa"):
+    for path in Path(archive.url).glob("a*/INFO*"):
+        path.unlink()
+    with pytest.raises(ArchiveDamaged, match="INFO is missing"):
         chosen(archive)
-    assert (chosen(archive, cluster="a"), chosen(archive, cluster="b")) == (("a", 50), ("b", 20))
+    assert chosen(archive, cluster="b") == ("b", 20)
 
 
 @pytest.mark.slow
-def test_a_time_that_one_cluster_has_twice_does_not_select_another(archive: Archive) -> None:
-    add(archive, "a", 5, 10, 50, 20, 60)
-    add(archive, "b", 25, 70)
-    with pytest.raises(NotRestorable, match="more than once"):
-        chosen(archive, 30)
+def test_each_replaced_shard_needs_a_choice(archive: Archive) -> None:
+    add(archive, "a", 10, 30, shard=1, first="a")
+    add(archive, "b", 10, 20, shard=2, first="a")
+    add(archive, "c", 25, 30, shard=2, first="a")
+    for cluster in ("", "a", "b,c"):
+        with pytest.raises(NotRestorable, match=r"shard 2 you mean.*\n  --cluster b.*\n  --cluster c"):
+            chosen(archive, cluster=cluster, shard=2)
+    assert [chosen(archive, cluster=each, shard=1) for each in "bc"] == [("a", 10), ("a", 30)]
+
+    add(archive, "d", 40, shard=1, first="d")  # only shard 1 is replaced
+    archive.register("c" * 32, 2, "d" * 32, (1, 2))
+    assert [chosen(archive, cluster="a,c", shard=each) for each in (1, 2)] == [("a", 30), ("c", 30)]
 
 
 @pytest.mark.slow
@@ -119,10 +133,10 @@ def test_the_shards_of_two_clusters_do_not_mix(archive: Archive) -> None:
     add(archive, "b", 10, 30, shard=2, first="a")
     add(archive, "c", 50, 60, shard=1, first="c")
     for shard in (1, 2):
-        with pytest.raises(NotRestorable, match="no common time"):
-            chosen(archive, shard=shard)
+        with pytest.raises(NotRestorable, match="which backup of shard 2"):
+            chosen(archive, cluster="c", shard=shard)
     add(archive, "d", 50, 60, shard=2, first="c")
-    assert (chosen(archive, shard=2), chosen(archive, cluster="a", shard=2)) == (("d", 60), ("b", 30))
+    assert [chosen(archive, cluster=each, shard=2) for each in "ca"] == [("d", 60), ("b", 30)]
 
 
 def test_a_moving_slot_counts_for_its_target_once_it_has_arrived(archive: Archive) -> None:

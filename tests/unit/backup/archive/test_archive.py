@@ -339,7 +339,7 @@ def test_list_shows_periods_gaps_and_flushes(sample: Sample) -> None:
     sample.log(28, 29, shift_ms=500)
     sample.archive.register("01" * 16, 1)
     assert [line.replace("1970-01-01T00:00:", "") for line in list_archive(sample.archive)] == [
-        f"cluster {CLUSTER_ID}, replaced by {'01' * 16}",
+        f"cluster {CLUSTER_ID}, followed by {'01' * 16}",
         "  restorable from entry 10 (00.100Z) to entry 22 (00.220Z)",
         "    snapshot at entry 10 (00.100Z)",
         "    flush at entry 22 (00.220Z); the state before it is --at 21",
