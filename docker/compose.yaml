@@ -84,11 +84,12 @@ services:
     profiles: [backup]
     command: >-
       backup ${ARCHIVE:-/backups} --follow --keep 14d --user backup --password-file /run/secrets/backup.password
-      --node node1:7001 --node node2:7002 --node node3:7003
+      --node node1:7001 --node node2:7002 --node node3:7003 --ready-file /tmp/ready
     # The credentials of the object storage.
     env_file: [{path: secrets/backup.env, required: false}]
     secrets: [backup.password]
-    healthcheck: {disable: true}
+    # After a restore, the agent may wait a minute for the lease of the old cluster.
+    healthcheck: {test: [CMD, test, -e, /tmp/ready], start_period: 90s}
     volumes: ["./backups:/backups", /tmp]
 
 secrets:

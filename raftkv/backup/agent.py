@@ -1,8 +1,10 @@
 """`raftkv backup`: finds the groups of a cluster, and decides when the `Copier` of each one works.
 
-Shards are restored to one common time, and the archive shows that a shard has reached a time only by a later
-entry. So whenever one shard has changed, the idle ones log an entry. Such entries change no rows and cause no
-further ones, so an idle cluster stays idle.
+The archive shows that a group has reached a time only by a later entry. So an idle group logs an empty entry
+every other round. Shards are restored to one common time, so an idle shard also logs one as soon as
+another shard has changed.
+
+The agent tells the nodes about its failures, and they show them in their status and metrics.
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError
 from raftkv.admin.shards.view import ask_view
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError
+from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError, ArchiveInUse
 from raftkv.backup.archive.history import format_time
-from raftkv.backup.copier import Copier, Job
+from raftkv.backup.copier import Copier, Job, name_of
 from raftkv.backup.source import SHORT_SECONDS_MAX, ask_states
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import StorageFailure
@@ -34,8 +36,10 @@ log = logging.getLogger(__name__)
 
 #: The log is copied, and the list of shards is read, this often.
 ROUND_SECONDS: Final = 5.0
+#: The latest restore point is checked for missing objects this often.
+CHECK_SECONDS: Final = 30.0
 #: Pause until the copier checks again whether work is due. That needs no request.
-_CHECK_SECONDS: Final = 0.25
+_POLL_SECONDS: Final = 0.25
 #: The first pause after a failure. With --follow it doubles, for snapshots up to the maximum.
 _RETRY_SECONDS: Final = 1.0
 _SNAPSHOT_RETRY_SECONDS_MAX: Final = 60.0
@@ -46,13 +50,16 @@ _COMMON_TIME_ATTEMPTS_MAX: Final = 60
 _WARNING_SECONDS: Final = 60.0
 #: After SIGTERM or SIGINT, the rest of the log may take this long.
 _STOP_SECONDS_MAX: Final = 20.0
+#: The subject of failures that concern all shards.
+_CLUSTER: Final = "the cluster"
 
 
 def run_backup(archive: Archive, job: Job) -> int:
     """Copy a snapshot of each shard, or with `job.is_following`, follow the cluster until a signal arrives.
 
     Return the Unix time in milliseconds at which a single backup can be restored, or 0 after following.
-    Raises AdminError, StorageFailure and OSError. While it follows, it logs these and tries again.
+    Raises AdminError, StorageFailure and OSError. While it follows, it logs these and tries again, unless
+    the archive fails before the first write: then the URL or the credentials are probably wrong.
     Raises ConfigError instead of adding plain data to an encrypted archive.
     """
     archive.become_owner()
@@ -71,6 +78,11 @@ class _Run:
         #: The endless tasks of each copier.
         self._tasks: dict[Copier, list[asyncio.Task[None]]] = {}
         self._task_group = asyncio.TaskGroup()
+        #: By shard: the cluster id and the nodes of each group to back up, even if it has no copier.
+        self._groups: dict[int, tuple[str, list[Address]]] = {}
+        #: By retrying task: the subject and the text of a failure that the nodes should report.
+        self._failures: dict[object, tuple[object, str]] = {}
+        self._has_written = False
 
     async def run(self) -> int:
         moment_ms = 0
@@ -100,7 +112,7 @@ class _Run:
                 break
             for copier in self._copiers.values():
                 await self._retry(copier, partial(copier.copy_log, beyond_ms=moment_ms))
-            await self._retry("the cluster", self._discover)  # slots may have moved to a new shard
+            await self._retry(_CLUSTER, self._discover)  # slots may have moved to a new shard
             if all(copier.has_passed(moment_ms) for copier in self._copiers.values()):
                 break
             await asyncio.sleep(_RETRY_SECONDS)
@@ -110,20 +122,22 @@ class _Run:
             self._stop(copier)
             await copier.release_log()
         for copier in self._copiers.values():
-            await self._retry(copier, copier.prune)
+            await copier.prune()
         return moment_ms
 
     async def _follow(self) -> None:
         stopping = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stopping.set)
-        discovery = self._task_group.create_task(self._repeat("the cluster", self._discover))
+        discovery = self._task_group.create_task(self._repeat(_CLUSTER, self._discover))
+        reporting = self._task_group.create_task(self._repeat(_CLUSTER, self._report))
         await stopping.wait()
         # A thread that waits for the store can't be cancelled. The archive is sound after a kill at any time.
         timer = threading.Timer(_STOP_SECONDS_MAX, _give_up)
         timer.daemon = True
         timer.start()
         discovery.cancel()
+        reporting.cancel()
         for _ in range(2 if self._needs_common_time else 1):  # the first pass finds the last change
             await asyncio.gather(*map(self._copy_rest, self._copiers.values()))
 
@@ -179,10 +193,26 @@ class _Run:
                 await self._copy_rest(copier)
                 self._stop(self._copiers.pop(key))
 
-        for number, (cluster_id, addresses) in groups.items():
-            if job.shard in (None, number):
-                members = [Address(host, port, node.tls) for host, port in addresses]
-                await self._adopt(number, cluster_id, members, first_id, numbers)
+        self._groups = {
+            number or FIRST_SHARD: (cluster_id, [Address(host, port, node.tls) for host, port in addresses])
+            for number, (cluster_id, addresses) in groups.items()
+            if job.shard in (None, number)
+        }
+        # The survivors of a lost quorum must not keep the archive from their successor.
+        await self._claim(first_id or state.cluster_id, renews=job.is_following and state.has_leader)
+        for number, (cluster_id, members) in self._groups.items():
+            await self._adopt(0 if view is None else number, cluster_id, members, first_id, numbers)
+
+    async def _claim(self, cluster_id: str, *, renews: bool) -> None:
+        """Check that this cluster may write to the archive. Stop all copiers if another one has taken it."""
+        if not self._copiers and await asyncio.to_thread(self._archive.lacks_public_keys):
+            raise ConfigError(f"{self._archive.url} is encrypted; give --encrypt-to, or use another archive")
+        try:
+            await asyncio.to_thread(self._archive.claim, cluster_id, renews=renews)
+        except ArchiveInUse:
+            while self._copiers:
+                self._stop(self._copiers.popitem()[1])
+            raise
 
     async def _adopt(
         self, number: int, cluster_id: str, members: list[Address], first_id: str, numbers: tuple[int, ...]
@@ -191,19 +221,17 @@ class _Run:
 
         `first_id` is the id of shard 1, and `numbers` are those of all shards. Both are empty without shards.
         """
-        if not self._copiers and await asyncio.to_thread(self._archive.lacks_public_keys):
-            raise ConfigError(f"{self._archive.url} is encrypted; give --encrypt-to, or use another archive")
         copier = self._copiers.get(number or FIRST_SHARD)
-        if copier is not None and not await asyncio.to_thread(self._archive.is_registered, cluster_id):
-            log.warning("%s: the archive has lost its folder or its INFO; starting again", copier)
-            self._stop(self._copiers.pop(number or FIRST_SHARD))
-            copier = None
         folder = None if copier is None else copier.folder
+        if folder is not None and not await asyncio.to_thread(self._archive.is_registered, cluster_id):
+            log.warning("%s: the archive has lost its INFO; writing it again", copier)
+            folder = None
         if folder is None or (folder.info.first_shard_id, folder.info.shards) != (first_id, numbers):
             register = partial(
                 self._archive.register, cluster_id, shard=number, first_shard_id=first_id, shards=numbers
             )
             folder = await asyncio.to_thread(register)
+            self._has_written = True
         if copier is not None:
             copier.update(folder, members)
             return
@@ -211,42 +239,64 @@ class _Run:
         work = []
         if self._job.is_following:
             await asyncio.to_thread(copier.resume)
-            work.append(self._copy_snapshots(copier))
+            await copier.check()  # before the nodes hear that the archive is restorable
+            work += [self._copy_snapshots(copier), self._repeat(copier, copier.check, CHECK_SECONDS)]
         self._copiers[number or FIRST_SHARD] = copier
         if self._job.is_following or self._needs_common_time:
             # The hold has a task of its own, because it must not expire while the archive hangs.
             work += [self._copy_log(copier), self._repeat(copier, copier.hold_log)]
         self._tasks[copier] = [self._task_group.create_task(each) for each in work]
+        if self._job.is_following:
+            await self._report()  # so that readiness does not wait for the next round
 
     def _stop(self, copier: Copier) -> None:
         for task in self._tasks.pop(copier):
             task.cancel()
+            self._failures.pop(task, None)
+
+    async def _report(self) -> None:
+        """Tell the nodes of each group whether its backup is failing, and the caller whether any is."""
+        requests = []
+        is_ready = bool(self._groups)
+        for number, (cluster_id, members) in self._groups.items():
+            copier = self._copiers.get(number)
+            failures = [copier.fault] if copier and copier.fault else []
+            failures += [text for subject, text in self._failures.values() if subject in (_CLUSTER, copier)]
+            if failures or copier is None:
+                is_ready = False
+            if failures or copier is not None:
+                words = ("HEALTH", cluster_id, name_of(self._archive.url), *failures[:1])
+                nodes = self._client.for_nodes([*members, *self._job.seeds])
+                requests.append(nodes.on_all("RAFT", "BACKUP", *words, seconds_max=SHORT_SECONDS_MAX))
+        await asyncio.gather(*requests)
+        self._job.on_readiness(is_ready)
 
     # -- the work of one group ----------------------------------------------------------------
 
     async def _copy_log(self, copier: Copier) -> None:
         """Copy the log once per round. An idle shard also does so as soon as another one has changed."""
+        # The time of the last entry, if the previous round has copied nothing.
+        stalled_ms = -1
         while True:
             due_s = time.monotonic() + ROUND_SECONDS
             own_ms = copier.changed_ms
+            end_ms = copier.end_ms
             target_ms = self._changed_ms
-            await self._retry(copier, partial(copier.copy_log, beyond_ms=target_ms))
+            await self._retry(copier, partial(copier.copy_log, beyond_ms=max(target_ms, stalled_ms)))
+            stalled_ms = end_ms if copier.end_ms == end_ms else -1
             is_idle = copier.changed_ms == own_ms
             while time.monotonic() < due_s:
-                await asyncio.sleep(_CHECK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
                 if is_idle and self._changed_ms != target_ms:
                     break
 
     async def _copy_snapshots(self, copier: Copier) -> None:
         while True:
             while not copier.is_snapshot_due:
-                await asyncio.sleep(_CHECK_SECONDS)
+                await asyncio.sleep(_POLL_SECONDS)
             await self._retry(copier, copier.copy_snapshot, pause_s_max=_SNAPSHOT_RETRY_SECONDS_MAX)
             await self._retry(copier, copier.copy_log)
-            try:
-                await copier.prune()
-            except (AdminError, StorageFailure, OSError) as failure:
-                log.warning("%s: old backups stay until the next snapshot: %s", copier, failure)
+            await copier.prune()
 
     async def _copy_rest(self, copier: Copier) -> None:
         try:
@@ -254,15 +304,17 @@ class _Run:
         except AdminError as failure:
             log.warning("%s: the archive may lack the last entries: %s", copier, failure)
 
-    async def _repeat(self, subject: object, step: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat(
+        self, subject: object, step: Callable[[], Awaitable[None]], pause_s: float = ROUND_SECONDS
+    ) -> None:
         while True:
             await self._retry(subject, step)
-            await asyncio.sleep(ROUND_SECONDS)
+            await asyncio.sleep(pause_s)
 
     async def _retry(
         self, subject: object, step: Callable[[], Awaitable[None]], *, pause_s_max: float = ROUND_SECONDS
     ) -> None:
-        """Run `step` until it succeeds. Without --follow, raise AdminError after a few attempts."""
+        """Run `step` until it succeeds. Raises AdminError if it gives up; see `run_backup`."""
         pause_s = _RETRY_SECONDS
         failures_count = 0
         warn_at_s = time.monotonic()
@@ -274,7 +326,13 @@ class _Run:
                 failures_count += 1
                 # The store's client has repeated its request already.
                 is_final = isinstance(failure, ArchiveError) and not isinstance(failure, ArchiveBusy)
-                if not self._job.is_following and (is_final or failures_count == _ATTEMPTS_MAX):
+                if is_final or (isinstance(subject, Copier) and subject.needs_first_snapshot):
+                    self._failures[asyncio.current_task()] = subject, str(failure)
+                if not self._job.is_following:
+                    gives_up = is_final or failures_count == _ATTEMPTS_MAX
+                elif gives_up := is_final and not (self._has_written or isinstance(failure, ArchiveInUse)):
+                    await self._report()
+                if gives_up:
                     raise AdminError(f"{subject} can't be backed up: {failure}") from None
                 if time.monotonic() >= warn_at_s:
                     warn_at_s = time.monotonic() + _WARNING_SECONDS
@@ -283,6 +341,7 @@ class _Run:
             if self._job.is_following:
                 pause_s = min(2 * pause_s, pause_s_max)
         if failures_count:
+            self._failures.pop(asyncio.current_task(), None)
             log.info("%s: succeeded at attempt %d", subject, failures_count + 1)
 
 

@@ -17,7 +17,7 @@ import hashlib
 import logging
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -26,7 +26,7 @@ from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
 from raftkv.admin.reporter import BYTES, SILENT, Reporter
 from raftkv.backup.archive.cluster import ClusterArchive
-from raftkv.backup.archive.errors import ArchiveDamaged
+from raftkv.backup.archive.errors import ArchiveDamaged, ArchiveError
 from raftkv.backup.archive.history import History, Position, newest_history, reverts_before, reverts_in
 from raftkv.backup.archive.pruning import prune
 from raftkv.backup.source import (
@@ -75,6 +75,8 @@ class Job:
     #: Limits the rate of snapshots. By default there is no limit.
     bucket: TokenBucket = field(default_factory=lambda: TokenBucket(0))
     reporter: Reporter = SILENT
+    #: With `is_following`, called every round: True if the agent has written, and has no failure.
+    on_readiness: Callable[[bool], None] = lambda _is_ready: None
     #: Held during a snapshot or pruning, so that memory and scratch space don't grow with the shards.
     heavy_work: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -94,6 +96,8 @@ class _Chain:
     snapshot_bytes: int = 0
     #: About the size of the entries that were copied since.
     log_bytes: int = 0
+    #: The first index of the oldest segment that the next check has to list.
+    check_from: int = 0
     #: True once a node has shown that `end` is an entry of its log.
     is_confirmed: bool = False
     #: True if the last entry that was read has no time, so that no segment can end with it; see `_mark`.
@@ -113,8 +117,7 @@ class Copier:
         self.folder = folder
         self._cluster_id = folder.info.cluster_id
         #: A restarted copier takes over the hold of its predecessor, but a single backup must not end it.
-        url_digest = hashlib.sha256(folder.url.encode(errors="replace")).hexdigest()
-        self._hold_name = url_digest if job.is_following else secrets.token_hex(8)
+        self._hold_name = name_of(folder.url) if job.is_following else secrets.token_hex(8)
         #: The addresses at which the group's nodes were last known.
         self.members = list(members)
         self._chain: _Chain | None = None
@@ -123,6 +126,8 @@ class Copier:
         self._source_id = NOBODY
         #: The log time of the newest snapshot, or of a later copied entry that changes rows.
         self.changed_ms = 0
+        #: Why the latest entries can't be restored until the next snapshot. Empty if no fault is known.
+        self.fault = ""
 
     def __str__(self) -> str:
         shard = self.folder.info.shard
@@ -133,14 +138,18 @@ class Copier:
         """True if the entries that are copied now can't be restored yet."""
         return self._chain is None or not self._chain.snapshot_ms
 
+    @property
+    def end_ms(self) -> int:
+        """The log time of the last copied entry. -1 if there is none."""
+        return -1 if self._chain is None else self._chain.end.time_ms
+
     def has_passed(self, time_ms: int) -> bool:
         """True if the archive can restore an entry that is later than `time_ms`."""
-        chain = self._chain
-        return chain is not None and chain.snapshot_ms > 0 and chain.end.time_ms > time_ms
+        return not self.needs_first_snapshot and self.end_ms > time_ms
 
     @property
     def is_snapshot_due(self) -> bool:
-        if (chain := self._chain) is None or not chain.snapshot_ms:
+        if (chain := self._chain) is None or not chain.snapshot_ms or self.fault:
             return True
         is_old = abs(_now_ms() - chain.snapshot_ms) >= self._job.snapshot_interval_ms
         return is_old or chain.log_bytes > max(chain.snapshot_bytes, SNAPSHOT_LOG_BYTES_MIN)
@@ -169,6 +178,26 @@ class Copier:
         self.changed_ms = chain.end.time_ms
         self._chain = chain
 
+    async def check(self) -> None:
+        """Check that the latest restore point has all its objects. If not, a snapshot becomes due.
+
+        The history continues, because the new snapshot needs none of the earlier log, and stores missing
+        files again. So a wrong diagnosis costs a snapshot, but no restore point.
+        """
+        if (chain := self._chain) is None or not (snapshot_ms := chain.snapshot_ms):
+            return
+        fault = ""
+        try:
+            chain.check_from = await asyncio.to_thread(
+                self.folder.check_complete, chain.name, chain.end.index, chain.check_from
+            )
+        except ArchiveDamaged as damage:
+            fault = str(damage)
+        if self._chain is chain and chain.snapshot_ms == snapshot_ms:  # otherwise the result is outdated
+            if fault and not self.fault:
+                log.warning("%s: %s; taking a new snapshot", self, fault)
+            self.fault = fault
+
     async def _survey(self) -> States:
         """Return the state of each node of the group that answers, and learn the members from them."""
         seeds = self._job.seeds
@@ -189,7 +218,7 @@ class Copier:
         """Have all nodes keep the entries that the archive lacks, and tell them where it ends."""
         if (chain := self._chain) is None:
             return
-        if self._job.is_following and chain.is_confirmed and chain.snapshot_ms:
+        if self._job.is_following and chain.is_confirmed and chain.snapshot_ms and not self.fault:
             await self._hold(chain.end.index, chain.end.time_ms)
         else:
             await self._hold(chain.end.index)
@@ -209,14 +238,10 @@ class Copier:
             if (chain := self._chain) is None:
                 return
             states = await self._survey()
-            end = chain.end
             await self._catch_up(chain, states)
             if self._chain is chain and (chain.needs_mark or chain.end.time_ms <= beyond_ms):
                 leader, index = await self._mark(states)
                 await self._catch_up(chain, await self._wait_for_entry(leader, index))
-            has_grown = self._chain is chain and chain.snapshot_ms > 0 and chain.end != end
-            if has_grown and not await asyncio.to_thread(self.folder.has_snapshot, chain.name):
-                self._end_history("the archive has lost its snapshots")
         await self.hold_log()
 
     async def _catch_up(self, chain: _Chain, states: States) -> None:
@@ -290,6 +315,7 @@ class Copier:
 
     def _end_history(self, reason: str) -> None:
         log.warning("%s: %s; the next snapshot begins a new history, after a gap", self, reason)
+        self.fault = reason
         self._chain = None
 
     async def _mark(self, states: States) -> tuple[Address, int]:
@@ -382,16 +408,25 @@ class Copier:
         chain.snapshot_ms = _now_ms()
         chain.snapshot_bytes = manifest.size_bytes
         chain.log_bytes -= log_bytes
+        if self._chain is chain:
+            self.fault = ""
         self._source_id = state.node_id
         self.changed_ms = max(self.changed_ms, position.time_ms)
         log.info("%s: stored the state after %s; %d MB were new", self, position, new_bytes >> 20)
 
     async def prune(self) -> None:
-        """Delete what the archive needs only for moments that are older than `keep_ms`."""
+        """Delete what the archive needs only for moments that are older than `keep_ms`.
+
+        A failure is only logged, because the backup itself is complete. The bucket may forbid deletes.
+        """
         if self._job.keep_ms is None:
             return
-        async with self._job.heavy_work:
-            pruned = await asyncio.to_thread(prune, self.folder, self._job.keep_ms, now_ms=_now_ms())
+        try:
+            async with self._job.heavy_work:
+                pruned = await asyncio.to_thread(prune, self.folder, self._job.keep_ms, now_ms=_now_ms())
+        except ArchiveError as failure:
+            log.warning("%s: old backups were not deleted: %s", self, failure)
+            return
         for fault in pruned.faults:
             log.warning("%s: %s", self, fault)
         if pruned.snapshots_count or pruned.segments_count:
@@ -401,6 +436,11 @@ class Copier:
                 pruned.snapshots_count,
                 pruned.segments_count,
             )
+
+
+def name_of(url: str) -> str:
+    """Return the name under which the nodes know the agents that write to a URL."""
+    return hashlib.sha256(url.encode(errors="replace")).hexdigest()
 
 
 def _last_change_ms(entries: Sequence[Entry]) -> int:

@@ -27,6 +27,7 @@ from raftkv.cli.settings import (
 )
 from raftkv.cli.signals import interrupt_on_sigterm
 from raftkv.engine.config.settings import ConfigError
+from raftkv.server.systemd import Notifier
 
 if TYPE_CHECKING:
     from raftkv.backup.archive import history
@@ -127,6 +128,10 @@ def backup(
         typer.Option("--stale", help="Accept a node without a leader. Its data may be old."),
     ] = False,
     shard_number: ShardOption = None,
+    ready_file: Annotated[
+        Path | None,
+        typer.Option("--ready-file", metavar="FILE", help="With --follow: exists while the backup works."),
+    ] = None,
 ) -> None:
     """Back up a running cluster with all its shards, or list or verify its archive.
 
@@ -142,6 +147,8 @@ def backup(
 
     if follows and may_be_stale:
         raise ConfigError("can't be given with --follow", source="--stale")
+    if ready_file and not follows:
+        raise ConfigError("needs --follow", source="--ready-file")
     if os.environ.get("RAFTKV_KEY_FILE") and not public_keys:
         raise ConfigError("only decrypts; give the public key with --encrypt-to", source="RAFTKV_KEY_FILE")
     keep_ms = None if keep is None else duration_ms_of(keep, option="--keep")
@@ -152,6 +159,15 @@ def backup(
     line_format = "%(asctime)s %(levelname)s %(message)s" if follows else "raftkv: %(message)s"
     logging.basicConfig(format=line_format, handlers=[_ReportingHandler(display)])
     logging.getLogger("raftkv.backup").setLevel(logging.INFO)
+    notifier = Notifier()
+
+    def on_readiness(is_ready: bool) -> None:
+        if is_ready:
+            notifier.ready(f"backing up to {archive.url}")
+        if ready_file and is_ready:
+            ready_file.touch()
+        elif ready_file:
+            ready_file.unlink(missing_ok=True)
 
     def run(login: Login) -> None:
         job = Job(
@@ -164,13 +180,17 @@ def backup(
             snapshot_interval_ms=interval_ms,
             bucket=TokenBucket(rate_bytes),
             reporter=display,
+            on_readiness=on_readiness,
         )
         with display:
             time_ms = run_backup(archive, job)
         if not follows:
             typer.echo(f"{archive.url}: can be restored at {format_time(time_ms)}")
 
-    options.with_login(run)
+    try:
+        options.with_login(run)
+    finally:
+        on_readiness(is_ready=False)
 
 
 def list_backups(url: UrlArgument) -> None:

@@ -199,6 +199,8 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
         lambda _id, minutes: {BACKUP: FAULT_MINUTE * 60 if minutes == 0 else 0},
         {"BackupTooOld": DAY_MINUTES + 121},
     ),
+    "broken backup": (lambda node_id, _: {"raftkv_backup_broken": node_id != 3}, {"BackupBroken": 1}),
+    "backup heals": (lambda _id, minutes: {"raftkv_backup_broken": minutes == 0}, {}),
     "copier stopped": (lambda _id, minutes: {BACKUP_LAG: 61 + 60 * minutes}, {"BackupLags": 5}),
     "copier stopped, and nodes restarted": (lambda _id, _: {BACKUP_LAG: STALE}, {"BackupLags": 5}),
     "copier does not reach a node": (lambda node_id, _: {BACKUP_LAG: 900} if node_id == 1 else {}, {}),

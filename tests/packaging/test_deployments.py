@@ -188,6 +188,18 @@ def has_reported_ready(site: Site, notices: socket.socket) -> bool:
     return bool(select.select([notices], [], [], 0)[0]) and b"READY=1" in notices.recv(4096).splitlines()
 
 
+def start_unit(site: Site, name: str, unit: Container, *label: str) -> None:
+    """Start a service on the host `name`, and wait for its notification, as `systemctl start` does."""
+    path = Path(f"/run/notify-{secrets.token_hex(4)}")  # short enough for a socket
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
+        notices.bind(str(path))
+        environment = {**unit.environment, "NOTIFY_SOCKET": str(path)}
+        site.start(
+            name, replace(unit, environment=environment, volumes={**unit.volumes, str(path): path}), *label
+        )
+        wait_until(partial(has_reported_ready, site, notices), f"READY=1 of {name}")
+
+
 @pytest.mark.needs_tool("systemd-analyze")
 def test_units_are_valid_and_confined(tmp_path: Path) -> None:
     """systemd only warns about a misspelt key. An exposure of 20 is 2.0 on its scale of 10."""
@@ -207,25 +219,18 @@ def test_units_run_a_cluster_and_its_backup(request: pytest.FixtureRequest, tmp_
     config = tomllib.loads(example)
     names = [member.partition(":")[0] for member in config["members"]]
     site = Site(names, tmp_path)
-    for node_id, name in enumerate(names, start=1):
+    for name in names:
         files = {**SECRETS, "backup.password": BACKUP_PASSWORD, "node.toml": example}
         etc = directory_with(tmp_path / name / "etc", files)
         node = container_of_unit("raftkv@.service", etc, tmp_path / name)
-        path = Path(f"/run/notify-{node_id}")  # short enough for a socket
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
-            notices.bind(str(path))
-            environment = {**node.environment, "NOTIFY_SOCKET": str(path)}
-            site.start(
-                name, replace(node, environment=environment, volumes={**node.volumes, str(path): path})
-            )
-            wait_until(partial(has_reported_ready, site, notices), f"READY=1 of {name}")
+        start_unit(site, name, node)
     wait_until_ready(site, dict.fromkeys(names, config["http_port"]))
     port = config["port"]
     check_cluster(site, dict.fromkeys(names, port), {name: f"{name}:{port}" for name in names})
     standalone = {name: (name, config["standalone_port"]) for name in names}
     check_sentinels(site, dict.fromkeys(names, config["sentinel_port"]), standalone)
     add_backup_user(site, names[0], port)
-    site.start(names[2], container_of_unit("raftkv-backup.service", etc, tmp_path), "backup")
+    start_unit(site, names[2], container_of_unit("raftkv-backup.service", etc, tmp_path), "backup")
     wait_for_snapshots(site, tmp_path / "raftkv-backups")
     assert site.stop(names[2], "backup") == 0
     assert [site.stop(name) for name in names] == [0, 0, 0]
@@ -362,7 +367,10 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
     check_sentinels(site, sentinel_ports, standalone)
     assert site.run(others[0], replace(nodes[others[0]], command=["raftkv", "status"])) == 0
     add_backup_user(site, first, ports[first])
+    probe = replace(copier, command=compose["services"]["backup"]["healthcheck"]["test"][1:])
+    assert site.run("backup", probe) == 1
     site.start("backup", copier)
+    wait_until(lambda: site.run("backup", probe) == 0, "a healthy agent", interval_seconds=0.2)
     wait_for_snapshots(site, tmp_path / "backups")
     assert [site.stop(name) for name in ("backup", *nodes)] == [0, 0, 0, 0]
 
@@ -477,7 +485,13 @@ class Release:
     def back_up(self, groups_count: int) -> None:
         """Run the copier until the archive has this many clusters or shards."""
         workload = self.installed["Deployment", "raftkv-backup"]
-        self.site.start("job", container_of_pod(workload, "backup", self.installed, self._root))
+        (self._root / "bucket/LEASE").unlink(missing_ok=True)  # saves the wait for a predecessor's lease
+        agent = container_of_pod(workload, "backup", self.installed, self._root)
+        (container,) = pod_of(workload)["spec"]["containers"]
+        probe = replace(agent, command=container["readinessProbe"]["exec"]["command"])
+        assert self.site.run("job", probe) == 1
+        self.site.start("job", agent)
+        wait_until(lambda: self.site.run("job", probe) == 0, "a ready agent", interval_seconds=0.2)
         wait_for_snapshots(self.site, self._root / "bucket", groups_count)
         assert self.site.stop("job") == 0
 

@@ -71,7 +71,7 @@ restore:
   url: ""
   # A time such as 2027-01-31T10:41:07Z, or the number of an entry. Empty for the newest moment.
   at: ""
-  # The id of the cluster to restore, if the archive has several.
+  # The id of the cluster to restore. Required if the archive has several, but only when a restore takes place.
   cluster: ""
   # The ids of later clusters in the archive, whose writes you give up.
   supersede: []

@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
 from typing import Final, TypeVar
@@ -41,6 +45,9 @@ from raftkv.raft.types import Entry, ProtocolError
 
 PART_BYTES: Final = 8 << 20
 _READ_BYTES: Final = 1 << 20
+#: Limits of the objects that are fetched ahead. A day has up to 17,280 small segments, so latency dominates.
+_PREFETCH_COUNT_MAX: Final = 32
+_PREFETCH_BYTES_MAX: Final = 16 << 20
 
 #: Progress callback: (bytes done, bytes in total).
 OnBytes = Callable[[int, int], None]
@@ -94,9 +101,6 @@ class ClusterArchive:
     def histories(self) -> list[History]:
         """List all snapshots and segments, and return their histories in the order of creation."""
         return histories_of(self.store.names(f"{self.info.cluster_id}/histories"))
-
-    def has_snapshot(self, history: str) -> bool:
-        return any(self.store.names(f"{self.info.cluster_id}/histories/{history}/snapshots"))
 
     def stored_parts(self) -> set[str]:
         """Return the names of all objects in "files/"."""
@@ -219,20 +223,36 @@ class ClusterArchive:
 
     def entries(self, history: History, after: Position, last: Position) -> Iterator[Entry]:
         """Yield the entries that follow `after`, up to `last`, and check that they form one chain."""
-        chain = history.chain(after.index)
-        while after.index < last.index:
-            segment = next(chain)
-            url = f"{self.url}/{segment.name}"
-            content = self.content_of(segment)
-            content.check_has(after, url)
-            if last.index <= segment.last_index:
-                content.check_has(last, url)
-            for entry in content.entries(segment, self._keys, url):
-                if entry.index == after.index and not after.is_at(entry):
-                    raise HistoryMismatch(f"{url} belongs to another history: it has another {after}")
-                if after.index < entry.index <= last.index:
-                    yield entry
-            after = content.last
+        segments = takewhile(lambda each: each.first_index <= last.index, history.chain(after.index))
+        with closing(self._prefetch(segments)) as fetched:
+            while after.index < last.index:
+                segment, request = next(fetched)
+                url = f"{self.url}/{segment.name}"
+                content = request.result()
+                content.check_has(after, url)
+                if last.index <= segment.last_index:
+                    content.check_has(last, url)
+                for entry in content.entries(segment, self._keys, url):
+                    if entry.index == after.index and not after.is_at(entry):
+                        raise HistoryMismatch(f"{url} belongs to another history: it has another {after}")
+                    if after.index < entry.index <= last.index:
+                        yield entry
+                after = content.last
+
+    def _prefetch(
+        self, segments: Iterable[Segment]
+    ) -> Generator[tuple[Segment, Future[Content]], None, None]:
+        """Yield each segment with the request for its content, in order. Later ones are fetched meanwhile."""
+        pending: deque[tuple[Segment, Future[Content]]] = deque()
+        with ThreadPoolExecutor(_PREFETCH_COUNT_MAX) as pool:
+            for segment in segments:
+                while pending and (
+                    len(pending) == _PREFETCH_COUNT_MAX
+                    or segment.size_bytes + sum(each.size_bytes for each, _ in pending) > _PREFETCH_BYTES_MAX
+                ):
+                    yield pending.popleft()
+                pending.append((segment, pool.submit(self.content_of, segment)))
+            yield from pending
 
     def locate(self, target: Target) -> Moment:
         """Return the one moment that `target` means, or raise NotRestorable. That needs no secret key.
@@ -275,12 +295,19 @@ class ClusterArchive:
         ordered = sorted(places, key=lambda each: (reverts_in(places[each][0].name), each.index))
         position = ordered[0 if target.occurrence == "first" else -1]
         history, _ = places[position]
-        snapshot = [each for each in history.snapshots if each.position.index <= position.index][-1]
+        snapshot = self._base_of(history, position.index)
         if snapshot.position.index == position.index and snapshot.position != position:
             raise HistoryMismatch(f"{self.url}/{snapshot.name} belongs to another history than its log")
         manifest, content = self._read_snapshot(snapshot)
         is_last = all(period.last.index <= position.index for _, period in found)
         return Moment(self, history, position, manifest, content.key_tag, is_last)
+
+    def _base_of(self, history: History, index: int) -> StoredSnapshot:
+        """Return the newest complete snapshot that leads to an entry. Without one, return the newest."""
+        snapshots = history.snapshots_until(index)[::-1]
+        stored = self.stored_parts()
+        connected = takewhile(lambda each: history.reach_from(each) >= index, snapshots)
+        return next((each for each in connected if not self.missing_from(each, stored)), snapshots[0])
 
     def _position_in(self, history: History, period: Period, target: Target) -> Position:
         """Return the last entry of a period that is not after the target."""
@@ -303,6 +330,36 @@ class ClusterArchive:
 
     # -- checking, without a secret key -----------------------------------------------------
 
+    def missing_from(self, snapshot: StoredSnapshot, stored: set[str]) -> str | None:
+        """Describe an object that a snapshot lacks. None if it is complete. Only the manifest is read.
+
+        `stored` is from `stored_parts`, and must have been listed after the snapshot.
+        """
+        try:
+            missing = self.parts_of(snapshot).keys() - stored
+        except ArchiveDamaged as fault:
+            return str(fault)
+        return f"{self.url}/{min(missing)} is missing" if missing else None
+
+    def check_complete(self, history_name: str, last_index: int, first_index: int = 0) -> int:
+        """Raise ArchiveDamaged if a history's newest snapshot or its log up to `last_index` lacks an object.
+
+        Only the segments from `first_index` on are listed. Return the value for the next check, so that its
+        cost does not grow with the retention period.
+        """
+        folder = f"{self.info.cluster_id}/histories/{history_name}"
+        names = [f"snapshots/{name}" for name in self.store.names(f"{folder}/snapshots")]
+        names += (f"log/{name}" for name in self.store.names(f"{folder}/log", after=f"{first_index:016}"))
+        history = newest_history(histories_of(f"{history_name}/{name}" for name in names))
+        if history is None or not history.snapshots:
+            raise ArchiveDamaged(f"{self.store.url}/{folder} has lost its snapshots")
+        snapshot = history.snapshots[-1]
+        if fault := self.missing_from(snapshot, self.stored_parts()):
+            raise ArchiveDamaged(fault)
+        if (reached := history.reach_from(snapshot)) < last_index:
+            raise ArchiveDamaged(f"{self.store.url}/{folder}/log: entry {reached + 1} is missing")
+        return next((each.first_index for each in history.chain(snapshot.position.index)), first_index)
+
     def fault_of_part(self, name: str) -> str | None:
         """Read a part of a file back, and describe its damage. None if it is intact."""
         try:
@@ -318,41 +375,53 @@ class ClusterArchive:
 
     def faults(self, on_bytes: OnBytes = lambda _done, _total: None) -> Iterator[str]:
         """Read all snapshots and segments, and describe each one that is damaged, missing or out of place."""
-        histories = self.histories()
+        found = list(self._faults_in(self.histories(), on_bytes))
+        # An agent may have pruned meanwhile. It deletes a manifest before the snapshot's other objects.
+        remaining = {each for history in self.histories() for each in history.snapshots} if found else set()
+        return (text for text, affected in found if remaining.intersection(affected))
+
+    def _faults_in(
+        self, histories: list[History], on_bytes: OnBytes
+    ) -> Iterator[tuple[str, list[StoredSnapshot]]]:
+        """Yield the description of each fault, and the snapshots whose restores it affects."""
         parts: dict[str, int] = {}
+        users = defaultdict(list)
         for history in histories:
             for snapshot in history.snapshots:
                 try:
-                    parts |= self.parts_of(snapshot)
+                    for name, size_bytes in self.parts_of(snapshot).items():
+                        parts[name] = size_bytes
+                        users[name].append(snapshot)
                     self.check_continued(history, snapshot)
                 except ArchiveDamaged as fault:
-                    yield str(fault)
+                    yield str(fault), [snapshot]
         done_bytes = 0
         total_bytes = sum(parts.values())
         total_bytes += sum(segment.size_bytes for history in histories for segment in history.segments())
         for name, size_bytes in parts.items():
             if text := self.fault_of_part(name):
-                yield text
+                yield text, users[name]
             done_bytes += size_bytes
             on_bytes(done_bytes, total_bytes)
         for history in histories:
             index = history.snapshots[0].position.index if history.snapshots else history.end.index
             last = None
-            for segment in history.segments():
+            for segment, request in self._prefetch(history.segments()):
                 if segment.first_index > index + 1:
+                    missing = f"the entries {index + 1} to {segment.first_index - 1} are missing"
                     yield (
-                        f"{self.url}/histories/{history.name}/log: the entries {index + 1} to"
-                        f" {segment.first_index - 1} are missing"
+                        f"{self.url}/histories/{history.name}/log: {missing}",
+                        history.snapshots_until(index),
                     )
                 index = max(index, segment.last_index)
                 try:
-                    content = self.content_of(segment)
+                    content = request.result()
                     if last is not None and content.previous.index <= last.index <= segment.last_index:
                         content.check_has(last, f"{self.url}/{segment.name}")
                     if segment.last_index == index:
                         last = content.last
                 except ArchiveDamaged as fault:
-                    yield str(fault)
+                    yield str(fault), history.snapshots_until(segment.last_index)
                 done_bytes += segment.size_bytes
                 on_bytes(done_bytes, total_bytes)
 

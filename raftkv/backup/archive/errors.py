@@ -17,6 +17,10 @@ class ArchiveBusy(StoreUnavailable):
     """Another process has a lock that excludes this work, or the caller's own lock has expired."""
 
 
+class ArchiveInUse(ArchiveError):
+    """Another cluster holds the archive's lease."""
+
+
 class AccessDenied(ArchiveError):
     """The credentials are wrong, or lack a right."""
 

@@ -222,6 +222,15 @@ class History:
                 index = segment.last_index
                 yield segment
 
+    def snapshots_until(self, index: int) -> list[StoredSnapshot]:
+        """Return the snapshots at or before an entry, the oldest first."""
+        return [each for each in self.snapshots if each.position.index <= index]
+
+    def reach_from(self, snapshot: StoredSnapshot) -> int:
+        """Return the index of the last entry that can be replayed on a snapshot."""
+        index = snapshot.position.index
+        return max((segment.last_index for segment in self.chain(index)), default=index)
+
     def log_bytes_after(self, index: int) -> int:
         """Return about how many bytes of entries follow `index`."""
         return sum(segment.size_bytes for segment in self.chain(index))
@@ -240,9 +249,13 @@ class History:
 
     @cached_property
     def periods(self) -> list[Period]:
-        """The periods, by index."""
+        """The periods, by index, assuming that all snapshots are complete."""
+        return self.periods_from(self.snapshots)
+
+    def periods_from(self, snapshots: Iterable[StoredSnapshot]) -> list[Period]:
+        """Return the periods that can be restored from these snapshots, which are sorted by index."""
         periods = []
-        starts = deque(each.position.point for each in self.snapshots)
+        starts = deque(each.position.point for each in snapshots)
         while starts:
             first = last = starts[0]
             for segment in self.chain(first.index):

@@ -33,8 +33,16 @@ def _lines_of(cluster: ClusterArchive) -> Iterator[str]:
     if not histories:
         yield "no complete snapshot"
     reached: Point | None = None
+    stored = cluster.stored_parts()
     for history in histories:
-        for period in history.periods:
+        complete = []
+        for snapshot in history.snapshots:
+            if fault := cluster.missing_from(snapshot, stored):
+                yield f"DAMAGED: the snapshot at {snapshot.position} can't be restored: {fault}"
+            else:
+                complete.append(snapshot)
+        periods = history.periods_from(complete)
+        for period in periods:
             first = period.first
             if reached is not None and first.index > reached.index + 1:
                 yield f"gap: entries {reached.index + 1} to {first.index - 1} can't be restored"
@@ -49,7 +57,7 @@ def _lines_of(cluster: ClusterArchive) -> Iterator[str]:
             else:
                 yield f"restorable from {first} to {period.last}"
                 yield from (f"  {line}" for _, line in sorted(set(_events_of(cluster, history, period))))
-        if not history.periods or history.periods[-1].last != history.end:
+        if not periods or periods[-1].last != history.end:
             yield f"gap: the log up to {history.end} follows a missing or unfinished segment or snapshot"
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Literal
 
-from raftkv.backup.archive.errors import ArchiveBusy, StoreUnavailable
+from raftkv.backup.archive.errors import AccessDenied, ArchiveBusy, StoreUnavailable
 from raftkv.backup.archive.history import format_time
 from raftkv.backup.archive.stores import Store
 
@@ -42,24 +42,25 @@ class Lock:
     def __enter__(self) -> Lock:
         try:
             self._write()
+            expired = []
             for found in filter(None, map(_NAME.fullmatch, list(self._store.names(self._folder)))):
                 expiry_ms = int(found[2])
                 # A lock from a clock that was far ahead must not last for years.
                 if not 0 < expiry_ms - self._now_ms() <= 2 * LOCK_MS:
-                    self._store.delete([f"{self._folder}/{found[0]}"])
+                    expired.append(f"{self._folder}/{found[0]}")
                 elif found[1] != self._kind:
                     raise ArchiveBusy(
                         f"{self._store.url} is locked by another process's {found[1]}; try again, at the"
                         f" latest after {format_time(expiry_ms)}"
                     )
+            self._discard(expired)
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        with suppress(StoreUnavailable):  # the lock expires anyway
-            self._store.delete(self._names)
+        self._discard(self._names)
 
     def renew(self) -> None:
         """Extend the lock if that is due. Call this before each step. Raises ArchiveBusy after expiry."""
@@ -72,10 +73,15 @@ class Lock:
             self._write()
             # The previous object stays: a listing that runs right now could miss both it and the new one.
             if len(self._names) > 2:
-                self._store.delete([self._names.pop(0)])
+                self._discard([self._names.pop(0)])
 
     def _write(self) -> None:
         self._written_ms = self._now_ms()
         name = f"{self._folder}/{self._kind}-{self._written_ms + LOCK_MS}-{self._token}"
         self._store.put(name, b"")
         self._names.append(name)
+
+    def _discard(self, names: list[str]) -> None:
+        """Delete lock objects if possible. A bucket may forbid deletes, and locks expire anyway."""
+        with suppress(StoreUnavailable, AccessDenied):
+            self._store.delete(names)

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from raftkv.backup.archive.errors import (
     AccessDenied,
@@ -51,8 +51,11 @@ class Store(Protocol):
     def get(self, name: str, bytes_max: int) -> bytes:
         """Return an object. Raises ObjectMissing, or ArchiveDamaged if it has more than `bytes_max`."""
 
-    def names(self, folder: str) -> Iterator[str]:
-        """Yield the names of all objects below a folder, relative to that folder, in any order."""
+    def names(self, folder: str, after: str = "") -> Iterator[str]:
+        """Yield the names of all objects below a folder, relative to that folder, in any order.
+
+        Only names that sort after `after` are listed, which saves requests in a large folder.
+        """
 
     def folders(self) -> list[str]:
         """Return the names of the top folders."""
@@ -119,12 +122,10 @@ class Directory:
                 _check_size(f"{self.url}/{name}", size_bytes, bytes_max)
                 return file.read(size_bytes)
 
-    def names(self, folder: str) -> Iterator[str]:
+    def names(self, folder: str, after: str = "") -> Iterator[str]:
         for name, is_folder in self._list(folder):
-            if is_folder:
-                yield from (f"{name}/{below}" for below in self.names(f"{folder}/{name}"))
-            else:
-                yield name
+            found = (f"{name}/{below}" for below in self.names(f"{folder}/{name}")) if is_folder else [name]
+            yield from (each for each in found if each > after)
 
     def folders(self) -> list[str]:
         return [name for name, is_folder in self._list("") if is_folder and name != _UNFINISHED]
@@ -174,6 +175,8 @@ class Bucket:
         except ImportError:
             raise ArchiveError(f"{url} needs the package obstore; {INSTALL_ADVICE}") from None
         self._errors = (BaseError, OSError, ValueError)
+        # A bucket with S3 Object Lock refuses uploads without a checksum.
+        options: dict[str, Any] = {"checksum_algorithm": "SHA256"} if url.startswith("s3:") else {}
         try:
             # With `client_options`, obstore would ignore variables such as AWS_ALLOW_HTTP and AWS_TIMEOUT.
             self._store = from_url(
@@ -187,6 +190,7 @@ class Bucket:
                         "base": 3,
                     },
                 },
+                **options,
             )
         except self._errors as error:
             raise ArchiveError(f"{url} can't be used: {_reason_of(error)}") from error
@@ -204,9 +208,11 @@ class Bucket:
             _check_size(f"{self.url}/{name}", response.meta["size"], bytes_max)
             return bytes(response.bytes())
 
-    def names(self, folder: str) -> Iterator[str]:
+    def names(self, folder: str, after: str = "") -> Iterator[str]:
         with self._failures("listing"):
-            for page in self._store.list(folder, chunk_size=1000):
+            for page in self._store.list(
+                folder, offset=f"{folder}/{after}" if after else None, chunk_size=1000
+            ):
                 yield from (each["path"].removeprefix(f"{folder}/") for each in page)
 
     def folders(self) -> list[str]:

@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 
 _CANCELLED: Final = Error("ERR the backup was cancelled")
 _NAME_BYTES_MAX: Final = 64
+_FAILURE_BYTES_MAX: Final = 1000
 
 
 class SourceState(Struct):
@@ -53,6 +54,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
         RAFT BACKUP STATE [cluster]                ->  a `SourceState` as JSON
         RAFT BACKUP LOG cluster first max-bytes    ->  applied entries, or null if `first` is not in the log
         RAFT BACKUP HOLD cluster name first [time] ->  OK
+        RAFT BACKUP HEALTH cluster name [failure]  ->  OK
         RAFT BACKUP MARK cluster                   ->  the index of a new entry without changes
 
     A node keeps one backup at a time. It removes a backup that no client has read for 90 s. If the client
@@ -64,6 +66,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
     HOLD keeps the log from `first` on; see `LogHolds`. With `time`, it also reports that the archive ends
     with that entry, which has this log time. MARK lets an idle leader show that its log has reached the
     present. `cluster` is the expected cluster id, because another cluster may have taken over the address.
+    HEALTH reports why the backup is broken, for the status and the metrics, or that it works again.
     """
     backups = probe.backups
     word = args[2].lower()
@@ -73,6 +76,8 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
         (b"log", 6),
         (b"hold", 6),
         (b"hold", 7),
+        (b"health", 5),
+        (b"health", 6),
         (b"mark", 4),
     ):
         engine = probe.engine
@@ -83,7 +88,11 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
         if word == b"mark":
             entry_id = engine.group.proposer.maybe_log_time()
             return try_again("this node can't log an entry now") if entry_id is None else entry_id.index
-        return _read_log(engine, args) if word == b"log" else _hold(engine, args)
+        if word == b"log":
+            return _read_log(engine, args)
+        if len(args[4]) > _NAME_BYTES_MAX:
+            return Error(f"ERR the name must have at most {_NAME_BYTES_MAX} bytes")
+        return _hold(engine, args) if word == b"hold" else _note_health(engine, args)
     try:
         if word == b"begin" and [arg.lower() for arg in args[3:]] in ([], [b"stale"]):
             return await _begin(backups, session, may_be_stale=len(args) == 4)
@@ -156,9 +165,14 @@ def _read_log(engine: Engine, args: list[bytes]) -> Reply:
 def _hold(engine: Engine, args: list[bytes]) -> Reply:
     holds = engine.compactor.holds
     first = integer_of(args[5], least=0)
-    if len(args[4]) > _NAME_BYTES_MAX:
-        return Error(f"ERR the name must have at most {_NAME_BYTES_MAX} bytes")
     if len(args) == 7:
         holds.on_archived(first, integer_of(args[6], least=0), now_ms=engine.group.now_ms())
     holds.hold(args[4], first)
+    return OK
+
+
+def _note_health(engine: Engine, args: list[bytes]) -> Reply:
+    failure = args[5][:_FAILURE_BYTES_MAX].decode(errors="replace") if len(args) == 6 else ""
+    # The text reaches operators' terminals.
+    engine.compactor.holds.on_health(args[4], "".join(filter(str.isprintable, failure)) or None)
     return OK

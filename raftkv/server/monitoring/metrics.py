@@ -355,8 +355,13 @@ METRICS: Final = {
             lambda s: s.probe.backups.completed_s,
         ),
         Metric(
+            "raftkv_backup_broken", "gauge",
+            "1 while the backup agent can't write, or finds that the latest state can't be restored.",
+            lambda s: s.probe.engine.compactor.holds.failure is not None,
+        ),
+        Metric(
             "raftkv_backup_lag_seconds", "gauge",
-            "Age of the oldest entry that the archive lacks. Absent unless a backup follows the log.",
+            "Age of the latest restore point; 0 if it is current. Absent unless a backup follows the log.",
             lambda s: None if (lag_ms := s.probe.backup_lag_ms()) is None else lag_ms / 1000,
         ),
     ),

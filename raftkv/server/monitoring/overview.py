@@ -58,8 +58,9 @@ class Overview:
     #: How many more nodes may fail. It is the minimum over all shards, because all failures may hit one
     #: shard.
     survivable_failures: int = 0
-    #: The largest lag of a shard's archive. None without `raftkv backup --follow`.
+    #: The largest lag of a shard's archive. None without `raftkv backup --follow`, or if that has a failure.
     backup_lag_ms: int | None = None
+    backup_failure: str | None = None
     moves: list[str] = field(default_factory=list)
     shards: list[ShardSummary] = field(default_factory=list)
 
@@ -140,6 +141,7 @@ def overview_of(
     else:
         verdict = f"serves: {count}"
     is_serving = not (failed or unlisted_count)
+    backup_failure = next((each.backup_failure for each in groups.values() if each.backup_failure), None)
     lags_ms = [each.backup_lag_ms for each in groups.values() if each.backup_lag_ms is not None]
     return Overview(
         verdict,
@@ -149,7 +151,8 @@ def overview_of(
         is_serving=is_serving,
         serves_reads=not (down or unlisted_count),
         survivable_failures=min(each.survivable_failures for each in summaries) if is_serving else 0,
-        backup_lag_ms=max(lags_ms, default=None),
+        backup_lag_ms=None if backup_failure else max(lags_ms, default=None),
+        backup_failure=backup_failure,
         moves=moves,
         shards=summaries,
     )

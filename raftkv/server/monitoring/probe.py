@@ -57,14 +57,11 @@ class NodeProbe:
         self._memory_startup_bytes = resident_bytes()
 
     def on_second(self) -> None:
-        """Sample the command and network counters, for INFO's per-second rates, and the backup's lag."""
+        """Sample the command and network counters, for INFO's per-second rates. Expire backup reports."""
         context = self.clients.context
         totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
         self.statistics.rates.sample(self.clock.now_ns(), totals)
-        group = self.engine.group
-        holds = self.engine.compactor.holds
-        if holds.archived_index:
-            holds.on_second(group.core.last_applied, group.now_ms())
+        self.engine.compactor.holds.on_second()
 
     def backup_lag_ms(self) -> int | None:
         """Return how far `raftkv backup --follow` lags behind this node. None if no copier reports."""

@@ -105,9 +105,11 @@ class NodeReport(Struct):
     #: Number of its connections to and from other nodes that have no TLS. None if `tls_cluster` is off.
     plain_links: int | None
 
-    #: The last entry that `raftkv backup --follow` has reported as archived, and the age of the next one.
+    #: The last entry that `raftkv backup --follow` has reported as archived, and the backup's lag.
     archived_index: int = 0
     backup_lag_ms: int | None = None
+    #: The failure that the backup agent has reported, if any.
+    backup_failure: str | None = None
 
     @property
     def myself(self) -> MemberReport:

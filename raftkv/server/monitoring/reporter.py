@@ -104,6 +104,7 @@ def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
         plain_links=None if config.tls_cluster == "no" else status.plain_links_count,
         archived_index=probe.engine.compactor.holds.archived_index,
         backup_lag_ms=probe.backup_lag_ms(),
+        backup_failure=probe.engine.compactor.holds.failure,
     )
 
 

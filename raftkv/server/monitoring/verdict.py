@@ -127,8 +127,9 @@ class GroupStatus:
     addresses: dict[str, list[str]] = field(default_factory=dict)
     #: The master name for Sentinel clients. None if no member has a port for them.
     sentinel_name: str | None = None
-    #: The age of the oldest entry that the archive lacks. None without `raftkv backup --follow`.
+    #: The age of the latest restore point. None without `raftkv backup --follow`, or if that has a failure.
     backup_lag_ms: int | None = None
+    backup_failure: str | None = None
     #: Ordered by id.
     nodes: list[NodeSummary] = field(default_factory=list)
 
@@ -184,7 +185,13 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     addresses = _addresses_in(newest)
     notes = _list_notes(reports, voters) + _zone_notes(newest, voters) + _timing_notes(reports)
     # The copier may not reach all nodes, and a node that is cut off does not know the newest entries.
-    lag_ms = max(reports.values(), key=lambda each: (each.archived_index, each.applied_index)).backup_lag_ms
+    informed = max(
+        reports.values(),
+        key=lambda each: (each.archived_index, bool(each.backup_failure), each.applied_index),
+    )
+    lag_ms = None if informed.backup_failure else informed.backup_lag_ms
+    if informed.backup_failure:
+        notes.append(f"the backup is broken: {informed.backup_failure}")
     if lag_ms is not None and lag_ms > _BACKUP_LAG_MS_MAX:
         notes.append("the backup does not keep up; read the log of `raftkv backup --follow`")
     return GroupStatus(
@@ -208,6 +215,7 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         addresses=addresses,
         sentinel_name=newest.sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
         backup_lag_ms=lag_ms,
+        backup_failure=informed.backup_failure,
         nodes=nodes,
     )
 

@@ -84,6 +84,7 @@ def _inject(stage: Stage, fault: str, copier: Tool) -> Tool:
             stage.wait_for_writes(2 * writes_count)
             second.kill()
         case "kill S3":
+            stage.wait_until_archived(copier)  # a copier that has never written would exit
             stage.s3.pause()  # so that the kill meets open requests
             stage.wait_for_writes(writes_count)
             stage.s3.kill()

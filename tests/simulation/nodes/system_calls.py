@@ -21,6 +21,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from types import SimpleNamespace
@@ -29,6 +30,7 @@ from typing import Any, Final
 import rocksdict
 from greenlet import getcurrent
 
+import raftkv.backup.archive.cluster  # noqa: F401 - the CLI imports it too late for `intercepted`
 from tests.simulation.nodes.disk import Database, Operation
 from tests.simulation.nodes.kernel import EventLoop, Killed, Thread, current
 
@@ -98,6 +100,25 @@ class _JobQueue:
     def _delay(thread: Thread) -> float:
         source = thread.process.random
         return source.uniform(*_JOB_SECONDS) * (100 if source.random() < _LATE_JOBS_SHARE else 1)
+
+
+class _ThreadPool(Executor):
+    """Replaces `ThreadPoolExecutor`, whose idle threads wait in native code. Each job gets a thread."""
+
+    def __init__(self, _threads_max: int) -> None:
+        self._process = current().process
+
+    def submit(self, function: Callable[..., Any], /, *args: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+
+        def run() -> None:
+            try:
+                future.set_result(function(*args))
+            except Exception as error:  # noqa: BLE001 - the future raises it
+                future.set_exception(error)
+
+        Thread(self._process, run)
+        return future
 
 
 def _start_thread(thread: Any) -> None:
@@ -220,6 +241,7 @@ _IMPORTED: Final = {
     "Rdict": (rocksdict.Rdict, Database),
     "Checkpoint": (rocksdict.Checkpoint, lambda database: database),
     "SimpleQueue": (queue.SimpleQueue, _JobQueue),
+    "ThreadPoolExecutor": (ThreadPoolExecutor, _ThreadPool),
 }
 
 

@@ -50,11 +50,13 @@ class Backup:
         self.host = world.add("agent", [])
         self.spare = world.add("spare", ["spare"])
         self.archive = self.host.disk.path / "archive"
+        self.ready_file = world.path / "ready"
 
     def spawn_agent(self) -> Process:
+        self.ready_file.unlink(missing_ok=True)
         nodes = [f"--node={machine.address}" for machine in self.group]
         words = ("backup", self.archive, "--follow", "--snapshot-every=7s", *nodes)
-        return self.world.spawn(*words, on=self.host)
+        return self.world.spawn(*words, "--ready-file", self.ready_file, on=self.host)
 
     async def catch_up(self) -> int:
         """Wait until the archive has all entries that are committed now. Return its last index."""
@@ -101,6 +103,8 @@ class Backup:
         """Inject a fault, and end it."""
         world = self.world
         leader = await world.leader(self.group)
+        if fault == "failing archive":
+            await world.until(self.ready_file.exists, "the agent has written")  # otherwise it would exit
         if fault in ("killed agent", "failing archive", "hanging archive"):
             await self._wait_for_upload()
         world.note(fault, event="fault")

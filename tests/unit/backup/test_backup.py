@@ -153,6 +153,8 @@ def test_forgotten_public_key_writes_no_plain_data(node: Node, tmp_path: Path) -
         told = raftkv("backup", *arguments, "--node", str(node.place), cwd=tmp_path)
         assert told.returncode == 2, told.stderr
         assert "--encrypt-to" in told.stderr
+    told = raftkv("backup", "new", "--node", str(node.place), cwd=tmp_path, RAFTKV_KEY_FILE="key")
+    assert "give the public key with --encrypt-to" in told.stderr
     assert set(tmp_path.rglob("*")) == before
 
 

@@ -18,6 +18,8 @@ from tests.unit.server.running import running_node
 
 def test_a_running_cluster_is_remembered_instead_of_restored(tmp_path: Path) -> None:
     """If that cluster fails before the node has joined it, the node must not bootstrap an empty one."""
+    for letter in "ab":  # no choice between them is needed
+        Archive(str(tmp_path / "archive")).register(letter * 32)
     path = tmp_path / "new"
     port, peer_port = free_ports(2)
     request = RestoreRequest(lambda: Archive(str(tmp_path / "archive")), Target(), cluster="", superseded=())

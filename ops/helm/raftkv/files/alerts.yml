@@ -247,6 +247,14 @@ groups:
         annotations:
           summary: "No backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} was completed in the last day."
 
+      # The delay lets the agent replace a missing object, or wait for the lease of a predecessor.
+      - alert: RaftkvBackupBroken
+        expr: max by (job, shard) (raftkv_backup_broken) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is broken. `raftkv status` shows why."
+
       # A node that is cut off does not know the newest entries. A node that restarts has no lag until the copier
       # reports again, so a lag that has vanished from all nodes counts too.
       - alert: RaftkvBackupLags

@@ -7,6 +7,8 @@ metadata:
 spec:
   # During an update two copiers run, which does no harm.
   replicas: {{ or .Values.maintenance (not .Values.replicas) | ternary 0 1 }}
+  # No deadline, because the pod waits for the cluster, whose restore may take hours.
+  progressDeadlineSeconds: 2147483647
   selector:
     matchLabels:
       {{- include "raftkv.labels" . | nindent 6 }}
@@ -33,12 +35,18 @@ spec:
           {{- end }}
           env:
             {{- include "raftkv.loginEnv" . | nindent 12 }}
+          # `helm --wait` fails unless the agent can write to the archive. An update keeps the old pod until then.
+          readinessProbe:
+            exec: {command: [test, -e, /tmp/ready]}
+            periodSeconds: 5
+            timeoutSeconds: 5
           args:
             - backup
             - {{ quote .Values.backup.url }}
             - --follow
             - --keep={{ .Values.backup.keep }}
             - --user=backup
+            - --ready-file=/tmp/ready
             {{- range include "raftkv.members" (list . 1) | splitList "," }}
             - --node={{ . }}
             {{- end }}

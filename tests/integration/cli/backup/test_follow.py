@@ -203,22 +203,6 @@ def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: 
     assert [*old.faults(), *new.faults()] == []
 
 
-@pytest.mark.parametrize("lost", ["archive", "archive/*/histories"])
-def test_an_archive_that_is_lost_under_its_copier_begins_again(tmp_path: Path, lost: str) -> None:
-    path = tmp_path / "archive"
-    with Cluster(tmp_path / "nodes", node_count=1) as cluster:
-        node = cluster.start_and_wait()
-        with following(node, path):
-            wait_until_archived(node)
-            next(tmp_path.glob(lost)).rename(tmp_path / "lost")
-            assert node.ask("SET", "during-loss", 1) == b"OK"
-            wait_until(lambda: any(path.glob("*/histories/*/snapshots/*")), "a new snapshot")
-            wait_until(lambda: any(path.glob("*/INFO")), "a new INFO")
-            assert node.ask("SET", "after-loss", 1) == b"OK"
-            wait_until_archived(node)
-    assert b"after-loss" in replayed(folders(path)[0])
-
-
 def test_all_shards_pass_a_common_time_although_one_is_idle(tmp_path: Path) -> None:
     with ShardedCluster(tmp_path / "nodes", 2, node_count=1) as cluster:
         cluster.start_and_wait()

@@ -115,6 +115,7 @@ def check_contract(store: Store) -> None:
     store.put("a/e", b"new")
     assert sorted(store.folders()) == ["a", "ab"]
     assert sorted(store.names("a")) == ["b/c/d", "e"]
+    assert list(store.names("a", after="c")) == ["e"]
     assert store.get("a/e", 3) == b"new"
     with pytest.raises(ArchiveDamaged, match="a/e is damaged: it has 3 bytes, expected at most 2"):
         store.get("a/e", 2)

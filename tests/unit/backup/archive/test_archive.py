@@ -5,18 +5,21 @@ from __future__ import annotations
 import os
 import re
 import sys
+import threading
 import tracemalloc
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from raftkv.backup.archive import objects
-from raftkv.backup.archive.archive import Archive
+from raftkv.backup.archive.archive import LEASE_MS, Archive
 from raftkv.backup.archive.cluster import PART_BYTES
 from raftkv.backup.archive.errors import (
     ArchiveDamaged,
     ArchiveError,
+    ArchiveInUse,
     HistoryMismatch,
     NotRestorable,
     WrongKey,
@@ -27,6 +30,7 @@ from raftkv.backup.archive.segments import FULL_SEGMENT_BYTES
 from raftkv.backup.archive.stores import Directory
 from raftkv.engine.storage.errors import SnapshotDamaged
 from raftkv.raft.types import EMPTY, Entry
+from tests.support.waiting import SECONDS_MAX
 from tests.unit.backup.archive.sample import (
     CLUSTER_ID,
     Sample,
@@ -351,3 +355,74 @@ def test_list_shows_periods_gaps_and_flushes(sample: Sample) -> None:
         f"cluster {'01' * 16}, shard 1",
         "  no complete snapshot",
     ]
+
+
+def test_an_incomplete_snapshot_is_skipped_if_an_older_one_leads_to_the_entry(sample: Sample) -> None:
+    sample.fill(10, 20).part_with(b"state 20").unlink()
+    assert sample.restore() == state(10, 30)
+    sample.object_at("log", 11).unlink()
+    with pytest.raises(ArchiveDamaged, match=r"files/.* is missing"):
+        sample.restore()
+
+
+def test_the_check_covers_only_the_latest_restore_point(sample: Sample) -> None:
+    sample.fill(10).log(21, 30)
+    sample.snapshot(25)
+    sample.object_at("log", 11).unlink()
+    sample.part_with(b"state 10").unlink()
+    assert [sample.cluster.check_complete(sample.history, 30, first) for first in (0, 21)] == [21, 21]
+    sample.object_at("log", 21).unlink()
+    with pytest.raises(ArchiveDamaged, match="entry 26 is missing"):
+        sample.cluster.check_complete(sample.history, 30, 21)
+
+
+def test_objects_that_are_pruned_during_a_verification_are_no_damage(sample: Sample) -> None:
+    lost = sample.fill(10, 20, 30).part_with(b"state 30")
+
+    def prune_and_lose(_done: int, _total: int) -> None:
+        sample.prune(0)
+        lost.unlink(missing_ok=True)
+
+    assert list(sample.cluster.faults(prune_and_lose)) == [f"{lost} is missing"]
+
+
+def test_segments_are_fetched_concurrently(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
+    sample.snapshot(10)
+    for index in range(11, 19):
+        sample.log(index, index)
+    moment = sample.cluster.locate(Target())
+    all_requested = threading.Barrier(8, timeout=SECONDS_MAX)
+    get = sample.cluster.store.get
+
+    def get_together(name: str, bytes_max: int) -> bytes:
+        all_requested.wait()
+        return get(name, bytes_max)
+
+    monkeypatch.setattr(sample.cluster.store, "get", get_together)
+    assert list(moment.entries()) == state(10, 18)[1]
+
+
+@pytest.mark.parametrize("limit", ["_PREFETCH_COUNT_MAX", "_PREFETCH_BYTES_MAX"])
+def test_fetching_ahead_is_limited(sample: Sample, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    monkeypatch.setattr(f"raftkv.backup.archive.cluster.{limit}", 1)
+    sample.fill(10).log(21, 30)
+    moment = sample.cluster.locate(Target())
+    get = sample.cluster.store.get
+    names = []
+    monkeypatch.setattr(sample.cluster.store, "get", lambda name, size: names.append(name) or get(name, size))
+    with closing(moment.entries()) as entries:
+        next(entries)
+    assert len(names) == 1
+
+
+@pytest.mark.parametrize("age_ms", [LEASE_MS, -LEASE_MS])
+def test_a_lease_is_free_once_it_is_old_or_far_in_the_future(sample: Sample, age_ms: int) -> None:
+    other = Archive(sample.archive.url, now_ms=lambda: sample.now_ms)
+    sample.archive.claim("a", renews=True)
+    other.claim("a", renews=True)  # a second agent of the same cluster
+    with pytest.raises(ArchiveInUse, match="by cluster a;"):
+        other.claim("b", renews=True)
+    sample.now_ms += age_ms
+    other.claim("b", renews=True)
+    with pytest.raises(ArchiveInUse, match="by cluster b;"):
+        sample.archive.claim("a", renews=True)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.engine.group.batch import Payload, decode_payload
-from raftkv.engine.group.log_holds import REPORT_SECONDS
+from raftkv.engine.group.log_holds import HOLD_SECONDS, REPORT_SECONDS, SILENCE_SECONDS
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX
 from raftkv.raft.codec import decode_entry
 from raftkv.server.core.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error
@@ -98,8 +98,8 @@ def test_only_the_leader_marks_the_time() -> None:
 
 
 @pytest.mark.slow
-def test_the_lag_is_the_age_of_the_oldest_entry_that_the_archive_lacks() -> None:
-    """Time without writes does not count. The copier does not reach node 3."""
+def test_the_lag_is_the_age_of_the_latest_restore_point() -> None:
+    """The agent stops while the cluster is idle. It does not reach node 3."""
     cluster = three_nodes()
     cluster.tell_addresses()
     leader = cluster[1]
@@ -108,6 +108,8 @@ def test_the_lag_is_the_age_of_the_oldest_entry_that_the_archive_lacks() -> None
         return judge([node_report(cluster[each].server.probe) for each in (3, 2, 1)], {})
 
     def report() -> None:
+        ask(leader, "MARK")
+        cluster.run(500)
         for node in (leader, cluster[2]):
             ask(node, "HOLD", "name", leader.group.core.last_applied, leader.server.executor.log_time_ms)
 
@@ -115,8 +117,7 @@ def test_the_lag_is_the_age_of_the_oldest_entry_that_the_archive_lacks() -> None
     report()
     cluster.run_seconds(3)
     assert status().backup_lag_ms == 0
-    leader.ask("SET a 1")
-    cluster.run_seconds(61)
+    cluster.run_seconds(58)
     assert status().backup_lag_ms == pytest.approx(61_000, abs=1000)
     assert status().notes == ["the backup does not keep up; read the log of `raftkv backup --follow`"]
     assert status().health == "ok"
@@ -130,3 +131,22 @@ def test_an_archive_that_was_given_up_is_forgotten() -> None:
     node.clock.advance(1000 * REPORT_SECONDS + 1)
     node.server.probe.on_second()
     assert node.server.probe.backup_lag_ms() is None
+
+
+def test_a_failure_is_reported_until_it_ends_or_its_agent_is_gone() -> None:
+    node = single_node()
+
+    def failure_after(seconds: int, *words: str) -> str | None:
+        node.clock.advance(1000 * seconds)
+        if words:
+            assert ask(node, "HEALTH", *words) == b"OK"
+        node.server.probe.on_second()
+        return node_report(node.server.probe).backup_failure
+
+    assert failure_after(0, "a", "denied\x1b") == "denied"
+    assert failure_after(1, "b") == "denied"
+    assert failure_after(0, "a") is None
+    assert failure_after(0, "a", "x" * 2000) == "x" * 1000
+    assert failure_after(SILENCE_SECONDS + 1, "b") is None
+    assert failure_after(0, "a", "denied") == failure_after(HOLD_SECONDS - 1) == "denied"
+    assert failure_after(2) is None

@@ -1,0 +1,246 @@
+"""A backup that the status calls healthy can be restored, and one archive serves one live cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import shutil
+import signal
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from raftkv.backup.agent import CHECK_SECONDS, ROUND_SECONDS
+from raftkv.backup.archive import stores
+from raftkv.backup.archive.archive import LEASE_MS
+from raftkv.backup.archive.errors import AccessDenied
+from raftkv.backup.archive.history import format_time
+from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.test_backups import archived_index
+from tests.simulation.nodes.world import World, scenario
+
+pytestmark = pytest.mark.slow
+
+TAKEOVER_SECONDS = LEASE_MS / 1000 + 3 * ROUND_SECONDS
+
+
+@pytest.fixture(autouse=True)
+def _scratch_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(stores, "_ABANDONED_SECONDS", math.inf)  # files have real timestamps
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # a killed agent leaves some
+
+
+class Agent:
+    """Follows a cluster of one node, from a host of its own. All agents of a world share one archive."""
+
+    def __init__(self, world: World, node: Machine, *options: str) -> None:
+        self.world = world
+        self.node = node
+        name = f"agent{len(world.machines)}"
+        self.host = world.add(name, [])
+        self.archive = world.path / "archive"
+        self.ready_file = world.path / f"{name}.ready"
+        words = ("backup", self.archive, "--follow", "--ready-file", self.ready_file, *options)
+        self.process = world.spawn(*words, node=node, on=self.host)
+
+    async def write(self, value: str, *, seconds: float = 60) -> None:
+        """Set the key, and wait until the node knows that the write is archived, and knows no failure."""
+        assert await self.node.call("SET", "key", value) == b"OK"
+        goal = self.node.engine.group.commit_index
+
+        async def is_archived() -> bool:
+            await asyncio.sleep(1)
+            return await archived_index(self.node) >= goal and not await self.failure()
+
+        await self.world.until(is_archived, f"{value} is archived", seconds=seconds)
+
+    async def failure(self) -> str | None:
+        return (await self.world.status(self.node)).backup_failure
+
+    def objects(self, pattern: str) -> list[Path]:
+        return sorted(self.archive.glob(pattern))
+
+
+async def backed_up(world: World, *options: str) -> Agent:
+    """Return an agent whose archive has a snapshot, and a later segment that sets the key to "old"."""
+    (node,) = await world.form("a")
+    agent = Agent(world, node, *options)
+    await agent.write("first")
+    await agent.write("old")
+    return agent
+
+
+async def restored(world: World, *options: str) -> Machine:
+    """Restore the archive, and return the running node."""
+    name = f"copy{len(world.machines)}"
+    node = world.add(name, [name])
+    settings = ("--announce-host", name, "--members", node.address, "--data-dir", node.data_dir)
+    await world.cli("restore", world.path / "archive", *settings, *options)
+    node.start()
+    await world.until_healthy([node])
+    return node
+
+
+async def restored_value(world: World, *options: str) -> bytes:
+    return await (await restored(world, *options)).call("GET", "key")
+
+
+@pytest.mark.parametrize(
+    "lost", ["*/files/*", "*/histories/*/snapshots/*", "*/histories/*/log/*", "*/INFO", "everything"]
+)
+@scenario
+async def test_a_backup_that_loses_an_object_becomes_restorable_again(world: World, lost: str) -> None:
+    """The cluster is idle, so that only the periodic check can notice."""
+    agent = await backed_up(world)
+    if lost == "everything":
+        shutil.rmtree(agent.archive)
+    else:
+        agent.objects(lost)[-1].unlink()
+    await asyncio.sleep(CHECK_SECONDS + ROUND_SECONDS)
+    assert await agent.failure() is None
+    assert len(agent.objects("*/INFO*")) == 2
+    assert await restored_value(world) == b"old"
+
+
+@scenario
+async def test_a_backup_is_reported_as_broken_until_a_snapshot_succeeds(world: World) -> None:
+    """The object is lost while no agent runs. Another client's snapshot blocks that of the new agent."""
+    first = await backed_up(world)
+    first.process.kill()
+    node = first.node
+    (part, *_) = first.objects("*/files/*")
+    part.unlink()
+    listed = (await world.cli("backup", "list", first.archive)).stdout
+    assert f"can't be restored: {part} is missing" in listed
+    assert "restorable" not in listed
+    other = await node.connect()
+    other.send([("RAFT", "BACKUP", "BEGIN")])
+    await other.receive(world.now + 10)
+    index = await archived_index(node)
+
+    agent = Agent(world, node)
+    await asyncio.sleep(3 * ROUND_SECONDS)
+    status = (await world.cli("status", node=node)).stdout
+    assert f"the backup is broken: {part} is missing" in status
+    assert "lags" not in status
+    assert await archived_index(node) == index
+    assert not agent.ready_file.exists()
+
+    other.send([("QUIT",)])
+    await agent.write("new")
+    assert agent.ready_file.exists()
+    assert await restored_value(world) == b"new"
+
+
+@scenario
+async def test_shards_that_all_lose_their_snapshots_get_a_common_restore_point(world: World) -> None:
+    (first,), _ = await world.form_shards("a", "b")
+    await world.cli("shard", "move", "0-99", "--to", "2", node=first)
+    agent = Agent(world, first)
+    await world.until(lambda: len(agent.objects("*/histories/*/snapshots/*")) == 2, "both snapshots")
+    for path in agent.objects("*/histories/*/snapshots/*"):
+        path.unlink()
+    await asyncio.sleep(CHECK_SECONDS + ROUND_SECONDS)
+    assert "shard 2: the state" in (await world.cli("backup", "verify", agent.archive)).stdout
+
+    agent.host.disk.fail("write")
+    await asyncio.sleep(4 * ROUND_SECONDS)
+    status = json.loads((await world.cli("status", "--json", node=first)).stdout)
+    assert "Input/output error" in status["backup_failure"]
+    assert status["backup_lag_ms"] is None
+
+
+@scenario
+async def test_an_outage_of_the_store_is_reported_and_not_mistaken_for_a_loss(world: World) -> None:
+    agent = await backed_up(world)
+    agent.host.disk.fail("read", "write")
+    await asyncio.sleep(CHECK_SECONDS + ROUND_SECONDS)
+    assert "Input/output error" in str(await agent.failure())
+    world.heal()
+    await agent.write("new")
+    assert len(agent.objects("*/histories/*/snapshots/*")) == 1
+
+
+@scenario
+async def test_an_agent_that_has_never_written_exits_and_is_reported(world: World) -> None:
+    (node,) = await world.form("a")
+    (world.path / "archive").touch()
+    agent = Agent(world, node)
+    agent.ready_file.touch()  # left by a killed predecessor
+    await world.until(lambda: not agent.process.is_alive, "the agent has exited", seconds=10)
+    assert agent.process.returncode == 1
+    assert "Not a directory" in agent.process.stderr.getvalue()
+    assert "Not a directory" in str(await agent.failure())
+    assert not agent.ready_file.exists()
+
+
+@scenario
+async def test_an_idle_period_can_be_restored(world: World) -> None:
+    agent = await backed_up(world)
+    await asyncio.sleep(CHECK_SECONDS)
+    at = format_time(agent.node.engine.group.now_ms())
+    await asyncio.sleep(3 * ROUND_SECONDS)
+    assert (await world.status(agent.node)).backup_lag_ms == 0
+    assert len(agent.objects("*/histories/*/snapshots/*")) == 1, "a check has found a fault"
+    agent.node.crash()
+    assert await restored_value(world, "--at", at) == b"old"
+
+
+@scenario
+async def test_a_store_that_forbids_deletes_works(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_store: stores.Directory, _names: Sequence[str]) -> None:
+        raise AccessDenied("deletes are forbidden")
+
+    monkeypatch.setattr(stores.Directory, "delete", refuse)
+    agent = await backed_up(world, "--snapshot-every=4s", "--keep=1s")
+    await agent.write("new")
+    assert world.logged(text="old backups were not deleted")
+    assert len(agent.objects("*/histories/*")) == 1
+    await world.cli("backup", agent.archive, "--keep=1s", node=agent.node)
+    assert await restored_value(world) == b"new"
+
+
+@scenario
+async def test_a_drill_does_not_write_to_the_archive_of_a_live_cluster(world: World) -> None:
+    """Production is idle for longer than a lease, and then restarts its agent."""
+    production = await backed_up(world)
+    cluster_id = (await world.status(production.node)).cluster_id
+    drill = Agent(world, await restored(world))
+    assert await drill.node.call("SET", "key", "drill") == b"OK"
+    await asyncio.sleep(TAKEOVER_SECONDS)
+    production.process.send_signal(signal.SIGTERM)
+    await asyncio.sleep(2 * ROUND_SECONDS)
+    await Agent(world, production.node).write("production")
+
+    conflict = f"is in use by cluster {cluster_id}"
+    assert conflict in str(await drill.failure())
+    assert conflict in (await world.cli("backup", drill.archive, node=drill.node, code=1)).stderr
+    assert not drill.ready_file.exists()
+    assert [path.parent.name for path in drill.objects("*/INFO")] == [cluster_id]
+    production.node.crash()
+    assert await restored_value(world) == b"production"
+
+
+@scenario
+async def test_a_restored_cluster_takes_over_from_one_without_quorum(world: World) -> None:
+    """The old agent keeps running. When its cluster returns, that is the one that has to wait."""
+    survivor, lost = await world.form("ab")
+    old = Agent(world, survivor)
+    await old.write("old")
+    old_id = (await world.status(survivor)).cluster_id
+    lost.crash()
+    new = Agent(world, await restored(world))
+    await new.write("new", seconds=TAKEOVER_SECONDS)
+    new_id = (await world.status(new.node)).cluster_id
+    assert f"is in use by cluster {new_id}" in await world.until(old.failure)
+
+    lost.start()
+    await world.until_healthy([survivor, lost])
+    assert await survivor.call("SET", "key", "returned") == b"OK"
+    await asyncio.sleep(2 * ROUND_SECONDS)
+    assert "has several clusters" in (await world.cli("backup", "verify", new.archive, code=1)).stderr
+    assert await restored_value(world, f"--cluster={old_id}") == b"old"
+    assert await restored_value(world, f"--cluster={new_id}") == b"new"
