@@ -20,6 +20,8 @@ from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.sockets import failure_text
 
+#: The password of the Redis or Valkey server in a URL that has none.
+SOURCE_PASSWORD_VARIABLE = "RAFTKV_SOURCE_PASSWORD"
 _URL_PORT: Final = 6379
 _PLAIN_SCHEMES: Final = ("redis", "valkey")
 _TLS_SCHEMES: Final = ("rediss", "valkeys")

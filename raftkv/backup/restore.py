@@ -84,7 +84,7 @@ def _notes_on(state_path: Path) -> list[str]:
     with closed_state(state_path, scratch=state_path.parent) as state:
         if state.get(layout.IMPORT_ROW) is not None:
             notes.append(
-                "an import was running, so clients can only read until `raftkv import --finish --force`"
+                "an import was running, so clients can only read until `raftkv import finish --force`"
             )
         for db in range(DATABASE_COUNT):
             first, _ = layout.db_range(layout.EXPIRES, db)

@@ -2,32 +2,40 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 import re
 import shlex
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Iterator
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from raftkv.admin.addresses import is_url
-from raftkv.admin.connection import Address, AdminError, Login
+from raftkv.admin.addresses import SOURCE_PASSWORD_VARIABLE, is_url
+from raftkv.admin.connection import AdminError
+from raftkv.admin.reporter import Reporter
 from raftkv.cli.backup import AtOption, ClusterOption, KeyFileOption, selection_of
-from raftkv.cli.help import Command
+from raftkv.cli.help import DEFAULT_COMMAND, Command, DefaultGroup
 from raftkv.cli.options import (
     NODE_VARIABLE,
-    SOURCE_PASSWORD_VARIABLE,
     ClusterOptions,
     with_options,
 )
-from raftkv.cli.output import EXIT_FAILURE, complain
+from raftkv.cli.output import EXIT_FAILURE, ProgressDisplay, complain
+from raftkv.cli.signals import interrupt_on_sigterm
 from raftkv.engine.config.settings import ConfigError
 
 if TYPE_CHECKING:
+    from raftkv.admin.cluster import ClusterClient
+    from raftkv.migrate.source import Source
+    from raftkv.migrate.target import Target
     from raftkv.server.rdb.file_writer import Loader
+
+_Result = TypeVar("_Result")
 
 #: Only of `raftkv compare`, whose exit codes are those of diff.
 EXIT_NOT_COMPARED = 2
@@ -44,142 +52,207 @@ def _pattern_of(globs: list[str]) -> re.Pattern[bytes]:
         raise ConfigError(refused.reply.text.removeprefix("ERR "), source="--match") from None
 
 
+_SourceArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="SOURCE",
+        help="An RDB file, an archive of `raftkv backup`, or redis://[USER:PASSWORD@]HOST:PORT of a "
+        "server or of any node of a Redis Cluster, or rediss://... for TLS. The password can also be in "
+        f"{SOURCE_PASSWORD_VARIABLE}.",
+    ),
+]
+_RoundOption = Annotated[bool, typer.Option("--round-numbers", help="Accept JSON numbers that lose digits.")]
+_DirOption = Annotated[Path, typer.Option("--dir", metavar="DIR", help="Scratch directory.")]
+_MatchOption = Annotated[
+    list[str] | None,
+    typer.Option("--match", metavar="PATTERN", help="Only these keys of an archive. Repeatable."),
+]
+_DEFAULT_DIR = Path("raftkv-import")
+
+
+def _run(options: ClusterOptions, work: Callable[[Target, Reporter], Awaitable[_Result]]) -> _Result:
+    """Run `work` with a client of all shards."""
+    from raftkv.migrate.target import Target
+
+    async def connected(cluster: ClusterClient) -> _Result:
+        return await work(await Target.connect(cluster), cluster.reporter)
+
+    return options.run(connected)
+
+
+@contextlib.contextmanager
+def _opened_source(
+    options: ClusterOptions | None,
+    text: str,
+    directory: Path,
+    globs: list[str] | None,
+    at: str | None,
+    cluster: str,
+    key_file: Path | None,
+) -> Iterator[tuple[Path | Source, str]]:
+    """Yield the file or server that SOURCE names, and `ImportOptions.name`.
+
+    An archive becomes a temporary file. That takes long, so the login in `options` is checked first.
+    """
+    from raftkv.backup.archive.archive import is_archive
+    from raftkv.migrate.source import source_of
+
+    interrupt_on_sigterm()  # so that the scratch files are deleted
+    if not is_archive(text):
+        if not (is_url(text) or Path(text).exists()):
+            raise ConfigError("is no file, and no URL with redis://", source="SOURCE")
+        for option, is_given in (("--match", globs), ("--at", at is not None), ("--cluster", cluster)):
+            if is_given:
+                raise ConfigError("needs an archive as SOURCE", source=option)
+        yield source_of(text, os.environ) if is_url(text) else Path(text), ""
+        return
+    from raftkv.migrate.export import temporary_export
+
+    pattern = _pattern_of(globs) if globs else None
+    selection = selection_of(text, at, cluster, key_file)
+    if options is not None:
+        _run(options, lambda target, _: target.limits())
+    name = f"{text} --at {selection.fixed_at()}"
+    name += "".join(f" --match {shlex.quote(glob)}" for glob in globs or ())
+    with temporary_export(selection, pattern, directory) as path:
+        yield path, name
+
+
 @with_options()
 def import_data(
     options: ClusterOptions,
-    text: Annotated[
-        str | None,
-        typer.Argument(
-            metavar="SOURCE",
-            help="An RDB file, an archive of `raftkv backup`, or redis://[USER:PASSWORD@]HOST:PORT of a "
-            "server or of any node of a Redis Cluster, or rediss://... for TLS. The password can also be in "
-            f"{SOURCE_PASSWORD_VARIABLE}.",
-        ),
-    ] = None,
+    text: _SourceArgument,
     follows: Annotated[
-        bool, typer.Option("--follow", help="Go on copying the server's writes until --finish.")
-    ] = False,
-    is_check: Annotated[
-        bool, typer.Option("--check", help="Only list what can't be imported. Exit code 1: some keys can't.")
-    ] = False,
-    is_finish: Annotated[
-        bool, typer.Option("--finish", help="End --follow, once the source takes no writes and the lag is 0.")
-    ] = False,
-    is_abort: Annotated[
-        bool, typer.Option("--abort", help="End the import, and delete what it has copied, unless it merges.")
+        bool, typer.Option("--follow", help="Keep copying the server's writes until `finish`.")
     ] = False,
     is_merge: Annotated[
-        bool, typer.Option("--merge", help="Accept a cluster with data. Keys of the same name are replaced.")
+        bool,
+        typer.Option("--merge", help="Restore keys into a live cluster, replacing those of the same name."),
     ] = False,
     keeps_existing: Annotated[
-        bool, typer.Option("--keep-existing", help="With --merge: add only the keys that the cluster lacks.")
+        bool, typer.Option("--keep-existing", help="With --merge: add only the missing keys.")
     ] = False,
     skips_unsupported: Annotated[
-        bool, typer.Option("--skip-unsupported", help="Leave out the keys that --check lists.")
+        bool, typer.Option("--skip-unsupported", help="Leave out the keys that `check` lists.")
     ] = False,
-    rounds_numbers: Annotated[
-        bool, typer.Option("--round-numbers", help="Accept JSON numbers that lose digits.")
-    ] = False,
-    is_forced: Annotated[
-        bool,
-        typer.Option("--force", help="With --finish: end at once with what has arrived, without SOURCE."),
-    ] = False,
-    timeout_seconds: Annotated[
-        int, typer.Option("--timeout", min=0, metavar="SECONDS", help="How long --finish waits.")
-    ] = 60,
-    directory: Annotated[
-        Path, typer.Option("--dir", metavar="DIR", help="Where the data waits until it is imported.")
-    ] = Path("raftkv-import"),
-    globs: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--match", metavar="PATTERN", help="Only these keys of an archive, as for KEYS. Repeatable."
-        ),
-    ] = None,
+    rounds_numbers: _RoundOption = False,
+    directory: _DirOption = _DEFAULT_DIR,
+    globs: _MatchOption = None,
     at: AtOption = None,
     cluster: ClusterOption = "",
     key_file: KeyFileOption = None,
 ) -> None:
     """Copy the data of a Redis, a Valkey or an archive into a running cluster.
 
-    Until the import has ended, clients can only read, and no key expires. After an interruption, the same
-    command continues.
+    Without --merge, the cluster must be empty, and is read-only until the import has ended. After an
+    interruption, repeat the command.
 
     Examples:
         raftkv import redis://old:6379 --node db1:6379 --follow
     """
-    from raftkv.backup.archive.archive import is_archive
-    from raftkv.migrate import importer
-    from raftkv.migrate.source import Source, source_of
-    from raftkv.migrate.target import Target
+    from raftkv.migrate.importer import ImportOptions, copy
+    from raftkv.migrate.merge import merge
 
-    modes = {"--follow": follows, "--check": is_check, "--finish": is_finish, "--abort": is_abort}
-    mode, *others = [name for name, is_given in modes.items() if is_given] or [""]
-    url = text if text is not None and is_archive(text) else ""
-    source: Source | Path | None = None
-    if text is not None and not url:
-        source = source_of(text, os.environ) if is_url(text) else Path(text)
-    for is_wrong, option, reason in (
-        (others, mode, f"can't be given with {' and '.join(others)}"),
-        (is_forced and not is_finish, "--force", "needs --finish"),
-        (skips_unsupported and follows, "--skip-unsupported", "can't be given with --follow"),
-        # The source's later writes could not tell its own keys from others of the same name.
-        (is_merge and follows, "--merge", "can't be given with --follow"),
-        (keeps_existing and not is_merge, "--keep-existing", "needs --merge"),
-        (keeps_existing and isinstance(source, Source), "--keep-existing", "can't be given with a server"),
-        (isinstance(source, Path) and not source.exists(), "SOURCE", "is no file, and no URL with redis://"),
-        (globs and not url, "--match", "needs an archive as SOURCE"),
-        (at is not None and not url, "--at", "needs an archive as SOURCE"),
-        (cluster and not url, "--cluster", "needs an archive as SOURCE"),
-        (url and (follows or is_finish), mode, "needs the URL of a server, not an archive"),
-        (text is None and not (is_abort or is_forced), "SOURCE", "is required"),
-        (isinstance(source, Path) and (follows or is_finish), mode, "needs the URL of a server, not a file"),
-    ):
-        if is_wrong:
-            raise ConfigError(reason, source=option)
-    uses_cluster = not is_check or options.has_address or bool(os.environ.get(NODE_VARIABLE))
-    import_options = importer.ImportOptions(
-        directory,
-        follows,
-        is_merge,
-        skips_unsupported,
-        keeps_existing,
-        has_functions=not (keeps_existing or globs),
-        rounds_numbers=rounds_numbers,
-    )
+    if follows and (is_merge or skips_unsupported):  # later writes need exactly the source's keys
+        raise ConfigError(
+            "can't be given with --follow", source="--merge" if is_merge else "--skip-unsupported"
+        )
+    if follows and not text.startswith(("redis://", "rediss://")):
+        raise ConfigError("needs the URL of a server, not an archive or a file", source="--follow")
+    if keeps_existing and not is_merge:
+        raise ConfigError("needs --merge", source="--keep-existing")
+    with _opened_source(options, text, directory, globs, at, cluster, key_file) as (source, name):
+        import_options = ImportOptions(
+            directory,
+            follows=follows,
+            skips_unsupported=skips_unsupported,
+            keeps_existing=keeps_existing,
+            has_functions=not (keeps_existing or globs),
+            rounds_numbers=rounds_numbers,
+            name=name,
+        )
+        work = merge if is_merge else copy
+        imported = _run(options, lambda target, reporter: work(source, target, import_options, reporter))
+    if imported is None:
+        typer.echo("the import is finished or aborted: clients can write")
+    else:
+        kept = f"; {imported.kept_count:,} others existed, and were kept" if keeps_existing else ""
+        typer.echo(f"imported {imported.keys_count:,} keys from {imported.source}{kept}")
 
-    def node(login: Login) -> Address | None:
-        return options.node(login) if uses_cluster else None
 
-    def run(source: Source | Path | None, name: str, login: Login) -> None:
-        async def work(target: Target | None) -> bool:
-            if is_check and source is not None:
-                return await importer.check(source, target, import_options)
-            assert target is not None, "only --check works without a cluster"
-            if is_abort:
-                await importer.abort(target)
-            elif is_finish or source is None:
-                server = source if isinstance(source, Source) and not is_forced else None
-                await importer.finish(server, target, timeout_seconds=timeout_seconds)
-            else:
-                await importer.copy(source, target, replace(import_options, name=name))
-            return True
+@with_options()
+def check_import(
+    options: ClusterOptions,
+    text: _SourceArgument,
+    rounds_numbers: _RoundOption = False,
+    directory: _DirOption = _DEFAULT_DIR,
+    globs: _MatchOption = None,
+    at: AtOption = None,
+    cluster: ClusterOption = "",
+    key_file: KeyFileOption = None,
+) -> None:
+    """List the keys and users that can't be imported.
 
-        if not importer.run(work, node(login), login=login):
-            raise typer.Exit(EXIT_FAILURE)
+    Unless you name a cluster, this assumes the default limits.
 
-    def run_from_archive(login: Login) -> None:
-        from raftkv.migrate.export import temporary_export
+    Examples:
+        raftkv import check dump.rdb
+    """
+    from raftkv.migrate.importer import ImportOptions, check
 
-        pattern = _pattern_of(globs) if globs else None
-        selection = selection_of(url, at, cluster, key_file)
-        importer.check_login(node(login), login=login)  # before the long work
-        name = f"{url} --at {selection.fixed_at()}"
-        name += "".join(f" --match {shlex.quote(glob)}" for glob in globs or ())
-        with temporary_export(selection, pattern, directory) as path:
-            run(path, name, login)
+    named = options if options.has_address or os.environ.get(NODE_VARIABLE) else None
+    import_options = ImportOptions(directory, rounds_numbers=rounds_numbers)
+    with _opened_source(named, text, directory, globs, at, cluster, key_file) as (source, _):
 
-    options.with_login(run_from_archive if url and not is_abort else partial(run, source, ""))
+        async def work(target: Target | None, reporter: Reporter) -> tuple[int, int]:
+            return await check(source, target, import_options, reporter, print)
+
+        with ProgressDisplay() as display:
+            keys_count, obstacles_count = _run(named, work) if named else asyncio.run(work(None, display))
+    verdict = f"{obstacles_count:,} can't" if obstacles_count else "all can"
+    typer.echo(f"{keys_count:,} keys, {verdict} be imported")
+    raise typer.Exit(EXIT_FAILURE if obstacles_count else 0)
+
+
+@with_options()
+def finish_import(
+    options: ClusterOptions,
+    url: Annotated[
+        str | None, typer.Argument(metavar="SOURCE", help="The URL of the source's master.")
+    ] = None,
+    is_forced: Annotated[
+        bool, typer.Option("--force", help="End at once with the data that has arrived, without SOURCE.")
+    ] = False,
+    timeout_seconds: Annotated[
+        int, typer.Option("--timeout", min=0, metavar="SECONDS", help="Give up after this time.")
+    ] = 60,
+) -> None:
+    """End --follow, once the source takes no writes and the lag is 0.
+
+    Examples:
+        raftkv import finish redis://old:6379 --node db1:6379
+    """
+    from raftkv.migrate.importer import finish
+    from raftkv.migrate.source import source_of
+
+    if not (url or is_forced):
+        raise ConfigError("is required, unless you give --force", source="SOURCE")
+    source = source_of(url, os.environ) if url and not is_forced else None
+    _run(options, partial(finish, source, timeout_seconds=timeout_seconds))
+    typer.echo("the import is finished: clients can write, and keys expire")
+
+
+@with_options()
+def abort_import(options: ClusterOptions) -> None:
+    """End an unfinished import, and delete what it has copied.
+
+    Examples:
+        raftkv import abort --node db1:6379
+    """
+    from raftkv.migrate.importer import abort
+
+    name = _run(options, lambda target, _: abort(target))
+    typer.echo(f"the import of {name} is aborted: its keys and functions are deleted")
 
 
 class _Loader(StrEnum):
@@ -266,7 +339,13 @@ def _counted(count: int, noun: str) -> str:
 
 
 def add_to(root: typer.Typer) -> None:
-    root.command("import", cls=Command)(import_data)
+    group = typer.Typer(cls=DefaultGroup)
+    group.command(DEFAULT_COMMAND, cls=Command)(import_data)
+    exit_codes = "Exit codes: 0 all keys can be imported, 1 some can't, 2 the command line is wrong."
+    group.command("check", cls=Command, epilog=exit_codes)(check_import)
+    group.command("finish", cls=Command)(finish_import)
+    group.command("abort", cls=Command)(abort_import)
+    root.add_typer(group, name="import")
     root.command(cls=Command)(export)
     exit_codes = "Exit codes: 0 the data is the same, 1 it differs, 2 it could not be compared."
     root.command(cls=Command, epilog=exit_codes)(compare)

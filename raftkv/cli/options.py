@@ -36,8 +36,6 @@ _cached_signature = functools.cache(inspect.signature)
 PASSWORD_VARIABLE = "RAFTKV_PASSWORD"
 _SETTING_VARIABLE = "RAFTKV_REQUIREPASS"
 USER_VARIABLE = "RAFTKV_USER"
-#: The password of the Redis or Valkey server in a URL that has none.
-SOURCE_PASSWORD_VARIABLE = "RAFTKV_SOURCE_PASSWORD"
 #: The first port of `raftkv up`. The other commands look for a node there by default.
 DEFAULT_PORT = 7001
 #: The default of --node. With TLS, a node's certificate may lack 127.0.0.1.

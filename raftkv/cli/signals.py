@@ -6,10 +6,12 @@ import signal
 
 
 def interrupt_on_sigterm() -> None:
-    """Treat SIGTERM like Ctrl-C from now on.
+    """Treat SIGTERM like Ctrl-C from now on, and also SIGHUP unless `nohup` has disabled it.
 
     Within `asyncio.run`, that cancels the main task. Raising KeyboardInterrupt directly would break whichever
     task is running, and print its traceback.
     """
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell disables it for background jobs
     signal.signal(signal.SIGTERM, lambda _number, _frame: signal.raise_signal(signal.SIGINT))
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, signal.getsignal(signal.SIGTERM))

@@ -34,6 +34,12 @@ class ErrorCode(StrEnum):
     NO_SHARDS = "NOSHARDS"
     #: The shard has no valid slot table, because it is new or needs a repair.
     NO_SLOTS = "NOSLOTS"
+    #: An import can't begin, because the cluster has data.
+    NOT_EMPTY = "NOTEMPTY"
+    #: The import with the given id has ended.
+    NO_IMPORT = "NOIMPORT"
+    #: A batch does not continue at the stored position of its import.
+    WRONG_POSITION = "WRONGPOSITION"
 
 
 class Suffrage(Enum):

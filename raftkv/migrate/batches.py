@@ -5,8 +5,7 @@ A step is one command for raftkv, with the place at which the import continues a
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -54,7 +53,7 @@ class Step(NamedTuple):
     is_in_transaction: bool = False
 
 
-class MustStartOver(Exception):
+class MustStartOver(AdminError):
     """The import has to begin again with a new snapshot. The message gives the reason."""
 
 
@@ -74,24 +73,16 @@ def snapshot_steps(
     has_functions: bool,
     on_obstacle: Callable[[str], None],
     on_rounding: Callable[[str], None],
-    now_ms: Callable[[], int] | None = None,
-    begun_offsets: Container[int] = (),
 ) -> Iterator[Step]:
     """Yield the steps after `last`. Raises DamagedFile.
 
-    A key that can't be imported is left out, if `on_obstacle` returns. With `now_ms`, so is a key that has
-    expired, which would only delete a live key of the same name. The records at `begun_offsets` are completed
-    even then, because a key gets its expiry time in its last step.
+    A key that can't be imported is left out, if `on_obstacle` returns.
     """
     # If the import resumes within a record, `last` has counted its key already, and the loop counts it again.
     skipped_count = last.done_count
     keys_count = last.keys_count - bool(skipped_count)
     for record in reader.records(last.offset, last.db):
-        offset, db, key, commands, expires_ms = record
-        has_expired = now_ms is not None and expires_ms is not None and expires_ms < now_ms()
-        if has_expired and offset not in begun_offsets:
-            deque(commands, maxlen=0)
-            continue
+        offset, db, key, commands, _ = record
         keys_count += 1 if key is not None or skipped_count else 0
         is_wanted = key is not None or has_functions
         done_count = 0
@@ -136,7 +127,7 @@ class StreamParser:
         try:
             while (command := self._parser.gets()) is not False:
                 self._held += self._steps_of(command)
-                self._held_bytes += _size_of(command)
+                self._held_bytes += size_of(command)
                 if not self._is_in_transaction or self._held_bytes > _TRANSACTION_BYTES_MAX:
                     steps += self._held
                     self._held = []
@@ -155,7 +146,7 @@ class StreamParser:
         elif name in (b"multi", b"exec"):
             self._is_in_transaction = name == b"multi"
         elif name in _MIGRATING:
-            raise AdminError("slots are being migrated in the source; use --abort, and begin again later")
+            raise AdminError("slots are being migrated in the source; abort the import, and retry later")
         elif name in _FLUSHES and not self._is_alone:
             raise MustStartOver(f"the source has run {name.decode().upper()}")
         if name in _IGNORED or (name == b"function" and not self._has_functions):
@@ -201,7 +192,8 @@ def command_text(command: Command) -> str:
     return f"{name} {quoted(command[1])}" if command[1:] else name
 
 
-def _size_of(command: Command) -> int:
+def size_of(command: Command) -> int:
+    """Return the bytes that a command counts toward the size of its batch."""
     return sum(map(len, command)) + _ARGUMENT_BYTES * len(command)
 
 
@@ -210,7 +202,7 @@ def batches(steps: Iterable[Step]) -> Iterator[list[Step]]:
     size_bytes = 0
     for step in steps:
         batch.append(step)
-        size_bytes += _size_of(step.command)
+        size_bytes += size_of(step.command)
         if size_bytes >= (_TRANSACTION_BYTES_MAX if step.is_in_transaction else BATCH_BYTES):
             yield batch
             batch = []
@@ -219,8 +211,8 @@ def batches(steps: Iterable[Step]) -> Iterator[list[Step]]:
         yield batch
 
 
-def arguments_of(batch: list[Step], *, may_join: bool = True) -> list[bytes | int]:
-    """Return the commands of a batch as arguments of RAFT IMPORT APPLY. Plain SETs may join in an MSET."""
+def arguments_of(batch: list[Step]) -> list[bytes | int]:
+    """Return the commands of a batch as arguments of RAFT IMPORT APPLY. Plain SETs join in an MSET."""
     arguments: list[bytes | int] = []
     db = 0
     #: The index of the number of arguments of an MSET at the end of `arguments`.
@@ -232,7 +224,7 @@ def arguments_of(batch: list[Step], *, may_join: bool = True) -> list[bytes | in
             db = step.db
             arguments += 2, b"SELECT", db
             mset_index = None
-        if len(command) != 3 or command[0] != b"SET" or not may_join:
+        if len(command) != 3 or command[0] != b"SET":
             arguments.append(len(command))
             arguments += command
             mset_index = None

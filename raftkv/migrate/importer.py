@@ -15,18 +15,18 @@ import asyncio
 import contextlib
 import secrets
 import sqlite3
-import sys
 import time
 from binascii import crc32
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import starmap
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final, NamedTuple, TypeVar
 
-from raftkv.admin.connection import Address, AdminError, ConnectionBroken, Login, info_fields
+from raftkv.admin.connection import AdminError, ConnectionBroken, Refused, info_fields
+from raftkv.admin.reporter import BYTES, Reporter
 from raftkv.migrate.batches import (
     MustStartOver,
     Step,
@@ -47,7 +47,6 @@ from raftkv.migrate.target import (
     ForeignImport,
     ImportEnded,
     ImportPosition,
-    ImportRefused,
     PositionMoved,
     RunningImport,
     Target,
@@ -60,32 +59,33 @@ from raftkv.server.rdb.file_reader import DamagedFile, Limits, RdbReader
 
 _Item = TypeVar("_Item")
 
-#: Progress is shown this often on a terminal. Elsewhere a change gets a line after `_LINE_SECONDS`.
-_SHOW_SECONDS: Final = 1.0
-_LINE_SECONDS: Final = 5.0
+#: While following a source, the lag is reported this often.
+_REPORT_SECONDS: Final = 1.0
 #: A lag that has grown in each of so many periods, and is above this size, gets a warning.
 _GROWING_COUNT: Final = 3
 _GROWING_SECONDS: Final = 10
 _GROWING_BYTES_MIN: Final = 1 << 20
-#: `--finish` needs a source that has had no writes for this long.
+#: `finish` needs a source that has had no writes for this long.
 _QUIET_SECONDS: Final = 1.0
 #: The name of the only part of a file or a single server.
 _WHOLE: Final = "all"
-#: The id of an import ends with this between the two steps of `--abort`.
+#: The id of an import ends with this between the two steps of `abort`.
 _ABORTED: Final = b"-aborted"
 _UNFINISHED: Final = (
     "The import is unfinished, and clients can't write."
-    " Repeat the command to continue, or give up with `raftkv import --node NODE --abort`."
+    " Repeat the command to continue, or give up with `raftkv import abort`."
 )
 
 
 @dataclass(frozen=True, slots=True)
 class ImportOptions:
+    """The options of `copy`, `check` and `merge`."""
+
     #: For the snapshots and streams of servers.
     directory: Path
     follows: bool = False
-    is_merge: bool = False
     skips_unsupported: bool = False
+    #: Only for `merge`.
     keeps_existing: bool = False
     has_functions: bool = True
     rounds_numbers: bool = False
@@ -94,40 +94,16 @@ class ImportOptions:
 
     def name_of(self, source: Path | Source) -> str:
         """Return the name of the import. Only a command with the same name can continue it."""
-        name = self.name or (source.name if isinstance(source, Path) else str(source))
-        return f"{name} --keep-existing" if self.keeps_existing else name
+        return self.name or (source.name if isinstance(source, Path) else str(source))
 
 
-def run(
-    work: Callable[[Target | None], Coroutine[Any, Any, _Item]],
-    address: Address | None,
-    *,
-    login: Login,
-) -> _Item:
-    """Run `work` with the cluster at `address`, if there is one. Raises AdminError, OSError."""
+class Imported(NamedTuple):
+    """The result of `copy` or `merge`."""
 
-    async def connected() -> _Item:
-        if address is None:
-            return await work(None)
-        with contextlib.closing(await Target.connect(address, login=login)) as target:
-            return await work(target)
-
-    return asyncio.run(connected())
-
-
-def check_login(address: Address | None, *, login: Login) -> None:
-    """Raise AdminError unless the cluster at `address`, if there is one, answers and allows imports."""
-
-    async def ask(target: Target | None) -> None:
-        if target is not None:
-            await target.running_import()
-
-    run(ask, address, login=login)
-
-
-def _say(text: str) -> None:
-    """Write a line on standard error, over the progress if that is on a terminal."""
-    sys.stderr.write(f"\r\x1b[K{text}\n" if sys.stderr.isatty() else f"{text}\n")
+    source: str
+    keys_count: int
+    #: Number of other keys, which were skipped because the cluster already had them.
+    kept_count: int = 0
 
 
 def _size_text(size_bytes: int) -> str:
@@ -179,6 +155,68 @@ async def _info(master: Source, *sections: str) -> dict[str, str]:
         return {name: value for section in sections for name, value in (await client.info(section)).items()}
 
 
+# -- snapshots --------------------------------------------------------------------------------------
+
+
+async def _verified(file: BinaryIO, path: Path, limits: Limits, reporter: Reporter) -> RdbReader:
+    """Return a reader for an RDB file whose checksum is correct. Raises DamagedFile."""
+    reader = RdbReader(file, str(path), limits)
+    report = partial(reporter.progress, f"verifying {path.name}", unit=BYTES)
+    offsets = reader.verify()
+    while (offset := await _next_of(offsets)) is not None:
+        report(offset, reader.size_bytes)
+    report(reader.size_bytes, reader.size_bytes)
+    return reader
+
+
+async def read_snapshots(
+    source: Path | Source,
+    directory: Path,
+    limits: Limits,
+    reporter: Reporter,
+    consume: Callable[[RdbReader], Awaitable[None]],
+) -> None:
+    """Pass the file, or a new snapshot of each master in turn, to `consume`.
+
+    The snapshots are stored in `directory` meanwhile. Raises AdminError, DamagedFile, OSError.
+    """
+
+    async def read(path: Path) -> None:
+        with path.open("rb") as file:
+            reader = await _verified(file, path, limits, reporter)
+            await consume(reader)
+        _report_modules(reader, reporter)
+
+    if isinstance(source, Path):
+        await read(source)
+        return
+    masters = await _settled_masters(source)
+    for part, master in masters.items():
+        spool = Spool(directory, f"snapshot-{part}", _new_id())
+        try:
+            await Receiver(spool, master, partial(_current_master, masters, part), reporter).run(
+                follows=False
+            )
+            await read(spool.snapshot_path)
+        finally:
+            spool.delete()
+    if len(masters) > 1 and (await _settled_masters(source)).keys() != masters.keys():
+        raise MustStartOver("slots were migrated in the source, so keys may be missing; repeat the command")
+
+
+def _report_modules(reader: RdbReader, reporter: Reporter) -> None:
+    for module in sorted(reader.modules):
+        reporter.message(f"the data that the module type {module} keeps outside of keys is not copied")
+
+
+def on_obstacle(options: ImportOptions, reporter: Reporter, text: str) -> None:
+    """Report a key that can't be imported. Raises AdminError unless such keys are to be skipped."""
+    if not options.skips_unsupported:
+        advice = "" if options.follows else ", and --skip-unsupported leaves them out"
+        raise AdminError(f"{text}. `raftkv import check` lists such keys{advice}")
+    reporter.message(f"skipped: {text}")
+
+
 # -- copying ----------------------------------------------------------------------------------------
 
 
@@ -193,23 +231,22 @@ class _Part:
         options: ImportOptions,
         limits: Limits,
         router: Router,
+        reporter: Reporter,
     ) -> None:
         self._name = name
-        self.target = target
+        self._target = target
         self._running = running
         self._options = options
         self._limits = limits
         self._router = router
+        self._reporter = reporter
         #: All masters of a Redis Cluster have the same functions.
         self._has_functions = options.has_functions and (name == _WHOLE or name.startswith("slots-0-"))
         #: As each shard has it. None before its first batch.
         self._positions = running.positions_of(name)
         self.spool: Spool | None = None
-        self.receiver: Receiver | None = None
+        self._receiver: Receiver | None = None
         self._key_reader: KeyReader | None = None
-        #: The size of the snapshot once it is open, and how much of it is verified.
-        self.size_bytes = 0
-        self.verified_bytes = 0
 
     @property
     def position(self) -> ImportPosition | None:
@@ -226,8 +263,8 @@ class _Part:
 
     @property
     def trouble(self) -> str:
-        """Why the part waits for the cluster or the source, or ""."""
-        clients = (self.target, self.receiver, self._key_reader)
+        """Why the part waits for the source, or ""."""
+        clients = (self._receiver, self._key_reader)
         return next((client.trouble for client in clients if client and client.trouble), "")
 
     @property
@@ -240,7 +277,6 @@ class _Part:
         return self.spool.end - self.position.offset
 
     def close(self, *, keeps_files: bool) -> None:
-        self.target.close()
         if self.spool and self.spool.replication_id and keeps_files:
             self.spool.close()
         elif self.spool:
@@ -248,7 +284,7 @@ class _Part:
 
     async def copy_file(self, path: Path) -> None:
         with path.open("rb") as file:
-            reader = await self._verified(file, path)
+            reader = await _verified(file, path, self._limits, self._reporter)
             if any(position.history != reader.fingerprint for position in self._known_positions):
                 raise AdminError(f"{path} is not the file with which the import has begun")
             if not self.has_snapshot:
@@ -267,24 +303,24 @@ class _Part:
             spool.begin_stream(position.history, position.offset)
         find_master = partial(_current_master, masters, self._name)
         copied_offset = max((position.copied_offset for position in known), default=0)
-        self.receiver = Receiver(spool, masters[self._name], find_master, copied_offset)
+        self._receiver = Receiver(spool, masters[self._name], find_master, self._reporter, copied_offset)
         self._key_reader = KeyReader(spool, masters[self._name], find_master)
         copier = DocumentCopier(
             self._key_reader.ask,
             self._router.table,
             self._limits,
             copied_offset=copied_offset,
-            on_rounding=_say,
+            on_rounding=self._reporter.message,
         )
         with contextlib.closing(self._key_reader):
-            await together((self.receiver.run(follows=self._options.follows), self._drain(spool, copier)))
+            await together((self._receiver.run(follows=self._options.follows), self._drain(spool, copier)))
 
     async def _drain(self, spool: Spool, copier: DocumentCopier) -> None:
         while not spool.replication_id:
             await spool.has_news.wait()
         if not self.has_snapshot:
             with spool.snapshot_path.open("rb") as file:
-                reader = await self._verified(file, spool.snapshot_path)
+                reader = await _verified(file, spool.snapshot_path, self._limits, self._reporter)
                 if any(each.snapshot not in ("", reader.fingerprint) for each in self._known_positions):
                     raise MustStartOver(f"{spool.snapshot_path} is another snapshot")
                 await self._copy_snapshot(reader)
@@ -292,26 +328,16 @@ class _Part:
         if self._options.follows:
             await self._follow(spool, copier)
 
-    async def _verified(self, file: BinaryIO, path: Path) -> RdbReader:
-        reader = RdbReader(file, str(path), self._limits)
-        self.size_bytes = reader.size_bytes
-        offsets = reader.verify()
-        while (offset := await _next_of(offsets)) is not None:
-            self.verified_bytes = offset
-        self.verified_bytes = self.size_bytes
-        return reader
-
     async def _copy_snapshot(self, reader: RdbReader) -> None:
         """The next batch is prepared while the cluster applies one."""
         steps = snapshot_steps(
             reader,
             self._last_step(),
             has_functions=self._has_functions,
-            on_obstacle=self._on_obstacle,
-            on_rounding=_say,
-            now_ms=(lambda: time.time_ns() // 1_000_000) if self._running.is_merge else None,
-            begun_offsets={position.offset for position in self._known_positions},
+            on_obstacle=partial(on_obstacle, self._options, self._reporter),
+            on_rounding=self._reporter.message,
         )
+        task = "copying" if self._name == _WHOLE else f"copying {self._name}"
         remaining = batches(steps)
         batch = await _next_of(remaining)
         while batch is not None:
@@ -325,14 +351,13 @@ class _Part:
                 applying.cancel()
                 raise
             await applying
-        for module in sorted(reader.modules):
-            _say(_module_text(module))
-
-    def _on_obstacle(self, text: str) -> None:
-        if not self._options.skips_unsupported:
-            advice = "" if self._options.follows else ", and --skip-unsupported leaves them out"
-            raise AdminError(f"{text}. --check lists such keys{advice}")
-        _say(f"skipped: {text}")
+            last = self._last_step()
+            done_bytes = reader.size_bytes if self.has_snapshot else last.offset
+            detail = f"{last.keys_count:,} keys"
+            if self._options.follows and not self.has_snapshot:
+                detail += f", lag {_size_text(self.lag_bytes)}"
+            self._reporter.progress(task, done_bytes, reader.size_bytes, unit=BYTES, detail=detail)
+        _report_modules(reader, self._reporter)
 
     async def _follow(self, spool: Spool, copier: DocumentCopier) -> None:
         last = self._last_step()
@@ -351,7 +376,9 @@ class _Part:
             for batch in batches(parser.feed(data)):
                 if not has_warned and any(has_undefined_order(step.command) for step in batch):
                     has_warned = True
-                    _say("the source runs SORT with BY and ALPHA: raftkv may store ties in another order")
+                    self._reporter.message(
+                        "the source runs SORT with BY and ALPHA: raftkv may store ties in another order"
+                    )
                 await self._apply(batch, copier)
                 spool.drop_before(batch[-1].offset)
 
@@ -369,7 +396,7 @@ class _Part:
             after = self._position_after(last, origin)
             try:
                 await self._apply_shares(self._router.shares_of(steps), after, is_stream=is_stream)
-            except (ImportRefused, Unroutable) as refusal:
+            except (Refused, Unroutable) as refusal:
                 if len(batch) == 1:
                     command = command_text(last.command or [b"RAFT"])
                     place = f"offset {last.offset} of the {'stream' if is_stream else 'snapshot'}"
@@ -404,9 +431,7 @@ class _Part:
                 if before.place >= after.place:
                     return
                 steps = [step for step in steps if (is_stream, step.offset, step.done_count) > before.place]
-            client = self.target.clients[number]
-            arguments = arguments_of(steps, may_join=not self._options.keeps_existing)
-            await client.apply(self._running.id, self._name, before, after, arguments)
+            await self._target.apply(number, self._running.id, self._name, before, after, arguments_of(steps))
             self._positions[number] = after
 
         # A refusal must not cancel the other requests, because their outcome would be unknown.
@@ -415,89 +440,43 @@ class _Part:
                 raise failure
 
 
-def _module_text(module: str) -> str:
-    return f"the data that the module type {module} keeps outside of keys is not copied"
+async def copy(
+    source: Path | Source, target: Target, options: ImportOptions, reporter: Reporter
+) -> Imported | None:
+    """Begin or continue an import into an empty cluster. Without `follows`, end it too.
 
-
-def _progress_of(parts: list[_Part]) -> tuple[str, str]:
-    """Return the phase of the slowest part, and the figures of all."""
-    keys = f"{sum(part.position.keys_count for part in parts if part.position):,} keys"
-    lag = f"lag {_size_text(sum(part.lag_bytes for part in parts))}"
-    size = _size_text(sum(part.size_bytes for part in parts))
-    copying = [part for part in parts if not part.has_snapshot]
-    if trouble := next((part.trouble for part in parts if part.trouble), ""):
-        return "waiting", f"{trouble}; {keys}, {lag}"
-    if not copying:
-        return "following", f"{keys} in the snapshot, {lag}"
-    if not all(part.size_bytes for part in copying):
-        return "receiving", _size_text(sum(part.receiver.received_bytes for part in parts if part.receiver))
-    if any(part.verified_bytes < part.size_bytes for part in parts):
-        return "verifying", f"{_size_text(sum(part.verified_bytes for part in parts))} of {size}"
-    done_bytes = sum(part.size_bytes for part in parts if part.has_snapshot)
-    done_bytes += sum(part.position.offset for part in copying if part.position)
-    return "copying", f"{keys}, {_size_text(done_bytes)} of {size}" + f", {lag}" * bool(parts[0].spool)
-
-
-@contextlib.contextmanager
-def _shown_progress(parts: list[_Part]) -> Iterator[None]:
-    async def show() -> None:
-        last_shown = ("", "")
-        last_line_s = last_sample_s = time.monotonic()
-        lags: deque[int] = deque(maxlen=_GROWING_COUNT + 1)
-        while True:
-            await asyncio.sleep(_SHOW_SECONDS)
-            now_s = time.monotonic()
-            phase, figures = progress = _progress_of(parts)
-            if sys.stderr.isatty():
-                sys.stderr.write(f"\r\x1b[K\x1b[?7l{phase}: {figures}\x1b[?7h")  # without wrapping
-                sys.stderr.flush()
-            elif phase != last_shown[0] or (progress != last_shown and now_s - last_line_s >= _LINE_SECONDS):
-                _say(f"{phase}: {figures}")
-                last_shown = progress
-                last_line_s = now_s
-            if phase == "following" and now_s - last_sample_s >= _GROWING_SECONDS:
-                last_sample_s = now_s
-                lags.append(sum(part.lag_bytes for part in parts))
-                if len(lags) == lags.maxlen and [*lags] == sorted(set(lags)) and lags[0] > _GROWING_BYTES_MIN:
-                    lags.clear()
-                    _say("the lag keeps growing: the source takes writes faster than raftkv can import them")
-
-    showing = asyncio.create_task(show())
-    try:
-        yield
-    finally:
-        showing.cancel()
-        if sys.stderr.isatty():
-            sys.stderr.write("\r\x1b[K")
-
-
-async def copy(source: Path | Source, target: Target, options: ImportOptions) -> None:
-    """Begin or continue an import. Without `follows`, end it too. Raises AdminError, OSError."""
+    Return None if another process has ended the import, as is normal with `follows`.
+    Raises AdminError, OSError.
+    """
     if isinstance(source, Path):
         source.open("rb").close()
     else:
         await _settled_masters(source)  # nothing begins unless the source answers
     found = await target.running_import()
     if found is None:
-        running = RunningImport(_new_id(), options.name_of(source), options.is_merge, options.follows, {})
+        running = RunningImport(_new_id(), options.name_of(source), options.follows, {})
     elif found.is_ending:
-        return await finish(None, target, timeout_seconds=0)
+        await target.end(found)
+        return None
     else:
         await _check_same(source, found, options)
-        _say(f"continuing the import of {found.source}")
+        reporter.message(f"continuing the import of {found.source}")
         running = found
     try:
-        running = await _begin(target, running, options)
+        running = await target.begin(running)
+        for number in target.clients.keys() - running.positions.keys():
+            reporter.message(
+                f"shard {number} was added during the import, so it may lack functions of the source"
+            )
         if isinstance(source, Source):
-            await _copy_users(source, target)
+            await copy_users(source, target, reporter)
         while True:
             try:
-                keys_count, kept_count = await _copy_parts(source, target, running, options)
-                break
+                return Imported(running.source, await _copy_parts(source, target, running, options, reporter))
             except PositionMoved:
                 running = await _still_running(target, running)
             except MustStartOver as reason:
-                _say(f"starting over: {reason}")
+                reporter.message(f"starting over: {reason}")
                 running = await target.reset(running, _new_id())
     except ImportEnded:
         now = await target.running_import()
@@ -505,7 +484,7 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
             raise AdminError("another `raftkv import` has started over, and replaces this one") from None
         if not options.follows:
             raise
-        sys.stdout.write("the import was ended by --finish or --abort\n")
+        return None
     except (AdminError, DamagedFile, OSError, sqlite3.Error) as failure:
         now = await target.running_import()
         if now is not None and now.id != running.id:  # another process has begun at the same time
@@ -517,18 +496,8 @@ async def copy(source: Path | Source, target: Target, options: ImportOptions) ->
         await target.end(running)
         raise AdminError(f"{failure}\nNo key was imported.") from None
     except asyncio.CancelledError:
-        _say(_UNFINISHED)
+        reporter.message(_UNFINISHED)
         raise
-    else:
-        kept = f"; {kept_count:,} others existed, and were kept" if options.keeps_existing else ""
-        sys.stdout.write(f"imported {keys_count - kept_count:,} keys from {running.source}{kept}\n")
-
-
-async def _begin(target: Target, running: RunningImport, options: ImportOptions) -> RunningImport:
-    running = await target.begin(running, keeps_existing=options.keeps_existing)
-    for number in target.clients.keys() - running.positions.keys():
-        _say(f"shard {number} was added during the import, so it may lack functions of the source")
-    return running
 
 
 async def _check_same(source: Path | Source, running: RunningImport, options: ImportOptions) -> None:
@@ -542,11 +511,13 @@ async def _check_same(source: Path | Source, running: RunningImport, options: Im
         )
     if not is_same:
         raise AdminError(
-            f"the import of {running.source} is unfinished. Continue that, or give up with --abort"
+            f"the import of {running.source} is unfinished. Continue that, or run `raftkv import abort`"
         )
     if running.follows != options.follows:  # without --follow, it would end and lack the later writes
         advice = (
-            "add --follow to continue it, or --finish to end it" if running.follows else "leave out --follow"
+            "add --follow to continue it, or run `raftkv import finish`"
+            if running.follows
+            else "leave out --follow"
         )
         raise AdminError(f"the import of {running.source} has begun with other options; {advice}")
 
@@ -556,34 +527,29 @@ def _new_id() -> bytes:
 
 
 async def _copy_parts(
-    source: Path | Source, target: Target, running: RunningImport, options: ImportOptions
-) -> tuple[int, int]:
-    """Copy from the positions of `running` on, and end the import.
-
-    Return the number of the source's keys, and how many of them were left out because they existed.
-    """
+    source: Path | Source, target: Target, running: RunningImport, options: ImportOptions, reporter: Reporter
+) -> int:
+    """Copy from the positions of `running` on, and end the import. Return the number of keys."""
     masters = await _settled_masters(source) if isinstance(source, Source) else {}
     names = list(masters) or [_WHOLE]
     if not running.parts <= set(names):
         raise MustStartOver("slots were migrated in the source")
     limits = (await target.limits())._replace(rounds_numbers=options.rounds_numbers)
     router = await target.router(running)
-    parts = [_Part(name, target.another(), running, options, limits, router) for name in names]
+    parts = [_Part(name, target, running, options, limits, router, reporter) for name in names]
     has_ended = False
     try:
-        with _shown_progress(parts):
-            if isinstance(source, Path):
-                await parts[0].copy_file(source)
-            else:
-                works = [part.copy_server(masters) for part in parts]
-                await together([*works, _watch(target, running)] if options.follows else works)
-                if len(masters) > 1 and list(await _settled_masters(source)) != names:
-                    raise MustStartOver("slots were migrated in the source")
+        if isinstance(source, Path):
+            await parts[0].copy_file(source)
+        else:
+            works = [part.copy_server(masters) for part in parts]
+            await together([*works, _watch(target, running, parts, reporter)] if options.follows else works)
+            if len(masters) > 1 and list(await _settled_masters(source)) != names:
+                raise MustStartOver("slots were migrated in the source")
         await _check_maxmemory(target)
-        kept_count = await target.kept_count() if options.keeps_existing else 0
         await target.end(running)
         has_ended = True
-        return sum(part.position.keys_count for part in parts if part.position), kept_count
+        return sum(part.position.keys_count for part in parts if part.position)
     except ImportEnded:
         has_ended = True
         raise
@@ -600,30 +566,54 @@ async def _still_running(target: Target, running: RunningImport) -> RunningImpor
     return now
 
 
-async def _watch(target: Target, running: RunningImport) -> None:
-    """Raise ImportEnded when another command ends the import. A source without writes would not reveal it."""
-    with contextlib.closing(target.another()) as own:
-        while True:
-            await asyncio.sleep(_SHOW_SECONDS)
-            await _still_running(own, running)
+async def _watch(target: Target, running: RunningImport, parts: list[_Part], reporter: Reporter) -> None:
+    """Report the lag, and raise ImportEnded when another command ends the import.
+
+    The parts notice the end only when they send a batch, which they never do for an idle source.
+    """
+    lags: deque[int] = deque(maxlen=_GROWING_COUNT + 1)
+    last_sample_s = time.monotonic()
+    has_announced = False
+    while True:
+        await asyncio.sleep(_REPORT_SECONDS)
+        await _still_running(target, running)
+        if not all(part.has_snapshot for part in parts):
+            continue
+        keys_count = sum(part.position.keys_count for part in parts if part.position)
+        lag_bytes = sum(part.lag_bytes for part in parts)
+        details = [f"{keys_count:,} keys in the snapshot, lag {_size_text(lag_bytes)}"]
+        details += (part.trouble for part in parts if part.trouble)
+        if not has_announced:
+            has_announced = True
+            reporter.message(f"following: {details[0]}")
+        reporter.progress("following", 0, 0, detail="; ".join(details))
+        if time.monotonic() - last_sample_s >= _GROWING_SECONDS:
+            last_sample_s = time.monotonic()
+            lags.append(lag_bytes)
+            if len(lags) == lags.maxlen and [*lags] == sorted(set(lags)) and lags[0] > _GROWING_BYTES_MIN:
+                lags.clear()
+                reporter.message("the lag keeps growing: the source takes writes faster than raftkv can")
 
 
-async def _copy_users(source: Source, target: Target) -> None:
-    commands = await user_commands(source, target.user, _say)
+async def copy_users(source: Source, target: Target, reporter: Reporter) -> None:
+    """Copy the ACL users of a server, replacing those of the same names. Raises AdminError."""
+    commands = await user_commands(source, target.user, reporter.message)
     for command in commands:
-        await target.first.call(*command)
+        await target.first.on_any(*command)
     if commands:
-        _say(f"users copied: {len(commands)}")
+        reporter.message(f"users copied: {len(commands)}")
     # They may be the cluster's own, so they are not deleted.
     expected = {b"default", target.user.encode(), *(command[2] for command in commands)}
-    if others := sorted(set(await target.first.call("ACL", "USERS")) - expected):
-        _say(f"raftkv keeps users that were not copied now: {', '.join(map(quoted, others))}")
+    if others := sorted(set(await target.first.on_any("ACL", "USERS")) - expected):
+        reporter.message(f"raftkv keeps users that were not copied now: {', '.join(map(quoted, others))}")
 
 
 # -- ending -----------------------------------------------------------------------------------------
 
 
-async def finish(source: Source | None, target: Target, *, timeout_seconds: float) -> None:
+async def finish(
+    source: Source | None, target: Target, reporter: Reporter, *, timeout_seconds: float
+) -> None:
     """End the import once the source takes no writes, and the cluster has all. Without `source`, at once."""
     try:
         running = await target.running_import()
@@ -631,36 +621,34 @@ async def finish(source: Source | None, target: Target, *, timeout_seconds: floa
         if source is not None:
             raise
         await target.end_all()
-        sys.stdout.write("the imports of all shards are finished: clients can write, and keys expire\n")
         return
     if running is None:
         raise AdminError("no import is in progress")
     if source is not None and not running.is_ending:
         deadline_s = time.monotonic() + timeout_seconds
-        last_reason = ""
         while reason := await _reason_to_wait(source, target, running):
             if time.monotonic() > deadline_s:
                 raise AdminError(
                     f"not finished after {timeout_seconds:g} s, and the import goes on: {reason}"
                 )
-            if reason != last_reason:
-                _say(f"waiting: {(last_reason := reason)}")
+            reporter.waiting(reason)
         await _check_maxmemory(target)
-        await _copy_users(source, target)
+        await copy_users(source, target, reporter)
     await target.end(running)
-    sys.stdout.write("the import is finished: clients can write, and keys expire\n")
 
 
 async def _check_maxmemory(target: Target) -> None:
     """Raise AdminError if the end of the import would evict keys, or leave a cluster that refuses writes."""
     for number, client in target.clients.items():
-        await client.call("RAFT", "IMPORT", "STATE")  # unlike INFO, this waits until a follower is up to date
-        memory = info_fields((await client.call("INFO", "memory")).decode())
+        await client.on_any(
+            "RAFT", "IMPORT", "STATE"
+        )  # unlike INFO, this waits until a follower is up to date
+        memory = info_fields((await client.on_any("INFO", "memory")).decode())
         if 0 < int(memory["maxmemory"]) < (used_bytes := int(memory["used_memory"])):
             where = "raftkv" if number == NO_SHARD else f"shard {number}"
             raise AdminError(
                 f"the data has {_size_text(used_bytes)} in {where}, which exceeds maxmemory."
-                " Raise that with CONFIG SET, or accept evictions or -OOM with --finish --force"
+                " Raise that with CONFIG SET, or accept evictions or -OOM with `raftkv import finish --force`"
             )
 
 
@@ -678,7 +666,7 @@ async def _reason_to_wait(source: Source, target: Target, running: RunningImport
     for part, master in masters.items():
         info = before[part]
         if info.get("role") != "master":
-            raise AdminError(f"{master} is a replica, which may lag; give --finish the master")
+            raise AdminError(f"{master} is a replica, which may lag; name the master")
         position = earliest(running.positions_of(part).values())
         if position is None or position.snapshot:
             return f"the snapshot of {master} is not imported yet"
@@ -695,65 +683,53 @@ async def _reason_to_wait(source: Source, target: Target, running: RunningImport
     return ""
 
 
-async def abort(target: Target) -> None:
-    """End the import, and delete what it has copied unless it merges."""
+async def abort(target: Target) -> str:
+    """End the import, and delete its keys and functions. Return the name of its source. Raises AdminError."""
     if (running := await target.running_import()) is None:
         raise AdminError("no import is in progress")
     if running.is_ending:
-        raise AdminError("the import has ended on some shards, where clients can write; run --finish --force")
+        raise AdminError(
+            "the import has ended on some shards, where clients can write; run `raftkv import finish --force`"
+        )
     await target.end(await target.reset(running, _new_id() + _ABORTED))
-    outcome = "the merged keys stay" if running.is_merge else "its keys and functions are deleted"
-    sys.stdout.write(f"the import of {running.source} is aborted: {outcome}\n")
+    return running.source
 
 
 # -- checking ---------------------------------------------------------------------------------------
 
 
-async def check(source: Path | Source, target: Target | None, options: ImportOptions) -> bool:
-    """List what can't be imported, and change nothing. Return True if all keys can."""
-    defaults = ServerConfig()
-    limits = await target.limits() if target else Limits(defaults.bulk_bytes_max, defaults.command_bytes_max)
-    limits = limits._replace(rounds_numbers=options.rounds_numbers)
-    if isinstance(source, Path):
-        counts = [_check_file(source, limits)]
-    else:
-        await user_commands(source, target.user if target else "default", print)
-        masters = await _settled_masters(source)
-        counts = []
-        for part, master in masters.items():
-            _say(f"receiving a snapshot of {master}")
-            spool = Spool(options.directory, f"check-{part}", _new_id())
-            try:
-                await Receiver(spool, master, partial(_current_master, masters, part)).run(follows=False)
-                counts.append(_check_file(spool.snapshot_path, limits))
-            finally:
-                spool.delete()
-    keys_count, obstacles_count = map(sum, zip(*counts, strict=True))
-    verdict = f"{obstacles_count:,} can't" if obstacles_count else "all can"
-    sys.stdout.write(f"{keys_count:,} keys, {verdict} be imported\n")
-    return not obstacles_count
+async def check(
+    source: Path | Source,
+    target: Target | None,
+    options: ImportOptions,
+    reporter: Reporter,
+    on_finding: Callable[[str], None],
+) -> tuple[int, int]:
+    """Describe each key or user that can't be imported exactly to `on_finding`, and change nothing.
 
-
-def _check_file(path: Path, limits: Limits) -> tuple[int, int]:
-    """Return the number of keys, and the number of those that can't be imported."""
+    Return the number of keys, and how many can't be imported. Raises AdminError, DamagedFile, OSError.
+    """
     keys_count = 0
     obstacles_count = 0
-    with path.open("rb") as file:
-        reader = RdbReader(file, str(path), limits)
-        deque(reader.verify(), maxlen=0)
-        last_line_s = time.monotonic()
+
+    async def check_file(reader: RdbReader) -> None:
+        nonlocal keys_count, obstacles_count
         for record in reader.records():
             deque(record.commands, maxlen=0)
             keys_count += record.key is not None
             if reader.obstacle:
                 obstacles_count += 1
-                sys.stdout.write(f"{obstacle_text(reader, record)}\n")
+                on_finding(obstacle_text(reader, record))
             elif reader.rounding and record.key is not None:
-                sys.stdout.write(f"{rounding_text(record.db, record.key, reader.rounding)}\n")
-            if time.monotonic() - last_line_s >= _LINE_SECONDS:
-                last_line_s = time.monotonic()
-                done = f"{_size_text(record.offset)} of {_size_text(reader.size_bytes)}"
-                _say(f"checking: {keys_count:,} keys, {done}")
-    for module in sorted(reader.modules):
-        sys.stdout.write(f"{_module_text(module)}\n")
+                on_finding(rounding_text(record.db, record.key, reader.rounding))
+            if keys_count % 100 == 0:
+                reporter.progress("checking", record.offset, reader.size_bytes, unit=BYTES)
+                await asyncio.sleep(0)  # lets Ctrl-C cancel the task
+
+    if isinstance(source, Source):
+        await user_commands(source, target.user if target else "default", on_finding)
+    defaults = ServerConfig()
+    limits = await target.limits() if target else Limits(defaults.bulk_bytes_max, defaults.command_bytes_max)
+    limits = limits._replace(rounds_numbers=options.rounds_numbers)
+    await read_snapshots(source, options.directory, limits, reporter, check_file)
     return keys_count, obstacles_count

@@ -77,6 +77,15 @@ async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:
         raise failures.exceptions[0] from None
 
 
+def slot_owners(slots: dict[int, SlotRanges]) -> list[int]:
+    """Return the shard number of each slot, given the slots of each shard."""
+    owners = [NO_SHARD] * SLOT_COUNT
+    for number, ranges in slots.items():
+        for first, end in ranges:
+            owners[first:end] = [number] * (end - first)
+    return owners
+
+
 class Unroutable(Exception):
     """No shard can run a command alone. The message gives the reason."""
 
@@ -92,10 +101,7 @@ class Router:
         """`slots` has those of each shard."""
         self._numbers = list(slots)
         self.table = build_table()
-        self._owners = [NO_SHARD] * SLOT_COUNT
-        for number, ranges in slots.items():
-            for first, end in ranges:
-                self._owners[first:end] = [number] * (end - first)
+        self._owners = slot_owners(slots)
 
     def shares_of(self, batch: list[Step]) -> dict[int, list[Step]]:
         """Return the steps for each shard. The parts of a step all have its place. Raises Unroutable."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import hiredis
 
-from raftkv.admin.addresses import client_context, parse_url
+from raftkv.admin.addresses import SOURCE_PASSWORD_VARIABLE, client_context, parse_url
 from raftkv.admin.connection import (
     Address,
     AdminError,
@@ -19,7 +19,6 @@ from raftkv.admin.connection import (
     encode_request,
     info_fields,
 )
-from raftkv.cli.options import SOURCE_PASSWORD_VARIABLE
 from raftkv.engine.config.settings import ConfigError
 
 #: Longest wait for the replies to one batch of requests.

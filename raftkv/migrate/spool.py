@@ -18,6 +18,7 @@ from typing import Any, Final
 import hiredis
 
 from raftkv.admin.connection import AdminError, ConnectionBroken, encode_request, info_fields
+from raftkv.admin.reporter import BYTES, Reporter
 from raftkv.migrate.batches import BATCH_BYTES, MustStartOver
 from raftkv.migrate.source import Source, SourceClient
 
@@ -143,6 +144,7 @@ class Receiver:
         spool: Spool,
         master: Source,
         find_master: Callable[[], Awaitable[Source]],
+        reporter: Reporter,
         copied_offset: int = 0,
     ) -> None:
         """`find_master` returns the master to ask after the connection was lost.
@@ -153,8 +155,7 @@ class Receiver:
         self._spool = spool
         self._master = master
         self._find_master = find_master
-        #: The size of the snapshot so far.
-        self.received_bytes = 0
+        self._reporter = reporter
         #: Why there is no connection, or "".
         self.trouble = ""
 
@@ -177,6 +178,7 @@ class Receiver:
                     writer.transport.abort()
             except ConnectionBroken as failure:
                 self.trouble = str(failure)
+                self._reporter.waiting(self.trouble)
 
     async def _replicate(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, follows: bool
@@ -220,16 +222,19 @@ class Receiver:
         mark = header[5:] if header.startswith(b"$EOF:") else b""
         if not mark and not header[1:].isdigit():
             raise ConnectionBroken(str(self._master), f"has sent no snapshot: {header[:200]!r}")
-        self.received_bytes = 0
+        received_bytes = 0
         tail = b""
+        task = f"receiving from {self._master}"
         with self._spool.snapshot_path.open("wb") as file:
-            while (tail != mark) if mark else (self.received_bytes < int(header[1:])):
-                count = BATCH_BYTES if mark else min(BATCH_BYTES, int(header[1:]) - self.received_bytes)
+            while (tail != mark) if mark else (received_bytes < int(header[1:])):
+                count = BATCH_BYTES if mark else min(BATCH_BYTES, int(header[1:]) - received_bytes)
                 data = await self._received(reader.read(count))
                 file.write(data)
-                self.received_bytes += len(data)
+                received_bytes += len(data)
                 tail = (tail + data)[-len(mark) :] if mark else b""
-            file.truncate(self.received_bytes - len(mark))
+                self._reporter.progress(task, received_bytes, 0, unit=BYTES)
+            self._reporter.progress(task, received_bytes, received_bytes, unit=BYTES)
+            file.truncate(received_bytes - len(mark))
             await asyncio.to_thread(os.fsync, file.fileno())
 
     async def _line(self, reader: asyncio.StreamReader) -> bytes:

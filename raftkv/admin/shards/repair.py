@@ -72,7 +72,7 @@ class Effect:
             yield "  in these slots it keeps only the keys that were written to these nodes"
         if self.is_importing:
             yield "  its data is from the middle of an import, so its clients can only read"
-            yield "  continue that import, or keep the data as it is with `raftkv import --finish --force`"
+            yield "  continue that import, or keep the data as it is with `raftkv import finish --force`"
 
 
 def _text_of(slots: SlotRanges) -> str:

@@ -27,7 +27,7 @@ from raftkv.server.core.resp.replies import (
 )
 
 IMPORTING: Final = Error(
-    "ERR clients can only read during an import; the options --finish and --abort of `raftkv import` end it"
+    "ERR clients can only read during an import; end it with `raftkv import finish` or `raftkv import abort`"
 )
 #: The errors of the checks that follow the slot check, in the order of these checks.
 _ERROR_ORDER: Final = (NO_SPACE, IMPORTING, OUT_OF_MEMORY)

@@ -92,6 +92,8 @@ class Limits(NamedTuple):
     command_bytes_max: int
     #: True if the numbers of JSON documents may be rounded.
     rounds_numbers: bool = False
+    #: Maximum number of fields in an entry of a large stream, or 0 for no limit.
+    entry_fields_max: int = 0
 
 
 class Record(NamedTuple):
@@ -153,6 +155,11 @@ class RdbReader(RdbDecoder):
                     self.stream_db = int(value[:9])
         except CommandError:
             raise self._damage() from None
+
+    @property
+    def offset(self) -> int:
+        """The current position in the file."""
+        return self._pos
 
     def _damage(self, reason: str = "its format is invalid") -> DamagedFile:
         place = f"at offset {self._pos}"
@@ -426,6 +433,8 @@ class RdbReader(RdbDecoder):
             yield from self._pending(code, key)
             self._seek(first)
             for entry_id, pairs in self._entries():
+                if 0 < self._limits.entry_fields_max < len(pairs) // 2:
+                    self.obstacle = f"it has an entry with more than {self._limits.entry_fields_max} fields"
                 yield [b"XADD", key, format_id(entry_id), *pairs]
             last = [b"XSETID", key, b"%d-%d" % (counters[1], counters[2])]
             if code != RdbType.STREAM_6:

@@ -1,12 +1,12 @@
 """RAFT IMPORT: the cluster's side of `raftkv import`.
 
-    RAFT IMPORT BEGIN id source [MERGE] [FOLLOW | KEEP]
+    RAFT IMPORT BEGIN id source [FOLLOW]
     RAFT IMPORT APPLY id part from to [count argument ...] ...
     RAFT IMPORT RESET id new-id
     RAFT IMPORT END id
-    RAFT IMPORT STATE      ->  [id, source, 1 with MERGE, 1 with FOLLOW, kept, [part, position, ...]]
+    RAFT IMPORT STATE      ->  [id, source, 1 with FOLLOW, [part, position, ...]]
 
-STATE replies with null if there is no import. `kept` is the number of keys that KEEP has protected.
+STATE replies with null if there is no import. BEGIN needs a cluster without keys and functions.
 
 From BEGIN to END, the state has the row of an `ImportState`. Then nothing expires or is evicted, and other
 clients can't write. The source alone decides when a key goes, as a master does for its replicas. Otherwise:
@@ -20,11 +20,7 @@ write, and only if the position is still `from`. So no command runs twice. Posit
 server. Every step may be repeated if its reply was lost.
 
 A command of APPLY may have the prefix IFJSON. Then it is skipped if its first argument names a key of another
-type than JSON. `cli.transfer.documents` explains why.
-
-With KEEP, the commands for a key that the cluster has already are skipped. Each command must have one key,
-and the commands of a key must follow each other. They may span several APPLYs, so the decision for the last
-key is stored. Otherwise a half-imported collection would count as a key that exists.
+type than JSON. `raftkv.migrate.documents` explains why.
 
 Each shard has an import of its own, and the tool sends it the commands for its slots. So no slot may move
 from BEGIN to END: BEGIN is refused during a move, and `handover.start` during an import.
@@ -39,8 +35,9 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
+from raftkv.engine.status import ErrorCode
 from raftkv.server.core.checks import is_refused_in_import
-from raftkv.server.core.command_table import SCRIPT, integer_of, keys_of
+from raftkv.server.core.command_table import SCRIPT, integer_of
 from raftkv.server.core.commands.data.keys import read_database
 from raftkv.server.core.commands.specs import command
 from raftkv.server.core.executor.calls import run_call
@@ -53,23 +50,13 @@ from raftkv.server.scripting.stored_functions import all_libraries
 from raftkv.server.sharding.state.table import read_table
 
 IF_JSON: Final = b"IFJSON"
-HAS_DATA: Final = Error("ERR the cluster has keys or functions")
-NO_SUCH_IMPORT: Final = Error("ERR this import has ended")
-OTHER_POSITION: Final = Error("ERR the import is at another position")
+HAS_DATA: Final = Error(f"{ErrorCode.NOT_EMPTY} the cluster has keys or functions")
+NO_SUCH_IMPORT: Final = Error(f"{ErrorCode.NO_IMPORT} this import has ended")
+OTHER_POSITION: Final = Error(f"{ErrorCode.WRONG_POSITION} the import is at another position")
 _OTHER_IMPORT: Final = Error("ERR another import is in progress")
 #: Maximum size of the stored `ImportState`, which each APPLY rewrites. It suffices for the 1,000 masters that
-#: a Redis Cluster can have. The name of the last key does not count.
+#: a Redis Cluster can have.
 _ROW_BYTES_MAX: Final = 1 << 20
-_OPTIONS: Final = frozenset({b"merge", b"follow", b"keep"})
-
-
-class _LastKey(Struct, array_like=True):
-    """The key of the last command of an import with KEEP."""
-
-    db: int
-    key: bytes
-    #: True if the cluster had the key before the import.
-    is_kept: bool
 
 
 class ImportState(Struct, array_like=True):
@@ -77,15 +64,9 @@ class ImportState(Struct, array_like=True):
     id: bytes
     #: The name of the file or the address of the server.
     source: bytes
-    #: True if the cluster may have data that are not from the source.
-    is_merge: bool
     #: True if `raftkv import` must go on copying the source's writes after its snapshot.
     follows: bool
-    #: True if keys that the cluster has are not replaced.
-    keeps_existing: bool
     positions: dict[bytes, bytes] = {}
-    last_key: _LastKey | None = None
-    kept_count: int = 0
 
 
 def import_state(keyspace: Keyspace) -> ImportState | None:
@@ -101,25 +82,15 @@ def on_import(host: ScriptRunner, args: list[bytes]) -> Reply:
         case b"state", 3:
             if state is None:
                 return None
-            positions = [*chain(*state.positions.items())]
-            return [
-                state.id,
-                state.source,
-                int(state.is_merge),
-                int(state.follows),
-                state.kept_count,
-                positions,
-            ]
-        case b"begin", 5 | 6 | 7 if (options := set(map(bytes.lower, args[5:]))) <= _OPTIONS:
+            return [state.id, state.source, int(state.follows), [*chain(*state.positions.items())]]
+        case b"begin", 5 | 6 if all(option.lower() == b"follow" for option in args[5:]):
             if state is not None:
                 return OK if state.id == args[3] else _OTHER_IMPORT
             if (table := read_table(keyspace)) is not None and (table.outgoing or table.incoming):
                 return Error(f"ERR shard {table.shard} is moving slots; import when that is over")
-            is_merge = b"merge" in options
-            if not is_merge and (keyspace.counts_by_db() or all_libraries(keyspace.rows)):
+            if keyspace.counts_by_db() or all_libraries(keyspace.rows):
                 return HAS_DATA
-            state = ImportState(args[3], args[4], is_merge, b"follow" in options, b"keep" in options)
-            keyspace.set_import(_encode(state))
+            keyspace.set_import(_encode(ImportState(args[3], args[4], follows=len(args) == 6)))
         case b"apply", count if count >= 7:
             _apply(host, _checked(state, args[3]), args)
         case b"reset", 5:
@@ -142,8 +113,7 @@ def _checked(state: ImportState | None, import_id: bytes) -> ImportState:
 
 def _encode(state: ImportState) -> bytes:
     encoded = msgpack.encode(state)
-    key_bytes = len(state.last_key.key) if state.last_key else 0
-    if len(encoded) - key_bytes > _ROW_BYTES_MAX:
+    if len(encoded) > _ROW_BYTES_MAX:
         raise CommandError(Error("ERR the names and positions of an import may have at most 1 MB"))
     return encoded
 
@@ -156,12 +126,12 @@ def _apply(host: ScriptRunner, state: ImportState, args: list[bytes]) -> None:
     if position != before:
         raise CommandError(OTHER_POSITION)
     state.positions[part] = after
-    _encode(state)  # refuses a long position before any command runs
-    _run_all(host, state, _requests_in(args, 7))
-    host.keyspace.set_import(msgpack.encode(state))
+    encoded = _encode(state)  # refuses a long position before any command runs
+    _run_all(host, _requests_in(args, 7))
+    host.keyspace.set_import(encoded)
 
 
-def _run_all(host: ScriptRunner, state: ImportState, requests: Iterable[list[bytes]]) -> None:
+def _run_all(host: ScriptRunner, requests: Iterable[list[bytes]]) -> None:
     """Run the imported `requests`, which may be SELECT and write commands, beginning in database 0.
 
     Raises ScriptAborted if one of them fails, so that the whole RAFT IMPORT is undone.
@@ -170,14 +140,14 @@ def _run_all(host: ScriptRunner, state: ImportState, requests: Iterable[list[byt
     keyspace.db = 0
     try:
         for args in requests:
-            if type(reply := _run_one(host, state, args)) is Error:
+            if type(reply := _run_one(host, args)) is Error:
                 raise ScriptAborted(reply)
             keyspace.check_time()
     except CommandError as refused:
         raise ScriptAborted(refused.reply) from None
 
 
-def _run_one(host: ScriptRunner, state: ImportState, args: list[bytes]) -> Reply:
+def _run_one(host: ScriptRunner, args: list[bytes]) -> Reply:
     is_conditional = args[0] == IF_JSON and len(args) > 2
     if is_conditional:
         args = args[1:]
@@ -198,23 +168,7 @@ def _run_one(host: ScriptRunner, state: ImportState, args: list[bytes]) -> Reply
         return refusal
     if is_conditional and keyspace.record_of(args[1]).kind not in (ABSENT, JSON):
         return OK
-    if state.keeps_existing:
-        if len(keys := keys_of(spec, args)) != 1:
-            return Error("ERR with KEEP, each command must have exactly one key")
-        if _maybe_keep(keyspace, state, keys[0]):
-            return OK
     return host.run(spec, args, host.context) if spec.route is SCRIPT else run_call(keyspace, spec, args)
-
-
-def _maybe_keep(keyspace: Keyspace, state: ImportState, key: bytes) -> bool:
-    """Return True if the cluster had `key` before the import, and note that in `state`."""
-    last = state.last_key
-    if last is None or (last.db, last.key) != (keyspace.db, key):
-        record = keyspace.record_of(key)
-        has_expired = 0 < record.expires_ms <= keyspace.now_ms
-        last = state.last_key = _LastKey(keyspace.db, key, record.kind != ABSENT and not has_expired)
-        state.kept_count += last.is_kept
-    return last.is_kept
 
 
 def _requests_in(args: list[bytes], first: int) -> Iterator[list[bytes]]:
@@ -228,18 +182,10 @@ def _requests_in(args: list[bytes], first: int) -> Iterator[list[bytes]]:
 
 
 def _reset(keyspace: Keyspace, state: ImportState, new_id: bytes) -> None:
-    """Restart the import from its beginning under `new_id`, for RAFT IMPORT RESET.
-
-    The imported keys and functions are deleted, unless the import merges them with other data.
-    """
-    encoded = _encode(ImportState(new_id, state.source, state.is_merge, state.follows, state.keeps_existing))
-    if (
-        last := state.last_key
-    ) and not last.is_kept:  # it may be incomplete, and the next import would keep it
-        keyspace.db = last.db
-        keyspace.delete(last.key)
+    """Delete the imported keys and functions, and restart the import under `new_id`."""
+    encoded = _encode(ImportState(new_id, state.source, state.follows))
     # Without a position, any keys are from a move that ended before its source could begin the import.
-    if state.positions and not state.is_merge:
+    if state.positions:
         keyspace.flush_all()
         for library in all_libraries(keyspace.rows):
             for row_key in library.rows():

@@ -132,6 +132,7 @@ class ScriptRunner:
         #: True while the script gets -OOM. As in Redis, its first write ends that.
         self._denies_oom = False
         self._is_readonly = False
+        self._has_keys = False
         #: Number of changed rows and of messages when the running script began. Its text may be among them.
         self._earlier_count = 0
         #: The digest or name of the script that has begun last.
@@ -222,6 +223,7 @@ class ScriptRunner:
 
     def _execute(self, script: Script, keys: list[bytes], argv: list[bytes]) -> Reply:
         self._begin(script.sha)
+        self._has_keys = bool(keys)
         self._earlier_count = len(self.keyspace.rows.undo) + len(self._publications)
         return self._engine.run(script, keys, argv, self._call, self._check_deadline)
 
@@ -261,6 +263,7 @@ class ScriptRunner:
         CommandError if the command is refused because of recent timeouts.
         """
         self._begin(name)
+        self._has_keys = True  # it may have some
         self._is_readonly = is_readonly
         self._earlier_count = len(self._publications)
         reply = self._engine.run_python(name, run, self._call, self._check_deadline)
@@ -375,7 +378,13 @@ class ScriptRunner:
                 return [b"%d" % seconds, b"%d" % (ms * 1000)]
             case b"select":
                 self.keyspace.opened.close_all()
-                has_all = self.context.is_standalone or self.keyspace.ownership is None
+                # Only shard 1 has the other databases. A script with keys must not depend on its shard.
+                ownership = self.keyspace.ownership
+                has_all = (
+                    self.context.is_standalone
+                    or ownership is None
+                    or (ownership.is_first_shard and not self._has_keys)
+                )
                 self.keyspace.db = read_database(args[1], is_standalone=has_all)
                 return OK
             case b"wait":  # it never blocks, and no replica has the writes of a running script

@@ -65,7 +65,7 @@ CASES = {
     "backup list missing": ("missing", _OPTIONAL),
     "backup verify missing": ("missing", _OPTIONAL),
     "restore missing": ("missing", _OPTIONAL),
-    "import --abort": (_NO_NODE, _OPTIONAL),
+    "import abort": (_NO_NODE, _OPTIONAL),
     "export dump.rdb": (_NO_NODE, _OPTIONAL),
     "compare redis://127.0.0.1:1": (_NO_NODE, _OPTIONAL),
     "check missing": ("missing", _OPTIONAL),

@@ -191,7 +191,7 @@ def record(folder: Path, scratch: Path) -> None:
 
     with Cluster(scratch / "shard", node_count=1) as cluster:
         node = cluster.start_and_wait()
-        assert node.ask("SET", "log:text", "hello") == b"OK"
         cluster.wait_for(lambda: node.ask("RAFT", "SHARD", "INIT") == b"OK", "RAFT SHARD INIT")
-        assert node.ask("RAFT", "IMPORT", "BEGIN", "id", "source", "MERGE") == b"OK"
+        assert node.ask("RAFT", "IMPORT", "BEGIN", "id", "source") == b"OK"
+        assert node.ask("RAFT", "IMPORT", "APPLY", "id", "all", "", 1, 3, "SET", "log:text", "hello") == b"OK"
         _copy_node(cluster, folder / "shard", [["RAFT", "IMPORT", "STATE"]])

@@ -41,7 +41,7 @@ class ArchivedGroup:
 
     def write(self, *requests: str, time_ms: int = 0, db: int = 0) -> None:
         """Run commands as one entry, by default 10 ms after the last one."""
-        commands = [request.encode().split() for request in requests]
+        commands = [request.encode().split(b" ") for request in requests]
         replies = self.replica.apply(*commands, time_ms=time_ms or self.position.time_ms + 10, db=db)
         assert not any(isinstance(reply, Error) for reply in replies), replies
         self.add_entry(COMMAND, self.replica.last_entry)

@@ -5,16 +5,19 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 _PROGRAM = """
-import asyncio, signal
+import asyncio, signal, sys
 from raftkv.cli.signals import interrupt_on_sigterm
 
 async def work():
-    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.Signals[sys.argv[1]])
     print("the step ends")
     await asyncio.Event().wait()
 
 signal.signal(signal.SIGINT, signal.SIG_IGN)
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
 interrupt_on_sigterm()
 try:
     asyncio.run(work())
@@ -23,8 +26,9 @@ except KeyboardInterrupt:
 """
 
 
-def test_sigterm_cancels_a_task_instead_of_breaking_its_step() -> None:
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP"])
+def test_a_signal_cancels_a_task_instead_of_breaking_its_step(name: str) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", _PROGRAM], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", _PROGRAM, name], capture_output=True, text=True, timeout=60, check=True
     )
     assert (done.stdout, done.stderr) == ("the step ends\ninterrupted\n", "")

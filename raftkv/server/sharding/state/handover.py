@@ -358,7 +358,7 @@ def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
         return Error("ERR shard 1 is still preparing its keys for moves; `raftkv shard init` waits for that")
     if keyspace.is_importing:
         return Error(
-            "ERR slots can't move during an import; end that with `raftkv import --finish` or --abort"
+            "ERR slots can't move during an import; run `raftkv import finish` or `raftkv import abort`"
         )
     if missing := minus(step.slots, owned_slots(keyspace)):
         return Error(f"ERR shard {table.shard} does not own the slots {slots_text(missing)}")

@@ -18,6 +18,7 @@ from tests.support.ports import free_ports
 from tests.support.programs import running_redis
 from tests.support.waiting import wait_until
 from tests.support.wire import ask
+from tests.unit.server.rdb.test_imports import batch
 
 pytestmark = pytest.mark.needs_tool("redis-server", "redis-server-8.8", "valkey-server")
 
@@ -163,7 +164,8 @@ def test_what_expires_during_a_cut_over_is_no_difference(
         ]
     with running_redis(tmp_path, program=program) as source:
         write(source, [*requests, "CLIENT PAUSE 600000 WRITE"])
-        write(node.standalone_port, [*requests, *["RAFT IMPORT BEGIN id source MERGE"] * is_importing])
+        imported = ["RAFT IMPORT BEGIN id source", tuple(batch("", "1", *requests))]
+        write(node.standalone_port, imported if is_importing else requests)
 
         def has_all_expired() -> bool:
             is_last = not ask(source, "EXISTS", "string:599")

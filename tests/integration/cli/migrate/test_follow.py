@@ -141,7 +141,7 @@ def _follow_through_faults(cluster: Cluster, masters: list[int], directory: Path
             tool.close()
             raise
     with contextlib.closing(tool):
-        finished = raftkv("import", url, "--node", f"127.0.0.1:{port}", "--finish", cwd=directory)
+        finished = raftkv("import", "finish", url, "--node", f"127.0.0.1:{port}", cwd=directory)
         assert finished.returncode == 0, finished.stderr + tool.output()
         assert tool.wait_for_end() == 0, tool.output()
     assert "starting over" not in tool.output()

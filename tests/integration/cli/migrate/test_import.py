@@ -80,8 +80,18 @@ def large_stream(*, has_nack: bool) -> Iterator[Request]:
         yield from ("XNACK events g FAIL IDS 2 30-1 20-1", "XADD events IDMP producer one * a 1")
 
 
-@pytest.mark.parametrize("program", ["redis-server", "redis-server-8.8", "valkey-server"])
-def test_a_file_with_all_types_is_imported(node: NodeProcess, tmp_path: Path, program: str) -> None:
+@pytest.mark.parametrize(
+    ("program", "options"),
+    [
+        ("redis-server", []),
+        ("redis-server-8.8", []),
+        ("valkey-server", []),
+        ("redis-server-8.8", ["--merge"]),
+    ],
+)
+def test_a_file_with_all_types_is_imported(
+    node: NodeProcess, tmp_path: Path, program: str, options: list[str]
+) -> None:
     with running_redis(tmp_path, "--maxmemory-policy", "allkeys-lfu", program=program) as source:
         write(
             source,
@@ -92,7 +102,7 @@ def test_a_file_with_all_types_is_imported(node: NodeProcess, tmp_path: Path, pr
             ],
         )
         assert ask(source, "SAVE") == b"OK"
-        done = run_import(node, tmp_path, "dump.rdb")
+        done = run_import(node, tmp_path, "dump.rdb", *options)
         assert done.returncode == 0, done.stderr
         assert done.stdout.startswith("imported 2")
         assert_same(source, node.standalone_port)
@@ -154,6 +164,9 @@ def test_a_cluster_with_data_needs_merge(node: NodeProcess, redis: int, tmp_path
     refused = run_import(node, tmp_path, url_of(redis))
     assert (refused.returncode, "add --merge" in refused.stderr) == (1, True)
     assert run_import(node, tmp_path, url_of(redis), "--merge", "--follow").returncode == 2
+    assert (
+        "; 1 others existed" in run_import(node, tmp_path, url_of(redis), "--merge", "--keep-existing").stdout
+    )
     assert run_import(node, tmp_path, url_of(redis), "--merge").returncode == 0
     assert ask(node.standalone_port, "LRANGE", "both", 0, -1) == [b"new"]
     assert ask(node.standalone_port, "MGET", "ours", "theirs") == [b"1", b"1"]
@@ -168,7 +181,7 @@ def test_an_import_does_not_end_while_that_would_evict_its_keys(
     try:
         refused = run_import(node, tmp_path, url_of(redis))
         assert (refused.returncode, "exceeds maxmemory" in refused.stderr) == (1, True)
-        assert "exceeds maxmemory" in run_import(node, tmp_path, url_of(redis), "--finish").stderr
+        assert "exceeds maxmemory" in run_import(node, tmp_path, "finish", url_of(redis)).stderr
     finally:
         write(node.standalone_port, ["RAFT CONFIG RESET maxmemory maxmemory-policy"])
     assert run_import(node, tmp_path, url_of(redis)).returncode == 0
@@ -187,7 +200,7 @@ def test_keys_that_raftkv_lacks_are_listed_and_can_be_skipped(node: NodeProcess,
         write(source, ["SET a 1", "ARSET array 5 1 2.5 text", long_member])
         write(source, [("XGROUP", "CREATE", "log", "g" * 1025, 0, "MKSTREAM")])
         write(source, ["SELECT 17", "SET far 1", "SAVE"])
-        checked = raftkv("import", url_of(source), "--check", cwd=tmp_path)
+        checked = raftkv("import", "check", url_of(source), cwd=tmp_path)
     *lines, verdict = checked.stdout.splitlines()
     assert (checked.returncode, verdict) == (1, "5 keys, 4 can't be imported")
     assert sorted((line.split()[2], line.partition(": ")[2]) for line in lines) == [
@@ -207,10 +220,10 @@ def test_numbers_are_rounded_only_on_request(node: NodeProcess, tmp_path: Path) 
     (tmp_path / "dump.rdb").write_bytes(b"REDIS0011\7\1k" + value + b"\xff" + bytes(8))
     rounding = "its number '0.12345678901234567890123' becomes 0.12345678901234568"
     refusal = f"the key 'k' (database 0, offset 9) can't be imported: {rounding}, which needs --round-numbers"
-    for mode in (["--check"], []):
-        stopped = run_import(node, tmp_path, "dump.rdb", *mode)
+    for mode in (["check"], []):
+        stopped = run_import(node, tmp_path, *mode, "dump.rdb")
         assert (stopped.returncode, refusal in stopped.stdout + stopped.stderr) == (1, True)
-        done = run_import(node, tmp_path, "dump.rdb", "--round-numbers", *mode)
+        done = run_import(node, tmp_path, *mode, "dump.rdb", "--round-numbers")
         assert done.returncode == 0
         assert f"the key 'k' (database 0) is rounded: {rounding}" in done.stdout + done.stderr
     assert ask(node.standalone_port, "JSON.GET", "k") == b"[0.12345678901234568]"
@@ -248,7 +261,7 @@ def test_a_server_that_allows_no_replicas_leaves_the_cluster_writable(
 def test_finish_waits_until_writes_have_stopped_and_arrived(
     node: NodeProcess, redis: int, tmp_path: Path
 ) -> None:
-    finish = (url_of(redis), "--finish", "--timeout", "0")
+    finish = ("finish", url_of(redis), "--timeout", "0")
     write(redis, ["ACL SETUSER early"])
     with following(node, tmp_path, redis) as tool:
         tool.wait_for(lambda: "keys in the snapshot, lag 0 bytes" in tool.output(), "it shows the lag")
@@ -269,7 +282,7 @@ def test_finish_waits_until_writes_have_stopped_and_arrived(
         tool.process.send_signal(signal.SIGCONT)
         catch_up(tool, node, redis)
         assert_same(redis, node.standalone_port)
-        finished = run_import(node, tmp_path, url_of(redis), "--finish")
+        finished = run_import(node, tmp_path, "finish", url_of(redis))
         assert (finished.returncode, "'early'" in finished.stderr) == (0, True)
         assert tool.wait_for_end() == 0
     assert ask(node.standalone_port, "ACL", "DELUSER", "late", "early") == 2
@@ -352,7 +365,7 @@ def test_an_unknown_command_stops_the_import_and_abort_deletes_it(
         assert tool.wait_for_end() == 1
     assert "raftkv refuses ARSET 'array' (offset " in tool.output()
     assert ask(node.standalone_port, "MGET", "before", "after") == [b"1", None]
-    assert run_import(node, tmp_path, "--abort").returncode == 0
+    assert run_import(node, tmp_path, "abort").returncode == 0
     assert (ask(node.standalone_port, "DBSIZE"), ask(node.standalone_port, "SET", "a", 1)) == (0, b"OK")
 
 
@@ -374,7 +387,7 @@ def test_the_import_starts_over_only_if_the_source_lacks_the_writes(
         catch_up(tool, node, redis)
         assert "starting over" in tool.output()
         assert_same(redis, node.standalone_port)
-        assert run_import(node, tmp_path, "--finish", "--force").returncode == 0
+        assert run_import(node, tmp_path, "finish", "--force").returncode == 0
         assert tool.wait_for_end() == 0
 
 
@@ -386,7 +399,7 @@ def test_a_migration_of_slots_stops_the_import(node: NodeProcess, tmp_path: Path
         slot = ask(first, "CLUSTER", "KEYSLOT", "{b}")
         write(second, [("CLUSTER", "SETSLOT", slot, "IMPORTING", ask(first, "CLUSTER", "MYID"))])
         write(first, [("CLUSTER", "SETSLOT", slot, "MIGRATING", ask(second, "CLUSTER", "MYID"))])
-        assert "is migrating slots" in run_import(node, tmp_path, url_of(first), "--finish").stderr
+        assert "is migrating slots" in run_import(node, tmp_path, "finish", url_of(first)).stderr
         write(first, [f"MIGRATE 127.0.0.1 {second} {{b}}mark 0 60000"])
         assert tool.wait_for_end() == 1
     assert "slots are being migrated" in tool.output()
@@ -422,7 +435,7 @@ def test_the_import_follows_a_failover_in_a_redis_cluster(node: NodeProcess, tmp
 def test_progress_is_shown_on_a_terminal(node: NodeProcess, redis: int, tmp_path: Path) -> None:
     options = ("--follow", "--node", f"127.0.0.1:{node.port}", "--dir", str(tmp_path / "spool"))
     command = (*COMMAND, "import", url_of(redis), *options)
-    shown_on_terminal(*command, until=r"\r\S*following: 0 keys in the snapshot, lag 0 bytes")
+    shown_on_terminal(*command, until=r"following .*0 keys in the snapshot, lag 0 bytes")
 
 
 def test_sentinel_promotes_the_real_replica_and_the_import_continues_there(

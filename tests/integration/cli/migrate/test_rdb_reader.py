@@ -61,12 +61,15 @@ def test_every_encoding_of_redis_6_and_7_is_read(monkeypatch: pytest.MonkeyPatch
     """With tiny commands, every value is written in pieces."""
     monkeypatch.setattr(file_reader, "COMMAND_BYTES", command_bytes)
     client = single_node().connect_standalone()
-    client.ask(*[line.encode().split() for line in WRITES], "RAFT IMPORT BEGIN id dump.rdb MERGE")
+    client.ask("RAFT IMPORT BEGIN id dump.rdb")
+    assert client.ask(
+        apply_command([_START._replace(command=line.encode().split()) for line in WRITES], 0)
+    ) == [b"OK"]
 
     def call(*args: bytes) -> object:
         return client.ask(list(args))[0]
 
-    for number, (key, payload) in enumerate(PAYLOADS):
+    for number, (key, payload) in enumerate(PAYLOADS, 1):
         steps = steps_of(file_of(payload[:1], b"\4copy", payload[1:-10]))
         assert call(*apply_command(steps, number)) == b"OK"
         assert content(call, b"copy") == content(call, key)
@@ -97,7 +100,8 @@ def test_a_json_document_is_imported() -> None:
     replica.write(b"JSON.SET", b"k", b"$", b'{"a":[1,"b"]}')
     payload = replica.read(b"DUMP", b"k")
     assert isinstance(payload, bytes)
-    replica.write(b"RAFT", b"IMPORT", b"BEGIN", b"id", b"dump.rdb", b"MERGE")
+    replica.write(b"DEL", b"k")
+    replica.write(b"RAFT", b"IMPORT", b"BEGIN", b"id", b"dump.rdb")
     assert replica.write(*apply_command(steps_of(file_of(payload[:1], b"\4copy", payload[1:-10])), 0)) == OK
     assert replica.read(b"JSON.GET", b"copy") == b'{"a":[1,"b"]}'
 
@@ -132,23 +136,6 @@ def test_a_file_resumes_after_any_step(monkeypatch: pytest.MonkeyPatch, saved: b
     steps = steps_of(saved)
     for count, last in enumerate(steps[:-1], 1):
         assert steps_of(saved, last) == steps[count:]
-
-
-def test_a_key_that_expires_during_an_interruption_still_gets_its_expiry_time() -> None:
-    expiry = b"\xfc" + (5).to_bytes(8, "little")
-    data = file_of(expiry + b"\0\1a\1v", expiry + b"\0\1b\1v")
-    last = steps_of(data)[0]
-    reader = RdbReader(io.BytesIO(data), "dump.rdb", Limits(_STRING_BYTES_MAX, 80 << 20))
-    steps = snapshot_steps(
-        reader,
-        last,
-        has_functions=True,
-        on_obstacle=print,
-        on_rounding=print,
-        now_ms=lambda: 6,
-        begun_offsets={last.offset},
-    )
-    assert [(step.command, step.keys_count) for step in steps] == [([b"PEXPIREAT", b"a", b"5"], 1), ([], 1)]
 
 
 def test_a_stream_resumes_after_any_step_and_holds_back_open_transactions() -> None:

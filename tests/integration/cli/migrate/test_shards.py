@@ -141,7 +141,7 @@ def test_a_followed_server_arrives_once_although_a_leader_and_the_tool_are_kille
             stop.set()
         writing.result()
         running_shards.wait_until_whole()
-        done = _run(tmp_path, port, "import", url_of(source), "--finish")
+        done = _run(tmp_path, port, "import", "finish", url_of(source))
         assert done.returncode == 0, done.stderr
         assert tool.wait_for_end() == 0
         assert "starting over" not in tool.output()
@@ -179,7 +179,7 @@ def test_an_import_continues_with_shards_at_different_positions(
         assert [ask(port, "GET", key) for key in ("{a}n", "{c}n")] == [b"1", b"1"]
         store_behind_its_back("0")
         tool.start()
-        assert _run(tmp_path, port, "import", url_of(source), "--finish").returncode == 0
+        assert _run(tmp_path, port, "import", "finish", url_of(source)).returncode == 0
         assert "starting over" not in tool.output()
     assert_same(source, port)
 
@@ -195,7 +195,7 @@ def test_following_stops_at_a_command_across_slots_and_can_be_aborted(
         assert tool.wait_for_end() == 1
         assert "raftkv refuses RENAME 'a'" in tool.output()
         assert "its keys must be in one slot" in tool.output()
-    assert _run(tmp_path, port, "import", "--abort").returncode == 0
+    assert _run(tmp_path, port, "import", "abort").returncode == 0
     for cluster in shards:
         with Wire(cluster.wait_for_leader().port) as wire:
             assert [wire.call(*each.split()) for each in ("DBSIZE", "FUNCTION LIST")] == [0, []]
@@ -223,7 +223,7 @@ def test_an_import_that_has_ended_on_one_shard_can_only_be_finished(
         tool.wait_for(lambda: "following" in tool.output(), "the snapshot")
     import_id = ask(port, "RAFT", "IMPORT", "STATE")[0]
     write(second.wait_for_leader().port, [("RAFT", "IMPORT", "END", import_id), "SET b 2"])
-    assert "has ended on some shards" in _run(tmp_path, port, "import", "--abort").stderr
+    assert "has ended on some shards" in _run(tmp_path, port, "import", "abort").stderr
     assert "is finished" in _run(tmp_path, port, "import", url_of(source), "--follow").stdout
     assert [ask(port, "INCR", "a"), ask(second.wait_for_leader().port, "GET", "b")] == [2, b"2"]
 
@@ -246,7 +246,7 @@ def test_a_redis_cluster_with_other_slots_is_followed(
         with contextlib.closing(Import(tmp_path, port, url_of(masters[0]), "--follow")) as tool:
             tool.wait_for(lambda: "following" in tool.output(), "the snapshots")
             increment_all()
-            assert _run(tmp_path, port, "import", url_of(masters[1]), "--finish").returncode == 0
+            assert _run(tmp_path, port, "import", "finish", url_of(masters[1])).returncode == 0
         assert_same(masters[2], port)
     counts = [ask(cluster.wait_for_leader().port, "DBSIZE") for cluster in shards]
     assert sum(counts) == 300
@@ -294,7 +294,7 @@ def test_a_file_is_imported_and_exported_while_slots_move(
     command = ["redis-cli", "--cluster", "backup", f"127.0.0.1:{port}", str(home)]
     subprocess.run(command, check=True, capture_output=True, timeout=SECONDS_MAX)
     counts = [
-        int(raftkv("import", str(path), "--check", cwd=home).stdout.split()[0].replace(",", ""))
+        int(raftkv("import", "check", str(path), cwd=home).stdout.split()[0].replace(",", ""))
         for path in home.glob("*.rdb")
     ]
     assert len(counts) == 2
@@ -350,13 +350,13 @@ def test_an_import_that_a_restore_has_left_on_one_shard_never_costs_its_keys(
     first, second = (cluster.wait_for_leader().port for cluster in shards)
     apply = "RAFT", "IMPORT", "APPLY", "old", "part", "", '{"snapshot":""}', 3, "SET", "b", "1"
     write(second, ["RAFT IMPORT BEGIN old yesterday FOLLOW", apply])
-    write(first, ["RAFT IMPORT BEGIN new today MERGE"] if has_other_import else ["PING"])
-    for arguments in (["--abort"], [url_of(source), "--merge"], [url_of(source), "--finish"]):
+    write(first, ["RAFT IMPORT BEGIN new today"] if has_other_import else ["PING"])
+    for arguments in (["abort"], [url_of(source)], ["finish", url_of(source)]):
         done = _run(tmp_path, first, "import", *arguments)
         assert done.returncode == 1
         assert "shard 2 is in the middle of another import, from yesterday" in done.stderr
         assert ask(second, "GET", "b") == b"1"
-    assert _run(tmp_path, first, "import", "--finish", "--force").returncode == 0
+    assert _run(tmp_path, first, "import", "finish", "--force").returncode == 0
     assert [ask(first, "INCR", "a"), ask(second, "INCR", "b")] == [1, 2]
 
 
@@ -372,5 +372,5 @@ def test_a_shard_that_has_missed_a_reset_is_aborted_with_the_others(
             ("RAFT", "IMPORT", "APPLY", "old", "p", "", "x", 3, "SET", "b", "5"),
         ],
     )
-    assert _run(tmp_path, first, "import", "--abort").returncode == 0
+    assert _run(tmp_path, first, "import", "abort").returncode == 0
     assert ask(second, "INCR", "b") == 1

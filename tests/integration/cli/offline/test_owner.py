@@ -167,7 +167,7 @@ def test_backup_creates_no_file_through_a_link(public: Path, tmp_path: Path, sha
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("line", ["export dump.rdb --backup", "import --check", "backup verify"])
+@pytest.mark.parametrize("line", ["export dump.rdb --backup", "import check", "backup verify"])
 def test_temporary_states_leave_no_file_of_root(public: Path, line: str) -> None:
     home = given_to_user(public / "home")
     told = fresh_raftkv(*line.split(), str(make_backup(public / "backup")), cwd=home, TMPDIR=str(home))

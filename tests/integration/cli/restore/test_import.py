@@ -41,7 +41,7 @@ def test_matching_keys_come_back_and_newer_ones_can_stay(node: NodeProcess, tmp_
     with Wire(node.standalone_port) as wire:
         wire.call("MSET", "user:2", "new", "user:3", "new")
         assert merge(node, tmp_path, *options, "--keep-existing") == (
-            "imported 4 keys from archive --at 4 --match 'user:*' --match cart --keep-existing;"
+            "imported 4 keys from archive --at 4 --match 'user:*' --match cart;"
             " 1 others existed, and were kept\n"
         )
         assert wire.call("MGET", "user:1", "user:2", "cart", "carts") == [b"old", b"new", b"old", None]
@@ -64,7 +64,7 @@ def test_key_that_has_expired_since_replaces_nothing(node: NodeProcess, tmp_path
     assert told.startswith("imported 1 keys")
 
 
-def test_all_types_come_back_and_only_the_same_options_continue(node: NodeProcess, tmp_path: Path) -> None:
+def test_all_types_come_back_after_a_run_that_has_failed(node: NodeProcess, tmp_path: Path) -> None:
     address = f"127.0.0.1:{node.port}"
 
     def exported(name: str) -> bytes:
@@ -76,9 +76,8 @@ def test_all_types_come_back_and_only_the_same_options_continue(node: NodeProces
     assert raftkv("backup", "archive", "--node", address, cwd=tmp_path).returncode == 0
     write(node.standalone_port, ["FLUSHALL", "CONFIG SET maxmemory 1"])
     try:
-        assert "The import is unfinished" in merge(node, tmp_path, "--keep-existing", code=1)
+        assert "was not restored: OOM" in merge(node, tmp_path, "--keep-existing", code=1)
     finally:
         write(node.standalone_port, ["CONFIG SET maxmemory 0"])
-    assert "--keep-existing is unfinished" in merge(node, tmp_path, code=1)
-    assert "; 0 others existed" in merge(node, tmp_path, "--keep-existing")
+    merge(node, tmp_path, "--keep-existing")
     assert exported("after.rdb") == before

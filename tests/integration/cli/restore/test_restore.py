@@ -170,7 +170,10 @@ def test_nodes_agree_on_an_entry_whichever_snapshot_they_use(group: ArchivedGrou
 
 
 def test_a_restore_names_its_entry_and_what_may_surprise(group: ArchivedGroup, tmp_path: Path) -> None:
-    group.write("SET a 1 PX 100", "SET b 1 PXAT 4000000000000", "RAFT IMPORT BEGIN id file MERGE")
+    group.write(
+        "RAFT IMPORT BEGIN id file",
+        "RAFT IMPORT APPLY id all  1 5 SET a 1 PX 100 5 SET b 1 PXAT 4000000000000",
+    )
     group.write("RAFT IMPORT END id")
     node = "--data-dir", "data", "--port", "7001", "--members", "127.0.0.1:7001,127.0.0.1:7002"
     told = raftkv("restore", "archive", "--at", "1970-01-01T01:00:00.029+01:00", *node, cwd=tmp_path)
@@ -180,7 +183,7 @@ def test_a_restore_names_its_entry_and_what_may_surprise(group: ArchivedGroup, t
             f" (1970-01-01T00:00:00.020Z) of cluster {CLUSTER_ID}"
         ),
         "note: users, passwords and cluster settings are also those of that moment",
-        "note: an import was running, so clients can only read until `raftkv import --finish --force`",
+        "note: an import was running, so clients can only read until `raftkv import finish --force`",
         "note: 1 of the keys have expired since, and will be deleted",
         "note: the archive goes on to entry 3 (1970-01-01T00:00:00.030Z)",
         f"restore each of them with --cluster {CLUSTER_ID} --at 2, then start them",

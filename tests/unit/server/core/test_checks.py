@@ -10,7 +10,7 @@ from raftkv.server.core.resp.replies import NO_SPACE, OK, OUT_OF_MEMORY, Error, 
 from tests.support.executor import Replica, transaction
 
 SET = [b"SET", b"key", b"value"]
-BEGIN_IMPORT = [b"RAFT", b"IMPORT", b"BEGIN", b"id", b"dump.rdb", b"MERGE"]
+BEGIN_IMPORT = [b"RAFT", b"IMPORT", b"BEGIN", b"id", b"dump.rdb"]
 END_IMPORT = [b"RAFT", b"IMPORT", b"END", b"id"]
 
 in_every_form = pytest.mark.parametrize(

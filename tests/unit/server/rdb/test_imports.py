@@ -35,9 +35,9 @@ def read(replica: Replica, request: str) -> Reply:
     return replica.read(*words(request), clock_ms=2 * NOW_MS)
 
 
-def importing(options: str = "") -> Replica:
+def importing() -> Replica:
     replica = Replica()
-    assert write(replica, f"RAFT IMPORT BEGIN id dump.rdb {options}") == OK
+    assert write(replica, "RAFT IMPORT BEGIN id dump.rdb") == OK
     return replica
 
 
@@ -124,13 +124,17 @@ def test_a_batch_with_a_failing_command_changes_nothing() -> None:
     assert replica.all_rows() == rows
 
 
-def test_only_a_merge_accepts_a_cluster_with_data() -> None:
+def test_an_import_needs_an_empty_cluster() -> None:
     for request in (words("SET a 1"), [b"FUNCTION", b"LOAD", LIBRARY]):
         replica = Replica()
         write(replica, request)
         assert write(replica, "RAFT IMPORT BEGIN id dump.rdb") == HAS_DATA
-        assert [write(replica, "RAFT IMPORT BEGIN id dump.rdb MERGE") for _ in range(2)] == [OK, OK]
-        assert "another import" in str(write(replica, "RAFT IMPORT BEGIN other dump.rdb MERGE"))
+
+
+def test_only_the_same_import_can_begin_again() -> None:
+    replica = importing()
+    assert write(replica, "RAFT IMPORT BEGIN id dump.rdb") == OK
+    assert "another import" in str(write(replica, "RAFT IMPORT BEGIN other dump.rdb"))
 
 
 def test_an_import_whose_beginning_is_undone_refuses_no_writes() -> None:
@@ -140,47 +144,16 @@ def test_an_import_whose_beginning_is_undone_refuses_no_writes() -> None:
     assert write(replica, "SET a 1") == OK
 
 
-@pytest.mark.parametrize(("options", "left_count"), [("", 0), ("MERGE", 1)])
-def test_a_reset_deletes_what_was_imported_unless_it_was_merged(options: str, left_count: int) -> None:
-    replica = importing(options)
+def test_a_reset_deletes_what_was_imported() -> None:
+    replica = importing()
     write(replica, batch("", "1", "SET a 1", [b"FUNCTION", b"LOAD", LIBRARY]))
     assert write(replica, "RAFT IMPORT RESET id new") == OK
-    assert write(replica, "RAFT IMPORT STATE") == [b"new", b"dump.rdb", left_count, 0, 0, []]
-    assert read(replica, "DBSIZE") == len(write(replica, "FUNCTION LIST")) == left_count  # type: ignore[arg-type]  # an array
+    assert write(replica, "RAFT IMPORT STATE") == [b"new", b"dump.rdb", 0, []]
+    assert read(replica, "DBSIZE") == len(write(replica, "FUNCTION LIST")) == 0  # type: ignore[arg-type]  # an array
     assert write(replica, batch("", "1", "SET b 1")) == write(replica, "RAFT IMPORT END id") == NO_SUCH_IMPORT
     write(replica, batch("", "1", "SET b 1", import_id=b"new"))
     assert write(replica, "RAFT IMPORT RESET id new") == OK  # a late repetition
     assert read(replica, "GET b") == b"1"
-
-
-def test_keep_decides_once_for_all_commands_of_a_key() -> None:
-    replica = Replica()
-    write(replica, "RPUSH kept new")
-    write(replica, f"SET expired new PXAT {NOW_MS + 1}")
-    write(replica, "RAFT IMPORT BEGIN id dump.rdb MERGE KEEP")
-    batches = [
-        ("DEL kept", "RPUSH kept a"),
-        ("PEXPIREAT kept 1", "SELECT 1", "SET kept a", "SELECT 0", "DEL added", "RPUSH added a"),
-        ("RPUSH added b", "SET expired old", [b"SET", bytes(2 << 20), b"a"]),
-    ]
-    for count, requests in enumerate(batches):
-        assert replica.write(*batch("x" * count, "x" * (count + 1), *requests), time_ms=NOW_MS + 1) == OK
-    assert "exactly one key" in str(write(replica, batch("xxx", "y", "MSET a 1 kept 1")))
-    assert write(replica, "RAFT IMPORT STATE") == [b"id", b"dump.rdb", 1, 0, 1, [b"all", b"xxx"]]
-    write(replica, "RAFT IMPORT END id")
-    assert [read(replica, f"LLEN {key}") for key in ("kept", "added")] == [1, 2]
-    assert (read(replica, "LINDEX kept 0"), read(replica, "GET expired")) == (b"new", b"old")
-
-
-@pytest.mark.parametrize("last", ["kept", "added"])
-def test_a_reset_with_keep_leaves_no_incomplete_key_and_deletes_none_that_existed(last: str) -> None:
-    replica = Replica()
-    write(replica, "RPUSH kept new")
-    write(replica, "RAFT IMPORT BEGIN id dump.rdb MERGE KEEP")
-    assert write(replica, batch("", "1", f"DEL {last}", f"RPUSH {last} a")) == OK
-    assert write(replica, "RAFT IMPORT RESET id new") == OK
-    assert read(replica, "KEYS *") == [b"kept"]
-    check_rows(replica)
 
 
 def test_followers_and_restarted_nodes_know_of_the_import() -> None:

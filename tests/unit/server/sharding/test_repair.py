@@ -375,4 +375,4 @@ def test_the_repair_says_that_a_backup_is_from_the_middle_of_an_import() -> None
     shards.ask(2, "RAFT IMPORT BEGIN id source")
     restore(shards, 2, back_up(shards, 2))
     (effect,) = effects_of(surveys_of(shards))
-    assert "`raftkv import --finish --force`" in list(effect.lines())[-1]
+    assert "`raftkv import finish --force`" in list(effect.lines())[-1]

@@ -196,7 +196,7 @@ def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pyt
 @pytest.mark.parametrize(
     ("request_text", "reason"),
     [
-        ("EVAL return(redis.call('SELECT','1')) 0", "not allowed in cluster mode"),
+        ("EVAL return(redis.call('SELECT','1')) 1 key", "not allowed in cluster mode"),
         ("RAFT SHARD MOVE 1 0 5", "shard 1 owns these slots already"),
         ("RAFT SHARD MOVE 9 0 5", "shard 1 knows no shard 9"),
         ("RAFT SHARD MOVE 2 5 0", "is greater than end slot"),
@@ -206,6 +206,13 @@ def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pyt
 )
 def test_a_shard_refuses_what_it_would_get_wrong(request_text: str, reason: str) -> None:
     assert reason in Shards(nodes_count=1).ask(1, request_text)[0]
+
+
+def test_a_script_without_keys_can_select_another_database_only_in_shard_1() -> None:
+    shards = Shards(nodes_count=1)
+    script = "EVAL return(redis.call('SELECT','1')) 0"
+    assert shards.ask(1, script) == [b"OK"]
+    assert "not allowed in cluster mode" in shards.ask(2, script)[0]
 
 
 def test_the_standalone_port_refuses_database_0_after_init() -> None:

@@ -16,11 +16,11 @@ def test_no_import_begins_during_a_move() -> None:
     shards.start_move("t", 1, 2)
     gate.let_pass(holds_last=True)
     for number in shards.numbers:
-        assert shards.ask(number, "RAFT IMPORT BEGIN id source MERGE") == [
+        assert shards.ask(number, "RAFT IMPORT BEGIN id source") == [
             f"ERR shard {number} is moving slots; import when that is over"
         ]
     shards.assert_clean()
-    assert shards.ask(2, "RAFT IMPORT BEGIN id source MERGE") == [b"OK"]
+    assert shards.ask(1, "RAFT IMPORT BEGIN id source") == [b"OK"]
 
 
 def test_no_slot_leaves_or_reaches_a_shard_that_imports() -> None:

@@ -1,0 +1,269 @@
+"""`raftkv import --merge`: restores keys into a live cluster, as an ordinary client that runs a Lua script.
+
+The cluster keeps no state for a merge, so the process may be killed at any time. Each key changes in one
+atomic step. A short string needs only a SET. Any other value is built under a temporary name in the key's
+slot, and then renamed, because a script that fails keeps its earlier writes.
+
+A large value takes several requests, the *parts*. Each part renames the temporary key too:
+
+    raftkv-restore:{tag}:ID:0  --part 1-->  ...:ID:1  --part 2-->  ...:ID:2  --last part-->  the key
+
+So a key named ID:n holds exactly the first n parts, and a part runs only if it finds its predecessor's key.
+If that key was evicted or has expired, or if the part has already run before an unknown outcome,
+the value is rebuilt with a new ID. Temporary keys have a TTL, so those of a killed process disappear.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from raftkv.admin.connection import AdminError
+from raftkv.admin.reporter import BYTES, Reporter
+from raftkv.migrate.batches import obstacle_text, rounding_text, size_of
+from raftkv.migrate.importer import Imported, ImportOptions, copy_users, on_obstacle, read_snapshots
+from raftkv.migrate.shards import slot_owners
+from raftkv.migrate.source import Source
+from raftkv.migrate.target import Target
+from raftkv.server.core.keyspace.slots import slot_of, tag_of
+from raftkv.server.core.resp.replies import quoted
+from raftkv.server.rdb.file_reader import Command, RdbReader, Record
+
+TEMPORARY_PREFIX: Final = b"raftkv-restore:"
+#: Each part renews this TTL. It has to outlast a failover.
+TEMPORARY_TTL_MS: Final = 60_000
+#: A part, or a batch of small keys, ends at this size. Other clients wait while the script runs.
+_REQUEST_BYTES: Final = 64 << 10
+#: Lua can pass at most 8,000 arguments to a command.
+_ENTRY_FIELDS_MAX: Final = 3990
+_BUILD_ATTEMPTS_MAX: Final = 5
+#: How long to wait for a slot that no shard serves, and how often to look for its new owner.
+_MOVE_SECONDS_MAX: Final = 60
+_RETRY_SECONDS: Final = 0.2
+
+#: ARGV has 1 for --keep-existing or else 0, and then `_Part.arguments` of each part. The reply has an outcome
+#: for each part, and ends at the first error. No keys are declared, so that a batch can span slots.
+_SCRIPT: Final = """
+local keeps_existing = ARGV[1] == '1'
+local time = redis.call('TIME')
+local now_ms = time[1] * 1000 + time[2] / 1000
+
+local function apply(first, last, key, expires_ms, name, next_name, is_first)
+  -- Unless the ACL forbids it, EXISTS fails only for a slot that this shard does not serve.
+  local is_served, exists = pcall(redis.call, 'EXISTS', key)
+  if not is_served then return redis.acl_check_cmd('EXISTS', key) and 'moved' or error(exists, 0) end
+  if expires_ms ~= '' and tonumber(expires_ms) <= now_ms then return 'expired' end
+  if keeps_existing and exists == 1 then return 'kept' end
+  if is_first == '0' and redis.call('EXISTS', name) == 0 then
+    if next_name ~= key then redis.call('DEL', next_name) end
+    return 'lost'
+  end
+  while first <= last do
+    redis.call(ARGV[first + 1], name, unpack(ARGV, first + 2, first + ARGV[first]))
+    first = first + ARGV[first] + 1
+  end
+  if name == key then return 'done' end
+  if redis.call('EXISTS', name) == 0 then return 'expired' end -- all fields of a hash
+  redis.call('RENAME', name, next_name)
+  return 'done'
+end
+
+local outcomes = {}
+local selected_db = '0'
+local pos = 2
+while pos <= #ARGV do
+  local db, key, expires_ms, name, next_name, is_first, count = unpack(ARGV, pos, pos + 6)
+  if db ~= selected_db then redis.call('SELECT', db) end
+  selected_db = db
+  local is_ok, outcome = pcall(apply, pos + 7, pos + 6 + count, key, expires_ms, name, next_name, is_first)
+  -- A needless DEL would count as the script's first write, after which maxmemory is not checked.
+  if outcome ~= 'done' and name ~= key and redis.pcall('EXISTS', name) == 1 then redis.call('DEL', name) end
+  outcomes[#outcomes + 1] = is_ok and outcome or {err = outcome}
+  if not is_ok then break end
+  pos = pos + 7 + count
+end
+return outcomes
+"""
+
+
+@dataclass(slots=True)
+class _Part:
+    """One atomic step of restoring `key`: run `commands` on the key `name`, and rename it to `next_name`."""
+
+    db: int
+    key: bytes
+    #: The original expiry as a Unix time, or None.
+    expires_ms: int | None
+    name: bytes
+    next_name: bytes
+    is_first: bool
+    #: Without their key argument.
+    commands: list[Command]
+
+    def arguments(self) -> Command:
+        words = [word for command in self.commands for word in (b"%d" % len(command), *command)]
+        expiry = b"" if self.expires_ms is None else b"%d" % self.expires_ms
+        head = [b"%d" % self.db, self.key, expiry, self.name, self.next_name, b"%d" % self.is_first]
+        return [*head, b"%d" % len(words), *words]
+
+
+def _parts_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Part]:
+    """Yield the parts that restore a key under a new ID. An unsupported key gets no last part."""
+    prefix = b"%b{%b}:%b:" % (TEMPORARY_PREFIX, tag_of(slot_of(key)), secrets.token_hex(8).encode())
+    part = _Part(record.db, key, record.expires_ms, prefix + b"0", key, is_first=True, commands=[])
+    parts_count = 0
+    size_bytes = 0
+    has_placeholder = False
+    for name, _, *arguments in record.commands:
+        if reader.obstacle:
+            break
+        if name in (b"DEL", b"PEXPIREAT"):
+            continue
+        if size_bytes >= _REQUEST_BYTES:
+            if part.is_first and part.commands[0][0] == b"HSET":
+                # A hash vanishes if all its fields so far have expired, which would look like an eviction.
+                part.commands.append([b"HSET", prefix, b""])
+                has_placeholder = True
+            part.commands.append([b"PEXPIRE", b"%d" % TEMPORARY_TTL_MS])
+            parts_count += 1
+            part.next_name = prefix + b"%d" % parts_count
+            yield part
+            part = replace(part, name=part.next_name, next_name=key, is_first=False, commands=[])
+            size_bytes = 0
+        part.commands.append([name, *arguments])
+        size_bytes += size_of(part.commands[-1])
+    if reader.obstacle:
+        return
+
+    if has_placeholder:
+        part.commands.append([b"HDEL", prefix])
+    if [command[0] for command in part.commands] == [b"SET"]:
+        part.name = key
+        if record.expires_ms is not None:
+            part.commands[0] += b"PXAT", b"%d" % record.expires_ms
+    elif record.expires_ms is not None:
+        part.commands.append([b"PEXPIREAT", b"%d" % record.expires_ms])
+    elif not part.is_first:
+        part.commands.append([b"PERSIST"])
+    yield part
+
+
+async def merge(
+    source: Path | Source, target: Target, options: ImportOptions, reporter: Reporter
+) -> Imported:
+    """Restore the keys of an RDB file or a server into a cluster that keeps serving.
+
+    Raises AdminError, DamagedFile, OSError. Each key is then either unchanged or completely restored.
+    """
+    limits = await target.limits()
+    limits = limits._replace(rounds_numbers=options.rounds_numbers, entry_fields_max=_ENTRY_FIELDS_MAX)
+    merger = _Merger(target, options, reporter)
+    await read_snapshots(source, options.directory, limits, reporter, merger.restore_file)
+    if isinstance(source, Source) and not options.keeps_existing:
+        await copy_users(source, target, reporter)
+    if lost_count := merger.outcomes[b"lost"]:
+        raise AdminError(
+            f"{lost_count:,} large keys could not be restored, probably because of eviction."
+            " Raise maxmemory, and repeat the command"
+        )
+    return Imported(options.name_of(source), merger.outcomes[b"done"], merger.outcomes[b"kept"])
+
+
+class _Merger:
+    """Sends small keys in batches, and large keys part by part."""
+
+    def __init__(self, target: Target, options: ImportOptions, reporter: Reporter) -> None:
+        self._target = target
+        self._options = options
+        self._reporter = reporter
+        #: The number of keys, by the outcome of their last part.
+        self.outcomes: Counter[bytes] = Counter()
+        self._batch: list[_Part] = []
+        self._batch_bytes = 0
+
+    async def restore_file(self, reader: RdbReader) -> None:
+        for record in reader.records():
+            if record.key is None:
+                await self._load_library(reader, record)
+            else:
+                await self._restore_key(reader, record, record.key)
+            if reader.obstacle:
+                on_obstacle(self._options, self._reporter, obstacle_text(reader, record))
+            elif reader.rounding and record.key is not None:
+                self._reporter.message(rounding_text(record.db, record.key, reader.rounding))
+            if self._batch_bytes >= _REQUEST_BYTES:
+                await self._flush(reader)
+        await self._flush(reader)
+
+    async def _load_library(self, reader: RdbReader, record: Record) -> None:
+        (command,) = record.commands
+        if self._options.has_functions and not reader.obstacle:
+            for client in self._target.clients.values():
+                await client.on_any(*command)
+
+    async def _restore_key(self, reader: RdbReader, record: Record, key: bytes) -> None:
+        """Add a small key to the batch, or build a large one now. Read the record to its end."""
+        for attempt in range(_BUILD_ATTEMPTS_MAX):
+            if attempt:
+                self._reporter.message(f"rebuilding {quoted(key)}, because its temporary key was lost")
+                record = next(reader.records(record.offset, record.db))
+            for part in _parts_of(reader, record, key):
+                if part.is_first and part.next_name == key:
+                    self._batch.append(part)
+                    self._batch_bytes += sum(map(size_of, [[key], *part.commands]))
+                    return
+                (outcome,) = await self._send([part], reader)
+                if outcome != b"done":
+                    break
+            deque(record.commands, maxlen=0)
+            if reader.obstacle:
+                return
+            if outcome != b"lost":
+                break
+        else:
+            self._reporter.message(f"the key {quoted(key)} (database {record.db}) was not restored")
+        self.outcomes[outcome] += 1
+
+    async def _flush(self, reader: RdbReader) -> None:
+        self.outcomes.update(await self._send(self._batch, reader))
+        self._batch = []
+        self._batch_bytes = 0
+
+    async def _send(self, parts: list[_Part], reader: RdbReader) -> list[bytes]:
+        """Run each part on the shard that serves its key. Return the outcomes, in any order."""
+        detail = f"{self.outcomes[b'done']:,} keys"
+        self._reporter.progress("restoring", reader.offset, reader.size_bytes, unit=BYTES, detail=detail)
+        outcomes = []
+        for _ in range(round(_MOVE_SECONDS_MAX / _RETRY_SECONDS)):
+            await self._target.maybe_refresh()
+            owners = slot_owners(self._target.slots)
+            first_shard = min(self._target.clients)
+            shares = defaultdict(list)
+            for part in parts:
+                shares[first_shard if part.db else owners[slot_of(part.key)]].append(part)
+            parts = []
+            for number, share in shares.items():
+                words = (word for part in share for word in part.arguments())
+                client = self._target.clients[number]
+                replies = await client.on_leader(
+                    "EVAL", _SCRIPT, 0, int(self._options.keeps_existing), *words
+                )
+                for part, reply in zip(share, replies, strict=True):
+                    if isinstance(reply, Exception):
+                        raise AdminError(
+                            f"the key {quoted(part.key)} (database {part.db}) was not restored: {reply}\n"
+                            "Each key is either unchanged or restored. Fix the cause, and repeat the command."
+                        )
+                    if reply == b"moved":
+                        parts.append(part)
+                    else:
+                        outcomes.append(reply)
+            if not parts:
+                return outcomes
+            await asyncio.sleep(_RETRY_SECONDS)
+        raise AdminError(f"no shard serves the key {quoted(parts[0].key)}; see `raftkv shard list`")
