@@ -134,8 +134,8 @@ class ClusterOptions:
     cert: Annotated[str, _tls_option("cert", "Connect with TLS, and show the certificate in this file.")] = ""
     key: Annotated[str, _tls_option("key", "The private key of --cert, unless that file has it.")] = ""
 
-    #: By user. A command that connects several times asks only once.
-    _typed_passwords: dict[str, str] = field(default_factory=dict, init=False, repr=False)
+    #: By user. A command that connects several times asks only once, and reads a pipe only once.
+    _passwords: dict[str, str] = field(default_factory=dict, init=False, repr=False)
 
     @property
     def has_address(self) -> bool:
@@ -224,16 +224,19 @@ class ClusterOptions:
         _, url = self._named
         user = self.user or url.user or os.environ.get(USER_VARIABLE, "default")
         environ = {PASSWORD_VARIABLE: url.password} if url.password else os.environ
-        given = given_password(password=self.password, path=self.password_path, environ=environ)
-        given = given or self._typed_passwords.get(user, "")
+        if user not in self._passwords:
+            self._passwords[user] = given_password(
+                password=self.password, path=self.password_path, environ=environ
+            )
+        given = self._passwords[user]
         try:
             return run(Login(user, given))
         except PasswordRefused as refusal:
             if given or not sys.stdin.isatty():
                 raise
             address = refusal.address
-        self._typed_passwords[user] = getpass(f"Password of {address}: ")
-        return run(Login(user, self._typed_passwords[user]))
+        self._passwords[user] = getpass(f"Password of {address}: ")
+        return run(Login(user, self._passwords[user]))
 
 
 @dataclass(frozen=True, kw_only=True)

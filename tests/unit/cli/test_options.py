@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 import typer
@@ -73,6 +74,15 @@ def test_the_login_of_a_url_ranks_between_options_and_variables(
     parse: Parse, line: str, login: Login
 ) -> None:
     assert parse(f"RAFTKV_USER=env RAFTKV_PASSWORD='of env' {line}").with_login(lambda given: given) == login
+
+
+def test_a_password_file_is_read_only_once(tmp_path: Path) -> None:
+    """It may be standard input, or readable only until the command drops root's privileges."""
+    (path := tmp_path / "password").write_text("secret\n")
+    options = ClusterOptions(password_path=path)
+    assert options.with_login(lambda login: login.password) == "secret"
+    path.unlink()
+    assert options.with_login(lambda login: login.password) == "secret"
 
 
 def test_tls_applies_to_all_nodes(parse: Parse) -> None:
