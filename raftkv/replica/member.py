@@ -465,7 +465,7 @@ class ClusterMember(ABC):
 
         A partitioned leader takes a moment to notice, so use `lead` and its fencing token for exclusive work.
         """
-        return (leader := self.leader) is not None and leader == self.id
+        return (leader := self.leader) is not None and leader == self.id and os.getpid() == self._pid
 
     @property
     def members(self) -> tuple[MemberInfo, ...]:

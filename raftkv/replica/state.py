@@ -31,7 +31,7 @@ import msgspec
 from raftkv.replica.errors import CommandFailed, OutcomeUnknown, result_in
 from raftkv.replica.rows import TABLE_MARK, Changes, RowView, field_row
 from raftkv.replica.table import CallContext, Codec, Table, add_changes
-from raftkv.replica.upgrades import fingerprint
+from raftkv.replica.upgrades import fingerprint, version_of
 
 S_contra = TypeVar("S_contra", bound="State", contravariant=True)
 S = TypeVar("S", bound="State")
@@ -237,6 +237,7 @@ class Method:
         self._arguments = Codec(
             msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True)
         )
+        self._version = version_of(self._arguments.kind)
         self._result = Codec(hints["return"])
         self._positional = [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
         self._names = [each.name for each in parameters]
@@ -246,14 +247,18 @@ class Method:
         if kwargs or not len(args) == len(self._positional) == len(self._names):
             self._signature.bind(None, *args, **kwargs)
         try:
-            return _encode(dict(zip(self._positional, args, strict=False), **kwargs))
+            data = _encode(dict(zip(self._positional, args, strict=False), **kwargs))
         except (OverflowError, UnicodeError) as fault:
             raise ValueError(f"an argument can't be sent: {fault}") from None
+        if self._arguments.has_members:  # the leader would preserve the extra members of a subclass
+            with suppress(msgspec.DecodeError):  # the leader reports it
+                data = _encode(self._arguments.decode(data))
+        return data
 
     def fingerprint(self, name: str, data: bytes) -> bytes:
         """Return what identifies a call of this command for `once`. Raises CommandFailed if it is invalid."""
         try:
-            return _encode(fingerprint(self._arguments.decode(data)) | {"": name.encode()})
+            return _encode(fingerprint(self._arguments.decode(data), self._version) | {"": name.encode()})
         except msgspec.DecodeError as fault:
             raise CommandFailed(f"{name}: the arguments do not fit: {fault}") from None
 

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import inspect
 
 from raftkv.replica.rows import Changes, RowView, expiry_row
-from raftkv.replica.upgrades import UnknownMembers
+from raftkv.replica.upgrades import UnknownMembers, type_parts
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -43,22 +43,24 @@ class Codec:
 
     def __init__(self, kind: Any, *, is_key: bool = False) -> None:
         self.decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(kind).decode
-        left: list[Any] = [root := inspect.type_info(kind)]
+        parts = type_parts(kind)
+        root: inspect.Type = parts[0]
         #: The type without NewType and Annotated, if it is str, bytes or int.
         self.kind = _PLAIN_KINDS.get(type(root.type if isinstance(root, inspect.Metadata) else root), kind)
         #: True if decoding may skip members that another version has added.
         self.has_members = False
-        seen: set[int] = set()  # types may refer to themselves
-        for info in left:
+        for info in parts:
             if is_key and isinstance(info, _AMBIGUOUS):
                 raise TypeError("a key can't contain a set, a dict, a Decimal or Any")
             if isinstance(info, inspect.CustomType) and info.cls is not object:
                 raise TypeError(f"{info.cls.__name__} can't be stored; make it a dataclass or msgspec.Struct")
             if isinstance(info, inspect.StructType | inspect.DataclassType | inspect.TypedDictType):
                 self.has_members |= not getattr(info, "forbid_unknown_fields", False)
-            if isinstance(info, msgspec.Struct | tuple) and id(info) not in seen:
-                seen.add(id(info))
-                left += info if isinstance(info, tuple) else msgspec.structs.astuple(info)
+            if is_key and isinstance(info, inspect.Field) and not info.required:
+                raise TypeError(
+                    f"the member {info.name!r} of a key can't have a default. Adding a member to a key"
+                    " would hide the stored entries, so migrate them to a new Table instead"
+                )
 
 
 @dataclass(slots=True)
@@ -92,8 +94,10 @@ class CallContext:
         """Return the bytes of a value for this row, or else of the result. `former` is the stored value."""
         data = _encode(value)
         if data != former:
-            codec.decode(data)  # what is stored must be readable
-        if self.unknown_members.are_present:
+            readable = codec.decode(data)  # what is stored must be readable
+            if codec.has_members and len(declared := _encode(readable)) < len(data):
+                data = declared  # the extra members of a subclass would later count as unknown ones
+        if self.unknown_members.affected:
             return self.unknown_members.encode(value, row_key)
         # Merely looking at a value must not store the defaults of members that this version has added.
         if former and len(data) != len(former) and _encode(codec.decode(former)) == data:
@@ -122,8 +126,9 @@ class Table(MutableMapping[K, V]):
     """A dictionary in a `State`, with one row per entry, so it may be larger than memory.
 
     Keys of the types `str`, `bytes` and `int` are iterated in ascending order. Keys may also be tuples, enums
-    and the like, but cannot contain a set, dict or Decimal. A command holds the entries that it uses in
-    memory, so let it use thousands at most. Using a Table after its call has ended raises RuntimeError.
+    and the like, but cannot contain a set, a dict, a Decimal or a member with a default. A command holds the
+    entries that it uses in memory, so let it use thousands at most. Using a Table after its call has ended
+    raises RuntimeError.
     """
 
     __slots__ = ("_call_context", "_first", "_keys", "_loaded", "_row", "_values")
@@ -150,6 +155,7 @@ class Table(MutableMapping[K, V]):
         entry = self._entry(key, changes=True)
         if entry.value is _ABSENT:
             raise KeyError(key)
+        self._call_context.unknown_members.note_deletion(self._row_key(key))
         entry.value = _ABSENT
         entry.expires_ms = 0
 

@@ -7,19 +7,24 @@ recognizes the retry of a `once` call, even if another version sends it.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable
+from functools import cache
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, get_origin
 
 import msgspec
+from msgspec import inspect
 
 #: Identifies a part of a value: the encoded key in a MessagePack map, or the position in an array.
 _Label = bytes | int
 
 _encode: Final = msgspec.msgpack.Encoder().encode
+_encode_sorted: Final = msgspec.msgpack.Encoder(order="deterministic").encode
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 #: The first bytes of MessagePack arrays and maps, the latter with the length of their header.
 _ARRAY_MARKS: Final = {*range(0x90, 0xA0), 0xDC, 0xDD}
 _MAP_MARKS: Final = {**dict.fromkeys(range(0x80, 0x90), 1), 0xDE: 3, 0xDF: 5}
+_COLLECTIONS: Final = frozenset((list, tuple, dict, set, frozenset))
 
 
 @dataclasses.dataclass(slots=True)
@@ -27,70 +32,105 @@ class _Decoded:
     """An object, and its parts at the time when it was decoded."""
 
     value: object
+    #: Only the parts that differ from their bytes.
     children: dict[_Label, _Decoded]
     unknown: dict[_Label, bytes]
+    #: A new object of one of these classes may be a copy of this one, or of its elements.
+    classes: set[type]
     #: Set if the elements of a set or the keys of a dict have unknown members. These can't be matched with
     #: their objects, so the collection must not change. Holds its bytes without the members, and with them.
     frozen: tuple[bytes, bytes] | None = None
+
+
+_NOTHING: Final = _Decoded(None, {}, {}, set())
 
 
 class UnknownMembers:
     """Remembers the members that decoding has skipped during one call, and encodes them again.
 
     1. They stay with their object, wherever the command moves it.
-    2. A new object inherits them if it replaces one of its class under the same key or attribute, as with
-       `lots[key] = replace(lots[key], price=5)`. A position in a list is no such key.
+    2. A new object inherits them if it overwrites one of its class under the same key or attribute, as with
+       `lots[key] = replace(lots[key], price=5)`. A position in a list is no such key. If the old object is
+       stored elsewhere, the new one may be a copy or a fresh start, so the command fails.
     3. Otherwise they are deleted with their object. But if the command also stores a new object of that
-       class, it may be a copy, as in `lots = [replace(each) for each in lots]`. Then the command fails.
+       class, or of any class in its place, that may be a copy, as in `[replace(each) for each in lots]`.
+       Then the command fails.
+
+    Walking a value in Python is slow, so only the parts that can contain an affected class are walked.
     """
 
     def __init__(self) -> None:
+        #: The classes whose objects had unknown members in this call.
+        self.affected: set[type] = set()
+        #: The objects that the command has not created, by id.
         self._by_id: dict[int, _Decoded] = {}
         self._by_row: dict[bytes, _Decoded] = {}
-        #: Stored values without unknown members. They are only indexed if another value has some.
-        self._unindexed: list[object] = []
-        #: By id: the objects whose unknown members are not stored yet.
-        self._unstored: dict[int, _Decoded] = {}
+        #: The values of all loaded rows.
+        self._loaded: list[object] = []
+        #: The classes that the arguments can contain.
+        self._argument_classes: frozenset[type] = frozenset()
+        #: The ids of the objects that were stored again, and of those whose members a new object inherited.
+        self._stored_ids: set[int] = set()
+        self._inherited_ids: set[int] = set()
         self._new_classes: set[type] = set()
-        #: True once an unknown member was seen.
-        self.are_present = False
 
     def note(self, value: object, data: bytes, row_key: bytes | None) -> None:
         """Note a value that was just decoded from `data`. `row_key` is None for arguments, and in reads."""
+        affected_count = len(self.affected)
         known = _encode(value)
-        if known != data and sorted(known) != sorted(data):  # sets change their order
-            decoded = self._index(value, data, is_stored=row_key is not None)
-            if row_key is not None:
+        is_equal = known == data or (len(known) == len(data) and sorted(known) == sorted(data))  # sets
+        decoded = None if is_equal else self._find_unknown(value, data, is_stored=row_key is not None)
+        if row_key is None:
+            kind: type = type(value)
+            self._argument_classes = _classes_in(kind)
+        else:
+            self._loaded.append(value)
+            if decoded is not None:
                 self._by_row[row_key] = decoded
-        elif row_key is not None:
-            self._unindexed.append(value)
-        while self.are_present and self._unindexed:
-            self._index(self._unindexed.pop(), b"", is_stored=True)
+        if self.affected:
+            self._note_existing(self._loaded if len(self.affected) > affected_count else self._loaded[-1:])
 
-    def _index(self, value: object, data: bytes, *, is_stored: bool) -> _Decoded:
-        decoded = _Decoded(value, {}, {})
+    def note_deletion(self, row_key: bytes) -> None:
+        """Keep a later value of this row from inheriting anything."""
+        self._by_row.pop(row_key, None)
+
+    def _find_unknown(self, value: object, data: bytes, *, is_stored: bool) -> _Decoded:
+        """Compare an object with the bytes that it was decoded from, and descend where they differ."""
+        decoded = _Decoded(value, {}, {}, {type(value)})
         children = _children_of(value)
-        is_set = isinstance(value, set | frozenset)
-        if children is None and not is_set:
-            return decoded
         parts = _split(data)
         if isinstance(value, set | frozenset | dict):
-            keys: Any = parts.values() if is_set else parts.keys()
+            keys: Any = parts.keys() if isinstance(value, dict) else parts.values()
             if _paths_in(*keys) - _paths_in(*map(_encode, value)):
                 decoded.frozen = _encode(value), data
+                decoded.classes.update(map(type, value))
         if children is not None and decoded.frozen is None:
             if isinstance(value, dict) and len(children) == len(parts):  # a key's encoding may have changed
                 parts = dict(zip(children, parts.values(), strict=True))
             for label, child in children.items():
-                decoded.children[label] = self._index(child, parts.pop(label, b""), is_stored=is_stored)
+                if (part := parts.pop(label, b"")) and part != _encode(child):
+                    decoded.children[label] = self._find_unknown(child, part, is_stored=is_stored)
             if not isinstance(value, list):  # `__post_init__` may have shortened it
                 decoded.unknown = parts
         if decoded.unknown or decoded.frozen:
-            self._by_id[id(value)] = self._unstored[id(value)] = decoded
-            self.are_present = True
-        elif is_stored:
-            self._by_id.setdefault(id(value), decoded)
+            self.affected |= decoded.classes
+        if decoded.unknown or decoded.frozen or is_stored:
+            self._by_id[id(value)] = decoded
         return decoded
+
+    def _note_existing(self, values: Iterable[object]) -> None:
+        """Note stored objects without unknown members, so that they are not mistaken for copies."""
+        for value in filter(self._may_be_affected, values):
+            if id(value) not in self._by_id:
+                self._by_id[id(value)] = _Decoded(value, {}, {}, set())
+            self._note_existing((_children_of(value) or {}).values())
+
+    def _may_be_affected(self, value: Any) -> bool:
+        """True if the value may be or contain an object of an affected class."""
+        kinds: set[type] = {type(value)}
+        if kinds <= _COLLECTIONS and not kinds <= self.affected:
+            kinds = set(map(type, value.values() if isinstance(value, dict) else value))
+        return any(object in classes or classes & self.affected for classes in map(_classes_in, kinds))
 
     def encode(self, value: object, row_key: bytes | None) -> bytes:
         """Encode a value with its unknown members, for this row or else as a result. Raises TypeError."""
@@ -98,13 +138,12 @@ class UnknownMembers:
 
     def _encode(self, value: object, replaced: _Decoded | None, *, is_stored: bool) -> bytes:
         origin = self._by_id.get(id(value))
+        if origin is None and replaced is None and not self._may_be_affected(value):
+            return _encode(value)
         if origin is None:
-            inherits = replaced is not None and type(replaced.value) is type(value)
-            origin = replaced if replaced and inherits else _Decoded(value, {}, {})
-            if is_stored:
-                self._new_classes.add(type(value))
-        if is_stored:
-            self._unstored.pop(id(origin.value), None)
+            origin = self._origin_of_new(value, replaced) if is_stored else _NOTHING
+        elif is_stored:
+            self._stored_ids.add(id(value))
         if origin.frozen is not None:
             if _encode(value) != origin.frozen[0]:
                 raise _would_drop(origin)
@@ -120,11 +159,28 @@ class UnknownMembers:
             return _encode(value)
         return _join(parts | {label: part for label, part in origin.unknown.items() if label not in parts})
 
+    def _origin_of_new(self, value: object, replaced: _Decoded | None) -> _Decoded:
+        """Note that a new object is stored, and return the object whose unknown members it inherits."""
+        kind = type(value)
+        self._new_classes.add(kind)
+        if replaced is None:
+            return _NOTHING
+        # With `omit_defaults`, a caller that resets a member looks like one that does not declare it.
+        omits_defaults = isinstance(value, msgspec.Struct) and value.__struct_config__.omit_defaults
+        if type(replaced.value) is kind and not (omits_defaults and kind in self._argument_classes):
+            self._inherited_ids.add(id(replaced.value))
+            return replaced
+        if _members_of(value) is not None:  # such as another class of a union
+            self._new_classes |= replaced.classes
+        return _NOTHING
+
     def check_stored(self) -> None:
-        """Raise TypeError if the command may have copied an object without its unknown members."""
-        for decoded in self._unstored.values():
-            if type(decoded.value) in self._new_classes:
-                raise _would_drop(decoded)
+        """Raise TypeError if the command may have lost or duplicated unknown members."""
+        for key, decoded in self._by_id.items():
+            if decoded.unknown or decoded.frozen:
+                owners_count = (key in self._stored_ids) + (key in self._inherited_ids)
+                if owners_count > 1 or (owners_count == 0 and decoded.classes & self._new_classes):
+                    raise _would_drop(decoded)
 
 
 def _would_drop(decoded: _Decoded) -> TypeError:
@@ -135,31 +191,67 @@ def _would_drop(decoded: _Decoded) -> TypeError:
     )
 
 
-def fingerprint(value: object) -> dict[str, bytes]:
+def type_parts(kind: Any) -> list[Any]:
+    """Return the `msgspec.inspect` description of an annotation, followed by all its nested parts."""
+    parts: list[Any] = [inspect.type_info(kind)]
+    seen: set[int] = set()  # types may refer to themselves
+    for part in parts:
+        if isinstance(part, msgspec.Struct | tuple) and id(part) not in seen:
+            seen.add(id(part))
+            parts += part if isinstance(part, tuple) else msgspec.structs.astuple(part)
+    return parts
+
+
+@cache
+def _classes_in(kind: type) -> frozenset[type]:
+    """Return the classes that an object of this class can contain, including its own. `object` means any."""
+    classes = set()
+    for part in type_parts(kind):
+        if isinstance(part, inspect.AnyType):
+            classes.add(object)
+        elif isinstance(part, inspect.DictType | inspect.TypedDictType):
+            classes.add(dict)
+        elif isinstance(part, inspect.SetType | inspect.FrozenSetType):
+            classes |= {set, frozenset}
+        elif isinstance(part, inspect.Type) and hasattr(part, "cls"):
+            classes.add(get_origin(part.cls) or part.cls)
+    return frozenset(classes)
+
+
+def fingerprint(value: object, version: str, path: str = "") -> dict[str, bytes]:
     """Return a digest for each member path in a value, such as `.payment.cents`.
 
     Two calls count as equal if they agree on the paths that both have, so a member that only one version
-    declares makes no difference. The elements of a collection share their paths, so the size depends on the
-    types and not on the data. The order of sets and dicts is ignored.
+    declares makes no difference. A collection may be large, so it is hashed as a whole, under a path that
+    includes the `version` of the types. So different versions compare at most its length.
     """
     if (members := _members_of(value)) is not None:
         tag = value.__struct_config__.tag if isinstance(value, msgspec.Struct) else None
-        return {"": _digest({"tag": tag})} | {
-            f"{tag or ''}.{name}{path}": digest
-            for name, member in members.items()
-            for path, digest in fingerprint(member).items()
-        }
-    if not isinstance(value, list | tuple | set | frozenset | dict):
-        return {"": b"" if value is msgspec.UNSET else _digest(value)}
-    elements = [fingerprint(each) for each in (value.items() if isinstance(value, dict) else value)]
-    if not isinstance(value, list | tuple):
-        elements.sort(key=lambda each: list(each.values()))
-    paths = {"": None} | {path: None for each in elements for path in each}
-    return {path: _digest([each.get(path) for each in elements]) for path in paths}
+        digests = {path: _digest({"tag": tag})}
+        for name, member in members.items():
+            digests |= fingerprint(member, version, f"{path}.{name}")
+        return digests
+    if isinstance(value, list | tuple | set | frozenset | dict):
+        size = None if isinstance(value, dict) else len(value)  # the keys of a TypedDict are members
+        return {path: _digest([size]), f"{path}@{version}": _digest(value)}
+    return {path: b"" if value is msgspec.UNSET else _digest(value)}
+
+
+def version_of(kind: Any) -> str:
+    """Return a short text that changes if any class in an annotation gains or loses a member."""
+    return _digest([part.encode_name for part in type_parts(kind) if isinstance(part, inspect.Field)]).hex()
 
 
 def _digest(value: object) -> bytes:
-    return blake2b(_encode(value), digest_size=8).digest()
+    """Return a digest that does not depend on the order of sets and dicts."""
+    try:
+        data = _encode_sorted(value)
+    except TypeError:  # it has a set or a dict that msgspec can't sort, such as one of enums
+        if isinstance(value, set | frozenset | dict):
+            data = b"".join(sorted(map(_digest, value.items() if isinstance(value, dict) else value)))
+        else:
+            data = b"".join(map(_digest, (_children_of(value) or {}).values()))
+    return blake2b(data, digest_size=8).digest()
 
 
 def _members_of(value: Any) -> dict[str, object] | None:

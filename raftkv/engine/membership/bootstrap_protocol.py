@@ -261,5 +261,5 @@ def _other_data(own: Identity, report: Identity) -> str:
     return (
         f"node {has.node_id}'s data directory was restored from the backup {has.restored.hex()}, and node"
         f" {lacks.node_id}'s from {other}; restore the same moment for every initial member,"
-        " with the same --cluster and --at, in an empty directory"
+        " from the same backup, in an empty directory"
     )

@@ -1,7 +1,7 @@
 """States and Tables: what a class may declare, and how its rows behave. No cluster runs here."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, ClassVar, Final, NewType
@@ -112,6 +112,7 @@ def test_a_state_works_without_a_cluster() -> None:
         ("rows: Table[str, list[Custom]]", "Custom can't be stored"),
         ("rows: Table[frozenset[str], int]", "a key can't contain"),
         ("rows: Table[tuple[str, Decimal], int]", "a key can't contain"),
+        ("rows: Table[Key, int]", "'zone' of a key can't have a default"),
         ("seen = []", "seen: changes of it would not be stored"),
         ("now: int = 0", "State uses this name"),
         ("def __init__(self): ...", "replicas never call"),
@@ -123,8 +124,9 @@ def test_a_state_works_without_a_cluster() -> None:
     ],
 )
 def test_a_wrong_class_is_refused_when_it_is_made(body: str, complaint: str) -> None:
+    key = make_dataclass("Key", [("zone", str, "")], frozen=True)
     with pytest.raises(TypeError, match=complaint):
-        exec(f"class Wrong(State):\n {body}", globals() | {"Decimal": Decimal})
+        exec(f"class Wrong(State):\n {body}", globals() | {"Decimal": Decimal, "Key": key})
 
 
 class Custom:

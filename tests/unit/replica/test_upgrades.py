@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from msgspec import Struct, defstruct
 
-from raftkv.replica import CommandFailed, KeyReused, Refusal, State, Table, command
+from raftkv.replica import CommandFailed, KeyReused, Refusal, State, Table, command, upgrades
 from raftkv.replica.client import Commands
 from raftkv.replica.state import schema_of
 from raftkv.replica.upgrades import fingerprint
@@ -121,6 +121,7 @@ def stocked(old: Any, new: Any) -> MemoryRows:
         ("items['plain'].price = 2; del items['a']", "list(items) == ['b', 'plain']"),
         ("items['z'] = Item(items['a'].price)", "items['a'].note + items['z'].note == 'A'"),
         ("self.best = Item(9)", "self.best == Item(9, 0, 'C')"),
+        ("items['z'] = items.pop('a'); items['a'] = Item(2)", "items['a'].note + items['z'].note == 'A'"),
         ("self.best = None", "self.best is None"),
         ("self.box.top = Item(9)", "self.box.top == Item(9, 0, 'D')"),
         ("self.box.row.reverse()", "self.box.row == [Item(6, 0, 'F'), Item(5, 0, 'E')]"),
@@ -149,6 +150,9 @@ def test_a_command_preserves_unknown_members(style: str, change: str, expected: 
     [
         "self.box.row = [Item(each.price + 1) for each in self.box.row]",
         "self.box.row[0] = Item(9)",
+        "items['z'] = Item(items.pop('a').price); items['a'] = Item(2)",
+        "del items['a']; items['a'] = Item(2)",
+        "items['z'] = self.best; self.best = Item(2)",
         "items['z'] = Item(items.pop('a').price)",
         "items['b'] = Item(items.pop('a').price)",
     ],
@@ -161,6 +165,59 @@ def test_a_command_fails_if_it_may_have_copied_an_object_without_its_unknown_mem
         run(old, rows, change)
     assert list(rows.scan(b"\x20", b"\x30")) == before
     run(new, rows, change)
+
+
+def test_a_change_to_another_class_of_a_union_fails() -> None:
+    def version(*more: Any) -> Any:
+        unpaid, paid = (defstruct(name, [("id", int), *more], tag=True) for name in ("Unpaid", "Paid"))
+        return shop_of(unpaid | paid)
+
+    rows = MemoryRows()
+    run(version(("note", str, "")), rows, "items['a'] = Item.__args__[0](1, 'A')")
+    with pytest.raises(CommandFailed, match="Unpaid would lose members"):
+        run(version(), rows, "items['a'] = Item.__args__[1](1)")
+
+
+def test_elements_cannot_leave_a_set_without_their_unknown_members() -> None:
+    def version(*more: Any) -> Any:
+        tag = defstruct("Tag", [("name", str), *more], frozen=True)
+        members = [("unordered", set[tag] | None), ("ordered", list[tag], [])]
+        return shop_of(defstruct("Item", members, namespace={"Tag": tag}))
+
+    rows = MemoryRows()
+    run(version(("color", str, "")), rows, "items['a'] = Item({Item.Tag('x', 'red')})")
+    with pytest.raises(CommandFailed, match="would lose members"):
+        run(version(), rows, "items['b'] = Item(None, list(items.pop('a').unordered))")
+
+
+def test_a_member_that_the_caller_may_have_reset_is_not_inherited() -> None:
+    old, new = versions("renamed")
+    with pytest.raises(CommandFailed, match="would lose members"):
+        Caller(new, old, stocked(old, new)).call("put", "a", new.Item(1, 0, ""))
+
+
+def test_the_extra_members_of_a_subclass_are_not_stored() -> None:
+    item = defstruct("Item", [("price", int)])
+    extended = defstruct("Extended", [("password", str)], bases=(item,))
+    shop = shop_of(item)
+    rows = MemoryRows()
+    Caller(shop, shop, rows).call("put", "a", extended(1, "secret"))
+    run(shop, rows, "items['b'] = Item.__subclasses__()[0](1, 'secret')")
+    assert not any(b"secret" in row for _, row in rows.scan(b"\x20", b"\x30"))
+
+
+def test_parts_that_cannot_have_unknown_members_are_not_walked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise commands would be so slow after a rollback that they cause elections."""
+    members = [("points", list[Point]), ("price", int, 0)]
+    old = shop_of(defstruct("Item", members))
+    new = shop_of(defstruct("Item", [*members, ("note", str, "")]))
+    rows = MemoryRows()
+    Caller(new, new, rows).call("put", "a", new.Item([Point(1), Point(2)], 0, "A"))
+    walked = set()
+    children_of = upgrades._children_of
+    monkeypatch.setattr(upgrades, "_children_of", lambda each: walked.add(type(each)) or children_of(each))
+    run(old, rows, "items['a'].price = 2")
+    assert walked == {old.Item}
 
 
 def test_an_expired_entry_passes_nothing_on() -> None:
@@ -270,6 +327,19 @@ def test_once_compares_the_members_that_both_callers_declare() -> None:
         Caller(new, old, rows).call("put", "a", new.Item(5), once="key")
 
 
+@pytest.mark.parametrize("collection", [list, set])
+def test_once_recognizes_a_retry_whose_elements_have_gained_a_member(collection: Any) -> None:
+    old_tag = defstruct("Tag", [("name", str)], frozen=True)
+    new_tag = defstruct("Tag", [("color", str, ""), ("name", str, "")], frozen=True)
+    old = shop_of(collection[old_tag])
+    new = shop_of(collection[new_tag])
+    rows = MemoryRows()
+    assert Caller(old, old, rows).call("put", "a", collection(map(old_tag, "abcd")), once="key") == 1
+    assert Caller(new, old, rows).call("put", "a", collection(map(new_tag, "zyxw", "abcd")), once="key") == 1
+    with pytest.raises(KeyReused):
+        Caller(old, new, rows).call("put", "a", collection(map(old_tag, "abce")), once="key")
+
+
 def test_once_outlives_its_command_and_its_parameters() -> None:
     class Old(State):
         @command
@@ -315,7 +385,7 @@ def test_fingerprints_of_different_values_differ_in_a_shared_path() -> None:
     values += [[Point(1), None], [None, Point(1)], {Point(1, 2), Point(2, 1)}, {Point(1, 1), Point(2, 2)}]
     values += [{"a": Point(1), "b": Point(2)}, {"a": Point(2), "b": Point(1)}]
     values += [defstruct(name, [], tag=True)() for name in ("Open", "Close")]
-    for one, other in itertools.combinations(map(fingerprint, values), 2):
+    for one, other in itertools.combinations([fingerprint(each, "v1") for each in values], 2):
         assert any(one[path] != other[path] for path in one.keys() & other.keys())
 
 
@@ -324,4 +394,4 @@ def test_a_fingerprint_ignores_the_order_of_sets_and_dicts() -> None:
     one = {red: set(iter([0, 8])), blue: set()}
     other = {blue: set(), red: set(iter([8, 0]))}
     assert list(one[red]) != list(other[red])
-    assert fingerprint(one) == fingerprint(other)
+    assert fingerprint(one, "v1") == fingerprint(other, "v1")
