@@ -67,6 +67,8 @@ class Job:
     login: Login
     is_following: bool = False
     may_be_stale: bool = False
+    #: True if the archive will not be kept, so that the nodes must not report it as their last backup.
+    is_temporary: bool = False
     #: The only shard to copy. None for all.
     shard: int | None = None
     #: How far back the archive must reach. None if nothing is deleted.
@@ -402,9 +404,9 @@ class Copier:
                     on_bytes=partial(job.reporter.progress, f"{self}: snapshot", unit=BYTES),
                 )
             except SnapshotRefused as damage:
-                await download.end(is_complete=False)
+                await download.end()
                 raise NodeUnavailable(str(node), f"sent a damaged snapshot: {damage}") from None
-            await download.end(is_complete=True)
+            await download.end("DISCARD" if job.is_temporary else "COMPLETE")
         chain.snapshot_ms = _now_ms()
         chain.snapshot_bytes = manifest.size_bytes
         chain.log_bytes -= log_bytes

@@ -122,10 +122,9 @@ class Download:
             raise AdminError("the snapshot was cancelled")
         return asyncio.run_coroutine_threadsafe(self._read(name, offset, length), self._loop).result()
 
-    async def end(self, *, is_complete: bool) -> None:
-        """Remove the snapshot from the node. Without `is_complete`, the node checks its files for damage."""
+    async def end(self, *outcome: str) -> None:
+        """Remove the snapshot from the node. Without COMPLETE or DISCARD, the node verifies its files."""
         with contextlib.suppress(NodeUnavailable):  # the node removes it later by itself
-            outcome = ["COMPLETE"] if is_complete else []
             await self._ask("END", self._backup_id, *outcome, seconds_max=SHORT_SECONDS_MAX)
 
     async def _read(self, name: str, offset: int, length: int) -> bytes:

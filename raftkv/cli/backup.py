@@ -79,7 +79,7 @@ def selection_of(url: str, at: str | None, cluster: str, key_file: Path | None) 
     return Selection(Archive(url, key_file=key_file), _target_of(at), cluster)
 
 
-class _ReportingHandler(logging.Handler):
+class ReportingHandler(logging.Handler):
     """Writes log lines through the progress display, so that they appear above its bars."""
 
     def __init__(self, reporter: Reporter) -> None:
@@ -157,7 +157,7 @@ def backup(
     archive = Archive(url, encrypt_to=public_keys or ())
     display = ProgressDisplay()
     line_format = "%(asctime)s %(levelname)s %(message)s" if follows else "raftkv: %(message)s"
-    logging.basicConfig(format=line_format, handlers=[_ReportingHandler(display)])
+    logging.basicConfig(format=line_format, handlers=[ReportingHandler(display)])
     logging.getLogger("raftkv.backup").setLevel(logging.INFO)
     notifier = Notifier()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import re
 import shlex
@@ -18,7 +19,7 @@ import typer
 from raftkv.admin.addresses import SOURCE_PASSWORD_VARIABLE, is_url
 from raftkv.admin.connection import AdminError
 from raftkv.admin.reporter import Reporter
-from raftkv.cli.backup import AtOption, ClusterOption, KeyFileOption, selection_of
+from raftkv.cli.backup import AtOption, ClusterOption, KeyFileOption, ReportingHandler, selection_of
 from raftkv.cli.help import DEFAULT_COMMAND, Command, DefaultGroup
 from raftkv.cli.options import (
     NODE_VARIABLE,
@@ -114,7 +115,9 @@ def _opened_source(
         _run(options, lambda target, _: target.limits())
     name = f"{text} --at {selection.fixed_at()}"
     name += "".join(f" --match {shlex.quote(glob)}" for glob in globs or ())
-    with temporary_export(selection, pattern, directory) as path:
+    with contextlib.ExitStack() as stack:
+        with ProgressDisplay() as display:
+            path = stack.enter_context(temporary_export(selection, pattern, directory, display))
         yield path, name
 
 
@@ -286,17 +289,32 @@ def export(
     Examples:
         raftkv export dump.rdb --node db1:6379 --for redis
     """
-    from raftkv.migrate.export import export_backup, export_node
+    from raftkv.migrate.export import export_backup, export_cluster
 
     loader: Loader = "both" if server is None else server.value
     if url is None and (at is not None or cluster):
         raise ConfigError("needs --backup", source="--cluster" if cluster else "--at")
-    if url is None:
-        options.with_login(lambda login: export_node(options.node(login), path, loader, login=login))
-    elif options.has_address:
+    if url is not None and options.has_address:
         raise ConfigError("can't be given with --node, --host or --port", source="--backup")
-    else:
-        export_backup(selection_of(url, at, cluster, key_file), path, loader)
+    interrupt_on_sigterm()  # so that the scratch files are deleted
+    with ProgressDisplay() as display:
+        if url is None:
+            logging.basicConfig(format="raftkv: %(message)s", handlers=[ReportingHandler(display)])
+            totals = options.with_login(
+                lambda login: export_cluster(options.addresses, path, loader, login=login, reporter=display)
+            )
+        else:
+            totals = export_backup(selection_of(url, at, cluster, key_file), path, loader, display)
+    typer.echo(f"{path}: {totals.written_count} keys, {path.stat().st_size} bytes")
+    if totals.has_library_conflict:
+        display.message(
+            "raftkv: warning: the shards have different function libraries; the file has those of shard 1"
+        )
+    if totals.json_count:
+        display.message(
+            f"raftkv: warning: {totals.json_count} of the keys hold JSON; only a server with a JSON module"
+            " can load this file"
+        )
 
 
 @with_options()

@@ -6,12 +6,11 @@ To import, export and compare, a cluster that is not sharded is one shard with a
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftkv.admin.connection import Address, AdminError, ConnectionBroken, Login, NodeClient, encode_request
+from raftkv.admin.connection import Address, AdminError
 from raftkv.admin.shards.view import view_in
 from raftkv.migrate.batches import Step
 from raftkv.server.core.command_table import keys_of
@@ -25,8 +24,6 @@ from raftkv.server.sharding.state.table import is_partition
 
 #: The number of a cluster that is not sharded, as in the setting `shard`.
 NO_SHARD: Final = 0
-#: Longer than a node may be busy by default.
-_ANSWER_SECONDS_MAX: Final = 100.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,22 +46,6 @@ def shards_in(reply: object, asked: Address) -> list[Shard]:
     if shards[0].number != FIRST_SHARD or not is_partition(shard.slots for shard in shards):
         raise AdminError(f"{asked} has not heard from all shards; see `raftkv shard list`")
     return shards
-
-
-async def reachable_node(shard: Shard, *, login: Login) -> Address:
-    """Return the first node of a shard that answers. Raises AdminError."""
-    if shard.number == NO_SHARD:  # its only node has answered already
-        return shard.nodes[0]
-    failures = []
-    for node in shard.nodes:
-        with contextlib.closing(NodeClient(node, login=login)) as client:
-            try:
-                await client.ask(encode_request("PING"), seconds_max=_ANSWER_SECONDS_MAX)
-            except ConnectionBroken as failure:
-                failures.append(str(failure))
-            else:
-                return node
-    raise AdminError(f"no node of shard {shard.number} can be reached from here: {'; '.join(failures)}")
 
 
 async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:

@@ -170,7 +170,7 @@ def test_files_are_loaded_in_both_directions(server: Server, sample: Sample, tmp
         state[row_key] = row
     state.close()
     parts: list[bytes] = []
-    write_rdb(tmp_path / "state", LOADERS[server.program], lambda _: None, lambda part, _: parts.append(part))
+    write_rdb({tmp_path / "state": None}, LOADERS[server.program], lambda part, _: parts.append(part))
     (tmp_path / "dump.rdb").write_bytes(b"".join(parts))
     with running_redis(tmp_path, *OPTIONS, program=server.program) as port, Wire(port) as loaded:
         assert differing_keys(loaded.call, sample) == []

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.integration.http.client import fetch
-from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
+from tests.support.wire import Wire
 from tests.unit.engine.storage.states import flip_bit, largest_table
 
 
-def test_a_leader_heals_without_a_supervisor_after_its_export_fails(cluster: Cluster, tmp_path: Path) -> None:
-    """An export reads in a child process, and the node restarts with `exec`."""
+def test_a_leader_heals_without_a_supervisor_after_its_export_fails(cluster: Cluster) -> None:
+    """SYNC reads in a child process, and the node restarts with `exec`."""
     node = cluster.wait_for_leader()
     # With this many blocks, only the child reads the corrupt one.
     pairs = [word for number in range(300) for word in (f"{{key}}{number}", os.urandom(1000))]
@@ -22,8 +22,9 @@ def test_a_leader_heals_without_a_supervisor_after_its_export_fails(cluster: Clu
     digest = cluster.wait_for_equal_digests()
     node.ask("RAFT", "COMPACT")
     flip_bit(largest_table(node.data_dir / "state"))
-    raftkv("export", "a.rdb", "--node", f"127.0.0.1:{node.port}", cwd=tmp_path)
-    cluster.wait_for(lambda: "has replaced the damaged state" in node.log_text(), "the repair")
+    with Wire(node.port) as wire:
+        wire.send(("REPLCONF", "rdb-only", 1), ("SYNC",))
+        cluster.wait_for(lambda: "has replaced the damaged state" in node.log_text(), "the repair")
     assert "a copy of the state has failed" in node.log_text()
     assert cluster.wait_for_equal_digests() == digest
 

@@ -164,13 +164,16 @@ class Backups:
         want(offset + length)  # a connection runs one read at a time, so the client can't ask ahead itself
         return poll
 
-    def end(self, backup_id: bytes, *, is_complete: bool = False) -> None:
-        """Remove a backup. `is_complete` is True if the client has stored all of it. Raises BackupError."""
+    def end(self, backup_id: bytes, *, is_complete: bool = False, is_suspect: bool = False) -> None:
+        """Remove a backup. Raises BackupError.
+
+        `is_complete` is True if the client has stored all of it, `is_suspect` if it may have rejected a file.
+        """
         # The snapshot is gone already if the client took over 90 s to verify and store its copy.
         if is_complete and backup_id == self._newest_id:
             self.completed_s = self._clock.wall_ms() // 1000
-        elif backup_id == self._newest_id:
-            self._disks.kv_store.suspect()  # the client may have rejected the files
+        elif is_suspect and backup_id == self._newest_id:
+            self._disks.kv_store.suspect()
         if self._snapshot is None or _id_of(self._snapshot) != backup_id:
             raise BackupError(_NO_SUCH_BACKUP)
         self._sender.on_message(_CLIENT, Done(self._snapshot.manifest.snapshot_id))

@@ -50,7 +50,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
 
         RAFT BACKUP BEGIN [STALE]                  ->  [id, manifest, cluster id, node id]
         RAFT BACKUP READ id file offset length     ->  the bytes
-        RAFT BACKUP END id [COMPLETE]              ->  OK
+        RAFT BACKUP END id [COMPLETE|DISCARD]      ->  OK
         RAFT BACKUP STATE [cluster]                ->  a `SourceState` as JSON
         RAFT BACKUP LOG cluster first max-bytes    ->  applied entries, or null if `first` is not in the log
         RAFT BACKUP HOLD cluster name first [time] ->  OK
@@ -62,6 +62,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
     been removed from the cluster long ago, and its data would be old. With STALE it makes the backup anyway.
     Without STALE, a follower first catches up, so the backup has all writes that were acknowledged before.
     COMPLETE tells the node that the client has verified and stored the backup. The metrics show when.
+    DISCARD says that the files were intact, but will not be kept. With neither, the node verifies its files.
 
     HOLD keeps the log from `first` on; see `LogHolds`. With `time`, it also reports that the archive ends
     with that entry, which has this log time. MARK lets an idle leader show that its log has reached the
@@ -98,8 +99,9 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
             return await _begin(backups, session, may_be_stale=len(args) == 4)
         if word == b"read" and len(args) == 7:
             return await _read(backups, session, args)
-        if word == b"end" and len(args) >= 4 and [arg.lower() for arg in args[4:]] in ([], [b"complete"]):
-            backups.end(args[3], is_complete=len(args) == 5)
+        outcome = [arg.lower() for arg in args[4:]]
+        if word == b"end" and len(args) >= 4 and outcome in ([], [b"complete"], [b"discard"]):
+            backups.end(args[3], is_complete=b"complete" in outcome, is_suspect=not outcome)
             return OK
     except BackupInUse as error:
         return Error(f"ERR {error}; run RAFT BACKUP END, or retry after 90 s without reads")

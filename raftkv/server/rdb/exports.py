@@ -51,7 +51,7 @@ class Exports:
     def running(self, form: str) -> Iterator[int]:
         """Run an export process for the current state while the block runs. Raises OSError.
 
-        `form` selects the content and framing of the answer; see `export_process`.
+        `form` selects the content of the answer; see `export_process`.
 
         Yields a non-blocking pipe with the answer to SYNC, which may be an error or incomplete.
         """

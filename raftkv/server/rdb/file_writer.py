@@ -8,18 +8,19 @@ Types and values are those of DUMP. Version 11 is the newest that Redis and Valk
 hashes whose fields expire. With those, the file begins with "REDIS0012" or "VALKEY080".
 
 The keyspace is opened at the time 0. So keys and fields that have expired are written too, and the server
-that loads the file drops them. A shard writes only the keys of the slots that it serves.
+that loads the file drops them. Shards follow each other, so a file may select database 0 several times.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal
 
 from rocksdict import Rdict
 
@@ -34,7 +35,7 @@ from raftkv.server.core.resp.replies import quoted
 from raftkv.server.rdb.commands import dump_value
 from raftkv.server.rdb.encoding import REDIS_7_2, REDIS_7_4, VALKEY_9, Opcode, PayloadWriter, checksum_of
 from raftkv.server.rdb.functions import dump_libraries
-from raftkv.server.sharding.state.table import read_table
+from raftkv.server.scripting.stored_functions import all_libraries
 
 #: The server that is to load the file. "both" refuses data that the servers store in different ways.
 Loader = Literal["both", "redis", "valkey", "redis-before-8.8", "valkey-before-9.1"]
@@ -57,14 +58,8 @@ class ExportProgress:
     total_count: int = 0
     #: Number of written keys that hold JSON.
     json_count: int = 0
-
-
-class Share(NamedTuple):
-    """The part of a cluster that an exported file covers: a shard, and its slots of database 0."""
-
-    #: The number of the shard. 0 in a cluster that is not sharded.
-    shard: int
-    slots: SlotRanges
+    #: True if some shard has other function libraries than the first one, whose libraries are written.
+    has_library_conflict: bool = False
 
 
 #: A callback that gets the next bytes of the RDB file, and the progress. It may raise OSError.
@@ -72,29 +67,65 @@ OnPart = Callable[[bytes, ExportProgress], None]
 
 
 def write_rdb(
-    state_path: Path,
+    states: Mapping[Path, SlotRanges | None],
     loader: Loader,
-    on_share: Callable[[Share], None],
     on_part: OnPart,
     *,
     has_keys: bool = True,
-    slots: SlotRanges | None = None,
     pattern: re.Pattern[bytes] | None = None,
-) -> None:
-    """Encode the RocksDB state at `state_path` as an RDB file, and pass it to `on_part` in parts.
+) -> ExportProgress:
+    """Encode closed RocksDB states as one RDB file, and pass it to `on_part` in parts. Return the totals.
 
-    `loader` is the kind of server that will load the file. The file has the function libraries, and with
-    `has_keys` also the keys. `slots` overrides the slots that the shard serves, because a backup may also
-    have to supply slots that were being handed over. With `pattern`, only keys that match it as a whole are
-    written. Makes a temporary directory inside `state_path`.
+    `states` maps the directory of each shard to the slots to take from it, or to None for the slots that it
+    serves. `loader` is the kind of server that will load the file. The file has the function libraries, and
+    with `has_keys` also the keys. With `pattern`, only keys that match it as a whole are written. Makes a
+    temporary directory inside each state.
 
-    `on_share` gets the shard and its slots before the first part. Raises ExportRefused, possibly after
-    some parts, StorageFailure, and the OSErrors of the callbacks.
+    Raises ExportRefused, possibly after some parts, StorageFailure, and the OSErrors of `on_part`.
     """
-    with opened_to_read(
-        state_path, state_options(_CACHE_BYTES), what="the state", scratch=state_path
-    ) as rows:
-        keyspace = Keyspace(
+    # The header depends on all shards. They are opened one at a time, to bound memory and open files.
+    counts: list[layout.KeyCount] = []
+    libraries = set()
+    for path in states:
+        with _opened(path) as keyspace:
+            counts += keyspace.counts_by_db().values() if has_keys else ()
+            libraries.add(tuple(library.code for library in all_libraries(keyspace.rows)))
+    hashes_count = sum(count.expiring_hashes for count in counts)
+    if hashes_count and loader == "both":
+        raise ExportRefused(
+            f"fields expire in {hashes_count} of the hashes, which Redis and Valkey store in different ways;"
+            " add --for redis, valkey, redis-before-8.8 (7.4 or later) or valkey-before-9.1 (9.0)"
+        )
+    version = REDIS_7_2 if not hashes_count else VALKEY_9 if "valkey" in loader else REDIS_7_4
+    progress = ExportProgress(
+        total_count=sum(count.keys for count in counts), has_library_conflict=len(libraries) > 1
+    )
+    checksum = bytes(8)
+
+    def emit(part: bytes) -> None:
+        nonlocal checksum
+        checksum = checksum_of(part, checksum)
+        on_part(part, progress)
+
+    for pos, (path, slots) in enumerate(states.items()):
+        with _opened(path) as keyspace:
+            writer = _ShardWriter(keyspace, loader, version, progress, emit)
+            if pos == 0:
+                writer.put((b"VALKEY%03d" if version == VALKEY_9 else b"REDIS%04d") % version)
+                dump_libraries(keyspace, writer)
+            if has_keys:
+                writer.write_databases(slots, pattern, has_sizes=pos == 0)
+            writer.flush()
+    emit(Opcode.END.to_bytes())
+    on_part(checksum, progress)
+    return progress
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[Keyspace]:
+    """Yield the keyspace of a closed state, for reading. Raises StorageFailure."""
+    with opened_to_read(path, state_options(_CACHE_BYTES), what="the state", scratch=path) as rows:
+        yield Keyspace(
             WriteBatch(_ClosedRows(rows)),
             RecordCache(_CACHE_BYTES),
             index=0,
@@ -102,20 +133,6 @@ def write_rdb(
             random=Random(),
             timer_ns=time.monotonic_ns,
         )
-        counts = keyspace.counts_by_db() if has_keys else {}
-        hashes_count = sum(count.expiring_hashes for count in counts.values())
-        if not hashes_count or loader != "both":
-            version = REDIS_7_2 if not hashes_count else VALKEY_9 if "valkey" in loader else REDIS_7_4
-            table = read_table(keyspace)
-            if slots is None:
-                slots = ALL_SLOTS if keyspace.ownership is None else keyspace.ownership.ranges
-            on_share(Share(table.shard if table else 0, slots))
-            _FileWriter(keyspace, slots, loader, version, on_part).write_all(counts, pattern)
-            return
-    raise ExportRefused(
-        f"fields expire in {hashes_count} of the hashes, which Redis and Valkey store in different ways;"
-        " add --for redis, valkey, redis-before-8.8 (7.4 or later) or valkey-before-9.1 (9.0)"
-    )
 
 
 class _ClosedRows:
@@ -135,48 +152,51 @@ class _ClosedRows:
         return self.get
 
 
-class _FileWriter(PayloadWriter):
-    """Encodes a whole RDB file, and passes it to a callback in parts instead of keeping it in memory."""
+class _ShardWriter(PayloadWriter):
+    """Encodes one shard's data, and passes it to a callback in parts instead of keeping it in memory."""
 
     def __init__(
-        self, keyspace: Keyspace, slots: SlotRanges, loader: Loader, version: int, on_part: OnPart
+        self,
+        keyspace: Keyspace,
+        loader: Loader,
+        version: int,
+        progress: ExportProgress,
+        emit: Callable[[bytes], None],
     ) -> None:
         super().__init__(keyspace, is_for_valkey=version == VALKEY_9)
-        self._slots = slots
         self._loader = loader
-        self._version = version
-        self._on_part = on_part
-        self._progress = ExportProgress()
-        self._checksum = bytes(8)
+        self._progress = progress
+        self._emit = emit
         #: The key whose value is written next.
         self._key = b""
 
-    def write_all(self, counts: dict[int, layout.KeyCount], pattern: re.Pattern[bytes] | None) -> None:
-        self._progress.total_count = sum(count.keys for count in counts.values())
-        self.put((b"VALKEY%03d" if self.is_for_valkey else b"REDIS%04d") % self._version)
-        dump_libraries(self._keyspace, self)
-        for db, count in sorted(counts.items()):
+    def write_databases(
+        self, slots: SlotRanges | None, pattern: re.Pattern[bytes] | None, *, has_sizes: bool
+    ) -> None:
+        """Write the keys. The sizes let a server preallocate a database, so only the first shard has them."""
+        if slots is None:
+            ownership = self._keyspace.ownership
+            slots = ALL_SLOTS if ownership is None else ownership.ranges
+        for db, count in sorted(self._keyspace.counts_by_db().items()):
             self.put(Opcode.SELECT.to_bytes())
             self.lengths(db)
-            self.put(Opcode.DB_SIZES.to_bytes())
-            self.lengths(count.keys, count.expiring)
-            self._write_keys(db, pattern)
-        self.put(Opcode.END.to_bytes())
-        self._flush()
-        self._on_part(self._checksum, self._progress)
+            if has_sizes:
+                self.put(Opcode.DB_SIZES.to_bytes())
+                self.lengths(count.keys, count.expiring)
+            self._write_keys(db, slots, pattern)
 
-    def _write_keys(self, db: int, pattern: re.Pattern[bytes] | None) -> None:
+    def _write_keys(self, db: int, slots: SlotRanges, pattern: re.Pattern[bytes] | None) -> None:
         keyspace = self._keyspace
         keyspace.db = db
         rows = keyspace.rows.scan(*layout.db_range(layout.KEYS, keyspace.database_map.of(db)))
-        if self._slots != ALL_SLOTS:
-            rows = Ownership(self._slots, keyspace.database_map.of(0)).visible(rows)
+        if slots != ALL_SLOTS:
+            rows = Ownership(slots, keyspace.database_map.of(0)).visible(rows)
         for row_key, row in rows:
             self._key = layout.key_of(row_key)
             if pattern is not None and not pattern.fullmatch(self._key):
                 self._progress.total_count -= 1
                 if self._progress.total_count % _SKIPPED_PER_PART == 0:
-                    self._flush()
+                    self.flush()
                 continue
             kind, expires_ms, _ = layout.unpack_value(row)
             if expires_ms:
@@ -204,10 +224,8 @@ class _FileWriter(PayloadWriter):
             return
         for first in range(0, len(data), _PART_BYTES):
             self.data += data[first : first + _PART_BYTES]
-            self._flush()
+            self.flush()
 
-    def _flush(self) -> None:
-        part = bytes(self.data)
+    def flush(self) -> None:
+        self._emit(bytes(self.data))
         self.data.clear()
-        self._checksum = checksum_of(part, self._checksum)
-        self._on_part(part, self._progress)

@@ -1,4 +1,4 @@
-"""REPLCONF and SYNC, as far as `redis-cli --rdb` and `raftkv export` need them to fetch an RDB file.
+"""REPLCONF and SYNC, as far as `redis-cli --rdb` needs them to fetch an RDB file.
 
 A child process writes the file into a pipe; see `exports`. The loop only copies bytes from there to the
 socket, as fast as the client takes them. So TLS and the limits of the connection apply as usual.
@@ -25,15 +25,10 @@ log = logging.getLogger(__name__)
 #: A client that takes no bytes for this long is closed (the default of redis repl-timeout).
 _STALL_NS_MAX: Final = 60_000_000_000
 
-#: The `Session.rdb_form` that each option and value of REPLCONF requests. "export" is an option of raftkv.
+#: The `Session.rdb_form` that each option and value of REPLCONF requests.
 _FORMS: Final = {
     (b"rdb-only", b"1"): "keys",
     (b"rdb-filter-only", b"functions"): "functions",
-    (b"export", b"both"): "both",
-    (b"export", b"redis"): "redis",
-    (b"export", b"valkey"): "valkey",
-    (b"export", b"redis-before-8.8"): "redis-before-8.8",
-    (b"export", b"valkey-before-9.1"): "valkey-before-9.1",
 }
 
 _NO_STREAM = (

@@ -78,7 +78,8 @@ def test_all_three_servers_load_all_types(node: NodeProcess, tmp_path: Path) -> 
     write(node.standalone_port, all_types())
     done = export(node, tmp_path)
     size_bytes = (tmp_path / "dump.rdb").stat().st_size
-    assert (done.returncode, done.stdout, done.stderr) == (0, f"dump.rdb: 21 keys, {size_bytes} bytes\n", "")
+    assert (done.returncode, done.stdout) == (0, f"dump.rdb: 21 keys, {size_bytes} bytes\n")
+    assert "warning" not in done.stderr
     assert os.listdir(tmp_path) == ["dump.rdb"]
     for program in PROGRAMS:
         assert_loads_equal(node, tmp_path, program)
@@ -180,7 +181,7 @@ def test_a_node_without_a_majority_exports_nothing(cluster: Cluster, tmp_path: P
     other.kill()
     done = export(follower, tmp_path)
     assert (done.returncode, list(tmp_path.glob("dump*"))) == (1, [])
-    assert "this node can't export now: CLUSTERDOWN" in done.stderr
+    assert "can't be backed up" in done.stderr
 
 
 def test_a_backup_is_exported_without_a_cluster(node: NodeProcess, tmp_path: Path) -> None:
@@ -240,21 +241,29 @@ def _start_export(node: NodeProcess, directory: Path) -> ForkedProcess:
     return start_raftkv("export", "dump.rdb", "--node", f"127.0.0.1:{node.port}", log=log, cwd=directory)
 
 
-@pytest.mark.parametrize("victim", ["tool", "tool by SIGTERM", "child", "node"])
-def test_a_kill_leaves_no_file_under_the_final_name(mended: Cluster, tmp_path: Path, victim: str) -> None:
-    node = mended.followers()[0]
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_a_kill_leaves_no_file_under_the_final_name(node: NodeProcess, tmp_path: Path, number: int) -> None:
     _write_long_values(node)
     with _start_export(node, tmp_path) as tool:
-        wait_until(lambda: any(path.stat().st_size for path in tmp_path.iterdir()), "a part has arrived")
-        if victim == "child":
-            os.kill(children_of(node)[0], signal.SIGKILL)
-        elif victim == "node":
-            node.kill()
-        else:
-            tool.send_signal(signal.SIGKILL if victim == "tool" else signal.SIGTERM)
+        wait_until(lambda: any(path.stat().st_size for path in tmp_path.glob("*/keys.rdb")), "the first part")
+        tool.send_signal(number)
         assert tool.wait(SECONDS_MAX) != 0
     assert "Traceback" not in (node.directory / "export.log").read_text()
-    assert [path.suffix for path in tmp_path.iterdir()] == ([".part"] if victim == "tool" else [])
+    assert [path.suffix for path in tmp_path.iterdir()] == ([".part"] if number == signal.SIGKILL else [])
+    wait_until_clean(node)
+
+
+@pytest.mark.parametrize("victim", ["child", "node"])
+def test_a_kill_during_sync_leaves_no_checkpoint(mended: Cluster, victim: str) -> None:
+    node = mended.followers()[0]
+    _write_long_values(node)
+    with Wire(node.standalone_port) as wire:
+        wire.send(("REPLCONF", "rdb-only", 1), ("SYNC",))
+        (child,) = wait_until(lambda: children_of(node), "the export process")
+        if victim == "child":
+            os.kill(child, signal.SIGKILL)
+        else:
+            node.kill()
     mended.mend()
     mended.wait_until_whole()
     wait_until_clean(node)
@@ -278,7 +287,7 @@ def test_documents_are_written_as_values_of_the_json_module(node: NodeProcess, t
 
 def test_a_full_disk_leaves_no_file(node: NodeProcess, tmp_path: Path) -> None:
     _write_long_values(node)
-    command = ["prlimit", "--fsize=1000000", *COMMAND, "export", "dump.rdb", "--port", str(node.port)]
+    command = ["prlimit", "--fsize=100000000", *COMMAND, "export", "dump.rdb", "--port", str(node.port)]
     done = subprocess.run(
         command,
         cwd=tmp_path,
@@ -288,7 +297,8 @@ def test_a_full_disk_leaves_no_file(node: NodeProcess, tmp_path: Path) -> None:
         timeout=SECONDS_MAX,
         check=False,
     )
-    assert (done.returncode, done.stderr) == (1, "raftkv: dump.rdb can't be written: File too large\n")
+    assert done.returncode == 1
+    assert done.stderr.endswith("raftkv: dump.rdb can't be written: File too large\n")
     assert os.listdir(tmp_path) == []
     wait_until_clean(node)
 
@@ -308,7 +318,7 @@ def test_a_client_that_does_not_read_holds_little_memory(node: NodeProcess, tmp_
         wait_until(lambda: "pipe_write" in Path(f"/proc/{child}/wchan").read_text(), "the pipe is full")
         assert unsent_bytes() < 3 << 20
         write(node.standalone_port, ["FLUSHALL", "SET later 1"])
-        tool = _start_export(node, tmp_path)
+        tool = subprocess.Popen(["redis-cli", "-p", str(node.port), "--rdb", tmp_path / "dump.rdb"])
         wait_until(lambda: node.ask("CLIENT", "LIST").count(b"cmd=sync") == 2, "the second export waits")
         assert children_of(node) == [child]
     with tool:

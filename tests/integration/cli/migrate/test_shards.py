@@ -12,7 +12,6 @@ from random import Random
 
 import pytest
 
-from raftkv.server.core.keyspace.slots import slot_of
 from tests.integration.cli.migrate.importing import (
     SOURCE_OPTIONS,
     Import,
@@ -301,34 +300,6 @@ def test_a_file_is_imported_and_exported_while_slots_move(
     assert f"dump.rdb: {sum(counts)} keys" in done.stdout
 
 
-def test_an_export_starts_over_if_a_slot_moves_between_its_checkpoints(
-    shards: tuple[Cluster, Cluster], tmp_path: Path
-) -> None:
-    """A client that does not read its own export delays that of shard 1. Both would have the key b."""
-    first, second = shards
-    port = first.wait_for_leader().port
-    leader = second.wait_for_leader()
-    write(port, [("SET", "a", Random(1).randbytes(12 << 20))])
-    write(leader.port, ["SET b 1"])
-    slot = str(slot_of(b"b"))
-    begun_count = leader.log_text().count("export: begun")
-    with ThreadPoolExecutor() as pool, Wire(port) as stalled:
-        own_count = first.nodes[0].log_text().count("export: begun")
-        stalled.send(("REPLCONF", "rdb-only", 1), ("SYNC",))
-        wait_until(lambda: first.nodes[0].log_text().count("export: begun") > own_count, "the other export")
-        exporting = pool.submit(
-            raftkv, "export", "dump.rdb", "--node", f"127.0.0.1:{leader.port}", cwd=tmp_path
-        )
-        wait_until(lambda: leader.log_text().count("export: begun") > begun_count, "the export of shard 2")
-        # That line is logged before the checkpoint exists.
-        wait_until(lambda: b"cmd=sync" not in leader.ask("CLIENT", "LIST"), "the end of that export")
-        assert shard(first, "move", slot, "--to", "1").returncode == 0
-    done = exporting.result()
-    assert shard(first, "move", slot, "--to", "2").returncode == 0
-    assert "starting over" in done.stderr
-    assert done.stdout.startswith("dump.rdb: 2 keys")
-
-
 def test_a_shard_that_cannot_be_reached_is_named(
     shards: tuple[Cluster, Cluster], source: int, tmp_path: Path
 ) -> None:
@@ -340,7 +311,8 @@ def test_a_shard_that_cannot_be_reached_is_named(
     outcomes.append(raftkv("export", "dump.rdb", "--node", f"127.0.0.1:{port}", cwd=tmp_path))
     second.start()
     assert [done.returncode for done in outcomes] == [1, 2, 1]
-    assert all("no node of shard 2 can be reached" in done.stderr for done in outcomes)
+    assert all("no node of shard 2 can be reached" in done.stderr for done in outcomes[:2])
+    assert "shard 2 can't be backed up" in outcomes[2].stderr
 
 
 @pytest.mark.parametrize("has_other_import", [False, True])

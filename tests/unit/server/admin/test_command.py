@@ -246,7 +246,8 @@ def test_help_is_written_from_the_docs() -> None:
         Simple("DIGEST"),
         Simple("    Returns a digest of all data, and the log index that it belongs to."),
         Simple(
-            "BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE]|STATE [<cluster>]"
+            "BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE|DISCARD]"
+            "|STATE [<cluster>]"
             "|LOG <cluster> <first> <max-bytes>|HOLD <cluster> <name> <first> [<time>]|MARK <cluster>)"
         ),
         Simple("    Transfers a consistent copy of the state, and the log."),
