@@ -26,7 +26,7 @@ from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError, ArchiveInUse
 from raftkv.backup.archive.history import format_time
 from raftkv.backup.copier import Copier, Job, name_of
-from raftkv.backup.source import SHORT_SECONDS_MAX, ask_states
+from raftkv.backup.source import SHORT_SECONDS_MAX, NodeBusy, ask_states
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.threads import log_before_exit
@@ -329,7 +329,8 @@ class _Run:
                 if is_final or (isinstance(subject, Copier) and subject.needs_first_snapshot):
                     self._failures[asyncio.current_task()] = subject, str(failure)
                 if not self._job.is_following:
-                    gives_up = is_final or failures_count == _ATTEMPTS_MAX
+                    may_retry = failures_count < _ATTEMPTS_MAX or isinstance(failure, NodeBusy)
+                    gives_up = is_final or not may_retry
                 elif gives_up := is_final and not (self._has_written or isinstance(failure, ArchiveInUse)):
                     await self._report()
                 if gives_up:

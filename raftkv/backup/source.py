@@ -21,6 +21,7 @@ from raftkv.admin.connection import (
     encode_request,
 )
 from raftkv.engine.snapshots.limits import TokenBucket
+from raftkv.engine.status import ErrorCode
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.raft.codec import decode_entry
 from raftkv.raft.types import Entry, ProtocolError
@@ -39,6 +40,10 @@ _PAUSE_SECONDS: Final = 0.005
 States = dict[Address, SourceState]
 
 
+class NodeBusy(NodeUnavailable):
+    """The node is sending a snapshot to another backup or export."""
+
+
 async def ask_node(
     client: ClusterClient, node: Address, *words: Word, seconds_max: float = SHORT_SECONDS_MAX
 ) -> Any:
@@ -46,7 +51,8 @@ async def ask_node(
     try:
         return await client.on_node(node, "RAFT", "BACKUP", *words, seconds_max=seconds_max)
     except Refused as refusal:
-        raise NodeUnavailable(str(node), f"answers: {refusal}") from None
+        error = NodeBusy if refusal.code == ErrorCode.BACKUP_BUSY else NodeUnavailable
+        raise error(str(node), f"answers: {refusal}") from None
 
 
 async def ask_nodes(

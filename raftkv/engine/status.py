@@ -34,6 +34,8 @@ class ErrorCode(StrEnum):
     NO_SHARDS = "NOSHARDS"
     #: The shard has no valid slot table, because it is new or needs a repair.
     NO_SLOTS = "NOSLOTS"
+    #: The node is sending a backup to another client.
+    BACKUP_BUSY = "BACKUPBUSY"
     #: An import can't begin, because the cluster has data.
     NOT_EMPTY = "NOTEMPTY"
     #: The import with the given id has ended.

@@ -40,7 +40,7 @@ class BackupError(Exception):
 
 
 class BackupInUse(BackupError):
-    """Another client, which is still connected, is reading a backup."""
+    """Another backup is being created, or is being read by a client that is still connected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class Backups:
         that has failed. Raises BackupInUse, or BackupError if this node can't make a backup now.
         """
         if self._is_making:
-            raise BackupError("another backup is being created")
+            raise BackupInUse("another backup is being created")
         if self._snapshot is not None and not self._has_left():
             raise BackupInUse("there is a backup already")
         if self._disks.kv_store.damage:

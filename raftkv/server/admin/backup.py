@@ -9,6 +9,7 @@ from msgspec import Struct, json
 
 from raftkv.engine.engine import Engine
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX, BackupError, BackupInUse, Backups
+from raftkv.engine.status import ErrorCode
 from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.raft.codec import encode_entry
 from raftkv.raft.types import Compacted
@@ -104,7 +105,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
             backups.end(args[3], is_complete=b"complete" in outcome, is_suspect=not outcome)
             return OK
     except BackupInUse as error:
-        return Error(f"ERR {error}; run RAFT BACKUP END, or retry after 90 s without reads")
+        return Error(f"{ErrorCode.BACKUP_BUSY} {error}; a node sends one at a time")
     except BackupError as error:
         return Error(f"ERR {error}")
     except TimeoutError:

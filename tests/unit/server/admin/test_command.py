@@ -248,7 +248,8 @@ def test_help_is_written_from_the_docs() -> None:
         Simple(
             "BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE|DISCARD]"
             "|STATE [<cluster>]"
-            "|LOG <cluster> <first> <max-bytes>|HOLD <cluster> <name> <first> [<time>]|MARK <cluster>)"
+            "|LOG <cluster> <first> <max-bytes>|HOLD <cluster> <name> <first> [<time>]"
+            "|HEALTH <cluster> <name> [<failure>]|MARK <cluster>)"
         ),
         Simple("    Transfers a consistent copy of the state, and the log."),
         Simple("HELP"),
