@@ -96,3 +96,4 @@ def test_pruning_spares_the_files_of_an_unfinished_snapshot(sample: Sample) -> N
 def test_a_snapshot_is_abandoned_if_its_files_were_pruned_after_its_lock_expired(sample: Sample) -> None:
     add_snapshot_while_pruning(sample, ahead_ms=LOCK_MS)
     assert outcome_of(sample) == state(10, 20)
+    assert list(sample.cluster.faults()) == []
