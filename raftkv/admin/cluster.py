@@ -187,7 +187,7 @@ class ClusterClient:
             connection = idle.pop()
         else:
             address = pool.redirects.get(node, node)
-            connection = NodeClient(address, login=self.login, encoding=None, resolver=pool.resolver)
+            connection = NodeClient(address, login=self.login, resolver=pool.resolver)
         try:
             replies = await connection.ask(*requests, seconds_max=seconds_max)
         except ConnectionBroken:

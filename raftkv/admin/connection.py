@@ -101,20 +101,11 @@ class NodeClient:
     #: What the user has to do to connect with TLS.
     tls_hint = "add --cacert"
 
-    def __init__(
-        self,
-        address: Address,
-        *,
-        login: Login,
-        encoding: str | None = "utf-8",
-        resolver: Resolver | None = None,
-    ) -> None:
-        """With `encoding` None, replies contain `bytes`, not `str`."""
+    def __init__(self, address: Address, *, login: Login, resolver: Resolver | None = None) -> None:
         #: A Sentinel port is replaced by the node's cluster port, at the first RAFT command.
         self.address = address
         self._resolver = resolver or Resolver()
         self._login = login
-        self._encoding = encoding
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     @property
@@ -207,7 +198,7 @@ class NodeClient:
                 )
         reader, writer = self._streams
         writer.write(b"".join((*login, *requests)))
-        parser = hiredis.Reader(encoding=self._encoding, errors="replace")
+        parser = hiredis.Reader()
         replies: list[object] = []
         while len(replies) < len(login) + len(requests):
             received = await reader.read(_READ_BYTES)
@@ -247,21 +238,6 @@ def _referred_port(replies: list[object]) -> int | None:
         if isinstance(reply, hiredis.ReplyError) and Refused(reply).code == ErrorCode.WRONG_PORT:
             return int(str(reply).split()[1])
     return None
-
-
-async def ask_once(
-    address: Address,
-    *requests: bytes,
-    login: Login,
-    seconds_max: float,
-    resolver: Resolver | None = None,
-) -> list[object]:
-    """Ask over a connection of its own; see `NodeClient.ask`."""
-    client = NodeClient(address, login=login, resolver=resolver)
-    try:
-        return await client.ask(*requests, seconds_max=seconds_max)
-    finally:
-        client.close()
 
 
 def as_map(reply: list[Any]) -> dict[Any, Any]:

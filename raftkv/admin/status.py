@@ -8,18 +8,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-import msgspec
-
 from raftkv.admin.cluster import ClusterClient, combined
 from raftkv.admin.connection import (
     Address,
-    Login,
     NodeUnavailable,
     NotMemberYet,
     PasswordRefused,
     TooManyClients,
     UsersNotLoaded,
-    ask_once,
 )
 from raftkv.server.monitoring.report import NodeReport
 from raftkv.server.monitoring.verdict import (
@@ -86,14 +82,3 @@ async def collect_reports(cluster: ClusterClient) -> Reports:
         named = {Address(each.host, each.port) for each in members if each.node_id not in of_group}
         pending = sorted(named - reports.keys() - failures.keys(), key=str)
     return Reports(list(reports.values()), failures)
-
-
-async def ask_node(address: Address, *, login: Login, seconds_max: float | None = None) -> NodeReport:
-    """Ask one node for its report. Raises NodeUnavailable."""
-    seconds_max = seconds_max or ANSWER_SECONDS_MAX
-    (reply,) = await ask_once(address, b"RAFT INFO JSON\r\n", login=login, seconds_max=seconds_max)
-    try:
-        return msgspec.json.decode(str(reply), type=NodeReport)
-    except msgspec.DecodeError as failure:
-        reason = reply if isinstance(reply, Exception) else failure
-        raise NodeUnavailable(str(address), f"is not a raftkv node or is not ready: {reason}") from None

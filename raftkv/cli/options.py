@@ -178,14 +178,6 @@ class ClusterOptions:
         files = {"cacert": self.cacert, "cert": self.cert, "key": self.key} | url.tls_files
         return client_context(**files) if self.uses_tls or url.has_tls or any(files.values()) else None
 
-    def node(self, _login: Login) -> Address:
-        """Return the node at which the command begins. Raises AdminError."""
-
-        async def chosen(cluster: ClusterClient) -> Address:
-            return cluster.node
-
-        return self.run(chosen)
-
     def run(
         self,
         work: Callable[[ClusterClient], Awaitable[_Result]],

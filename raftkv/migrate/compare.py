@@ -17,7 +17,6 @@ import hiredis
 
 from raftkv.admin.cluster import ClusterClient, decode_reply
 from raftkv.admin.connection import Address, AdminError, NodeClient, as_map, info_fields
-from raftkv.admin.shards.view import ASK_SHARDS
 from raftkv.migrate.differences import (
     PAGE_BYTES,
     SOURCE,
@@ -29,7 +28,7 @@ from raftkv.migrate.differences import (
     SourceState,
     only_in,
 )
-from raftkv.migrate.shards import NO_SHARD, Shard, shards_in
+from raftkv.migrate.shards import NO_SHARD, Shard, ask_shards
 from raftkv.migrate.source import ANSWER_SECONDS_MAX, Source, SourceClient, masters_of
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
@@ -155,6 +154,7 @@ class _Comparison:
         self.result = ComparisonResult(cluster.node)
 
     async def run(self, source: Source) -> None:
+        shards = await ask_shards(self._cluster)
         given = self._server_at(self._cluster.node, ALL_SLOTS)
         masters = [_Master(each) for each in await masters_of(source)]
         if sum(len(slots) for master in masters for slots in master.slots) != SLOT_COUNT:
@@ -162,11 +162,6 @@ class _Comparison:
         with contextlib.ExitStack() as stack:
             for server in (given, *masters):
                 stack.callback(server.client.close)
-            await given.ask([ASK_SHARDS])  # at a Sentinel port, this moves the client to the cluster port
-            node = given.client.address
-            if not await given.cluster_id():
-                raise AdminError(f"{given.name} is not a raftkv node")
-            shards = await _shards_of(given, node)
             targets = []
             for shard in shards:
                 targets.append(target := await self._server_of(shard))
@@ -194,7 +189,8 @@ class _Comparison:
                     await self._compare_db(0, masters, targets, our_count, sum(counts.values()))
                 elif await self._select(db, given, {given: our_count, **counts}):  # it is not sharded
                     await self._compare_db(db, masters, [given], our_count, sum(counts.values()))
-            if [shard.slots for shard in await _shards_of(given, node)] != [shard.slots for shard in shards]:
+            shards_now = await ask_shards(self._cluster)
+            if [shard.slots for shard in shards_now] != [shard.slots for shard in shards]:
                 raise AdminError("slots have moved in raftkv meanwhile; compare when that is over")
 
     async def _server_of(self, shard: Shard) -> _Server:
@@ -208,7 +204,7 @@ class _Comparison:
         return self._server_at(nodes.node, shard.slots)
 
     def _server_at(self, address: Address, slots: SlotRanges) -> _Server:
-        client = NodeClient(address, login=self._cluster.login, encoding=None)
+        client = NodeClient(address, login=self._cluster.login)
         return _Server(client, str(address), [range(*each) for each in slots])
 
     async def _at_standalone_port(self, node: Address) -> _Server:
@@ -320,11 +316,6 @@ class _Comparison:
                 replies = asked[SOURCE] and next(source_replies), asked[TARGET] and next(target_replies)
                 is_there = NotThere not in replies
                 running.append((key, check, replies if is_there else NotThere))
-
-
-async def _shards_of(given: _Server, node: Address) -> list[Shard]:
-    (reply,) = await given.ask([ASK_SHARDS])
-    return shards_in(reply, node)
 
 
 def _by_slot(servers: list[_Owner]) -> dict[int, _Owner]:

@@ -10,8 +10,9 @@ from collections.abc import Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError
-from raftkv.admin.shards.view import view_in
+from raftkv.admin.shards.view import ask_view
 from raftkv.migrate.batches import Step
 from raftkv.server.core.command_table import keys_of
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT
@@ -34,9 +35,11 @@ class Shard:
     nodes: tuple[Address, ...]
 
 
-def shards_in(reply: object, asked: Address) -> list[Shard]:
-    """Return the shards by their numbers, from a node's reply to `ASK_SHARDS`. Raises AdminError."""
-    if (view := view_in(reply, asked)) is None:
+async def ask_shards(cluster: ClusterClient) -> list[Shard]:
+    """Return the shards, ordered by number. Raises AdminError."""
+    view = await ask_view(cluster)
+    asked = cluster.node
+    if view is None:
         return [Shard(NO_SHARD, ALL_SLOTS, (asked,))]
     shards = []
     for shard in view.shards:

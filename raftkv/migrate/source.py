@@ -59,7 +59,7 @@ class SourceClient(NodeClient):
     tls_hint = "use rediss://"
 
     def __init__(self, source: Source) -> None:
-        super().__init__(source.address, login=Login(source.user, source.password), encoding=None)
+        super().__init__(source.address, login=Login(source.user, source.password))
         self.source = source
 
     async def ask(self, *requests: bytes, seconds_max: float = ANSWER_SECONDS_MAX) -> list[Any]:

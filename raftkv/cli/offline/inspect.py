@@ -8,18 +8,16 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, TextIO
+from typing import TextIO
 
 from raftkv.cli.offline.rows import change_lines, changes_as_json, time_text
 from raftkv.cli.output import ProgressDisplay
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
 from raftkv.engine.membership.address_book import decode_address
 from raftkv.engine.offline.check import Report, check_fully, data_directory_in, locked_for_reading
-from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.offline.log_check import ClosedLog, closed_log
 from raftkv.engine.offline.owner import become_owner_of_data
 from raftkv.engine.offline.state_check import closed_state
@@ -35,9 +33,6 @@ from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
 from raftkv.raft.membership import Membership, decode_membership
 from raftkv.raft.types import CLUSTER_VERSION, COMMAND, MEMBERSHIP, Entry, ProtocolError
 from raftkv.server.check.rows import check_rows, shard_notes
-
-#: The pause between two lines of progress, without a terminal.
-_LINE_SECONDS: Final = 10.0
 
 
 def locked_as_owner(path: Path) -> contextlib.AbstractContextManager[DirectoryHandle]:
@@ -59,40 +54,6 @@ def run_check(path: Path, *, is_json: bool) -> int:
     else:
         sys.stdout.write("".join(line + "\n" for line in report_lines(report)))
     return 0 if report.is_intact else 1
-
-
-@contextlib.contextmanager
-def progress_bar(*, is_in_bytes: bool = False, is_logged: bool = False) -> Iterator[OnProgress]:
-    """Show a progress bar for each part of the work, if standard error is a terminal.
-
-    Otherwise, `is_logged` writes a line there from time to time.
-    """
-    if not sys.stderr.isatty():
-        last_line_s = time.monotonic()
-
-        def write_line(part: str, done: int, total: int) -> None:
-            nonlocal last_line_s
-            if is_logged and time.monotonic() - last_line_s >= _LINE_SECONDS:
-                last_line_s = time.monotonic()
-                sys.stderr.write(f"{part}: {done:,} of {max(total, done):,}\n")
-
-        yield write_line
-        return
-    from rich import progress
-    from rich.console import Console
-
-    figures = progress.DownloadColumn() if is_in_bytes else progress.MofNCompleteColumn()
-    columns = progress.TextColumn("{task.description}"), progress.BarColumn(), figures
-    remaining = progress.TimeRemainingColumn()
-    with progress.Progress(*columns, remaining, console=Console(stderr=True), transient=True) as bar:
-        tasks: dict[str, progress.TaskID] = {}
-
-        def on_progress(part: str, done: int, total: int) -> None:
-            if part not in tasks:
-                tasks[part] = bar.add_task(part, total=None)
-            bar.update(tasks[part], completed=done, total=max(total, done) or None)
-
-        yield on_progress
 
 
 def report_as_json(report: Report) -> dict[str, object]:
