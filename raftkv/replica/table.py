@@ -95,8 +95,8 @@ class CallContext:
         data = _encode(value)
         if data != former:
             readable = codec.decode(data)  # what is stored must be readable
-            if codec.has_members and len(declared := _encode(readable)) < len(data):
-                data = declared  # the extra members of a subclass would later count as unknown ones
+            if codec.has_members:  # the extra members of a subclass would later count as unknown ones
+                data = _encode(readable)
         if self.unknown_members.affected:
             return self.unknown_members.encode(value, row_key)
         # Merely looking at a value must not store the defaults of members that this version has added.

@@ -7,10 +7,12 @@ recognizes the retry of a `once` call, even if another version sends it.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from abc import ABC
+from collections.abc import Collection, Iterable
 from functools import cache
 from hashlib import blake2b
-from typing import Any, Final, get_origin
+from itertools import product, starmap
+from typing import Any, Final, Generic, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -20,6 +22,7 @@ _Label = bytes | int
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _encode_sorted: Final = msgspec.msgpack.Encoder(order="deterministic").encode
+_info_of: Final = cache(inspect.type_info)
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 #: The first bytes of MessagePack arrays and maps, the latter with the length of their header.
 _ARRAY_MARKS: Final = {*range(0x90, 0xA0), 0xDC, 0xDD}
@@ -37,8 +40,8 @@ class _Decoded:
     unknown: dict[_Label, bytes]
     #: A new object of one of these classes may be a copy of this one, or of its elements.
     classes: set[type]
-    #: Set if the elements of a set or the keys of a dict have unknown members. These can't be matched with
-    #: their objects, so the collection must not change. Holds its bytes without the members, and with them.
+    #: Set if nested unknown members can't be matched with their objects: in a set, in the keys of a dict, or
+    #: below a `__post_init__`. The value must not change then. Holds its bytes without and with the members.
     frozen: tuple[bytes, bytes] | None = None
 
 
@@ -52,7 +55,7 @@ class UnknownMembers:
     2. A new object inherits them if it overwrites one of its class under the same key or attribute, as with
        `lots[key] = replace(lots[key], price=5)`. A position in a list is no such key. If the old object is
        stored elsewhere, the new one may be a copy or a fresh start, so the command fails.
-    3. Otherwise they are deleted with their object. But if the command also stores a new object of that
+    3. Otherwise they are deleted with their object. But if the command also stores a new object of a related
        class, or of any class in its place, that may be a copy, as in `[replace(each) for each in lots]`.
        Then the command fails.
 
@@ -76,9 +79,10 @@ class UnknownMembers:
 
     def note(self, value: object, data: bytes, row_key: bytes | None) -> None:
         """Note a value that was just decoded from `data`. `row_key` is None for arguments, and in reads."""
-        affected_count = len(self.affected)
+        affected_before = frozenset(self.affected)
         known = _encode(value)
-        is_equal = known == data or (len(known) == len(data) and sorted(known) == sorted(data))  # sets
+        # Sets encode in any order, so compare the bytes regardless of order.
+        is_equal = known == data or (len(known) == len(data) and sorted(known) == sorted(data))
         decoded = None if is_equal else self._find_unknown(value, data, is_stored=row_key is not None)
         if row_key is None:
             kind: type = type(value)
@@ -87,8 +91,10 @@ class UnknownMembers:
             self._loaded.append(value)
             if decoded is not None:
                 self._by_row[row_key] = decoded
-        if self.affected:
-            self._note_existing(self._loaded if len(self.affected) > affected_count else self._loaded[-1:])
+            if self.affected:
+                self._note_existing([value], frozenset())
+        if self.affected != affected_before:
+            self._note_existing(self._loaded, affected_before)
 
     def note_deletion(self, row_key: bytes) -> None:
         """Keep a later value of this row from inheriting anything."""
@@ -96,47 +102,59 @@ class UnknownMembers:
 
     def _find_unknown(self, value: object, data: bytes, *, is_stored: bool) -> _Decoded:
         """Compare an object with the bytes that it was decoded from, and descend where they differ."""
-        decoded = _Decoded(value, {}, {}, {type(value)})
+        kind: type = type(value)
+        decoded = _Decoded(value, {}, {}, {kind})
         children = _children_of(value)
         parts = _split(data)
-        if isinstance(value, set | frozenset | dict):
-            keys: Any = parts.keys() if isinstance(value, dict) else parts.values()
-            if _paths_in(*keys) - _paths_in(*map(_encode, value)):
+        keys: Any = parts.keys() if isinstance(value, dict) else parts.values()
+        if hasattr(value, "__post_init__") or hasattr(value, "__attrs_post_init__"):
+            # User code may have reordered or changed the parts, so only the declaration can be trusted.
+            declared = _declared_parts(_info_of(kind), is_array=0 in parts)
+            decoded.unknown = {label: part for label, part in parts.items() if label not in declared}
+            changed = [label for label, child in children.items() if parts.get(label) != _encode(child)]
+            if not all(_is_declared(declared[label], parts.get(label, b"")) for label in changed):
                 decoded.frozen = _encode(value), data
-                decoded.classes.update(map(type, value))
-        if children is not None and decoded.frozen is None:
+                decoded.classes |= _classes_in(kind)
+        elif _keys_of(value) and _paths_in(*keys) - _paths_in(*map(_encode, _keys_of(value))):
+            decoded.frozen = _encode(value), data
+            decoded.classes.update(map(type, _keys_of(value)))
+        elif not isinstance(value, set | frozenset):
             if isinstance(value, dict) and len(children) == len(parts):  # a key's encoding may have changed
                 parts = dict(zip(children, parts.values(), strict=True))
             for label, child in children.items():
                 if (part := parts.pop(label, b"")) and part != _encode(child):
                     decoded.children[label] = self._find_unknown(child, part, is_stored=is_stored)
-            if not isinstance(value, list):  # `__post_init__` may have shortened it
-                decoded.unknown = parts
+            decoded.unknown = parts
         if decoded.unknown or decoded.frozen:
             self.affected |= decoded.classes
         if decoded.unknown or decoded.frozen or is_stored:
             self._by_id[id(value)] = decoded
         return decoded
 
-    def _note_existing(self, values: Iterable[object]) -> None:
-        """Note stored objects without unknown members, so that they are not mistaken for copies."""
+    def _note_existing(self, values: Iterable[object], copied: frozenset[type]) -> None:
+        """Note stored objects without unknown members, so that they are not mistaken for copies.
+
+        The command may already have put copies of the classes in `copied` into these values.
+        """
         for value in filter(self._may_be_affected, values):
-            if id(value) not in self._by_id:
+            kind: type = type(value)
+            if id(value) not in self._by_id and not any(_is_related(kind, each) for each in copied):
                 self._by_id[id(value)] = _Decoded(value, {}, {}, set())
-            self._note_existing((_children_of(value) or {}).values())
+            if self._by_id.get(id(value), _NOTHING).frozen is None:
+                self._note_existing([*_children_of(value).values(), *_keys_of(value)], copied)
 
     def _may_be_affected(self, value: Any) -> bool:
         """True if the value may be or contain an object of an affected class."""
         kinds: set[type] = {type(value)}
         if kinds <= _COLLECTIONS and not kinds <= self.affected:
-            kinds = set(map(type, value.values() if isinstance(value, dict) else value))
-        return any(object in classes or classes & self.affected for classes in map(_classes_in, kinds))
+            kinds = set(map(type, [*value, *value.values()] if isinstance(value, dict) else value))
+        return any(_may_contain_copy(kind, original) for kind in kinds for original in self.affected)
 
     def encode(self, value: object, row_key: bytes | None) -> bytes:
         """Encode a value with its unknown members, for this row or else as a result. Raises TypeError."""
-        return self._encode(value, self._by_row.get(row_key or b""), is_stored=row_key is not None)
+        return self._encode_preserving(value, self._by_row.get(row_key or b""), is_stored=row_key is not None)
 
-    def _encode(self, value: object, replaced: _Decoded | None, *, is_stored: bool) -> bytes:
+    def _encode_preserving(self, value: object, replaced: _Decoded | None, *, is_stored: bool) -> bytes:
         origin = self._by_id.get(id(value))
         if origin is None and replaced is None and not self._may_be_affected(value):
             return _encode(value)
@@ -148,11 +166,14 @@ class UnknownMembers:
             if _encode(value) != origin.frozen[0]:
                 raise _would_drop(origin)
             return origin.frozen[1]
+        for key in _keys_of(value):
+            if self._encode_preserving(key, None, is_stored=is_stored) != _encode(key):
+                raise _would_drop(self._by_id.get(id(key), origin))
 
-        children = _children_of(value) or {}
+        children = _children_of(value)
         former = {} if type(value) in (list, tuple) else origin.children
         parts = {
-            label: self._encode(child, former.get(label), is_stored=is_stored)
+            label: self._encode_preserving(child, former.get(label), is_stored=is_stored)
             for label, child in children.items()
         }
         if not origin.unknown and all(parts[label] == _encode(child) for label, child in children.items()):
@@ -179,7 +200,8 @@ class UnknownMembers:
         for key, decoded in self._by_id.items():
             if decoded.unknown or decoded.frozen:
                 owners_count = (key in self._stored_ids) + (key in self._inherited_ids)
-                if owners_count > 1 or (owners_count == 0 and decoded.classes & self._new_classes):
+                pairs = product(self._new_classes, decoded.classes)
+                if owners_count > 1 or (owners_count == 0 and any(starmap(_is_related, pairs))):
                     raise _would_drop(decoded)
 
 
@@ -218,6 +240,52 @@ def _classes_in(kind: type) -> frozenset[type]:
     return frozenset(classes)
 
 
+@cache
+def _is_related(kind: type, original: type) -> bool:
+    """True if `kind` may hold a copy of `original`: they share a base class, or it has all its members."""
+    shared = set(kind.__mro__) & set(original.__mro__)
+    names = _declared_parts(_info_of(original), is_array=False).keys()
+    has_all_members = bool(names) and names <= _declared_parts(_info_of(kind), is_array=False).keys()
+    return has_all_members or bool(shared - {ABC, Generic, *msgspec.Struct.__mro__})
+
+
+@cache
+def _may_contain_copy(kind: type, original: type) -> bool:
+    return any(each is object or _is_related(each, original) for each in _classes_in(kind))
+
+
+def _declared_parts(info: inspect.Type, *, is_array: bool) -> dict[_Label, inspect.Type]:
+    """Return the types of the parts of a class or a fixed tuple, with the labels that `_split` gives them."""
+    if isinstance(info, inspect.TupleType):
+        return dict(enumerate(info.item_types))
+    types = {each.encode_name: each.type for each in getattr(info, "fields", ())}
+    if isinstance(info, inspect.StructType) and info.tag_field is not None:
+        types = {info.tag_field: inspect.AnyType()} | types
+    return dict(enumerate(types.values())) if is_array else {_encode(name): types[name] for name in types}
+
+
+def _is_declared(info: inspect.Type, data: Any) -> bool:
+    """True if a type declares all members of an encoded value, at any depth."""
+    parts = _split(data)
+    is_array = 0 in parts
+    if not parts or isinstance(info, inspect.AnyType | inspect.CustomType | inspect.RawType):
+        return True
+    if isinstance(info, inspect.Metadata):
+        return _is_declared(info.type, data)
+    if isinstance(info, inspect.UnionType):
+        return any(_is_declared(each, data) for each in info.types)
+    if isinstance(info, inspect.CollectionType):
+        return is_array and all(_is_declared(info.item_type, part) for part in parts.values())
+    if isinstance(info, inspect.DictType):
+        return not is_array and all(
+            _is_declared(info.key_type, key) and _is_declared(info.value_type, parts[key]) for key in parts
+        )
+    declared = _declared_parts(info, is_array=is_array)
+    if (tag := getattr(info, "tag", None)) is not None and parts.get(next(iter(declared))) != _encode(tag):
+        return False  # another class of a union
+    return all(label in declared and _is_declared(declared[label], parts[label]) for label in parts)
+
+
 def fingerprint(value: object, version: str, path: str = "") -> dict[str, bytes]:
     """Return a digest for each member path in a value, such as `.payment.cents`.
 
@@ -250,7 +318,7 @@ def _digest(value: object) -> bytes:
         if isinstance(value, set | frozenset | dict):
             data = b"".join(sorted(map(_digest, value.items() if isinstance(value, dict) else value)))
         else:
-            data = b"".join(map(_digest, (_children_of(value) or {}).values()))
+            data = b"".join(map(_digest, _children_of(value).values()))
     return blake2b(data, digest_size=8).digest()
 
 
@@ -267,13 +335,13 @@ def _members_of(value: Any) -> dict[str, object] | None:
     )
 
 
-def _children_of(value: object) -> dict[_Label, object] | None:
-    """Return the parts of an object with the labels that `_split` gives them. None for a scalar or a set."""
+def _children_of(value: object) -> dict[_Label, object]:
+    """Return the parts of an object with the labels that `_split` gives them. Scalars and sets have none."""
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     members = value if isinstance(value, dict) else _members_of(value)
     if members is None:
-        return None
+        return {}
     if isinstance(value, msgspec.Struct):
         config = value.__struct_config__
         if config.tag_field is not None:
@@ -281,6 +349,11 @@ def _children_of(value: object) -> dict[_Label, object] | None:
         if config.array_like:
             return dict(enumerate(members.values()))
     return {_encode(name): member for name, member in members.items() if member is not msgspec.UNSET}
+
+
+def _keys_of(value: object) -> Collection[object]:
+    """Return the elements of a set, or the keys of a dict. Other values have none."""
+    return value if isinstance(value, set | frozenset | dict) else ()
 
 
 def _split(data: bytes) -> dict[_Label, bytes]:

@@ -167,7 +167,8 @@ def test_a_command_fails_if_it_may_have_copied_an_object_without_its_unknown_mem
     run(new, rows, change)
 
 
-def test_a_change_to_another_class_of_a_union_fails() -> None:
+@pytest.mark.parametrize("member", ["items['a'].id", "items.pop('a').id"])
+def test_a_change_to_another_class_of_a_union_fails(member: str) -> None:
     def version(*more: Any) -> Any:
         unpaid, paid = (defstruct(name, [("id", int), *more], tag=True) for name in ("Unpaid", "Paid"))
         return shop_of(unpaid | paid)
@@ -175,10 +176,10 @@ def test_a_change_to_another_class_of_a_union_fails() -> None:
     rows = MemoryRows()
     run(version(("note", str, "")), rows, "items['a'] = Item.__args__[0](1, 'A')")
     with pytest.raises(CommandFailed, match="Unpaid would lose members"):
-        run(version(), rows, "items['a'] = Item.__args__[1](1)")
+        run(version(), rows, f"items['a'] = Item.__args__[1]({member})")
 
 
-def test_elements_cannot_leave_a_set_without_their_unknown_members() -> None:
+def test_elements_cannot_enter_or_leave_a_set_without_their_unknown_members() -> None:
     def version(*more: Any) -> Any:
         tag = defstruct("Tag", [("name", str), *more], frozen=True)
         members = [("unordered", set[tag] | None), ("ordered", list[tag], [])]
@@ -188,6 +189,27 @@ def test_elements_cannot_leave_a_set_without_their_unknown_members() -> None:
     run(version(("color", str, "")), rows, "items['a'] = Item({Item.Tag('x', 'red')})")
     with pytest.raises(CommandFailed, match="would lose members"):
         run(version(), rows, "items['b'] = Item(None, list(items.pop('a').unordered))")
+    run(version(("color", str, "")), rows, "items['c'] = Item(None, [Item.Tag('x', 'red')])")
+    with pytest.raises(CommandFailed, match="would lose members"):
+        run(version(), rows, "items['c'].unordered = {items['c'].ordered.pop()}")
+
+
+def test_changes_by_post_init_are_not_mistaken_for_unknown_members() -> None:
+    def version(*more: Any) -> Any:
+        bid = defstruct("Bid", [("terms", dict[str, float]), *more])
+        namespace = {"Bid": bid, "__post_init__": lambda item: item.bids.reverse()}
+        return shop_of(defstruct("Item", [("bids", list[bid])], namespace=namespace))
+
+    old = version()
+    new = version(("note", str, ""))
+    rows = MemoryRows()
+    run(old, rows, "items['a'] = Item([Item.Bid({'z': 3}), Item.Bid({'x': 1, 'y': 2})])")
+    for _ in range(2):
+        run(old, rows, "assert sorted(len(bid.terms) for bid in items['a'].bids) == [1, 2]")
+    run(new, rows, "items['a'].bids[0].note = 'A'")
+    run(old, rows, "items['a']")
+    with pytest.raises(CommandFailed, match="would lose members"):
+        run(old, rows, "items['a'].bids[0].terms.clear()")
 
 
 def test_a_member_that_the_caller_may_have_reset_is_not_inherited() -> None:
