@@ -325,14 +325,19 @@ class _Run:
             except (AdminError, StorageFailure, OSError) as failure:
                 failures_count += 1
                 # The store's client has repeated its request already.
-                is_final = isinstance(failure, ArchiveError) and not isinstance(failure, ArchiveBusy)
-                if is_final or (isinstance(subject, Copier) and subject.needs_first_snapshot):
+                is_archive_failure = isinstance(failure, ArchiveError) and not isinstance(
+                    failure, ArchiveBusy
+                )
+                if is_archive_failure or (isinstance(subject, Copier) and subject.needs_first_snapshot):
                     self._failures[asyncio.current_task()] = subject, str(failure)
                 if not self._job.is_following:
                     may_retry = failures_count < _ATTEMPTS_MAX or isinstance(failure, NodeBusy)
-                    gives_up = is_final or not may_retry
-                elif gives_up := is_final and not (self._has_written or isinstance(failure, ArchiveInUse)):
-                    await self._report()
+                    gives_up = is_archive_failure or not may_retry
+                else:
+                    may_retry = self._has_written or isinstance(failure, ArchiveInUse)
+                    gives_up = is_archive_failure and not may_retry
+                    if gives_up:
+                        await self._report()
                 if gives_up:
                     raise AdminError(f"{subject} can't be backed up: {failure}") from None
                 if time.monotonic() >= warn_at_s:

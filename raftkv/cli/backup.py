@@ -102,7 +102,7 @@ def backup(
         typer.Option(
             "--keep",
             metavar="DURATION",
-            help="After a snapshot, delete moments older than this, such as 14d.",
+            help="Retention period, such as 14d.",
         ),
     ] = None,
     snapshot_interval: Annotated[

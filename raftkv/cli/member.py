@@ -215,7 +215,7 @@ def transfer_leader(
 
 @with_options(timeout_s=3600)
 def drain(options: Options) -> None:
-    """Wait until the node in --node can stop without costing the majority, and does not lead.
+    """Wait until the node in --node is not the leader, and is safe to stop without losing quorum.
 
     The node keeps running. Stop it within a minute, or run this command again.
 

@@ -1,6 +1,6 @@
 """Finds the shards of a cluster, and decides which of them run a command of an import.
 
-To import, export and compare, a cluster that is not sharded is one shard with all slots.
+To import and compare, a cluster that is not sharded is one shard with all slots.
 """
 
 from __future__ import annotations
