@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 
 from raftkv.migrate.merge import TEMPORARY_PREFIX, TEMPORARY_TTL_MS
+from raftkv.server.rdb.file_reader import Limits, RdbReader
 from tests.integration.cli.migrate.importing import Import
 from tests.integration.cli.migrate.samples import LATE_MS, write
 from tests.support.cli import raftkv
@@ -47,13 +48,26 @@ def fill(port: int) -> None:
         write(port, [("MSET", *pairs[:200]), ("PEXPIREAT", "set", LATE_MS)])
 
 
+def content_of(path: Path) -> dict[bytes | None, list[object]]:
+    """Return the elements and the expiry of each key in an RDB file, in a canonical order."""
+    content = {}
+    with path.open("rb") as file:
+        for record in RdbReader(file, path.name, Limits(64 << 20, 80 << 20)).records():
+            words = [word for command in record.commands for word in command[2:]]
+            if record.key in (b"hash", b"zset"):
+                content[record.key] = sorted(zip(words[::2], words[1::2], strict=True))
+            else:
+                content[record.key] = sorted(words) if record.key == b"set" else words
+    return content
+
+
 def test_clients_see_no_error_and_no_partial_key(shared: Cluster, tmp_path: Path) -> None:
     leader = shared.wait_for_leader()
     port = leader.standalone_port
 
-    def exported(name: str) -> bytes:
+    def exported(name: str) -> object:
         assert raftkv("export", name, "--port", str(leader.port), cwd=tmp_path).returncode == 0
-        return (tmp_path / name).read_bytes()
+        return content_of(tmp_path / name)
 
     def scripts_count() -> int:
         stats = b"".join(node.ask("INFO", "commandstats") for node in shared.nodes)
