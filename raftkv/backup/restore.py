@@ -103,7 +103,7 @@ def restored_state(
 ) -> Iterator[Path]:
     """Yield the path of a temporary, closed state of a moment, in `scratch` or in the temporary directory.
 
-    Root becomes the owner of that directory. Raises ArchiveError, StorageFailure, OSError.
+    Root drops its privileges to that directory's owner. Raises ArchiveError, StorageFailure, OSError.
     """
     scratch = scratch or Path(gettempdir())
     become_owner(scratch)

@@ -49,7 +49,9 @@ AtOption = Annotated[
 ClusterOption = Annotated[
     str,
     typer.Option(
-        "--cluster", metavar="ID", help="A cluster's id, or its prefix. Required if the archive has several."
+        "--cluster",
+        metavar="ID",
+        help="A cluster's id or its prefix, if the archive has several. Separate shards' ids by commas.",
     ),
 ]
 KeyFileOption = Annotated[
@@ -213,7 +215,7 @@ def verify_backups(
     shard_number: ShardOption = None,
     key_file: KeyFileOption = None,
 ) -> None:
-    """Read all objects of an archive, and test a restore in the temporary directory.
+    """Read all objects of a cluster's backup, and test a restore in the temporary directory.
 
     Exits with 1 if an object is corrupt or missing.
 

@@ -57,14 +57,12 @@ class DefaultGroup(Group):
     Its command `DEFAULT_COMMAND` supplies the group's own help and parameters, and is not listed.
     """
 
-    def parse_args(self, ctx: Click, args: list[str]) -> list[str]:
-        if not args or args[0] not in (*subcommands_of(self), "--help"):
-            args = [DEFAULT_COMMAND, *args]
-        return super().parse_args(ctx, args)
-
-    def resolve_command(self, ctx: Click, args: list[str]) -> tuple[str | None, Click, list[str]]:
-        name, command, rest = super().resolve_command(ctx, args)
-        return "" if name == DEFAULT_COMMAND else name, command, rest  # usage errors show this name
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: Click = None, **extra: Any
+    ) -> Click:
+        if args and args[0] in (*subcommands_of(self), "--help"):
+            return super().make_context(info_name, args, parent, **extra)
+        return default_of(self).make_context(info_name, args, parent, **extra)
 
 
 def default_of(command: Click) -> Click:
@@ -101,7 +99,7 @@ def _page_of(command: Click, path: str) -> str:
     arguments = [each for each in visible if each.param_type_name == "argument"]
     usage = [
         "Usage:",
-        path.strip(),
+        path,
         *(each.metavar if each.required else f"[{each.metavar}]" for each in arguments),
     ]
     if is_group:

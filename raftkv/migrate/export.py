@@ -3,7 +3,7 @@
 A running cluster is first backed up into a temporary archive. That gives one point in time for all shards,
 even while slots move. The shards are then restored into a scratch directory, and converted there.
 
-If root runs an export, it becomes the owner of the directory that it writes to.
+If root runs an export, it drops its privileges to the owner of the directory that it writes to.
 """
 
 from __future__ import annotations

@@ -166,6 +166,8 @@ async def merge(
     await read_snapshots(source, options.directory, limits, reporter, merger.restore_file)
     if isinstance(source, Source) and not options.keeps_existing:
         await copy_users(source, target, reporter)
+    if expired_count := merger.outcomes[b"expired"]:
+        reporter.message(f"skipped {expired_count:,} keys that have expired")
     if lost_count := merger.outcomes[b"lost"]:
         raise AdminError(
             f"{lost_count:,} large keys could not be restored, probably because of eviction."

@@ -36,7 +36,7 @@ from raftkv.server.check.rows import check_rows, shard_notes
 
 
 def locked_as_owner(path: Path) -> contextlib.AbstractContextManager[DirectoryHandle]:
-    """Lock the directory of a node or of a library replica for reading. Root first becomes its owner."""
+    """Lock the directory of a node or of a library replica for reading, with its owner's privileges."""
     path = data_directory_in(path)
     become_owner_of_data(path)
     return locked_for_reading(path)

@@ -59,7 +59,7 @@ def become_owner(directory: Path) -> None:
 
 
 def become_owner_of_data(path: Path, *, create: bool = False) -> None:
-    """Like `become_owner`, for a data directory. With `create`, a missing directory of root is made.
+    """Like `become_owner`, for a data directory. With `create`, root creates a missing one.
 
     Also raises DataDirRefused if the directory belongs to root, but another user could put links into it or
     replace it.

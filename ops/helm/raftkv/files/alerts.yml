@@ -255,7 +255,7 @@ groups:
         annotations:
           summary: "The backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is broken. `raftkv status` shows why."
 
-      # A node that is cut off does not know the newest entries. A node that restarts has no lag until the copier
+      # A node that is cut off does not know the newest entries. A node that restarts has no lag until the agent
       # reports again, so a lag that has vanished from all nodes counts too.
       - alert: RaftkvBackupLags
         expr: >
