@@ -138,6 +138,8 @@ class ClusterClient:
         #: The number of the shard, once its members are known. 0 in a cluster without shards.
         self.shard = 0
         self._deadline_s = time.monotonic() + timeout_seconds
+        #: The names of all members so far, which differ between clusters.
+        self._member_names: set[str] = set()
         self._retries_outages = waits_for_start
         self._pool = pool or _Pool()
 
@@ -302,12 +304,23 @@ class ClusterClient:
             await self.wait(reason)
 
     async def discover(self, *, seconds_max: float = _REPLY_SECONDS) -> list[MemberRow]:
-        """Ask any node for the members, add them to the known nodes, and return them."""
-        try:
-            reply = await self.on_any("RAFT", "MEMBERS", seconds_max=seconds_max)
-        except Refused as refusal:
-            raise _not_ready(self.node, refusal) from None
-        rows = _rows_of(self.node, reply)
+        """Ask any node for the members, add them to the known nodes, and return them.
+
+        An address may pass to another cluster, so a node that knows none of the earlier members is skipped.
+        """
+        while True:
+            try:
+                reply = await self.on_any("RAFT", "MEMBERS", seconds_max=seconds_max)
+            except Refused as refusal:
+                raise _not_ready(self.node, refusal) from None
+            rows = _rows_of(self.node, reply)
+            names = {row.name for row in rows}
+            if not self._member_names or names & self._member_names:
+                break
+            await self.wait(f"{self.node} now belongs to another cluster")
+            self._try_last(self.nodes[0])
+        if any(row.role == "leader" for row in rows):  # a joining node may list only itself
+            self._member_names |= names
         addresses = [replace(row.address, tls=self.tls) for row in rows]
         self.nodes = list(dict.fromkeys(self.nodes + addresses))
         self.shard = max((row.shard for row in rows), default=0)
@@ -342,6 +355,8 @@ class ClusterClient:
 
         Return the reply, or None if it is unknown whether the command has taken effect.
         """
+        if not any(each.is_connected for each in self._pool.idle[self.nodes[0], self.login]):
+            await self.members()  # a new connection may reach another process than the one that was checked
         while True:
             node = self.nodes[0]
             try:

@@ -45,6 +45,8 @@ _BUILD_ATTEMPTS_MAX: Final = 5
 #: How long to wait for a slot that no shard serves, and how often to look for its new owner.
 _MOVE_SECONDS_MAX: Final = 60
 _RETRY_SECONDS: Final = 0.2
+#: If a shard has no leader for this long, check whether it still owns its slots.
+_LEADER_SECONDS: Final = 10
 
 #: ARGV has 1 for --keep-existing or else 0, and then `_Part.arguments` of each part. The reply has an outcome
 #: for each part, and ends at the first error. No keys are declared, so that a batch can span slots.
@@ -206,7 +208,7 @@ class _Merger:
         (command,) = record.commands
         if self._options.has_functions and not reader.obstacle:
             for client in self._target.clients.values():
-                await client.on_any(*command)
+                await client.on_leader(*command)
 
     async def _restore_key(self, reader: RdbReader, record: Record, key: bytes) -> None:
         """Add a small key to the batch, or build a large one now. Read the record to its end."""
@@ -250,11 +252,10 @@ class _Merger:
                 shares[first_shard if part.db else owners[slot_of(part.key)]].append(part)
             parts = []
             for number, share in shares.items():
-                words = (word for part in share for word in part.arguments())
-                client = self._target.clients[number]
-                replies = await client.on_leader(
-                    "EVAL", _SCRIPT, 0, int(self._options.keeps_existing), *words
-                )
+                replies = await self._try_on_shard(number, share)
+                if replies is None:
+                    parts += share
+                    continue
                 for part, reply in zip(share, replies, strict=True):
                     if isinstance(reply, Exception):
                         raise AdminError(
@@ -269,3 +270,19 @@ class _Merger:
                 return outcomes
             await asyncio.sleep(_RETRY_SECONDS)
         raise AdminError(f"no shard serves the key {quoted(parts[0].key)}; see `raftkv shard list`")
+
+    async def _try_on_shard(self, number: int, parts: list[_Part]) -> list[bytes | Exception] | None:
+        """Run the script at most once, and return its reply. None if the parts have to be sent again."""
+        client = self._target.clients[number]
+        try:
+            await asyncio.wait_for(client.members(), _LEADER_SECONDS)
+        except TimeoutError:
+            return None
+        words = (word for part in parts for word in part.arguments())
+        replies: list[bytes | Exception] | None = await client.try_on_leader(
+            "EVAL", _SCRIPT, 0, int(self._options.keeps_existing), *words
+        )
+        if replies is None:
+            keys = ", ".join(quoted(part.key) for part in parts)
+            self._reporter.message(f"a reply was lost, so these keys may be restored twice: {keys}")
+        return replies

@@ -49,10 +49,11 @@ def test_any_port_of_a_follower_will_do(mended: Cluster, tmp_path: Path, kind: s
         output_of(f"{line} -u redis://127.0.0.1:{port}", tmp_path)
 
     async def remove() -> None:
-        """Without a look at the members first, as if the leader had changed since."""
+        """The client is connected to a follower, as if the leader had changed."""
         with ClusterClient(
             [Address("127.0.0.1", port)], login=Login(), timeout_seconds=SECONDS_MAX
         ) as client:
+            await client.discover()
             await client.try_on_leader("RAFT", "REMOVE", "9")
 
     with pytest.raises(AdminError, match="node 9 is not a member"):

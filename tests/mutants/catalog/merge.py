@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.admin.cluster import ClusterClient
 from raftkv.migrate import merge
 from tests.mutants.mutant import Mutant, Patch, edited, replaced
 
@@ -14,6 +15,11 @@ def _in_script(old: str, new: str) -> Patch:
 
 
 MUTANTS = [
+    Mutant(
+        "client_follows_an_address_to_another_cluster",
+        edited(ClusterClient.discover, "self._member_names |= names", "pass"),
+        killed_by=f"{_TESTS}::test_another_cluster_at_a_known_address_gets_no_keys",
+    ),
     Mutant(
         "part_runs_without_its_predecessor",
         _in_script("is_first == '0'", "false"),

@@ -13,6 +13,7 @@ from raftkv.migrate import merge
 from raftkv.migrate.merge import TEMPORARY_PREFIX, TEMPORARY_TTL_MS
 from raftkv.migrate.shards import slot_owners
 from raftkv.server.core.keyspace.ownership import SlotRanges
+from raftkv.server.core.keyspace.slots import slot_of
 from tests.integration.cli.migrate.samples import LATE_MS
 from tests.simulation.nodes.kernel import Process
 from tests.simulation.nodes.machine import CLUSTER_PORT, STANDALONE_PORT, Machine
@@ -63,6 +64,16 @@ async def pause_in_large_key(tool: Process, node: Machine) -> bytes:
     await asyncio.sleep(0.1)
     (name,) = await temporary_keys(node)
     return name
+
+
+async def pause_with_stale_map(world: World, tool: Process, monkeypatch: pytest.MonkeyPatch) -> None:
+    def pause(slots: dict[int, SlotRanges]) -> list[int]:
+        monkeypatch.setattr(merge, "slot_owners", slot_owners)
+        tool.pause()
+        return slot_owners(slots)
+
+    monkeypatch.setattr(merge, "slot_owners", pause)
+    await world.until(lambda: tool.pauses_count, "the tool has chosen a shard for its next part")
 
 
 @scenario
@@ -117,7 +128,7 @@ async def test_a_part_whose_reply_is_lost_is_not_added_twice(world: World, numbe
         await asyncio.sleep(0.0001)
     world.network.reset(world.client)
     output = await output_of(world, tool)
-    assert "waiting" in output
+    assert "a reply was lost" in output
     assert ("rebuilding 'list'" in output) == (number > 1)
     assert (await node.call("LRANGE", "list", 0, -1), await node.call("DBSIZE")) == (ELEMENTS, 1)
 
@@ -226,18 +237,39 @@ async def test_keys_follow_slots_that_move_during_the_merge(
     (first,), (second,) = await world.form_shards("a", "b", standalone_port=STANDALONE_PORT)
     tool = start_merge(world, second, archive)
     await pause_in_large_key(tool, first)
-
-    def pause_with_stale_map(slots: dict[int, SlotRanges]) -> list[int]:
-        monkeypatch.setattr(merge, "slot_owners", slot_owners)
-        tool.pause()
-        return slot_owners(slots)
-
-    monkeypatch.setattr(merge, "slot_owners", pause_with_stale_map)
     tool.resume()
-    await world.until(lambda: tool.pauses_count, "the tool has chosen shard 1 for its next part")
+    await pause_with_stale_map(world, tool, monkeypatch)
     await shard(world, first, "move", "0-12000", "--to", 2)
     assert "rebuilding" not in await output_of(world, tool)
     assert await routed(world, first, [("LRANGE", key, 0, -1) for key in keys]) == [ELEMENTS] * len(keys)
     assert await get_all(world, first, list(STRINGS)) == STRINGS
     assert await first.call("EVAL", "redis.call('SELECT', 3) return redis.call('LLEN', 'list')", 0) == 8000
     assert await temporary_keys(first) == await temporary_keys(second) == []
+
+
+@scenario
+async def test_another_cluster_at_a_known_address_gets_no_keys(world: World) -> None:
+    leader, follower, _ = await world.form("abc")
+    tool = start_merge(world, leader, await lost_keys(world, leader, LARGE_LIST, *SET_STRINGS))
+    await pause_in_large_key(tool, leader)
+    leader.kill()
+    leader.wipe()
+    leader.start(members=[leader.name])
+    await world.until_healthy([leader])
+    await output_of(world, tool)
+    assert await leader.call("DBSIZE") == 0
+    assert set(await follower.call("KEYS", "*")) == {b"list", *map(str.encode, STRINGS)}
+
+
+@scenario
+async def test_a_merge_outlives_a_removed_shard(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    (source,) = await world.form("s")
+    archive = await lost_keys(world, source, LARGE_LIST)
+    (first,), (second,) = await world.form_shards("a", "b")
+    await shard(world, first, "move", slot_of(b"list"), "--to", 2)
+    tool = start_merge(world, first, archive)
+    await pause_with_stale_map(world, tool, monkeypatch)
+    await shard(world, first, "remove", 2)
+    second.kill()
+    await output_of(world, tool)
+    assert await routed(world, first, [("LLEN", "list")]) == [len(ELEMENTS)]
