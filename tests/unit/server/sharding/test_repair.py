@@ -299,7 +299,7 @@ def test_an_empty_shard_1_serves_nothing_before_its_repair() -> None:
     shards.move("t", 1, 2)
     restore(shards, 1, None)
     requests: list[str | list[bytes]] = [
-        *("DBSIZE", "SCAN 0", "FLUSHALL", "RAFT SHARDS", "RAFT IMPORT BEGIN id source"),
+        *("DBSIZE", "SCAN 0", "FLUSHALL", "RAFT IMPORT BEGIN id source"),
         *("ACL SETUSER app on", "CONFIG SET maxmemory 1gb", "RAFT BACKUP BEGIN STALE"),
         [b"FUNCTION", b"LOAD", b"#!lua name=l\nredis.register_function('f', function() return 1 end)"],
     ]
@@ -309,6 +309,7 @@ def test_an_empty_shard_1_serves_nothing_before_its_repair() -> None:
     for batch in (["SET a 1"], ["set a 1", "set b 1"], ["GET a"], ["get a", "get b"], ["BLPOP a 0"]):
         replies += texts(client.ask(*batch))
     assert replies == [replies[0]] * (len(requests) + 8)
+    assert shards.ask(1, "RAFT SHARDS") == [replies[0].replace("ERR", "NOSLOTS")]
     assert "`raftkv shard init`" in replies[0]
     assert "`raftkv shard repair`" in replies[0]
     assert [each.lost for each in effects_of(surveys_of(shards))] == [minus(ALL_SLOTS, ONLY_SLOT)]
