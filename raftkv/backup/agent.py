@@ -15,8 +15,9 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
+from itertools import permutations
 from typing import Final
 
 from raftkv.admin.cluster import ClusterClient
@@ -50,6 +51,8 @@ _COMMON_TIME_ATTEMPTS_MAX: Final = 60
 _WARNING_SECONDS: Final = 60.0
 #: After SIGTERM or SIGINT, the rest of the log may take this long.
 _STOP_SECONDS_MAX: Final = 20.0
+#: Shards are restored to a common time, so the backup is broken if their logs end further apart than this.
+_SHARD_LAG_MS_MAX: Final = 60_000
 #: The subject of failures that concern all shards.
 _CLUSTER: Final = "the cluster"
 
@@ -80,8 +83,10 @@ class _Run:
         self._task_group = asyncio.TaskGroup()
         #: By shard: the cluster id and the nodes of each group to back up, even if it has no copier.
         self._groups: dict[int, tuple[str, list[Address]]] = {}
-        #: By retrying task: the subject and the text of a failure that the nodes should report.
-        self._failures: dict[object, tuple[object, str]] = {}
+        #: By retrying task: a failure that the nodes should report.
+        self._failures: dict[object, str] = {}
+        #: The shards of which no node has answered the last report.
+        self._unreachable: list[int] = []
         self._has_written = False
 
     async def run(self) -> int:
@@ -208,7 +213,9 @@ class _Run:
         if not self._copiers and await asyncio.to_thread(self._archive.lacks_public_keys):
             raise ConfigError(f"{self._archive.url} is encrypted; give --encrypt-to, or use another archive")
         try:
-            await asyncio.to_thread(self._archive.claim, cluster_id, renews=renews)
+            await asyncio.to_thread(
+                self._archive.claim, cluster_id, renews=renews, is_polling=self._job.is_following
+            )
         except ArchiveInUse:
             while self._copiers:
                 self._stop(self._copiers.popitem()[1])
@@ -255,21 +262,39 @@ class _Run:
             self._failures.pop(task, None)
 
     async def _report(self) -> None:
-        """Tell the nodes of each group whether its backup is failing, and the caller whether any is."""
-        requests = []
-        is_ready = bool(self._groups)
-        for number, (cluster_id, members) in self._groups.items():
-            copier = self._copiers.get(number)
-            failures = [copier.fault] if copier and copier.fault else []
-            failures += [text for subject, text in self._failures.values() if subject in (_CLUSTER, copier)]
-            if failures or copier is None:
-                is_ready = False
-            if failures or copier is not None:
-                words = ("HEALTH", cluster_id, name_of(self._archive.url), *failures[:1])
-                nodes = self._client.for_nodes([*members, *self._job.seeds])
-                requests.append(nodes.on_all("RAFT", "BACKUP", *words, seconds_max=SHORT_SECONDS_MAX))
-        await asyncio.gather(*requests)
-        self._job.on_readiness(is_ready)
+        """Tell all nodes and the caller whether the backup is failing.
+
+        A restore needs every shard, and a failing shard may be unreachable. So all get the same report.
+        """
+        failure = next(self._current_failures(), "")
+        if not (failure or self._copiers):
+            self._job.on_readiness(False)
+            return
+        words = [name_of(self._archive.url), failure] if failure else [name_of(self._archive.url)]
+        requests = {
+            number: self._client.for_nodes([*members, *self._job.seeds]).on_all(
+                "RAFT", "BACKUP", "HEALTH", cluster_id, *words, seconds_max=SHORT_SECONDS_MAX
+            )
+            for number, (cluster_id, members) in self._groups.items()
+        }
+        is_complete = self._copiers.keys() >= self._groups.keys()
+        outcomes = zip(requests, await asyncio.gather(*requests.values()), strict=True)
+        self._unreachable = [number for number, (replies, _) in outcomes if not replies]
+        self._job.on_readiness(is_complete and not self._unreachable and not failure)
+
+    def _current_failures(self) -> Iterator[str]:
+        """Yield the reasons why the cluster's latest writes can't be restored."""
+        yield from (self._described(each, each.fault) for each in self._copiers.values() if each.fault)
+        yield from self._failures.values()
+        if self._needs_common_time:
+            yield from (f"the agent can't reach shard {number}" for number in self._unreachable)
+        restorable = [each for each in self._copiers.values() if not each.needs_first_snapshot]
+        for one, other in permutations(restorable, 2):
+            if one.end_ms - other.end_ms > _SHARD_LAG_MS_MAX:
+                yield f"{other} is far behind {one}; check its health, and the clocks of both"
+
+    def _described(self, subject: object, failure: object) -> str:
+        return f"{subject}: {failure}" if self._needs_common_time else str(failure)
 
     # -- the work of one group ----------------------------------------------------------------
 
@@ -329,7 +354,7 @@ class _Run:
                     failure, ArchiveBusy
                 )
                 if is_archive_failure or (isinstance(subject, Copier) and subject.needs_first_snapshot):
-                    self._failures[asyncio.current_task()] = subject, str(failure)
+                    self._failures[asyncio.current_task()] = self._described(subject, failure)
                 if not self._job.is_following:
                     may_retry = failures_count < _ATTEMPTS_MAX or isinstance(failure, NodeBusy)
                     gives_up = is_archive_failure or not may_retry

@@ -109,6 +109,7 @@ def _delete_unused_parts(cluster: ClusterArchive) -> int:
     keep_used()  # first without the lock, which delays snapshots for minutes if this process is killed
     if not unused:
         return 0
+    _delete(cluster, ["locks/probe"])  # fail now if deletes are forbidden, because the lock would then stay
     with Lock(cluster.store, cluster.info.cluster_id, "pruning", cluster.now_ms) as lock:
         keep_used()
         return _delete(cluster, unused, lock.renew)

@@ -58,7 +58,7 @@ class Overview:
     #: How many more nodes may fail. It is the minimum over all shards, because all failures may hit one
     #: shard.
     survivable_failures: int = 0
-    #: The largest lag of a shard's archive. None without `raftkv backup --follow`, or if that has a failure.
+    #: The largest lag of a shard's archive. None unless `raftkv backup --follow` works for all shards.
     backup_lag_ms: int | None = None
     backup_failure: str | None = None
     moves: list[str] = field(default_factory=list)
@@ -151,7 +151,7 @@ def overview_of(
         is_serving=is_serving,
         serves_reads=not (down or unlisted_count),
         survivable_failures=min(each.survivable_failures for each in summaries) if is_serving else 0,
-        backup_lag_ms=None if backup_failure else max(lags_ms, default=None),
+        backup_lag_ms=None if backup_failure or len(lags_ms) < len(groups) else max(lags_ms, default=None),
         backup_failure=backup_failure,
         moves=moves,
         shards=summaries,

@@ -153,6 +153,47 @@ async def test_shards_that_all_lose_their_snapshots_get_a_common_restore_point(w
     assert status["backup_lag_ms"] is None
 
 
+@pytest.mark.parametrize("fault", ["unreachable", "lost later", "clock"])
+@scenario
+async def test_a_fault_of_one_shard_breaks_the_backup_of_all(world: World, fault: str) -> None:
+    (first,), (second,) = await world.form_shards("a", "b")
+    agent = Agent(world, first)
+    if fault == "unreachable":
+        world.network.cut([agent.host], [second])
+    elif fault == "clock":
+        second.clock.error_seconds = 600
+    else:
+        await world.until(lambda: len(agent.objects("*/histories/*/snapshots/*")) == 2, "both snapshots")
+        second.crash()
+
+    async def failure() -> str | None:
+        await asyncio.sleep(1)
+        assert fault != "unreachable" or not agent.ready_file.exists()
+        return await agent.failure()
+
+    assert "shard 2" in await world.until(failure, seconds=120)
+
+
+@pytest.mark.parametrize("fault", ["clock", "outage"])
+@scenario
+async def test_a_drill_does_not_mistake_a_fault_for_the_end_of_a_lease(world: World, fault: str) -> None:
+    production = await backed_up(world)
+    drill = Agent(world, await restored(world))
+    await world.until(drill.failure)
+    if fault == "clock":
+        drill.host.clock.error_seconds = 600
+    else:
+        production.process.pause()
+        drill.process.pause()
+        await asyncio.sleep(TAKEOVER_SECONDS)
+        drill.process.resume()
+        await asyncio.sleep(2 * ROUND_SECONDS)
+        production.process.resume()
+    await asyncio.sleep(2 * ROUND_SECONDS)
+    assert len(drill.objects("*/INFO")) == 1
+    await production.write("new")
+
+
 @scenario
 async def test_an_outage_of_the_store_is_reported_and_not_mistaken_for_a_loss(world: World) -> None:
     agent = await backed_up(world)
