@@ -101,7 +101,7 @@ def _opened_source(
     interrupt_on_sigterm()  # so that the scratch files are deleted
     if not is_archive(text):
         if not (is_url(text) or Path(text).exists()):
-            raise ConfigError("is no file, and no URL with redis://", source="SOURCE")
+            raise ConfigError("must be an RDB file, an archive or a redis:// URL", source="SOURCE")
         for option, is_given in (("--match", globs), ("--at", at is not None), ("--cluster", cluster)):
             if is_given:
                 raise ConfigError("needs an archive as SOURCE", source=option)

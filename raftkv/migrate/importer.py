@@ -352,7 +352,7 @@ class _Part:
                 raise
             await applying
             last = self._last_step()
-            done_bytes = reader.size_bytes if self.has_snapshot else last.offset
+            done_bytes = reader.size_bytes if self.has_snapshot else reader.offset
             detail = f"{last.keys_count:,} keys"
             if self._options.follows and not self.has_snapshot:
                 detail += f", lag {_size_text(self.lag_bytes)}"
