@@ -195,7 +195,10 @@ class _Run:
             # Otherwise the node has not heard of this shard yet.
             if view is None or key in groups or key in view.removed or info.first_shard_id != first_id:
                 log.warning("%s was replaced or removed; its backups stay in the archive", copier)
-                await self._copy_rest(copier)
+                try:  # the lease is not renewed meanwhile
+                    await asyncio.wait_for(self._copy_rest(copier), SHORT_SECONDS_MAX)
+                except TimeoutError:
+                    log.warning("%s does not answer, so the archive may lack its last entries", copier)
                 self._stop(self._copiers.pop(key))
 
         self._groups = {

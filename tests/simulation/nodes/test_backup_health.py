@@ -195,6 +195,17 @@ async def test_a_drill_does_not_mistake_a_fault_for_the_end_of_a_lease(world: Wo
 
 
 @scenario
+async def test_a_removed_shard_that_hangs_does_not_hold_up_the_agent(world: World) -> None:
+    (first,), (second,) = await world.form_shards("a", "b")
+    agent = Agent(world, first)
+    await world.until(lambda: len(agent.objects("*/histories/*/snapshots/*")) == 2, "both snapshots")
+    await world.cli("shard", "remove", "2", node=first)
+    world.network.cut([agent.host], [second])
+    await asyncio.sleep(LEASE_MS / 1000 - 3 * ROUND_SECONDS)
+    assert await agent.failure() is None
+
+
+@scenario
 async def test_an_outage_of_the_store_is_reported_and_not_mistaken_for_a_loss(world: World) -> None:
     agent = await backed_up(world)
     agent.host.disk.fail("read", "write")
