@@ -65,6 +65,8 @@ CASES = {
     "backup list missing": ("missing", _OPTIONAL),
     "backup verify missing": ("missing", _OPTIONAL),
     "restore missing": ("missing", _OPTIONAL),
+    "import check redis://127.0.0.1:1": (_NO_NODE, _OPTIONAL),
+    "import finish --force": (_NO_NODE, _OPTIONAL),
     "import abort": (_NO_NODE, _OPTIONAL),
     "export dump.rdb": (_NO_NODE, _OPTIONAL),
     "compare redis://127.0.0.1:1": (_NO_NODE, _OPTIONAL),
