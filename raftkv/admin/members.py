@@ -98,7 +98,7 @@ async def promote(cluster: ClusterClient, node_id: int) -> MemberRow:
 
 async def maybe_promote(cluster: ClusterClient, row: MemberRow) -> bool:
     """Promote a learner if it has caught up. Return True if it votes now. Raises AdminError."""
-    if row.role != "learner":  # the leader promotes a staged learner by itself
+    if row.role != "learner":  # the leader promotes a staged learner automatically
         return False
     try:
         return await cluster.try_on_leader("RAFT", "PROMOTE", str(row.id)) is not None

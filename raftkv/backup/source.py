@@ -130,7 +130,7 @@ class Download:
 
     async def end(self, *outcome: str) -> None:
         """Remove the snapshot from the node. Without COMPLETE or DISCARD, the node verifies its files."""
-        with contextlib.suppress(NodeUnavailable):  # the node removes it later by itself
+        with contextlib.suppress(NodeUnavailable):  # the node removes it after a timeout
             await self._ask("END", self._backup_id, *outcome, seconds_max=SHORT_SECONDS_MAX)
 
     async def _read(self, name: str, offset: int, length: int) -> bytes:
