@@ -310,6 +310,22 @@ class Stream(List):
     def pending_count(self, owner: ConsumerGroup | Consumer) -> int:
         return len(self._pending_of(owner).tagged(owner.tag))
 
+    def pending_counts(self, group: ConsumerGroup) -> Iterator[tuple[bytes, int]]:
+        """Yield the name and number of pending entries of each consumer that has any, oldest consumer first.
+
+        Consumers without pending entries are not visited.
+        """
+        owned = self.owned
+        rank = owned.tagged(group.nobody.tag).stop
+        end = owned.tagged(group.tag).stop
+        while rank < end:
+            key = owned.at(rank)[:-1]  # without the empty array
+            delivery = self.delivery(group, key[-ID_BYTES:])
+            assert delivery is not None, "a consumer owns an entry that is not pending"
+            next_rank = owned.rank_of(layout.next_prefix(key[:-ID_BYTES]))
+            yield delivery.consumer_name, next_rank - rank
+            rank = next_rank
+
     def pending_ids(
         self, owner: ConsumerGroup | Consumer, low: bytes = ZERO_ID, high: bytes = MAX_ID
     ) -> Iterator[bytes]:

@@ -100,14 +100,13 @@ def _summarize_pending(keyspace: Keyspace, args: list[bytes]) -> Steps:
     group = find_group(report.stream, args[1], args[2])
     if not (ranks := stream.pending.tagged(group.tag)):
         return [0, None, None, NULL_ARRAY]
-    for consumer in stream.consumers(group):
+    for name, count in stream.pending_counts(group):
         keyspace.work += _COUNTING_WORK
-        if count := stream.pending_count(consumer):
-            owners.append(report.array(consumer.name, b"%d" % count))
+        owners.append(report.array(name, b"%d" % count))
         yield
     low = stream.pending.at(ranks[0]).removeprefix(group.tag)
     high = stream.pending.at(ranks[-1]).removeprefix(group.tag)
-    return [len(ranks), format_id(low), format_id(high), owners]
+    return [len(ranks), format_id(low), format_id(high), sorted(owners)]
 
 
 def on_consumers(keyspace: Keyspace, args: list[bytes]) -> Steps:

@@ -137,6 +137,18 @@ def test_deleting_a_consumer_removes_only_its_pending_entries() -> None:
     check_rows(replica)
 
 
+def test_the_pending_summary_does_not_visit_idle_consumers() -> None:
+    replica = filled(4)
+    run(replica, "XREADGROUP GROUP g zoe COUNT 3 STREAMS s >")
+    run(replica, "XREADGROUP GROUP g ada STREAMS s >")
+    run(replica, "XNACK s g FAIL IDS 1 1-0")
+    replica.apply(*[[b"XGROUP", b"CREATECONSUMER", b"s", b"g", b"%04d" % number] for number in range(1000)])
+    keyspace = replica.executor.keyspace
+    keyspace.cache.clear()
+    assert replica.read(b"XPENDING", b"s", b"g") == [4, b"1-0", b"1-3", [(b"ada", b"1"), (b"zoe", b"2")]]
+    assert keyspace.db_cache.count == 3, "the key, and the path to the group"
+
+
 def test_the_check_finds_a_pending_entry_without_a_consumer() -> None:
     replica = filled(3)
     run(replica, "XREADGROUP GROUP g c STREAMS s >")
