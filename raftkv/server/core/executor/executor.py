@@ -399,7 +399,7 @@ class Executor:
         if self._is_cache_stale:  # the leader has kept the cache up to date while it made its own entries
             self._is_cache_stale = False
             if stored.ranges:
-                self._cache.clear()
+                self._cache.drop_ranges(stored.ranges)
             self._cache.drop_rows(stored.puts)
         self._cache.free_some()
         tables = bytes(map(itemgetter(0), stored.puts))  # no loop in Python, since each SET pays for this
