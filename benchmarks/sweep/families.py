@@ -141,7 +141,7 @@ def _stream(server: Server, size: int) -> None:
 @_family(
     (10, 1000, 10_000),
     """
-    XINFO CONSUMERS k g0 | XINFO GROUPS k | XADD k * f v
+    XINFO CONSUMERS k g0 | XINFO GROUPS k | XPENDING k g0 | XADD k * f v
     XADD k * f v;XREADGROUP GROUP g0 c{r} NOACK STREAMS k >
     """,
 )
@@ -420,7 +420,7 @@ def _subscribers(server: Server, size: int) -> None:
         client.receive()
 
 
-@_family((10, 1000, 10_000), "PUBLISH a:none:x x | PUBLISH b:none:x x")
+@_family((10, 1000, 10_000), "PUBLISH a:none:x x | PUBLISH b:none:x x | PUBSUB NUMPAT")
 def _patterns(server: Server, size: int) -> None:
     for i in range(size // 10):
         server.connect(" ".join(["PSUBSCRIBE", *(f"a:{i}.{j}:* b:*:{i}.{j}" for j in range(5))])).receive()

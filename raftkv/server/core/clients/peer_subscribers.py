@@ -21,6 +21,7 @@ from raftkv.engine.group.clock import Clock
 from raftkv.engine.storage.threads import Loop
 from raftkv.engine.transport.transport import Transport
 from raftkv.server.core.session.subscriptions import (
+    PATTERN,
     ReportedSubscriptions,
     Subscriptions,
     TopicKind,
@@ -85,13 +86,25 @@ class PeerSubscribers:
         self._loop = loop
         self._clock = clock
         self.reported = ReportedSubscriptions(bytes_max)
+        self.reported.listen(self._update_patterns)
+        #: The union of this node's patterns and the reported ones.
+        self.patterns: set[bytes] = set()
         #: Both by node id.
         self._sent: dict[int, _Sent] = {}
         self._received: dict[int, _Received] = {}
         self._is_scheduled = False
 
+    def _update_patterns(self, kind: TopicKind, name: bytes) -> None:
+        if kind is not PATTERN:
+            return
+        if name in self._own.topics[PATTERN] or name in self.reported.topics[PATTERN]:
+            self.patterns.add(name)
+        else:
+            self.patterns.discard(name)
+
     def on_change(self, kind: TopicKind, name: bytes) -> None:
         """Note that a client of this node has subscribed or unsubscribed."""
+        self._update_patterns(kind, name)
         changes_max = sum(map(len, self._own.topics)) + _SURPLUS_CHANGES_MAX
         for sent in self._sent.values():
             if sent.unreported is not None:

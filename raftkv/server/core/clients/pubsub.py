@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial, reduce
-from itertools import chain, repeat
+from itertools import chain, compress, repeat
 from operator import or_
 from typing import Annotated, Any, Final
 
@@ -38,6 +38,7 @@ from raftkv.server.core.session.subscriptions import (
     COUNTED_CHANNELS_MAX,
     PATTERN,
     SHARD,
+    TOO_MANY_TO_LIST,
     Subscriptions,
     Tally,
     Topic,
@@ -479,6 +480,30 @@ class PubSub:
         tally.add(self.peers.reported.tally(verb, kind, args))
         return tally
 
+    def count_patterns(self, *, may_wait: bool) -> Reply | LateReply:
+        """Implements `PubSubView.count_patterns`.
+
+        Several nodes may have the same pattern, so their counts can't be added. Instead, each peer confirms
+        the checksum of the patterns that it has reported. It lists them only if its reports are outdated.
+        """
+        count = len(self.peers.patterns)
+        if not may_wait:
+            return count
+        own = self.subscriptions
+        reported = self.peers.reported.names[PATTERN]
+        known: list[Iterable[bytes]] = [own.topics[PATTERN], *reported.values()]
+        checksums = [own.patterns_checksum, *(self.peers.reported.checksums[peer] for peer in reported)]
+
+        def shape(tally: Tally) -> Reply:
+            if tally.is_refused:
+                return TOO_MANY_TO_LIST
+            if all(tally.counts) and not tally.names:
+                return count
+            return len(set(tally.names).union(*compress(known, tally.counts)))
+
+        args = [b"%x" % checksum for checksum in checksums]
+        return self.run(Verb.CHECK_PATTERNS, PATTERN, args, shape, of_all=True)
+
     def run(
         self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
     ) -> Reply | LateReply:
@@ -628,8 +653,8 @@ class PubSub:
     def _add_request(self, request: _Request) -> None:
         self._outgoing.append(request)
         self._outgoing_bytes += _REQUEST_BYTES + len(request[2]) + sum(map(len, request[2]))
-        # The tally of a LIST can be long, so a receipt has only one.
-        if self._outgoing_bytes >= _BROADCAST_BYTES or request[0] is Verb.LIST:
+        # A list of names can be long, so a receipt has only one.
+        if self._outgoing_bytes >= _BROADCAST_BYTES or request[0] in (Verb.LIST, Verb.CHECK_PATTERNS):
             self._broadcast()
         self._schedule()
 

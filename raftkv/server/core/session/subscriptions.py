@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
+from hashlib import blake2b
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -26,6 +27,8 @@ _WORK_MAX: Final = 32 << 20
 _PREFIX: Final = re.compile(rb"([^*?\[\\]{0,128})")
 #: A peer's pattern is compiled only if it has at most this many bytes after its literal start.
 _REPORTED_REST_BYTES_MAX: Final = 128
+
+TOO_MANY_TO_LIST: Final = Error("ERR there are too many channels to list, or the pattern is too complex")
 
 
 class TopicKind(IntEnum):
@@ -48,6 +51,9 @@ class Verb(IntEnum):
     COUNT = 1
     #: Arguments: none, or a pattern for the names.
     LIST = 2
+    #: Arguments: values of `patterns_checksum`. A node counts 1 for each that matches its own. If none does,
+    #: it lists its patterns.
+    CHECK_PATTERNS = 3
 
 
 class Tally(msgspec.Struct, array_like=True):
@@ -81,6 +87,9 @@ class PubSubView(Protocol):
     def reported_tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
         """Answer a PUBSUB query for all nodes at once, from what the peers have last reported."""
 
+    def count_patterns(self, *, may_wait: bool) -> Reply | LateReply:
+        """Count the distinct patterns of all nodes. Without `may_wait`, use the peers' last reports."""
+
 
 @dataclass(slots=True)
 class Topic:
@@ -107,6 +116,8 @@ class Subscriptions:
         #: Rises with each new subscription.
         self.seq = 0
         self.size_bytes = 0
+        #: The XOR of the hashes of all subscribed patterns.
+        self.patterns_checksum = 0
         #: By literal prefix, then by pattern: the expression for the rest, and its `_work_per_byte`.
         self._patterns: dict[bytes, dict[bytes, tuple[re.Pattern[bytes], int]]] = {}
         self._prefix_lengths: Counter[int] = Counter()
@@ -143,6 +154,7 @@ class Subscriptions:
                 prefix, rest = _split(name)
                 self._patterns.setdefault(prefix, {})[name] = self._compile(rest)
                 self._prefix_lengths[len(prefix)] += 1
+                self.patterns_checksum ^= _hash_of(name)
         own[name] = None
         self.seq += 1
         self.client_ids.add(client_id)
@@ -171,6 +183,7 @@ class Subscriptions:
         if not subscribers:
             del self.topics[kind][name]
             if kind is PATTERN:
+                self.patterns_checksum ^= _hash_of(name)
                 prefix = _split(name)[0]
                 del self._patterns[prefix][name]
                 if not self._patterns[prefix]:
@@ -221,6 +234,13 @@ class Subscriptions:
         topics = self.topics[kind]
         if verb is Verb.COUNT:
             return Tally([self._count_of(topics[name]) if name in topics else 0 for name in args])
+        if verb is Verb.CHECK_PATTERNS:
+            matches = [int(each == b"%x" % self.patterns_checksum) for each in args]
+            listed = Tally() if any(matches) else self._list(topics, [])
+            return Tally(matches, listed.names, listed.is_refused)
+        return self._list(topics, args)
+
+    def _list(self, topics: dict[bytes, Topic], args: list[bytes]) -> Tally:
         if args and not _split(args[0])[1]:  # a plain name
             return Tally(names=[name for name in args if name in topics])
         names = list(topics)
@@ -240,13 +260,25 @@ class ReportedSubscriptions(Subscriptions):
     Each node takes the place of a client, and `Topic.subscribers` has the number of its subscribers.
     """
 
+    def __init__(self, bytes_max: int) -> None:
+        super().__init__(bytes_max)
+        #: By node id: its `patterns_checksum`, according to its reports.
+        self.checksums: Counter[int] = Counter()
+
+    def remove(self, client_id: int, kind: TopicKind, name: bytes) -> bool:
+        is_removed = super().remove(client_id, kind, name)
+        if is_removed and kind is PATTERN:
+            self.checksums[client_id] ^= _hash_of(name)
+        return is_removed
+
     def set_count(self, node_id: int, kind: TopicKind, name: bytes, count: int) -> None:
         """Record a node's number of subscribers. New names are ignored at the memory limit."""
         has_room = self.size_bytes + subscription_bytes(kind, name) <= self._bytes_max
         if not count:
             self.remove(node_id, kind, name)
         elif has_room or name in self.names[kind].get(node_id, ()):
-            self.add(node_id, kind, name)
+            if self.add(node_id, kind, name) and kind is PATTERN:
+                self.checksums[node_id] ^= _hash_of(name)
             self.topics[kind][name].subscribers[node_id] = count
 
     def _count_of(self, topic: Topic) -> int:
@@ -255,6 +287,10 @@ class ReportedSubscriptions(Subscriptions):
     def _compile(self, rest: bytes) -> tuple[re.Pattern[bytes], int]:
         # A count that is too high does less harm than one client's patterns that stall every node.
         return super()._compile(rest if len(rest) <= _REPORTED_REST_BYTES_MAX else b"*")
+
+
+def _hash_of(pattern: bytes) -> int:
+    return int.from_bytes(blake2b(pattern, digest_size=16).digest())
 
 
 def _split(pattern: bytes) -> tuple[bytes, bytes]:

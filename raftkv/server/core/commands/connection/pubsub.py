@@ -23,6 +23,7 @@ from raftkv.server.core.session.subscriptions import (
     MESSAGE_BYTES_MAX,
     PATTERN,
     SHARD,
+    TOO_MANY_TO_LIST,
     Tally,
     TopicKind,
     Verb,
@@ -34,7 +35,6 @@ NO_SHARD_CHANNELS: Final = Error(
     "ERR a sharded cluster has shard channels only on its cluster ports; use those, or PUBLISH and SUBSCRIBE"
 )
 _TOO_MANY_TO_COUNT: Final = Error(f"ERR this command takes at most {COUNTED_CHANNELS_MAX} channels")
-_TOO_MANY_TO_LIST: Final = Error("ERR there are too many channels to list, or the pattern is too complex")
 
 
 def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
@@ -122,7 +122,7 @@ def _query(
 
 def on_channels(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:
     def shape(tally: Tally) -> Reply:
-        return _TOO_MANY_TO_LIST if tally.is_refused else list(dict.fromkeys(tally.names))
+        return TOO_MANY_TO_LIST if tally.is_refused else list(dict.fromkeys(tally.names))
 
     check_count(args, 3)
     _check_names(args[2:])
@@ -142,16 +142,11 @@ def on_numsub(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | L
 def on_numpat(session: Session, _args: list[bytes]) -> Reply | LateReply:
     """PUBSUB NUMPAT: count the distinct patterns that clients subscribe to.
 
-    On the standalone port the count covers the whole Raft group. The nodes then send their patterns instead
-    of counts, because several nodes may have the same pattern.
+    On the standalone port the count covers the whole Raft group.
     """
-
-    def shape(tally: Tally) -> Reply:
-        return _TOO_MANY_TO_LIST if tally.is_refused else len(set(tally.names))
-
     if not session.is_standalone:
         return len(session.node.pubsub.subscriptions.topics[PATTERN])
-    return _query(session, Verb.LIST, PATTERN, [], shape)
+    return session.node.pubsub.count_patterns(may_wait=not session.is_script)
 
 
 _ASKS = "pubsub loading stale"

@@ -101,3 +101,32 @@ def test_reported_subscriptions_beyond_the_memory_limit_are_not_counted() -> Non
     cluster[2].connect().ask("SUBSCRIBE a b")
     cluster[3].connect().ask("SUBSCRIBE c")
     assert in_script(cluster[1], "PUBSUB NUMSUB a b c") == [b"a", 1, b"b", 1, b"c", 0]
+
+
+def test_numpat_transfers_no_patterns_that_were_reported() -> None:
+    cluster = three_nodes()
+    for node_id in 1, 2, 3:
+        cluster[node_id].connect().ask(f"PSUBSCRIBE news* news{node_id}* gone*", "PUNSUBSCRIBE gone*")
+    client = cluster[1].connect_standalone()
+    client.send("PUBSUB NUMPAT")
+    frames = []
+    for _ in range(4):
+        cluster.turn()
+        frames += cluster.published
+        cluster.deliver()
+    assert client.ask() == [4]
+    assert len(frames) == 4
+    assert "news" not in repr(frames)
+
+
+def test_numpat_is_exact_although_reports_were_lost() -> None:
+    cluster = three_nodes()
+    cluster[1].connect().ask("PSUBSCRIBE a* b*")
+    cluster[2].connect().ask("PSUBSCRIBE b* c*")
+    subscriber = cluster[3].connect()
+    subscriber.ask("PSUBSCRIBE d* e*")
+    subscriber.send("PUNSUBSCRIBE d* e*", "PSUBSCRIBE c* f*")
+    cluster.turn()
+    cluster.published = []
+    assert in_script(cluster[1], "PUBSUB NUMPAT") == 5, "the reports are outdated"
+    assert cluster[1].connect_standalone().ask("PUBSUB NUMPAT") == [4]
