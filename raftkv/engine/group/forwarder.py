@@ -6,8 +6,9 @@ from collections.abc import Callable
 
 from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.batching import Batcher
-from raftkv.engine.group.clock import Clock, DeadlineClock
+from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.forwarding import ForwardOutbox
+from raftkv.engine.group.log_clock import DeadlineClock
 from raftkv.engine.group.pending import SORTED_COUNT_MIN, PendingBatch, WriteQueue
 from raftkv.engine.group.state_machine import GroupCallbacks
 from raftkv.engine.group.ticker import NEVER_NS

@@ -31,8 +31,9 @@ from raftkv.engine.group.batch import (
     encode_payload,
 )
 from raftkv.engine.group.batching import Batcher
-from raftkv.engine.group.clock import Clock, DeadlineClock, LogClock
+from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.forwarding import CANCELLATION, ForwardInbox
+from raftkv.engine.group.log_clock import DeadlineClock, LogClock
 from raftkv.engine.group.pending import SORTED_COUNT_MIN, PendingBatch, PendingEntries, Proposal, WriteQueue
 from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine

@@ -20,8 +20,9 @@ from typing import Final
 
 from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.batch import ARG_MEMORY_BYTES, Payload, decode_payload
-from raftkv.engine.group.clock import Clock, DeadlineClock
+from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.forwarder import Forwarder
+from raftkv.engine.group.log_clock import DeadlineClock
 from raftkv.engine.group.pending import BatchResult, NoSpace, PendingBatch, WriteQueue, WriteSink
 from raftkv.engine.group.proposer import Proposer
 from raftkv.engine.group.reads import Reads

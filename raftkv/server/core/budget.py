@@ -31,7 +31,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol
 
-from raftkv.engine.group.clock import DeadlineClock
+from raftkv.engine.group.log_clock import DeadlineClock
 from raftkv.server.core.config.runtime import ServerSettings
 
 #: A client may hold this much without being counted. Its connection takes more than that anyway.

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.engine.group.clock import LogClock
+from raftkv.engine.group.log_clock import LogClock
 from raftkv.engine.health.disk_space import DiskSpaceMonitor
 from raftkv.engine.health.leadership import Leadership
 from raftkv.engine.health.lost_state import LostStateDetector

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.engine.group import group
-from raftkv.engine.group.clock import LogClock
+from raftkv.engine.group.log_clock import LogClock
 from raftkv.engine.group.proposer import Proposer
 from raftkv.engine.group.removal import RemovalBudget
 from raftkv.engine.group.ticker import NEVER_NS, Ticker
