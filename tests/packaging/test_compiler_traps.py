@@ -67,13 +67,16 @@ def bounded() -> None:
     bounded()
 """
 COMPILED = """
-import dataclasses, functools, msgspec
+import dataclasses, functools, msgspec, queue
+from raftkv.raft.types import ProposalDropped
 @dataclasses.dataclass
 class Plain: ...
 class Stored(msgspec.Struct): ...
 class Number(int): ...
 class Lazy: value = functools.cached_property(id)
 class Weak: __slots__ = ("__weakref__",)
+class Overlapping(queue.Full): ...
+class Slotted(ProposalDropped): ...
 """
 INTERPRETED = """
 import compiled, msgspec
@@ -101,4 +104,4 @@ def test_traps_in_classes_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setitem(sys.modules, module.__name__, module)
         exec(text, vars(module))
     names = [each.split()[0].partition(".")[2] for each in traps_in_classes(modules, {"compiled"})]
-    assert names == ["Stored", "Number", "Lazy", "Weak", "Child", "Message", "Double"]
+    assert names == ["Stored", "Number", "Lazy", "Weak", "Overlapping", "Child", "Message", "Double"]
