@@ -50,7 +50,7 @@ _SYNC_SECONDS = 250e-6
 #: These columns count the calls of one function each.
 _COLUMNS = {
     "turns": "Group._turn",
-    "messages": "Transport.send",
+    "messages": "Link.send",
     "syncs": "LogWrites.sync",
     "row reads": "KvStore.get",
 }

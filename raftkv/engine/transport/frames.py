@@ -14,10 +14,6 @@ preamble never changes between releases. The handshake negotiates the protocol v
                  +------------+---------+-----------+-----------------+
                    of the body  + MORE    of the first 5 bytes and the body
 
-    MESSAGES     +------------+---------+------------+---------+----
-    body         | length u32 | message | length u32 | message | ...
-                 +------------+---------+------------+---------+----
-
 A body larger than `chunk_bytes` is sent in pieces. Each piece is a frame with the same kind, and all but the
 last have the MORE bit set in their kind. Pieces of different bodies are never interleaved.
 
@@ -48,26 +44,21 @@ HELLO: Final = 1
 WELCOME: Final = 2
 REFUSAL: Final = 3
 QUESTION: Final = 4
-MESSAGES: Final = 5
+MESSAGE: Final = 5
 CHALLENGE: Final = 6
 ANSWER: Final = 7
 #: Has no body. A listener may send it after its WELCOME, and the dialer sends it back.
 PING: Final = 8
-_KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, QUESTION, MESSAGES, CHALLENGE, ANSWER, PING))
+_KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, QUESTION, MESSAGE, CHALLENGE, ANSWER, PING))
 #: Set in the kind if more pieces of this body follow.
 MORE: Final = 0x80
 
 #: The header without the checksum, which covers these fields and the body. Then the complete header.
 _LEAD: Final = struct.Struct(">IB")
 _HEADER: Final = struct.Struct(">IBI")
-_LENGTH: Final = struct.Struct(">I")
-LEAD_BYTES: Final = _LEAD.size
 HEADER_BYTES: Final = _HEADER.size
-LENGTH_BYTES: Final = _LENGTH.size
 
 Buffer = bytes | bytearray | memoryview
-
-pack_length = _LENGTH.pack
 
 
 @dataclass(slots=True)
@@ -79,36 +70,16 @@ class Frame:
     body: memoryview
 
 
-def frame_header(kind: int, parts: list[Buffer]) -> bytes:
-    """Return the header for a body that consists of `parts`."""
-    length = 0
-    for part in parts:
-        length += len(part)
-    lead = _LEAD.pack(length, kind)
-    checksum = crc32(lead)
-    for part in parts:
-        checksum = crc32(part, checksum)
-    return lead + _LENGTH.pack(checksum)
+def frame_header(kind: int, body: Buffer) -> bytes:
+    """Return the header for a body, or for one piece of it."""
+    length = len(body)
+    return _HEADER.pack(length, kind, crc32(body, crc32(_LEAD.pack(length, kind))))
 
 
 def encode_frame(kind: int, body: bytes) -> bytes:
     """Return a frame with a body that fits in one piece."""
     assert len(body) <= CHUNK_BYTES_MAX, f"a body of {len(body)} bytes needs several pieces"
-    return frame_header(kind, [body]) + body
-
-
-def split_messages(body: memoryview) -> Iterator[memoryview]:
-    """Yield the encoded messages of a MESSAGES body. Raises ProtocolError after the valid ones."""
-    pos: int = 0
-    size = len(body)
-    while pos < size:
-        if size - pos < LENGTH_BYTES:
-            raise ProtocolError("truncated message length in a frame")
-        first = pos + LENGTH_BYTES
-        pos = first + _LENGTH.unpack_from(body, pos)[0]
-        if pos > size:
-            raise ProtocolError("a message is longer than its frame")
-        yield body[first:pos]
+    return frame_header(kind, body) + body
 
 
 class FrameReader:
@@ -149,9 +120,7 @@ class FrameReader:
             data = self._held
             self._held = bytearray()
         view = memoryview(data)
-        pos: int = 0
-        if not self.has_preamble:
-            pos = self._read_preamble(view)
+        pos = 0 if self.has_preamble else self._read_preamble(view)
         size = len(view)
         while size - pos >= HEADER_BYTES:
             length, kind, checksum = _HEADER.unpack_from(view, pos)
@@ -162,13 +131,14 @@ class FrameReader:
                     f"frame piece of {length} bytes, more than the maximum of {CHUNK_BYTES_MAX}"
                 )
             first = pos + HEADER_BYTES
-            if first + length > size:
+            end = first + length
+            if end > size:
                 self._wanted = HEADER_BYTES + length
                 break
-            body = view[first : first + length]
-            if crc32(body, crc32(view[pos : pos + LEAD_BYTES])) != checksum:
+            body = view[first:end]
+            if crc32(body, crc32(_LEAD.pack(length, kind))) != checksum:
                 raise ProtocolError("wrong checksum")
-            pos = first + length
+            pos = end
             self.pieces_count += 1
             frame = self._on_piece(kind, body)
             if frame is not None:

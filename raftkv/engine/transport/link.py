@@ -276,12 +276,12 @@ class Link:
         #: The same for all channels, so that `RateLimitedLog` merges their log lines.
         self._name = f"link to node {hello.to} at {join_address(*address)}"
         #: The connection, once the peer has accepted it. None after it has ended.
-        self._connection: OutgoingConnection | None = None
+        self.connection: OutgoingConnection | None = None
         self._wake = asyncio.Event()
         self._urgent = urgent
         #: None in the watchdog, which only dials processes that its node has accepted.
         self._duplicates = duplicates
-        #: Set while there is a `_connection`.
+        #: Set while there is a `connection`.
         self._connected = asyncio.Event()
         self._has_attempt_timed_out = False
         #: Set by `close`, so that the end of the connection isn't logged as an error.
@@ -291,22 +291,22 @@ class Link:
     @property
     def is_up(self) -> bool:
         """True if the peer has accepted the connection and it hasn't ended."""
-        return self._connection is not None and not self._connection.ended.done()
+        return self.connection is not None and not self.connection.ended.done()
 
     @property
     def ip(self) -> str:
         """The peer's IP address. Empty without a connection."""
-        return self._connection.ip if self._connection is not None else ""
+        return self.connection.ip if self.connection is not None else ""
 
     @property
     def is_plain(self) -> bool:
         """True if there is a connection, and it has no TLS."""
-        return self._connection is not None and not self._connection.is_tls
+        return self.connection is not None and not self.connection.is_tls
 
     @property
     def queued_bytes(self) -> int:
         """Bytes of messages in the send queue. 0 without a connection."""
-        return self._connection.send_queue.queued_bytes if self._connection is not None else 0
+        return self.connection.send_queue.queued_bytes if self.connection is not None else 0
 
     async def wait_until_up(self) -> None:
         """Return once the peer has accepted a connection."""
@@ -315,8 +315,8 @@ class Link:
     async def close(self) -> None:
         """Close the connection and stop dialing. Flushed messages are still sent if possible."""
         self._is_closing = True
-        if self._connection is not None:
-            await self._connection.finish()
+        if self.connection is not None:
+            await self.connection.finish()
         self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
@@ -326,42 +326,41 @@ class Link:
         if self.maybe_send(message):
             return True
         self.dropped += 1
-        if self._connection is not None:
+        if self.connection is not None:
             text = f"dropping messages, because {self.queued_bytes} bytes are queued"
-            if self._connection.send_queue.is_too_large(message):
+            if self.connection.send_queue.is_too_large(message):
                 text = f"dropped a message of {len(message)} bytes, which is larger than frame_bytes_max"
             self._context.limited_log.warn(f"drop {self._hello.to}", f"{self._name}: {text}")
         return False
 
     def maybe_send(self, message: bytes) -> bool:
         """Queue an encoded message for the next `flush`. Return False without a connection or enough room."""
-        connection = self._connection
-        return connection is not None and not connection.ended.done() and connection.send_queue.add(message)
+        return self.connection is not None and self.connection.send_queue.add(message)
 
     def flush(self) -> None:
         """Write as much of the send queue as the connection takes. The rest follows when it has room."""
-        if self._connection is not None:
-            self._connection.flush()
+        if self.connection is not None:
+            self.connection.flush()
 
     def on_peer_hello(self, run_id: bytes) -> None:
         """Dial the peer now if there is no connection: it has just connected to this node, so it is up.
 
         A new `run_id` shows that the peer was restarted. An existing connection is dead then.
         """
-        if self._connection is None or self.listener is None:
+        if self.connection is None or self.listener is None:
             self._wake.set()
         elif run_id != self.listener.run_id:
             self._wake.set()
-            self._connection.end("the peer was restarted")
+            self.connection.end("the peer was restarted")
 
     def redial(self, reason: str) -> None:
         """End the connection, if there is one, and open a new one."""
-        if self._connection is not None:
-            self._connection.end(reason)
+        if self.connection is not None:
+            self.connection.end(reason)
 
     def on_secrets(self) -> None:
         """Reconnect if this connection's secret is no longer accepted, or `tls_cluster` has changed."""
-        connection = self._connection
+        connection = self.connection
         if connection is not None and (not connection.is_authenticated or connection.is_tls_outdated):
             self._wake.set()
             connection.end(
@@ -398,7 +397,7 @@ class Link:
                 if refusal := duplicates.check(listener, connection.ip):
                     raise Refused(refusal.reason)
                 duplicates.on_reached(listener)
-            self._connection = connection
+            self.connection = connection
             self.listener = listener
             self._connected.set()
             self._wake.clear()
@@ -415,8 +414,8 @@ class Link:
             if isinstance(error, Refused) and error.refusal is not None:
                 self._on_refusal(error.refusal)
         finally:
-            was_up = self._connection is not None
-            self._connection = self.listener = None
+            was_up = self.connection is not None
+            self.connection = self.listener = None
             self._connected.clear()
             self.dropped += len(connection.send_queue)
             connection.end("the link is closed")

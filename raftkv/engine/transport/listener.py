@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import cast
 
@@ -26,16 +26,14 @@ from raftkv.engine.transport.frames import (
     ANSWER,
     CHALLENGE,
     HELLO,
-    MESSAGES,
+    MESSAGE,
     PING,
     PREAMBLE,
     QUESTION,
     REFUSAL,
     WELCOME,
-    Frame,
     FrameReader,
     encode_frame,
-    split_messages,
 )
 from raftkv.engine.transport.handshake import (
     BUSY,
@@ -313,8 +311,8 @@ class IncomingConnection(asyncio.Protocol):
         self._authenticator = Authenticator(listener.context.keyring, self._challenge, is_dialer=False)
         self._reader = FrameReader(frame_bytes_max=listener.limits.handshake_bytes_max)
         self._transport: asyncio.Transport | None = None
-        #: For how long the reader has waited for the rest of the current piece. None if it isn't waiting.
-        self._held_s: float | None = None
+        #: For how long the reader has waited for the rest of the piece that follows `_pieces_count` others.
+        self._held_s = 0.0
         self._received_s = 0.0
         self._pieces_count = 0
 
@@ -347,8 +345,7 @@ class IncomingConnection(asyncio.Protocol):
         """Process the handshake, then messages or a caller's bytes. A ProtocolError closes the connection."""
         try:
             if self.hello is not None:
-                self._receive(self.hello, self._reader.feed(data))
-                self._check_progress()
+                self._receive(self.hello, data)
             elif self.application is not None:
                 self.application.data_received(data)
             else:
@@ -388,55 +385,41 @@ class IncomingConnection(asyncio.Protocol):
         if transport is not None and not transport.is_closing() and not transport.get_write_buffer_size():
             transport.write(encode_frame(PING, b""))
 
-    def _receive_pong(self, sender: int, frame: Frame) -> None:
-        if frame.kind != PING or frame.body:
-            raise ProtocolError(f"frame kind {frame.kind} instead of messages")
-        self._listener.duplicates.on_pong(sender)
-
-    def _receive(self, hello: Hello, frames: Iterable[Frame]) -> None:
-        """Pass on messages. Frames of a snapshot transfer and of pub/sub are not decoded."""
-        sender = hello.sender.node_id
-        if hello.channel is not SNAPSHOT and hello.channel is not PUBSUB:
-            self._receive_messages(sender, hello.to, frames)
-            return
+    def _receive(self, hello: Hello, data: bytes) -> None:
+        """Pass on a peer's frames. Raft messages are decoded, and passed on with one callback."""
         callbacks = self._listener.started
-        on_body = callbacks.on_pubsub if hello.channel is PUBSUB else callbacks.on_snapshot
-        for frame in frames:
-            if frame.kind != MESSAGES:
-                self._receive_pong(sender, frame)
-            for body in split_messages(frame.body):
-                if self._transport is not None:
-                    on_body(sender, bytes(body))
-
-    def _receive_messages(self, sender: int, to: int, frames: Iterable[Frame]) -> None:
-        """Decode messages, and pass them on with one callback."""
+        sender = hello.sender.node_id
+        channel = hello.channel
         messages: list[Message] = []
         try:
-            for frame in frames:
-                if frame.kind != MESSAGES:
-                    self._receive_pong(sender, frame)
-                for encoded in split_messages(frame.body):
-                    message = decode(encoded)
-                    if message.sender != sender or message.to != to:
+            for frame in self._reader.feed(data):
+                if frame.kind != MESSAGE:
+                    if frame.kind != PING or frame.body:
+                        raise ProtocolError(f"frame kind {frame.kind} instead of a message")
+                    self._listener.duplicates.on_pong(sender)
+                elif channel is not SNAPSHOT and channel is not PUBSUB:
+                    message = decode(frame.body)
+                    if message.sender != sender or message.to != hello.to:
                         raise ProtocolError(
                             f"message from node {message.sender} to node {message.to}"
-                            f" on the link from node {sender} to node {to}"
+                            f" on the link from node {sender} to node {hello.to}"
                         )
                     messages.append(message)
-        except ProtocolError:
-            self._deliver(sender, messages)  # the messages before the error are valid
-            raise
-        self._deliver(sender, messages)
+                elif self._transport is not None:
+                    on_body = callbacks.on_pubsub if channel is PUBSUB else callbacks.on_snapshot
+                    on_body(sender, bytes(frame.body))
+        finally:  # the messages before a ProtocolError are valid
+            if messages and self._transport is not None:
+                callbacks.on_messages(sender, messages)
+        if self._reader.held_bytes:
+            self._check_progress()
 
     def _check_progress(self) -> None:
         """Raise ProtocolError if a piece takes too long to arrive: its length must be wrong."""
         reader = self._reader
-        if not reader.held_bytes:
-            self._held_s = None
-            return
         before_s = self._received_s
         self._received_s = asyncio.get_running_loop().time()
-        if self._held_s is None or reader.pieces_count != self._pieces_count:
+        if reader.pieces_count != self._pieces_count:
             self._held_s = 0
             self._pieces_count = reader.pieces_count
             return
@@ -444,10 +427,6 @@ class IncomingConnection(asyncio.Protocol):
         self._held_s += min(self._received_s - before_s, limit_s / 4)  # either node may have been busy
         if self._held_s > limit_s:
             raise ProtocolError("timed out in the middle of a frame")
-
-    def _deliver(self, sender: int, messages: list[Message]) -> None:
-        if messages and self._transport is not None:
-            self._listener.started.on_messages(sender, messages)
 
     def _receive_handshake(self, data: bytes) -> None:
         is_first_data = not (self._reader.held_bytes or self._reader.has_preamble)

@@ -154,8 +154,6 @@ class Transport:
         self._origin: Origin = ()
         #: The connections to `_peers`, by node id. Empty before `start`.
         self._linked: dict[int, Peer] = {}
-        #: Links with messages that were sent since the last `flush`. No set: its order differs between runs.
-        self._unflushed: dict[Link, None] = {}
         #: Tasks that close the links of former peers, and those that wait for an answer.
         self._closing: set[asyncio.Task[None]] = set()
         self._asking: set[asyncio.Task[None]] = set()
@@ -227,8 +225,6 @@ class Transport:
         for node_id, peer in list(self._linked.items()):
             if self._peers.get(node_id) != peer.address:
                 del self._linked[node_id]
-                for link in peer.links:
-                    link.flush()
                 task = asyncio.get_running_loop().create_task(peer.close())
                 self._closing.add(task)
                 task.add_done_callback(self._closing.discard)
@@ -278,27 +274,24 @@ class Transport:
         await self._listener.close()
         await asyncio.gather(*(peer.close() for peer in self._linked.values()), *self._closing)
 
-    def send(self, to: int, messages: list[Message]) -> None:
-        """Queue messages for the node `to` until the next `flush`. Never blocks or raises.
+    def send(self, messages: list[Message]) -> None:
+        """Send each message to the node in its `to`, with one write per connection. Never blocks or raises.
 
-        A message is dropped if `to` is no peer, its channel is not connected, or the queue is full. Order is
-        kept only within a channel, so a heartbeat can overtake entries.
+        A message is dropped if that node is no peer, its channel is not connected, or the queue is full.
+        Order is kept only within a channel, so a heartbeat can overtake entries.
         """
-        peer = self._linked.get(to)
-        if peer is None:
-            return
+        used: list[OutgoingConnection] = []
         for message in messages:
+            peer = self._linked.get(message.to)
+            if peer is None:
+                continue
             link = peer.bulk if isinstance(message, _BULK_MESSAGES) else peer.urgent
-            if not link.is_up:
+            if (connection := link.connection) is None:
                 link.dropped += 1
             elif link.send(encode(message)):
-                self._unflushed[link] = None
-
-    def flush(self) -> None:
-        """Send the queued messages, with one write per peer and channel."""
-        for link in self._unflushed:
-            link.flush()
-        self._unflushed.clear()
+                used.append(connection)
+        for connection in used:
+            connection.flush()
 
     def send_snapshot(self, to: int, body: bytes) -> bool:
         """Queue one frame of a snapshot transfer, and write as much as the connection takes.

@@ -97,8 +97,7 @@ def test_the_largest_entry_arrives(with_any_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, [largest])
-        first.transport.flush()
+        first.transport.send([largest])
         await eventually(lambda: second.messages)
         assert second.messages == [largest]
 

@@ -17,7 +17,7 @@ from raftkv.engine.transport.frames import (
     CHALLENGE,
     HEADER_BYTES,
     HELLO,
-    MESSAGES,
+    MESSAGE,
     MORE,
     PREAMBLE,
     QUESTION,
@@ -97,7 +97,7 @@ def oversized_frames(arena: Arena, source: random.Random) -> None:
     """Frames that are too long, before and after the HELLO, and one without end."""
     for port in in_turn(source, 30, list(arena.peer_ports.values())):
         length = source.choice((1 << 31, (1 << 32) - 1, (256 << 10) + 1, 17 << 10))
-        kind = source.choice((HELLO, MESSAGES, QUESTION, MESSAGES | MORE))
+        kind = source.choice((HELLO, MESSAGE, QUESTION, MESSAGE | MORE))
         header = struct.pack(">IBI", length, kind, 0)
         assert _say(port, PREAMBLE + header + bytes(1000)) == []
     for port in arena.peer_ports.values():

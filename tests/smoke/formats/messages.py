@@ -45,7 +45,7 @@ _CONSTANTS = {
     "engine.storage.state.store": "APPLIED_KEY",
     "engine.storage.errors": "DROPPED_TEXT SnapshotErrorCode",
     "engine.storage.log.rows": "HARD_STATE_KEY ENTRIES_FIRST BOUNDARY_KEY COUNT_KEY",
-    "engine.transport.frames": "HELLO WELCOME REFUSAL QUESTION MESSAGES CHALLENGE ANSWER",
+    "engine.transport.frames": "HELLO WELCOME REFUSAL QUESTION MESSAGE CHALLENGE ANSWER",
     "engine.transport.handshake": """
         Channel RefusalCode BOOTSTRAP ADMISSION INVITE MOVED DIGEST REPORT DRAIN DIRECTORY CALL""",
     "replica.errors": "RESULT TRY_ANOTHER_REPLICA",

@@ -54,12 +54,12 @@ def record() -> dict[str, Any]:
     """Return the content of peers.json."""
     challenge = handshake.new_challenge()
     hello = handshake.Hello(handshake.BULK, handshake.Endpoint(2, bytes(16), bytes(8)), to=1)
-    body = b"".join(frames.pack_length(len(each)) + each for each in (b"first", b"second"))
+    body = b"in two pieces"
     dialed = (
         frames.PREAMBLE
         + _authenticator(challenge, is_dialer=True).write(frames.HELLO, handshake.encode_struct(hello))
-        + frames.encode_frame(frames.MESSAGES | frames.MORE, body[:6])
-        + frames.encode_frame(frames.MESSAGES, body[6:])
+        + frames.encode_frame(frames.MESSAGE | frames.MORE, body[:6])
+        + frames.encode_frame(frames.MESSAGE, body[6:])
     )
     batches = []
 
@@ -80,12 +80,12 @@ def record() -> dict[str, Any]:
 
 def accept(challenge: bytes, dialed: bytes) -> bytes:
     """Check the bytes of a dialer as the listener does. Return the listener's frame, which has its proof."""
-    hello, messages = frames.FrameReader(frame_bytes_max=len(dialed)).feed(dialed)
+    hello, message = frames.FrameReader(frame_bytes_max=len(dialed)).feed(dialed)
     listener = _authenticator(challenge, is_dialer=False)
     payload = listener.read(hello.kind, hello.body)
     assert payload is not None, "the dialer's proof is refused"
     handshake.common_version(handshake.decode_hello(payload).versions)
-    assert list(map(bytes, frames.split_messages(messages.body))) == [b"first", b"second"]
+    assert bytes(message.body) == b"in two pieces"
     return listener.write(frames.WELCOME, b"fields")
 
 

@@ -50,7 +50,6 @@ class Links:
     def __init__(self, cluster: Cluster, node_id: int) -> None:
         self._cluster = cluster
         self._node_id = node_id
-        self._queued: list[tuple[int, bytes]] = []
         #: By node id: the address to connect to.
         self.peers: dict[int, Address] = {}
         #: Nodes with an open connection from this one, which therefore know its address.
@@ -69,8 +68,8 @@ class Links:
         answer = self._cluster.answer_at(address, kind, question, sender=self._node_id)
         self._cluster[self._node_id].loop.call_soon(lambda: on_answer(answer))
 
-    def send(self, to: int, messages: list[Message]) -> None:
-        self._queued += [(to, encode(message)) for message in messages]
+    def send(self, messages: list[Message]) -> None:
+        self._cluster.network.extend((self._node_id, message.to, encode(message)) for message in messages)
 
     @property
     def peer_ids(self) -> list[int]:
@@ -82,10 +81,6 @@ class Links:
             return False
         self._cluster.published.append((self._node_id, to, body))
         return True
-
-    def flush(self) -> None:
-        queued, self._queued = self._queued, []
-        self._cluster.network.extend((self._node_id, to, data) for to, data in queued)
 
     def status(self, node_id: int) -> LinkStatus:
         is_connected = self.is_connected(node_id)

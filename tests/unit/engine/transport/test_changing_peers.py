@@ -18,8 +18,7 @@ def heartbeat(*, sender: int, to: int) -> Heartbeat:
 
 
 def send(node: Node, to: int) -> None:
-    node.transport.send(to, [heartbeat(sender=node.transport.node_id, to=to)])
-    node.transport.flush()
+    node.transport.send([heartbeat(sender=node.transport.node_id, to=to)])
 
 
 def welcome_all(_hello: Hello) -> PeerRefusal | None:
@@ -56,7 +55,7 @@ def test_a_removed_peer_gets_what_was_sent_before_and_nothing_later(with_any_net
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, [heartbeat(sender=1, to=2)])
+        first.transport.send([heartbeat(sender=1, to=2)])
         first.transport.set_peers({})
         assert not first.transport.is_connected(2)
         send(first, 2)

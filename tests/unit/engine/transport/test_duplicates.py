@@ -76,8 +76,7 @@ def test_a_duplicate_that_is_dialed_gets_no_messages() -> None:
         clone = await hosts.start("clone", 2, 9)
         first.set_peers({2: (HOST, 9)})
         for _ in range(100):
-            first.send(2, [heartbeat(1)])
-            first.flush()
+            first.send([heartbeat(1)])
             await asyncio.sleep(0.01)
         assert not clone.received
 

@@ -10,15 +10,13 @@ from raftkv.engine.transport.frames import (
     CHUNK_BYTES_MAX,
     HEADER_BYTES,
     HELLO,
-    MESSAGES,
+    MESSAGE,
     MORE,
     PREAMBLE,
     QUESTION,
     FrameReader,
     encode_frame,
     frame_header,
-    pack_length,
-    split_messages,
 )
 from raftkv.raft.types import ProtocolError
 
@@ -41,15 +39,15 @@ def reader_after_preamble(frame_bytes_max: int = 1000) -> FrameReader:
 
 def test_a_frame_is_its_header_and_its_body() -> None:
     """The diagram in `frames`."""
-    frame = encode_frame(MESSAGES, b"abc")
+    frame = encode_frame(MESSAGE, b"abc")
     assert frame[:5] == b"\x00\x00\x00\x03" + b"\x05"
     assert frame[HEADER_BYTES:] == b"abc"
-    assert read(reader_after_preamble(), frame) == [(MESSAGES, b"abc")]
+    assert read(reader_after_preamble(), frame) == [(MESSAGE, b"abc")]
 
 
 @given(
     bodies=st.lists(
-        st.tuples(st.sampled_from([HELLO, QUESTION, MESSAGES]), st.binary(max_size=60)), max_size=6
+        st.tuples(st.sampled_from([HELLO, QUESTION, MESSAGE]), st.binary(max_size=60)), max_size=6
     ),
     data=st.data(),
 )
@@ -70,15 +68,15 @@ def test_frames_come_out_however_the_stream_is_cut(
 def test_frames_come_out_byte_by_byte() -> None:
     """The smallest possible pieces."""
     reader = new_reader()
-    stream = PREAMBLE + encode_frame(HELLO, b"x" * 20) + encode_frame(MESSAGES, b"")
+    stream = PREAMBLE + encode_frame(HELLO, b"x" * 20) + encode_frame(MESSAGE, b"")
     found = [frame for byte in stream for frame in read(reader, bytes([byte]))]
-    assert found == [(HELLO, b"x" * 20), (MESSAGES, b"")]
+    assert found == [(HELLO, b"x" * 20), (MESSAGE, b"")]
 
 
 def test_an_unfinished_frame_is_gathered_in_one_buffer() -> None:
     """Otherwise many small reads of a large frame would copy it repeatedly."""
     reader = reader_after_preamble(CHUNK_BYTES_MAX)
-    frame = encode_frame(MESSAGES, bytes(100_000))
+    frame = encode_frame(MESSAGE, bytes(100_000))
     assert read(reader, frame[:50]) == []
     gathered = reader._held
     for pos in range(50, 90_000, 1000):
@@ -89,18 +87,18 @@ def test_an_unfinished_frame_is_gathered_in_one_buffer() -> None:
 def test_pieces_are_put_together() -> None:
     """The diagram in `frames`: all but the last piece have the MORE bit."""
     reader = reader_after_preamble()
-    assert read(reader, encode_frame(MESSAGES | MORE, b"one ")) == []
-    assert read(reader, encode_frame(MESSAGES | MORE, b"two ")) == []
+    assert read(reader, encode_frame(MESSAGE | MORE, b"one ")) == []
+    assert read(reader, encode_frame(MESSAGE | MORE, b"two ")) == []
     assert reader.held_bytes == 8
-    assert read(reader, encode_frame(MESSAGES, b"three")) == [(MESSAGES, b"one two three")]
-    assert read(reader, encode_frame(MESSAGES, b"next")) == [(MESSAGES, b"next")]
+    assert read(reader, encode_frame(MESSAGE, b"three")) == [(MESSAGE, b"one two three")]
+    assert read(reader, encode_frame(MESSAGE, b"next")) == [(MESSAGE, b"next")]
 
 
 @pytest.mark.parametrize("second", [encode_frame(HELLO, b"b"), encode_frame(HELLO | MORE, b"b")])
 def test_pieces_of_two_bodies_do_not_mix(second: bytes) -> None:
     """The docstring of the module."""
     reader = reader_after_preamble()
-    read(reader, encode_frame(MESSAGES | MORE, b"a"))
+    read(reader, encode_frame(MESSAGE | MORE, b"a"))
     with pytest.raises(ProtocolError, match="before the previous one is complete"):
         read(reader, second)
 
@@ -108,16 +106,16 @@ def test_pieces_of_two_bodies_do_not_mix(second: bytes) -> None:
 def test_a_body_of_the_allowed_size_passes_and_one_more_byte_does_not() -> None:
     """`frame_bytes_max` counts all pieces."""
     reader = reader_after_preamble(frame_bytes_max=10)
-    read(reader, encode_frame(MESSAGES | MORE, b"x" * 6))
-    assert read(reader, encode_frame(MESSAGES, b"y" * 4)) == [(MESSAGES, b"xxxxxxyyyy")]
-    read(reader, encode_frame(MESSAGES | MORE, b"x" * 6))
+    read(reader, encode_frame(MESSAGE | MORE, b"x" * 6))
+    assert read(reader, encode_frame(MESSAGE, b"y" * 4)) == [(MESSAGE, b"xxxxxxyyyy")]
+    read(reader, encode_frame(MESSAGE | MORE, b"x" * 6))
     with pytest.raises(ProtocolError, match="maximum of 10 bytes"):
-        read(reader, encode_frame(MESSAGES, b"y" * 5))
+        read(reader, encode_frame(MESSAGE, b"y" * 5))
 
 
 def test_a_too_long_piece_is_refused_before_its_bytes_are_waited_for() -> None:
     """The invariant of the module."""
-    header = frame_header(MESSAGES, [bytes(CHUNK_BYTES_MAX + 1)])
+    header = frame_header(MESSAGE, bytes(CHUNK_BYTES_MAX + 1))
     with pytest.raises(ProtocolError, match="piece of 262145 bytes"):
         read(reader_after_preamble(frame_bytes_max=1 << 30), header)
 
@@ -131,14 +129,14 @@ def test_a_single_piece_above_the_frame_limit_is_refused() -> None:
 def test_an_unknown_kind_is_refused_at_its_header() -> None:
     """Frames of a later version come with the preamble of that version."""
     with pytest.raises(ProtocolError, match="unknown frame kind 99"):
-        read(reader_after_preamble(), frame_header(99, [b"abc"]))
+        read(reader_after_preamble(), frame_header(99, b"abc"))
 
 
 @pytest.mark.parametrize("pos", range(HEADER_BYTES + 3))
 def test_each_flipped_bit_is_noticed(pos: int) -> None:
     """The checksum covers header and body."""
     for bit in range(8):
-        frame = bytearray(encode_frame(MESSAGES, b"abc"))
+        frame = bytearray(encode_frame(MESSAGE, b"abc"))
         frame[pos] ^= 1 << bit
         with pytest.raises(ProtocolError):
             # If the length has grown, the error is noticed after more data.
@@ -147,7 +145,7 @@ def test_each_flipped_bit_is_noticed(pos: int) -> None:
 
 def test_good_frames_before_garbage_come_out_first() -> None:
     """Data before the error is valid."""
-    frames = reader_after_preamble().feed(encode_frame(MESSAGES, b"good") + b"\xff" * 40)
+    frames = reader_after_preamble().feed(encode_frame(MESSAGE, b"good") + b"\xff" * 40)
     assert bytes(next(frames).body) == b"good"
     with pytest.raises(ProtocolError):
         next(frames)
@@ -195,7 +193,7 @@ def read_all(chunks: list[bytes]) -> tuple[Frames, str]:
 
 @given(
     pieces=st.lists(
-        st.tuples(st.sampled_from([HELLO, QUESTION, MESSAGES, MESSAGES | MORE]), st.binary(max_size=40)),
+        st.tuples(st.sampled_from([HELLO, QUESTION, MESSAGE, MESSAGE | MORE]), st.binary(max_size=40)),
         max_size=6,
     ),
     place=st.integers(0, 400),
@@ -214,19 +212,3 @@ def test_spoiled_frames_are_read_alike_however_they_are_cut(
     whole = read_all([bytes(stream)])
     assert read_all(chunks) == whole
     assert read_all([bytes([byte]) for byte in stream]) == whole
-
-
-@given(st.lists(st.binary(max_size=20), max_size=5))
-def test_messages_of_a_body_come_out_in_order(messages: list[bytes]) -> None:
-    """The diagram in `frames`."""
-    body = b"".join(pack_length(len(message)) + message for message in messages)
-    assert [bytes(message) for message in split_messages(memoryview(body))] == messages
-
-
-@pytest.mark.parametrize("rest", [b"\x00", b"\x00\x00\x00\x05abcd", b"\xff\xff\xff\xff"])
-def test_a_message_that_leaves_its_body_is_refused_after_the_good_ones(rest: bytes) -> None:
-    """The checksum is correct, so the peer has a bug."""
-    messages = split_messages(memoryview(pack_length(2) + b"ok" + rest))
-    assert bytes(next(messages)) == b"ok"
-    with pytest.raises(ProtocolError):
-        next(messages)

@@ -15,7 +15,7 @@ from raftkv.engine.transport.frames import (
     CHALLENGE,
     CHUNK_BYTES_MAX,
     HELLO,
-    MESSAGES,
+    MESSAGE,
     MORE,
     PREAMBLE,
     QUESTION,
@@ -23,7 +23,6 @@ from raftkv.engine.transport.frames import (
     WELCOME,
     FrameReader,
     encode_frame,
-    pack_length,
 )
 from raftkv.engine.transport.handshake import BOOTSTRAP, BULK, URGENT, Endpoint, Hello, Question
 from raftkv.raft.codec import encode
@@ -36,11 +35,11 @@ GOOD_HELLO = PREAMBLE + dialed(HELLO, Hello(BULK, STRANGER, to=1))
 URGENT_HELLO = PREAMBLE + dialed(HELLO, Hello(URGENT, STRANGER, to=1))
 QUESTION_TO_FORM = Question(BOOTSTRAP, b"?", b"stranger")
 GOOD_MESSAGE = encode(Heartbeat(1, 2, 1, 0, 1))
-GOOD_FRAME = encode_frame(MESSAGES, pack_length(len(GOOD_MESSAGE)) + GOOD_MESSAGE)
+GOOD_FRAME = encode_frame(MESSAGE, GOOD_MESSAGE)
 
 
 def one_message(message: bytes) -> bytes:
-    return encode_frame(MESSAGES, pack_length(len(message)) + message)
+    return encode_frame(MESSAGE, message)
 
 
 class Stranger:
@@ -117,18 +116,17 @@ def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
         (GOOD_HELLO[:-1] + b"?", "wrong checksum"),
         (PREAMBLE + GOOD_FRAME, "instead of a hello"),
         (PREAMBLE + dialed(QUESTION, [1]), "invalid question"),
-        (GOOD_HELLO + encode_frame(HELLO, b""), "instead of messages"),
+        (GOOD_HELLO + encode_frame(HELLO, b""), "instead of a message"),
         (GOOD_HELLO + GOOD_FRAME[:-1] + b"?", "wrong checksum"),
         (GOOD_HELLO + one_message(b"\xff\x00garbage"), ""),
-        (GOOD_HELLO + encode_frame(MESSAGES, b"\x00\x00\x00\x09short"), "longer than its frame"),
         (GOOD_HELLO + one_message(encode(Heartbeat(1, 3, 1, 0, 1))), "message from node 3 to node 1"),
         (GOOD_HELLO + one_message(encode(Heartbeat(1, 2, 3, 0, 1))), "message from node 2 to node 3"),
         (
-            GOOD_HELLO + encode_frame(MESSAGES | MORE, bytes(CHUNK_BYTES_MAX)) * 9,
+            GOOD_HELLO + encode_frame(MESSAGE | MORE, bytes(CHUNK_BYTES_MAX)) * 9,
             "longer than the maximum of 2097152 bytes",
         ),
         (
-            URGENT_HELLO + encode_frame(MESSAGES | MORE, bytes(CHUNK_BYTES_MAX)) * 2,
+            URGENT_HELLO + encode_frame(MESSAGE | MORE, bytes(CHUNK_BYTES_MAX)) * 2,
             "longer than the maximum of 262144 bytes",
         ),
     ],
@@ -171,8 +169,7 @@ def test_a_message_that_the_core_calls_nonsense_closes_its_connection(with_net: 
 
         second.transport._listener.started.on_messages = refuse
         before = first.transport.status(2).conn_errors
-        first.transport.send(2, [Heartbeat(1, 1, 2, 0, 1)])
-        first.transport.flush()
+        first.transport.send([Heartbeat(1, 1, 2, 0, 1)])
         await eventually(lambda: first.transport.status(2).conn_errors > before)
 
     with_net(run_body)
@@ -314,7 +311,7 @@ def test_a_crowd_from_one_host_does_not_close_the_connections_of_others(with_net
         (b"-ERR unknown command\r\n", "not a raftkv node"),
         (PREAMBLE + encode_frame(CHALLENGE, b"?"), "invalid challenge"),
         (listened(WELCOME, "?"), "invalid endpoint"),
-        (PREAMBLE + encode_frame(MESSAGES, b""), "instead of a challenge"),
+        (PREAMBLE + encode_frame(MESSAGE, b""), "instead of a challenge"),
         (listened(ANSWER, b""), "instead of an answer"),
         (listened(WELCOME, replace(STRANGER, node_id=3)), "the listener is node 3"),
         (listened(WELCOME, replace(STRANGER, cluster_id=b"x" * 16)), "cluster 7878"),
@@ -370,8 +367,7 @@ def test_a_peer_that_stops_reading_costs_a_bounded_queue(with_net: WithNet) -> N
         sent = 0
         while transport.status(2).dropped == 0:
             entry = Entry(1, sent + 1, COMMAND, bytes(100_000))
-            transport.send(2, [AppendEntries(1, 1, 2, sent, 1, 0, 1, [entry])])
-            transport.flush()
+            transport.send([AppendEntries(1, 1, 2, sent, 1, 0, 1, [entry])])
             assert transport.status(2).queued_bytes <= 4 << 20
             await asyncio.sleep(0)
             sent += 1

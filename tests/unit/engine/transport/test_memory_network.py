@@ -43,8 +43,7 @@ async def three_hosts(network: MemoryNetwork) -> Net:
 
 def broadcast(net: Net, round: int) -> None:
     for to in (2, 3):
-        net.nodes[1].transport.send(to, [heartbeat(round, to=to)])
-    net.nodes[1].transport.flush()
+        net.nodes[1].transport.send([heartbeat(round, to=to)])
 
 
 def rounds(net: Net) -> list[list[int]]:

@@ -1,4 +1,4 @@
-"""The send queue: order, limits, shared frames and pieces."""
+"""The send queue: order, limits, shared writes and pieces."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftkv.engine.config.settings import ENTRY_BYTES_MAX
 from raftkv.engine.node import MESSAGE_BYTES_MAX
-from raftkv.engine.transport.frames import HEADER_BYTES, LENGTH_BYTES, PREAMBLE, FrameReader, split_messages
+from raftkv.engine.transport.frames import HEADER_BYTES, PREAMBLE, FrameReader
 from raftkv.engine.transport.send_queue import SendQueue
 from raftkv.raft.codec import encode
 from raftkv.raft.types import COMMAND, AppendEntries, Entry
@@ -28,22 +28,19 @@ def take_all(send_queue: SendQueue) -> list[bytes]:
     return taken
 
 
-def read_back(stream: bytes) -> list[list[bytes]]:
-    """Return the frames in a stream, each as its messages."""
-    reader = FrameReader(frame_bytes_max=FRAME_MAX)
-    return [
-        [bytes(message) for message in split_messages(frame.body)] for frame in reader.feed(PREAMBLE + stream)
-    ]
+def read_back(stream: bytes) -> list[bytes]:
+    """Return the messages in a stream."""
+    return [bytes(frame.body) for frame in FrameReader(frame_bytes_max=FRAME_MAX).feed(PREAMBLE + stream)]
 
 
-def test_consecutive_messages_share_a_frame() -> None:
-    """This saves the cost of a frame for each message."""
+def test_consecutive_messages_share_a_write() -> None:
+    """This saves a system call for each message."""
     send_queue = new_queue()
     for message in (b"a", b"bb", b"ccc"):
         assert send_queue.add(message)
     assert len(send_queue) == 3
     assert send_queue.queued_bytes == 6
-    assert read_back(send_queue.take()) == [[b"a", b"bb", b"ccc"]]
+    assert read_back(send_queue.take()) == [b"a", b"bb", b"ccc"]
     assert (len(send_queue), send_queue.queued_bytes, send_queue.take()) == (0, 0, b"")
 
 
@@ -56,7 +53,7 @@ def test_a_large_message_leaves_in_pieces_between_its_neighbours() -> None:
     writes = take_all(send_queue)
     assert len(writes) > 4
     assert max(map(len, writes)) < 2 * (CHUNK + HEADER_BYTES)
-    assert read_back(b"".join(writes)) == [[b"before"], [large], [b"after"]]
+    assert read_back(b"".join(writes)) == [b"before", large, b"after"]
 
 
 def test_a_full_queue_drops_the_newest_message() -> None:
@@ -65,7 +62,7 @@ def test_a_full_queue_drops_the_newest_message() -> None:
     assert send_queue.add(b"x" * 6)
     assert not send_queue.add(b"y" * 5)
     assert send_queue.add(b"z" * 4)
-    assert read_back(send_queue.take()) == [[b"x" * 6, b"z" * 4]]
+    assert read_back(send_queue.take()) == [b"x" * 6, b"z" * 4]
 
 
 def test_a_message_above_the_queue_limit_travels_alone() -> None:
@@ -78,20 +75,20 @@ def test_a_message_above_the_queue_limit_travels_alone() -> None:
 def test_a_message_that_no_peer_would_take_is_dropped() -> None:
     """The peer would close the connection each time."""
     send_queue = new_queue()
-    largest = bytes(FRAME_MAX - LENGTH_BYTES)
+    largest = bytes(FRAME_MAX)
     assert not send_queue.is_too_large(largest)
     assert send_queue.add(largest)
     assert send_queue.is_too_large(largest + b"x")
     assert not send_queue.add(largest + b"x")
-    assert read_back(b"".join(take_all(send_queue))) == [[largest]]
+    assert read_back(b"".join(take_all(send_queue))) == [largest]
 
 
-@pytest.mark.parametrize("size", range(CHUNK - LENGTH_BYTES - 1, CHUNK - LENGTH_BYTES + 3))
+@pytest.mark.parametrize("size", range(CHUNK - 1, CHUNK + 3))
 def test_a_message_around_the_chunk_size_survives(size: int) -> None:
     """The limit between one frame and several pieces."""
     send_queue = new_queue()
     send_queue.add(b"m" * size)
-    assert read_back(b"".join(take_all(send_queue))) == [[b"m" * size]]
+    assert read_back(b"".join(take_all(send_queue))) == [b"m" * size]
 
 
 @given(st.lists(st.binary(min_size=1, max_size=300), max_size=12), st.data())
@@ -104,11 +101,11 @@ def test_everything_queued_comes_out_once_and_in_order(messages: list[bytes], da
         if data.draw(st.booleans()):
             stream += send_queue.take()
     stream += b"".join(take_all(send_queue))
-    assert [message for frame in read_back(stream) for message in frame] == messages
+    assert read_back(stream) == messages
     assert send_queue.queued_bytes == 0
 
 
 def test_the_largest_entry_fits_in_a_message_to_a_peer() -> None:
     """`MESSAGE_BYTES_MAX` leaves enough space for the headers."""
     message = encode(AppendEntries(1, 1, 2, 0, 0, 0, 1, [Entry(1, 1, COMMAND, b"")]))
-    assert LENGTH_BYTES + len(message) + ENTRY_BYTES_MAX <= MESSAGE_BYTES_MAX
+    assert len(message) + ENTRY_BYTES_MAX <= MESSAGE_BYTES_MAX

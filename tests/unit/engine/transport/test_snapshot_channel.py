@@ -9,7 +9,7 @@ import pytest
 from raftkv.engine.transport.frames import (
     CHALLENGE,
     HELLO,
-    MESSAGES,
+    MESSAGE,
     PREAMBLE,
     WELCOME,
     FrameReader,
@@ -78,8 +78,7 @@ def test_what_waits_is_bounded_and_heartbeats_pass(
             assert taken < 1000
         assert first.transport._linked[2].snapshot.queued_bytes <= 1 << 20
         assert first.transport.status(2).queued_bytes == 0
-        first.transport.send(2, [Heartbeat(1, 1, 2, 0, 1)])
-        first.transport.flush()
+        first.transport.send([Heartbeat(1, 1, 2, 0, 1)])
         await eventually(lambda: second.messages)
         await eventually(lambda: len(second.snapshots) == taken)
         assert first.transport.send_snapshot(2, b"again")
@@ -94,8 +93,8 @@ def test_a_frame_above_the_limit_is_never_taken(with_any_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, second = await snapshot_pair(net, snapshot_frame_bytes_max=1 << 20)
-        assert not first.transport.send_snapshot(2, bytes(1 << 20))
-        assert first.transport.send_snapshot(2, bytes((1 << 20) - 4))
+        assert not first.transport.send_snapshot(2, bytes((1 << 20) + 1))
+        assert first.transport.send_snapshot(2, bytes(1 << 20))
         await eventually(lambda: second.snapshots)
 
     with_any_net(body)
@@ -131,7 +130,7 @@ def test_messages_on_the_snapshot_channel_are_taken_for_none(with_net: WithNet) 
         hello = Hello(SNAPSHOT, Endpoint(2, CLUSTER, b"stranger"), to=1)
         said = dialed(HELLO, hello)
         reader, writer = await asyncio.open_connection(HOST, node.transport.port)
-        writer.write(PREAMBLE + said + encode_frame(MESSAGES, b"\x00\x00\x00\x01?"))
+        writer.write(PREAMBLE + said + encode_frame(MESSAGE, b"?"))
         await eventually(lambda: node.snapshots)
         assert node.snapshots == [(2, b"?")]
         assert node.received == []

@@ -12,9 +12,9 @@ from tests.unit.engine.transport.loopback import Net, eventually
 
 
 def options(link: Link) -> list[int]:
-    assert link._connection is not None
-    assert link._connection._transport is not None
-    sock = link._connection._transport.get_extra_info("socket")
+    assert link.connection is not None
+    assert link.connection._transport is not None
+    sock = link.connection._transport.get_extra_info("socket")
     return [
         sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY),
         sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE),
@@ -42,10 +42,10 @@ def test_all_links_dial_again_when_the_urgent_one_times_out(with_net: WithNet) -
         first, _ = await net.pair()
         peer = first.transport._linked[2]
         await eventually(lambda: all(link.is_up for link in peer.links))
-        assert peer.urgent._connection is not None
-        transport = peer.urgent._connection._transport
+        assert peer.urgent.connection is not None
+        transport = peer.urgent.connection._transport
         assert transport is not None
-        peer.urgent._connection.connection_lost(TimeoutError())
+        peer.urgent.connection.connection_lost(TimeoutError())
         transport.abort()
         await eventually(lambda: [link.conn_oks for link in peer.links] == [2] * 4)
 

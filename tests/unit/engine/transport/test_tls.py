@@ -76,8 +76,7 @@ def test_nodes_go_to_tls_and_back_one_after_the_other(with_net: WithNet, ca: Aut
             plain_count = 8 if "no" in modes else 0
 
             def is_heard(count: int = len(two.messages), plain_count: int = plain_count) -> bool:
-                one.transport.send(2, [Heartbeat(1, 1, 2, 0, 1)])
-                one.transport.flush()
+                one.transport.send([Heartbeat(1, 1, 2, 0, 1)])
                 counts = {node.transport.plain_count for node in nodes}
                 return is_linked(one, two) and counts == {plain_count} and len(two.messages) > count
 

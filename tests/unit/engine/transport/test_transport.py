@@ -60,8 +60,7 @@ def test_every_kind_of_message_arrives_as_it_was(with_any_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, messages)
-        first.transport.flush()
+        first.transport.send(messages)
         await eventually(lambda: len(second.messages) == len(messages))
         assert sorted(map(repr, second.messages)) == sorted(map(repr, messages))
 
@@ -74,8 +73,7 @@ def test_the_receiver_sees_a_large_entry_arrive(with_any_net: WithNet) -> None:
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, [append(1, bytes(16 << 20))])
-        first.transport.flush()
+        first.transport.send([append(1, bytes(16 << 20))])
         sizes = set()
         async with asyncio.timeout(60):
             while not second.messages:
@@ -106,30 +104,12 @@ def test_messages_of_one_turn_and_channel_arrive_in_one_call(with_any_net: WithN
     async def body(net: Net) -> None:
         first, second = await net.pair()
         bulk: list[Message] = [append(index, b"x") for index in (1, 2, 3)]
-        first.transport.send(2, bulk[:2])
-        first.transport.send(2, [heartbeat(1), bulk[2], heartbeat(2)])
-        first.transport.flush()
+        first.transport.send(bulk[:2])
+        first.transport.send([heartbeat(1), bulk[2], heartbeat(2)])
         await eventually(lambda: len(second.messages) == 5)
         assert sorted(map(repr, second.received)) == sorted(
             map(repr, [(1, bulk), (1, [heartbeat(1), heartbeat(2)])])
         )
-
-    with_any_net(body)
-
-
-def test_nothing_leaves_before_the_flush(with_any_net: WithNet) -> None:
-    """All messages of a turn are sent in one write."""
-
-    async def body(net: Net) -> None:
-        first, second = await net.pair()
-        first.transport.send(2, [heartbeat(1)])
-        assert first.transport.status(2).queued_bytes > 0
-        second.transport.send(1, [heartbeat(2, sender=2, to=1)])
-        second.transport.flush()
-        await eventually(lambda: first.messages)
-        assert second.messages == []
-        first.transport.flush()
-        await eventually(lambda: second.messages)
 
     with_any_net(body)
 
@@ -141,8 +121,7 @@ def test_a_large_entry_arrives_whole_and_lets_heartbeats_pass(with_any_net: With
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, [large, heartbeat(1)])
-        first.transport.flush()
+        first.transport.send([large, heartbeat(1)])
         assert first.transport.status(2).queued_bytes > 10 << 20  # pieces wait until the queue has space
         await eventually(lambda: len(second.messages) == 2)
         assert second.messages == [heartbeat(1), large]
@@ -155,12 +134,10 @@ def test_messages_behind_a_slow_peer_are_bounded_and_counted(with_any_net: WithN
 
     async def body(net: Net) -> None:
         first, second = await net.pair(queue_bytes_max=8 << 20)
-        for index in range(1, 31):
-            first.transport.send(2, [append(index, bytes(1 << 20))])
+        first.transport.send([append(index, bytes(1 << 20)) for index in range(1, 31)])
         status = first.transport.status(2)
         assert status.queued_bytes <= 8 << 20
         assert status.dropped == 23
-        first.transport.flush()
         await eventually(lambda: len(second.messages) == 7)
         assert [message.prev_log_index for message in second.messages] == list(range(7))  # type: ignore[union-attr]
 
@@ -174,8 +151,7 @@ def test_a_message_above_the_frame_limit_is_dropped_here(
 
     async def body(net: Net) -> None:
         first, second = await net.pair(frame_bytes_max=1 << 20)
-        first.transport.send(2, [append(1, bytes(2 << 20)), append(2, b"small")])
-        first.transport.flush()
+        first.transport.send([append(1, bytes(2 << 20)), append(2, b"small")])
         await eventually(lambda: second.messages)
         assert second.messages == [append(2, b"small")]
         status = first.transport.status(2)
@@ -192,8 +168,7 @@ def test_messages_to_a_peer_that_is_away_are_dropped_and_counted(with_any_net: W
         for node_id in (1, 2):
             await net.listen(node_id)
         first = net.start(1)
-        first.transport.send(2, [heartbeat(1), heartbeat(2)])
-        first.transport.flush()
+        first.transport.send([heartbeat(1), heartbeat(2)])
         status = first.transport.status(2)
         assert (status.is_connected, status.dropped, status.conn_oks, status.queued_bytes) == (False, 2, 0, 0)
 
@@ -216,8 +191,7 @@ def test_a_peer_that_comes_back_is_found_again(with_any_net: WithNet) -> None:
         after = first.transport.status(2)
         assert after.conn_oks >= before.conn_oks + 2
         assert after.last_error == ""
-        first.transport.send(2, [heartbeat(1)])
-        first.transport.flush()
+        first.transport.send([heartbeat(1)])
         await eventually(lambda: again.messages == [heartbeat(1)])
 
     with_any_net(body)
@@ -350,8 +324,7 @@ def test_what_was_flushed_before_the_close_arrives(with_any_net: WithNet) -> Non
 
     async def body(net: Net) -> None:
         first, second = await net.pair(write_high_bytes=32 << 20, closing_timeout_ms=10_000)
-        first.transport.send(2, [TimeoutNow(1, 1, 2), append(1, bytes(24 << 20))])
-        first.transport.flush()
+        first.transport.send([TimeoutNow(1, 1, 2), append(1, bytes(24 << 20))])
         assert first.transport.status(2).queued_bytes == 0
         await first.transport.close()
         await eventually(lambda: len(second.messages) == 2)
@@ -364,7 +337,10 @@ def test_what_waits_is_dropped_and_counted_when_the_connection_breaks(with_any_n
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        first.transport.send(2, [heartbeat(1), append(1, b"x"), append(2, b"y")])
+        for link in first.transport._linked[2].links:
+            if link.connection is not None:
+                link.connection.pause_writing()
+        first.transport.send([heartbeat(1), append(1, b"x"), append(2, b"y")])
         await second.transport.close()
         await eventually(lambda: first.transport.status(2).dropped == 3)
         assert first.transport.status(2).queued_bytes == 0
