@@ -94,15 +94,13 @@ class RaftLog:
         return max(self._boundary.index, self._reader.first_index - 1)
 
     @property
-    def has_unaccepted(self) -> bool:
-        """True if `take_unaccepted` would return entries."""
-        return self.accepted_index < self.last_index
-
-    @property
-    def has_committed(self) -> bool:
-        """True if `take_committed` would return entries."""
-        index = self.applying_index
-        return index < self.commit_index and index < self.persisted_index and self.is_applying
+    def has_work(self) -> bool:
+        """True if `take_unaccepted` or `take_committed` would return entries."""
+        return self.accepted_index < self.last_index or (
+            self.applying_index < self.commit_index
+            and self.applying_index < self.persisted_index
+            and self.is_applying
+        )
 
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`, 0 for index 0. Raises Compacted."""
@@ -145,12 +143,12 @@ class RaftLog:
         A result from disk also ends where the cached entries begin. Raises Compacted.
         """
         assert first < end <= self.last_index + 1, f"entries [{first}, {end}) of {self.last_index}"
-        if first <= self._boundary.index:
-            raise Compacted(self._boundary.index + 1)
-        if first < self._cache_first:
+        start = first - self._cache_first
+        if start < 0:
+            if first <= self._boundary.index:
+                raise Compacted(self._boundary.index + 1)
             return self._reader.read(first, min(end, self._cache_first), bytes_max)
         cache = self._cache
-        start = first - self._cache_first
         stop = end - self._cache_first
         size = len(cache[start].payload)
         position = start + 1
@@ -241,15 +239,17 @@ class RaftLog:
         The third write would count as durable, but a crash could still bring back the second.
         """
         writes = self._writes
-        if not any(write.index == entry_id.index and write.term == entry_id.term for write in writes):
+        for write in writes:
+            if write.index == entry_id.index and write.term == entry_id.term:
+                break
+        else:
             return False
-        write = writes.popleft()
-        while write.index != entry_id.index or write.term != entry_id.term:
-            write = writes.popleft()
+        while writes.popleft() is not write:
+            pass  # earlier writes are durable too
         if write.durable_index <= self.persisted_index:
             return False
         self.persisted_index = write.durable_index
-        self._check_cursors()
+        assert self.persisted_index <= self.accepted_index, self._cursors_error()
         if not self.is_applying and self._cache_bytes > self._cache_bytes_max:
             self._trim(self.persisted_index)
         return True
@@ -258,13 +258,13 @@ class RaftLog:
         """Raise the commit index to `index`. Lower values are ignored."""
         if index > self.commit_index:
             self.commit_index = index
-            self._check_cursors()
+            assert index <= self.last_index, self._cursors_error()
 
     def apply_to(self, index: int) -> None:
         """Note that the state machine has applied everything up to `index`."""
         assert index >= self.last_applied, f"applied {index} after {self.last_applied}"
         self.last_applied = index
-        self._check_cursors()
+        assert index <= self.applying_index, self._cursors_error()
         if self._cache_bytes > self._cache_bytes_max:
             self._trim(index)
 
@@ -309,7 +309,10 @@ class RaftLog:
             self.last_applied <= self.applying_index <= self.commit_index <= self.last_index
             and self.applying_index <= self.persisted_index <= self.accepted_index <= self.last_index
         )
-        assert is_in_order, (
+        assert is_in_order, self._cursors_error()
+
+    def _cursors_error(self) -> str:
+        return (
             f"cursors out of order: applied {self.last_applied}, applying {self.applying_index},"
             f" committed {self.commit_index}, persisted {self.persisted_index},"
             f" accepted {self.accepted_index}, last {self.last_index}"

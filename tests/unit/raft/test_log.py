@@ -33,7 +33,7 @@ def test_entries_that_match_are_kept_with_what_follows_them() -> None:
     written = WrittenLog(1, 1, 2, 2)
     written.log.append_from_leader(entries_of(1, 2, first=2))
     assert written.terms() == [1, 1, 2, 2]
-    assert not written.log.has_unaccepted
+    assert not written.log.has_work
 
 
 def test_a_conflict_cuts_the_entry_and_all_that_follow_it() -> None:
@@ -107,10 +107,10 @@ def test_nothing_is_handed_out_to_apply_before_the_own_disk_has_it() -> None:
     report = written.write()
     written.log.commit_to(2)
     assert written.log.take_committed(1 << 20) == []
-    assert not written.log.has_committed
+    assert not written.log.has_work
     written.log.persist_to(report)
     assert written.log.take_committed(1 << 20) == entries_of(1, 1)
-    assert not written.log.has_committed
+    assert not written.log.has_work
 
 
 def test_committed_entries_come_in_portions() -> None:
@@ -119,7 +119,7 @@ def test_committed_entries_come_in_portions() -> None:
     written.log.commit_to(4)
     assert [entry.index for entry in written.log.take_committed(7)] == [1, 2]
     assert [entry.index for entry in written.log.take_committed(1)] == [3]
-    assert written.log.has_committed
+    assert written.log.has_work
 
 
 @pytest.mark.parametrize(

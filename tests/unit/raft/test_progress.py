@@ -4,30 +4,31 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.raft.progress import PROBE, REPLICATE, Inflights, Progress
+from raftkv.raft.progress import PROBE, REPLICATE, Progress
 from raftkv.raft.types import AppendEntries, Heartbeat
 from tests.unit.raft.nodes import append_reply, new_leader, rejection
 
 
 def new_progress() -> Progress:
-    return Progress(node_id=2, next_index=5, inflights=Inflights(count_max=2, bytes_max=100))
+    return Progress(node_id=2, next_index=5, inflight_messages_max=2, inflight_bytes_max=100)
 
 
 def test_a_window_is_full_at_its_count_or_its_bytes() -> None:
     """RaftConfig.inflight_messages_max and inflight_bytes_max."""
-    window = Inflights(count_max=2, bytes_max=100)
-    window.add(5, 10)
-    assert not window.is_full
-    window.add(7, 10)
-    assert window.is_full
-    window.free_to(4)
-    assert (len(window), window.bytes) == (2, 20)
-    window.free_to(6)
-    assert (len(window), window.bytes) == (1, 10)
-    window.add(8, 90)
-    assert window.is_full
-    window.clear()
-    assert (len(window), window.bytes) == (0, 0)
+    progress = new_progress()
+    progress.become_replicate()
+    progress.sent(5, 10, 0)
+    assert progress.has_room
+    progress.sent(7, 10, 0)
+    progress.maybe_match(4, 0)
+    assert (progress.has_room, progress.inflight_bytes) == (False, 20)
+    progress.maybe_match(6, 0)
+    assert (progress.has_room, progress.inflight_bytes) == (True, 10)
+    progress.sent(8, 100, 0)
+    progress.maybe_match(7, 0)
+    assert (progress.has_room, progress.inflight_bytes) == (False, 100)
+    progress.become_replicate()
+    assert (progress.has_room, progress.inflight_bytes) == (True, 0)
 
 
 def test_a_match_ends_the_probing() -> None:
@@ -40,7 +41,7 @@ def test_a_match_ends_the_probing() -> None:
     assert (progress.state, progress.match_index, progress.next_index) == (REPLICATE, 6, 7)
     progress.sent(8, 10, 2)
     progress.become_probe(7)
-    assert (progress.state, progress.next_index, progress.is_waiting) == (PROBE, 7, False)
+    assert (progress.state, progress.next_index, progress.has_room) == (PROBE, 7, True)
 
 
 def test_an_old_match_is_no_news() -> None:
