@@ -2,10 +2,11 @@
 
     python -m benchmarks.calls set:1 mix:50 "zadd large:8"
     python -m benchmarks.calls set:1 --top 40      also lists the leader's functions, by their bytecodes
+    python -m benchmarks.calls bullmq              counts per job of the real library; see `benchmarks.jobs`
 
 Three servers with RocksDB run in one process, in virtual time, on a network in memory. A packet takes 0.05 ms
 and a sync 0.25 ms. Computing takes no time, so batches and ticks differ from those of a real cluster.
-Only interpreted code of the package raftkv counts.
+Only interpreted code of the package raftkv counts. A job queue runs in real time, so its counts vary a little.
 """
 
 from __future__ import annotations
@@ -14,10 +15,13 @@ import argparse
 import asyncio
 import logging
 import random
+import select
+import socket
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -28,7 +32,8 @@ from typing import Any
 import hiredis
 
 import raftkv
-from benchmarks.workload import OPERATIONS, SECTIONS, Command, Keys, LoadFailed, Workload
+from benchmarks import jobs
+from benchmarks.workload import OPERATIONS, SECTIONS, Command, Keys, LoadFailed, Unsupported, Workload
 from raftkv.engine.engine import Engine, Resources
 from raftkv.engine.environment import Environment
 from raftkv.engine.node import Application, Node
@@ -47,6 +52,10 @@ _PACKAGE = f"{Path(raftkv.__file__).parent}/"
 _SIMULATED = ("/memory_network.py", "/transport/streams.py", "/virtual_time.py")
 _PACKET_MS = 0.05
 _SYNC_SECONDS = 250e-6
+#: Real time for which a job queue runs.
+_JOBS_SECONDS = 8
+#: After this much silence, a job queue has probably sent all requests that it can send without a reply.
+_SILENCE_SECONDS = 0.02
 #: These columns count the calls of one function each.
 _COLUMNS = {
     "turns": "Group._turn",
@@ -58,7 +67,7 @@ _WORKLOADS = {name: Workload(name, name, {name: 1}) for name in OPERATIONS} | {
     each.name: each
     for section in SECTIONS.values()
     for each in section
-    if each.mix and not (each.has_bulk_load or each.has_small_cache)
+    if (each.mix or each.name == "bullmq") and not (each.has_bulk_load or each.has_small_cache)
 }
 
 
@@ -142,13 +151,20 @@ class Client(asyncio.Transport):
         reader = hiredis.Reader()
         for commands in requests:
             await asyncio.sleep(_PACKET_MS / 1000)
-            self._meter.run(self._connection.data_received, packed(commands))
+            self.send(packed(commands))
             for _ in commands:
                 while (reply := reader.gets()) is False:
                     reader.feed(await self._received.get())
                 if isinstance(reply, Exception):
                     raise LoadFailed(str(reply))
         self._connection.connection_lost(None)
+
+    def send(self, data: bytes) -> None:
+        self._meter.run(self._connection.data_received, data)
+
+    def take_received(self) -> bytes:
+        """Return the bytes that the server has written since the last call."""
+        return b"".join(self._received.get_nowait() for _ in range(self._received.qsize()))
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self._received.put_nowait(bytes(data))
@@ -213,8 +229,57 @@ async def start_node(
     return server, meter
 
 
-async def measure(workload: Workload, clients_count: int, keys: Keys, count: int) -> list[Meter]:
-    """Count the work of `count` requests on a new cluster. Return the meters, the leader's first."""
+async def run_requests(
+    nodes: list[tuple[Server, Meter]], workload: Workload, clients_count: int, keys: Keys, count: int
+) -> int:
+    """Create the keys, warm up, and count the work of `count` requests. Return the number of operations."""
+    for data in dict.fromkeys(OPERATIONS[name].data for name in workload.mix):
+        commands = list(data(keys)) if data else []
+        await Client(*nodes[0]).run(commands[pos : pos + 256] for pos in range(0, len(commands), 256))
+    for is_warm in False, True:
+        for _, meter in nodes:
+            meter.is_on = is_warm
+        requests = islice(workload.draw(keys), count)
+        clients = [Client(*nodes[workload.is_at_follower]) for _ in range(clients_count)]
+        await asyncio.gather(*[client.run(requests) for client in clients])
+        await asyncio.sleep(0.025)  # the followers apply the last entries
+    return count * workload.pipeline
+
+
+async def run_jobs(nodes: list[tuple[Server, Meter]], library: str) -> int:
+    """Relay between the sockets of a real job queue and the leader. Return the number of counted jobs.
+
+    The queue and the cluster take turns, so the batches hardly depend on the machine's speed.
+    Raises Unsupported, LoadFailed.
+    """
+
+    def run_program(port: int) -> int:
+        with jobs.warmed_up(library, port, seconds=_JOBS_SECONDS) as program:
+            for _, meter in nodes:
+                meter.is_on = True
+            return program.run().count
+
+    with ThreadPoolExecutor() as threads, ExitStack() as sockets:
+        listener = sockets.enter_context(socket.create_server((LOOPBACK, 0)))
+        jobs_count = threads.submit(run_program, listener.getsockname()[1])
+        clients: dict[socket.socket, Client] = {}
+        with suppress(ConnectionError):  # the program has ended
+            while not jobs_count.done():
+                while ready := select.select([listener, *clients], [], [], _SILENCE_SECONDS)[0]:
+                    if ready[0] is listener:
+                        clients[sockets.enter_context(listener.accept()[0])] = Client(*nodes[0])
+                    elif data := ready[0].recv(1 << 16):
+                        clients[ready[0]].send(data)
+                    else:
+                        del clients[ready[0]]
+                await asyncio.sleep(0.005)
+                for connection, client in clients.items():
+                    connection.sendall(client.take_received())
+    return jobs_count.result()
+
+
+async def measure(workload: Workload, clients_count: int, keys: Keys, count: int) -> tuple[list[Meter], int]:
+    """Run a load on a new cluster. Return the meters, the leader's first, and the number of operations."""
     random.seed(0)
     network = MemoryNetwork(delay_ms=(_PACKET_MS, _PACKET_MS))
     async with AsyncExitStack() as stack:
@@ -222,20 +287,14 @@ async def measure(workload: Workload, clients_count: int, keys: Keys, count: int
         nodes = await asyncio.gather(*[start_node(each, network, directory, stack) for each in (1, 2, 3)])
         await asyncio.sleep(3)  # virtual seconds, for the election
         nodes.sort(key=lambda node: not node[0].engine.group.is_leader)
-        for data in dict.fromkeys(OPERATIONS[name].data for name in workload.mix):
-            commands = list(data(keys)) if data else []
-            await Client(*nodes[0]).run(commands[pos : pos + 256] for pos in range(0, len(commands), 256))
+        if workload.library:
+            operations_count = await run_jobs(nodes, workload.library)
+        else:
+            operations_count = await run_requests(nodes, workload, clients_count, keys, count)
         meters = [meter for _, meter in nodes]
-        for is_warm in False, True:
-            for meter in meters:
-                meter.is_on = is_warm
-            requests = islice(workload.draw(keys), count)
-            clients = [Client(*nodes[workload.is_at_follower]) for _ in range(clients_count)]
-            await asyncio.gather(*[client.run(requests) for client in clients])
-            await asyncio.sleep(0.025)  # the followers apply the last entries
         for meter in meters:
             meter.is_on = False
-        return meters
+        return meters, operations_count
 
 
 def main() -> None:
@@ -255,10 +314,14 @@ def main() -> None:
             parser.error(f"{load!r} is no load: write it like set:8, with a name that --help lists")
         workload = _WORKLOADS[name]
         clients_count = int(clients or workload.connections)
-        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-            meters = runner.run(measure(workload, clients_count, Keys(options.keys), options.count))
+        try:
+            with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+                meters, count = runner.run(
+                    measure(workload, clients_count, Keys(options.keys), options.count)
+                )
+        except (Unsupported, LoadFailed) as error:
+            sys.exit(f"{load}: {error}")
 
-        count = options.count * workload.pipeline
         print(f"{load:20}" + "".join(f"{title:>11}" for title in ("calls", "bytecodes", *_COLUMNS)))
         for role, meter in zip(("leader", "follower", "follower"), meters, strict=True):
             totals = [meter.calls.total(), meter.bytecodes.total()]
