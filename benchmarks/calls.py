@@ -6,7 +6,7 @@
 
 Three servers with RocksDB run in one process, in virtual time, on a network in memory. A packet takes 0.05 ms
 and a sync 0.25 ms. Computing takes no time, so batches and ticks differ from those of a real cluster.
-Only interpreted code of the package raftkv counts. A job queue runs in real time, so its counts vary a little.
+Only interpreted code of the package raftkv counts. A job queue runs in real time, so its counts vary a bit.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import FrameType
 from typing import Any
+from unittest.mock import patch
 
 import hiredis
 
@@ -43,6 +44,7 @@ from raftkv.replica.virtual_time import ThreadlessLoop, VirtualClock, VirtualLoo
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.sources import config_from
+from raftkv.server.scripting.lua import timer
 from raftkv.server.server import Server
 from raftkv.server.sharding.links import PeerLinks
 from tests.support.wire import LOOPBACK, packed
@@ -283,6 +285,8 @@ async def measure(workload: Workload, clients_count: int, keys: Keys, count: int
     random.seed(0)
     network = MemoryNetwork(delay_ms=(_PACKET_MS, _PACKET_MS))
     async with AsyncExitStack() as stack:
+        # Counting slows scripts down, so in real time they would check their limits more often.
+        stack.enter_context(patch.object(timer, "monotonic_ns", VirtualClock().now_ns))
         directory = stack.enter_context(TemporaryDirectory())
         nodes = await asyncio.gather(*[start_node(each, network, directory, stack) for each in (1, 2, 3)])
         await asyncio.sleep(3)  # virtual seconds, for the election

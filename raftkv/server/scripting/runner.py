@@ -11,7 +11,7 @@ from typing import Final, cast
 
 from raftkv.engine.group.batch import memory_of
 from raftkv.server.core.checks import NON_LOCAL_KEY, unserved_slot
-from raftkv.server.core.command_table import READ, WRITE, CommandSpec, integer_of, keys_of
+from raftkv.server.core.command_table import LOCAL, READ, WRITE, CommandSpec, integer_of, keys_of
 from raftkv.server.core.commands.connection.client import parse_timeout_ms, read_waitaof_counts
 from raftkv.server.core.commands.connection.pubsub import MESSAGE_TOO_LONG, NO_SHARD_CHANNELS
 from raftkv.server.core.commands.data.keys import read_database
@@ -33,12 +33,8 @@ from raftkv.server.core.keyspace.layout import SCRIPTS_END, SCRIPTS_FIRST
 from raftkv.server.core.resp.replies import NO_SPACE, OK, PONG, CommandError, Error, Reply
 from raftkv.server.core.session.subscriptions import MESSAGE_BYTES_MAX
 from raftkv.server.scripting.commands import MAY_WRITE, NO_SCRIPT
-from raftkv.server.scripting.lua.interpreter import (
-    InvalidScript,
-    LuaEngine,
-    Script,
-    ScriptTimedOut,
-)
+from raftkv.server.scripting.lua.interpreter import InvalidScript, LuaEngine, Script
+from raftkv.server.scripting.lua.timer import ScriptTimedOut
 from raftkv.server.scripting.stored_functions import LIBRARY_PREFIX, Library, LuaFunction, decode_library
 from raftkv.server.scripting.stored_scripts import is_evictable, mark_used, script_text, store_script
 
@@ -132,6 +128,8 @@ class ScriptRunner:
         #: True while the script gets -OOM. As in Redis, its first write ends that.
         self._denies_oom = False
         self._is_readonly = False
+        #: True if `_refusal` may refuse commands that other scripts can call.
+        self._is_restricted = False
         self._has_keys = False
         #: Number of changed rows and of messages when the running script began. Its text may be among them.
         self._earlier_count = 0
@@ -217,12 +215,11 @@ class ScriptRunner:
                 mark_used(self.keyspace.rows, sha)
         if is_readonly and script.has_shebang and "no-writes" not in script.flags:
             return MAY_WRITE
-        self._is_readonly = is_readonly or "no-writes" in script.flags
         self._denies_oom = self._denies_oom and "allow-oom" not in script.flags
-        return self._execute(script, keys, argv)
+        return self._execute(script, keys, argv, is_readonly or "no-writes" in script.flags)
 
-    def _execute(self, script: Script, keys: list[bytes], argv: list[bytes]) -> Reply:
-        self._begin(script.sha)
+    def _execute(self, script: Script, keys: list[bytes], argv: list[bytes], is_readonly: bool) -> Reply:
+        self._begin(script.sha, is_readonly)
         self._has_keys = bool(keys)
         self._earlier_count = len(self.keyspace.rows.undo) + len(self._publications)
         return self._engine.run(script, keys, argv, self._call, self._check_deadline)
@@ -231,28 +228,32 @@ class ScriptRunner:
         if self.keyspace.timer_ns() > self.context.deadline_ns:
             raise TooSlow
 
-    def _begin(self, name: bytes) -> None:
+    def _begin(self, name: bytes, is_readonly: bool) -> None:
         """Note that the script with the digest or name `name` starts.
 
         Raises CommandError if the script is refused because of recent timeouts; see `TimedOutScripts`.
         """
         self._name = name
+        self._is_readonly = is_readonly
+        self._is_restricted = (
+            is_readonly or self._denies_oom or self.checks.are_needed or self.context.user.is_restricted
+        )
         if self._scripts.timed_out.names and self._may_store:
             self._scripts.timed_out.check(name, self.keyspace.timer_ns())
 
     # -- FunctionHost -----------------------------------------------------------------------
 
     def register(self, name: bytes, code: bytes) -> Library:
-        self._begin(name)
+        self._begin(name, is_readonly=True)
         return Library(name, code, [LuaFunction(name, *fields) for fields in self._engine.register(code)])
 
     def call_function(self, function: LuaFunction, keys: list[bytes], argv: list[bytes]) -> Reply:
         def get_code() -> bytes:
             return decode_library(self.keyspace.rows.get(LIBRARY_PREFIX + function.library_name) or b"").code
 
-        self._is_readonly = b"no-writes" in function.flags
         self._denies_oom = self._denies_oom and b"allow-oom" not in function.flags
-        return self._execute(self._engine.function(function.sha, function.name, get_code), keys, argv)
+        script = self._engine.function(function.sha, function.name, get_code)
+        return self._execute(script, keys, argv, b"no-writes" in function.flags)
 
     # -- PythonHost -------------------------------------------------------------------------
 
@@ -262,9 +263,8 @@ class ScriptRunner:
         Raises ScriptAborted at a limit or if the reply is an error, so that the writes are undone. Raises
         CommandError if the command is refused because of recent timeouts.
         """
-        self._begin(name)
+        self._begin(name, is_readonly)
         self._has_keys = True  # it may have some
-        self._is_readonly = is_readonly
         self._earlier_count = len(self._publications)
         reply = self._engine.run_python(name, run, self._call, self._check_deadline)
         if type(reply) is Error:
@@ -274,41 +274,41 @@ class ScriptRunner:
     # -- redis.call -------------------------------------------------------------------------
 
     def _call(self, args: list[bytes]) -> Reply:
-        counts = self._counts
+        """Check, run and count the command `args` for the running script, and return its reply."""
         spec = self.commands.known(args[0])
-        try:
-            if spec is None or not spec.args_min <= len(args) <= spec.args_max:
+        if spec is None or not spec.args_min <= len(args) <= spec.args_max:
+            try:
                 spec = self.commands.resolve(args)
-        except CommandError:
-            if args[0] == _CHECK and args[1:]:
-                return self._check(args[1:])
-            if (known := self.commands.find(args)) is None:
-                return Error("ERR Unknown Redis command called from script")
-            counts.rejected[known.name] += bool(known.acl_categories)
-            return Error("ERR Wrong number of args calling Redis command from script")
+            except CommandError:
+                if args[0] == _CHECK and args[1:]:
+                    return self._check(args[1:])
+                if (known := self.commands.find(args)) is None:
+                    return Error("ERR Unknown Redis command called from script")
+                self._counts.rejected[known.name] += bool(known.acl_categories)
+                return Error("ERR Wrong number of args calling Redis command from script")
         if not spec.acl_categories:  # an internal command
             return NOT_FROM_SCRIPT
-        if (refusal := self._refusal(spec, args)) is not None:
-            counts.rejected[spec.name] += 1
+        if (self._is_restricted or "noscript" in spec.flags) and (refusal := self._refusal(spec, args)):
+            self._counts.rejected[spec.name] += 1
             return refusal
-        if spec.route is READ or spec.route is WRITE:
-            stopwatch = self._stopwatch
-            if "fast" in spec.flags and not stopwatch.is_sampling:  # saves reading the clock twice
-                reply = run_in_script(self.keyspace, spec, args)
-            else:
-                began_ns = stopwatch.now_ns()
-                reply = run_in_script(self.keyspace, spec, args)
-                stopwatch.record(spec, args, reply, stopwatch.now_ns() - began_ns)
-        else:
+        if spec.route is LOCAL:
             try:
                 reply = self._call_local(spec, args)
             except CommandError as refused:
                 reply = refused.reply
+        elif "fast" in spec.flags and not self._stopwatch.is_sampling:  # saves reading the clock twice
+            reply = run_in_script(self.keyspace, spec, args)
+        else:
+            stopwatch = self._stopwatch
+            began_ns = stopwatch.now_ns()
+            reply = run_in_script(self.keyspace, spec, args)
+            if (duration_ns := stopwatch.now_ns() - began_ns) >= stopwatch.threshold_ns:
+                stopwatch.record(spec, args, reply, duration_ns)
         if self._is_observed:
             self._record(spec, args)
-        counts.calls[spec.name] += 1
+        self._counts.calls[spec.name] += 1
         if type(reply) is Error:
-            counts.failed[spec.name] += 1
+            self._counts.failed[spec.name] += 1
         return reply
 
     def _record(self, spec: CommandSpec, args: list[bytes]) -> None:

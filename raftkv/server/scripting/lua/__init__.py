@@ -3,6 +3,7 @@
 Start with `LuaEngine.run` in interpreter.py.
 
     interpreter.py  compiles and runs scripts
+    timer.py        measures a script's time against its limits
     values.py       converts between replies and Lua values
     bytecode.py     patches compiled scripts
     decoders.py     decodes ordinary JSON and MessagePack faster than Lua can

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.server.core.commands.data import hashes
 from raftkv.server.core.keyspace.layout import SCRIPTS
-from raftkv.server.scripting.lua import interpreter
+from raftkv.server.scripting.lua import timer
 from raftkv.server.scripting.stored_scripts import EVICTABLE_SCRIPTS_MAX, script_fault
 from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.scripts import assert_same_rows, script
@@ -157,8 +157,8 @@ def test_a_script_has_the_same_time_limit_whether_or_not_it_has_written(
     client = cluster[node_id].connect_standalone()
     assert client.ask(f"CONFIG SET {setting}") == [b"OK"]
     calls = cluster[1].executor.counts.calls
-    monkeypatch.setattr(interpreter, "thread_time_ns", lambda: calls[b"echo"] * seconds * 1_000_000_000)
-    monkeypatch.setattr(interpreter, "monotonic_ns", lambda: calls[b"echo"] * seconds * 1_000_000_000)
+    monkeypatch.setattr(timer, "thread_time_ns", lambda: calls[b"echo"] * seconds * 1_000_000_000)
+    monkeypatch.setattr(timer, "monotonic_ns", lambda: calls[b"echo"] * seconds * 1_000_000_000)
     slow = script(
         f"redis.call({call}) redis.call('echo', 1) redis.call('ping') return redis.call('incr', 'b')"
     )

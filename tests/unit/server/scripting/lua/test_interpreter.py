@@ -14,7 +14,7 @@ import pytest
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.executor.interfaces import ScriptAborted
 from raftkv.server.core.resp.replies import OK, RESP3, Reply, encode
-from raftkv.server.scripting.lua import interpreter as engine_module
+from raftkv.server.scripting.lua import timer
 from raftkv.server.scripting.lua.interpreter import CACHED_SCRIPTS_MAX, InvalidScript, LuaEngine
 
 ATTACKS = [line.split(" | ") for line in Path(__file__).with_name("attacks.txt").read_text().splitlines()[1:]]
@@ -117,8 +117,8 @@ def test_the_default_limit_counts_real_time_and_a_lower_one_processor_time(
     engine = LuaEngine(lambda: config)
     script = engine.compile(b"redis.call('slow') redis.call('ping')")
     start_ns = time.monotonic_ns() + 1_000_000_000
-    monkeypatch.setattr(engine_module, "monotonic_ns", lambda: start_ns + bool(calls) * real_ms * 1_000_000)
-    monkeypatch.setattr(engine_module, "thread_time_ns", lambda: bool(calls) * processor_ms * 1_000_000)
+    monkeypatch.setattr(timer, "monotonic_ns", lambda: start_ns + bool(calls) * real_ms * 1_000_000)
+    monkeypatch.setattr(timer, "thread_time_ns", lambda: bool(calls) * processor_ms * 1_000_000)
     with pytest.raises(ScriptAborted, match=re.escape(error)) if error else nullcontext():
         engine.run(script, [], [], calls.append)
 
