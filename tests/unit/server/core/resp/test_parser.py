@@ -128,10 +128,11 @@ def test_requests_are_read_from_one_chunk() -> None:
 
 
 @pytest.mark.parametrize("args", REQUESTS)
-def test_a_request_is_read_alone_and_behind_another_one(args: list[bytes]) -> None:
+def test_a_request_is_read_alone_and_behind_others(args: list[bytes]) -> None:
     """Covers each of the three readers."""
     assert parse([request(*args)]) == Outcome([args])
     assert parse([request(b"PING") + request(*args)]) == Outcome([[b"PING"], args])
+    assert parse([request(b"PING") * 9 + request(*args)]) == Outcome([[b"PING"]] * 9 + [args])
 
 
 def test_requests_are_read_byte_by_byte() -> None:
