@@ -26,6 +26,7 @@ nav:
       - use/shards.md
   - Operate:
       - operate/install.md
+      - operate/sizing.md
       - operate/systemd.md
       - operate/kubernetes.md
       - operate/docker.md

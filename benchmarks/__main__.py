@@ -1,26 +1,28 @@
-"""Benchmarks raftkv on this machine, compared with Redis and etcd, and optionally with other commits.
+"""Benchmarks raftkv on this machine, compared with Redis and etcd, or compares builds of raftkv.
 
-  python -m benchmarks                                    all sections except `keys`
+  python -m benchmarks                                    all sections except `cloud` and `keys`
   python -m benchmarks --section applications             the table and the plot of the README
-  python -m benchmarks --against HEAD~1 --rivals --workload mix bullmq
-                                                          the effect of a change, as ratios
+  python -m benchmarks --compare before=HEAD~1 after=.    the effect of a change, as ratios to the first build
 
 Sections:
   applications   a mix of commands, job queues, SET and GET, one client, data larger than the cache
   commands       collections and pipelines, compared with Redis only
   bulk           a bulk load, and one client's SET beside it, compared with Redis only
+  latency        single jobs, and clients beside a short bulk load, compared with Redis only
+  cloud          applications with simulated disk and network latency, on ext4 and XFS; needs root
   failover       the time without a leader
   shards         how the throughput grows with 1, 2 and 4 shards
   keys           one node of this checkout with ten million keys
 
 docs/internals/performance.md describes the workloads and the method. The exit code is 2 if a system does not
-prove that it is durable.
+prove that it is durable, or if this machine can't simulate the cloud.
 """
 
 from __future__ import annotations
 
 import argparse
 import functools
+import math
 import signal
 import sys
 import tempfile
@@ -28,22 +30,32 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks import builds, many_keys, plots, report, scaling
+from benchmarks.cloud import devices, machines
 from benchmarks.durability import NotDurable
 from benchmarks.machine import describe_setup, version_of
 from benchmarks.results import Results
-from benchmarks.session import Factory, Session
+from benchmarks.session import Factory, Plan, Session
 from benchmarks.systems.etcd import Etcd
 from benchmarks.systems.raftkv import Raftkv
 from benchmarks.systems.redis import Redis, WaitingRedis
-from benchmarks.workload import KEYS_COUNT, SECTIONS, Keys
+from benchmarks.workload import KEYS_COUNT, SECTIONS, WORKLOADS, Keys, Unsupported
+from tests.robustness.chaos import isolation
 
-#: By their names on the command line. The size of the cache applies only to raftkv.
+#: By their names on the command line.
 _RIVALS: Mapping[str, tuple[str, Factory]] = {
-    "redis": (Redis.name, lambda directory, _: Redis(directory)),
-    "waitaof": (WaitingRedis.name, lambda directory, _: WaitingRedis(directory)),
-    "etcd": (Etcd.name, lambda directory, _: Etcd(directory)),
+    "redis": (Redis.name, Redis),
+    "waitaof": (WaitingRedis.name, WaitingRedis),
+    "etcd": (Etcd.name, Etcd),
 }
 _DEFAULT_SECTIONS = (*SECTIONS, "failover", scaling.SECTION)
+#: The default workloads of --compare.
+_COMPARED = ("mix", "fixed-rate", "bullmq", "set-16", "large-writes", "alone-bulk", "fixed-rate-bulk")
+#: The default workloads of the section `cloud`, by file system.
+_IN_CLOUD = {
+    "ext4": ("mix", "mix-8", "fixed-rate", "set", "alone", "follower", "bullmq", "bullmq-1", "celery-1"),
+    "XFS": ("set", "alone"),
+}
+_ROUNDS_PER_START = 3
 
 #: Exit codes.
 _REFUSED = 2
@@ -52,20 +64,32 @@ _INTERRUPTED = 130
 
 def main(words: Sequence[str] | None = None) -> int:
     """Parse the command line, measure, print and write."""
+    words = sys.argv[1:] if words is None else words
     arguments = _parse(words)
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-", dir=arguments.dir) as name:
         directory = Path(name).resolve()
-        factories = _factories(arguments, directory)
-        results = Results(list(factories), _setup(directory))
+        is_cloud = "cloud" in arguments.section
+        if is_cloud and not isolation.is_inside():
+            if reason := machines.reason_against():
+                print(f"can't simulate the cloud: {reason}")
+                return _REFUSED
+            return isolation.run_inside("benchmarks", [*words, "--dir", str(directory)])
+        selected = builds.selected(arguments, directory)
+        factories = _factories(arguments, selected)
+        setup = _setup(None if is_cloud else directory, selected if arguments.compare else {})
+        results = Results(list(factories), setup, arrival_rate=arguments.rate)
         try:
             _measure(arguments, factories, directory, results)
         except NotDurable as refusal:
             print(f"refused, since only durable systems are compared: {refusal}")
             return _REFUSED
+        except Unsupported as failure:
+            print(f"can't simulate the cloud: {failure}")
+            return _REFUSED
         except KeyboardInterrupt:
             return _INTERRUPTED
         finally:
-            parts = _write(results, arguments.out)
+            parts = _write(results, arguments.out, is_comparison=bool(arguments.compare))
     if arguments.publish:
         if "applications" in parts:
             plots.draw(parts["applications"], report.PLOT)
@@ -78,15 +102,25 @@ def _measure(
     arguments: argparse.Namespace, factories: Mapping[str, Factory], directory: Path, results: Results
 ) -> None:
     keys = Keys(arguments.keys)
-    session = Session(directory, results, keys=keys, rounds=arguments.rounds, seconds=arguments.seconds)
-    for section, workloads in SECTIONS.items():
-        chosen = [
+    plan = Plan(keys=keys, rounds=arguments.rounds, seconds=arguments.seconds, starts=arguments.starts)
+    if "cloud" in arguments.section:
+        _measure_in_cloud(arguments.workload, factories, directory, results, plan)
+        return
+    session = Session(directory, results, plan)
+    chosen = {
+        section: [
             each for each in workloads if section in arguments.section or each.name in arguments.workload
         ]
-        without = (WaitingRedis.name, Etcd.name) if section != "applications" else ()
-        session.measure_workloads(
-            {name: each for name, each in factories.items() if name not in without}, chosen
-        )
+        for section, workloads in SECTIONS.items()
+    }
+    if not arguments.rivals:  # all sections have the same systems, so they can share the loaded keys
+        session.measure_workloads(factories, [each for workloads in chosen.values() for each in workloads])
+    else:
+        for section, workloads in chosen.items():
+            without = (WaitingRedis.name, Etcd.name) if section != "applications" else ()
+            session.measure_workloads(
+                {name: each for name, each in factories.items() if name not in without}, workloads
+            )
     if "failover" in arguments.section:
         session.measure_takeovers(factories, times=arguments.takeovers)
     if scaling.SECTION in arguments.section:
@@ -99,11 +133,33 @@ def _measure(
         )
 
 
-def _write(results: Results, directory: Path) -> dict[str, str]:
+def _measure_in_cloud(
+    names: Sequence[str], factories: Mapping[str, Factory], directory: Path, results: Results, plan: Plan
+) -> None:
+    """Measure the named workloads, or else the default ones, on each file system. Raises Unsupported."""
+    for file_system, default_names in _IN_CLOUD.items():
+        with machines.simulated(directory, file_system) as cloud:
+            with cloud.latency():
+                conditions = (
+                    f"**Simulated:** a round trip between nodes took {cloud.probe_round_trip_ms():.1f} ms, "
+                    f"and a device write {cloud.probe_disk_ms():.1f} ms. Each disk allows "
+                    f"{devices.IOPS_MAX:,} IOPS and {devices.MEGABYTES_PER_SECOND_MAX} MB/s."
+                )
+            print(f"{file_system}: {conditions}", flush=True)
+            own = Results(results.systems, f"{conditions} {results.setup}", arrival_rate=results.arrival_rate)
+            results.cloud[file_system] = own
+            workloads = [WORKLOADS[name] for name in names or default_names]
+            Session(directory, own, plan, cloud).measure_workloads(factories, workloads)
+
+
+def _write(results: Results, directory: Path, *, is_comparison: bool) -> dict[str, str]:
     """Print the results so far, and write them to files. Return the parts of the report."""
     for system, proof in results.durability.items():
         print(f"{system}: {proof}")
     parts = report.parts_of(results)
+    if is_comparison and results.runs:
+        parts = {name: text for name, text in parts.items() if name.removesuffix("-details") not in SECTIONS}
+        parts["comparison"] = report.comparison(results)
     report.show(parts)
     directory.mkdir(parents=True, exist_ok=True)
     results.write_json(directory / "bench.json")
@@ -111,33 +167,39 @@ def _write(results: Results, directory: Path) -> dict[str, str]:
         (directory / f"{name}.md").write_text(text + "\n", encoding="utf-8")
     if "applications" in parts:
         plots.draw(parts["applications"], directory / report.PLOT.name)
-    print(f"The tables, the plot and all runs are in {directory}/.")
+    print(f"The report and all runs are in {directory}/.")
     return parts
 
 
-def _factories(arguments: argparse.Namespace, directory: Path) -> dict[str, Factory]:
-    checkouts = builds.sources(arguments, directory)
-    ours = {name: functools.partial(Raftkv, name, checkout) for name, checkout in checkouts.items()}
+def _factories(arguments: argparse.Namespace, selected: Mapping[str, builds.Build]) -> dict[str, Factory]:
+    ours = {
+        name: functools.partial(Raftkv, name, build, node_count=arguments.nodes)
+        for name, build in selected.items()
+    }
     return {**ours, **dict(_RIVALS[name] for name in arguments.rivals)}
 
 
-def _setup(directory: Path) -> str:
+def _setup(directory: Path | None, compared: Mapping[str, builds.Build]) -> str:
     versions = {Redis.name: version_of("redis-server"), Etcd.name: version_of("etcd")}
     rivals = [f"{name} is {version}." for name, version in versions.items() if version]
-    return " ".join([describe_setup(directory), *rivals])
+    kinds = [f"`{name}` is {build.kind}, and runs on {build.python}." for name, build in compared.items()]
+    return " ".join([describe_setup(directory), *rivals, *kinds])
 
 
-def _parse(words: Sequence[str] | None) -> argparse.Namespace:
+def _parse(words: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     add = parser.add_argument
-    names = [workload.name for workloads in SECTIONS.values() for workload in workloads]
-    add("--section", nargs="+", choices=(*_DEFAULT_SECTIONS, "keys"), default=[])
+    names = list(WORKLOADS)
+    add("--section", nargs="+", choices=(*_DEFAULT_SECTIONS, "cloud", "keys"), default=[])
     add("--workload", nargs="+", choices=names, default=[], metavar="NAME", help=f"of: {', '.join(names)}")
     builds.add_options(parser)
-    add("--rivals", nargs="*", choices=_RIVALS, default=list(_RIVALS), help="default: all; may be empty")
-    add("--rounds", type=int, default=9, help="runs of each workload (default: 9)")
-    add("--seconds", type=float, default=1.0, help="length of one run (default: 1)")
+    add("--rivals", nargs="*", choices=_RIVALS, help="default: all, or none with --compare; may be empty")
+    add("--rounds", type=int, help="runs of each workload (default: 9, or 8 with --compare)")
+    add("--seconds", type=float, help="length of one run (default: 1, or 0.5 with --compare)")
+    add("--starts", type=int, help="starts of each system (default: one per 3 rounds, or 1 with --compare)")
+    add("--rate", type=float, default=0, help="fixed arrival rate (default: half the first build's capacity)")
+    add("--nodes", type=int, choices=(1, 3), default=3, help="of each build in --compare (default: 3)")
     add("--keys", type=int, default=KEYS_COUNT, help="scales the data of the workloads (default: 100000)")
     add("--keys-loaded", type=int, default=10_000_000, help="in the section `keys` (default: 10000000)")
     add("--takeovers", type=int, default=7, help="number of failovers (default: 7)")
@@ -146,8 +208,28 @@ def _parse(words: Sequence[str] | None) -> argparse.Namespace:
     arguments = parser.parse_args(words)
     if arguments.publish and (arguments.workload or arguments.keys != KEYS_COUNT):
         parser.error("the documentation describes whole sections, with the default of --keys")
+    sections = set(arguments.section)
+    if "cloud" in sections and len(sections) > 1:
+        parser.error("the section `cloud` runs in its own namespaces, so run the other sections separately")
+    if arguments.compare and sections & {"keys", scaling.SECTION}:
+        parser.error("`keys` and `shards` measure only this checkout; try --compare with --nodes 1 --keys N")
+    if arguments.nodes == 1 and (not arguments.compare or arguments.rivals or "failover" in sections):
+        parser.error("--nodes 1 needs --compare, and excludes rivals and failovers")
+
+    if arguments.compare:
+        parser.set_defaults(rivals=[], rounds=8, seconds=0.5, starts=1)
+    else:
+        parser.set_defaults(rivals=list(_RIVALS), rounds=9, seconds=1.0)
+    arguments = parser.parse_args(words)
+    if arguments.starts is None:
+        arguments.starts = math.ceil(arguments.rounds / _ROUNDS_PER_START)
+    if not 1 <= arguments.starts <= arguments.rounds or arguments.seconds <= 0 or arguments.rate < 0:
+        parser.error("--rounds, --seconds and --rate must be positive, and --starts from 1 to --rounds")
     if not arguments.section and not arguments.workload:
-        arguments.section = _DEFAULT_SECTIONS
+        if arguments.compare:
+            arguments.workload = _COMPARED
+        else:
+            arguments.section = _DEFAULT_SECTIONS
     return arguments
 
 

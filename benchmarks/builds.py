@@ -1,56 +1,122 @@
-"""Provides the builds of raftkv to measure: this checkout, its compiled wheel, and other commits."""
+"""Provides the builds of raftkv to measure: checkouts, commits and wheels, each with its Python."""
 
 from __future__ import annotations
 
 import argparse
+import shutil
 import subprocess
 import sys
 import zipfile
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.machine import is_python_optimized
-from tests.support.cluster import CHECKOUT
+from tests.support.cluster import CHECKOUT, Cluster, Host
+
+
+@dataclass(frozen=True, slots=True)
+class Build:
+    """A version of raftkv, and the interpreter that runs it."""
+
+    #: The directory that contains the package `raftkv`.
+    source: Path = CHECKOUT
+    python: str = sys.executable
+
+    @property
+    def kind(self) -> str:
+        """The build that `raftkv --version` should report: "compiled" or "interpreted"."""
+        return "compiled" if any(self.source.glob("raftkv/*.so")) else "interpreted"
+
+    def cluster(
+        self, directory: Path, hosts: list[Host], settings: Mapping[str, int] | None = None
+    ) -> Cluster:
+        """Return a cluster of this build with one node per host. It is not started yet."""
+        cluster = Cluster(
+            directory, node_count=len(hosts), hosts=hosts, checkout=self.source, settings=settings
+        )
+        for node in cluster.nodes:
+            node.python = self.python
+            node.may_be_forked = False  # nodes are started as users start them
+        return cluster
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options that `sources` reads."""
+    """Add the options that `selected` reads."""
     add = parser.add_argument
-    add("--compiled", type=Path, metavar="WHEEL", help="also measure this result of `make wheel`")
-    add("--against", nargs="+", default=[], metavar="COMMIT", help="other commits or checkouts of raftkv")
+    add("--compiled", metavar="WHEEL", help="also measure this result of `make wheel` or `make compiled`")
+    add(
+        "--compare",
+        nargs="+",
+        default=[],
+        metavar="BUILD",
+        help="measure these builds, each as [NAME=]SOURCE[,python=PATH]; "
+        "a source is a checkout, a commit or a wheel",
+    )
     add("--publish", action="store_true", help="write the results into the README and the documentation")
 
 
-def sources(options: argparse.Namespace, directory: Path) -> dict[str, Path]:
-    """Return the directory that holds the package `raftkv`, by the name of each build.
+def selected(options: argparse.Namespace, directory: Path) -> dict[str, Build]:
+    """Return the builds that the options select, by name.
 
     Wheels and commits are extracted into `directory`. Exits with a message if the options can't be followed.
     """
-    if options.publish and options.against:
-        sys.exit("the documentation describes only this commit, so --publish takes no --against")
+    if options.compare:
+        if options.publish or options.compiled:
+            sys.exit("--compare lists all builds, and can't be combined with --compiled or --publish")
+        builds = {}
+        for number, text in enumerate(options.compare):
+            named_source, _, python = text.partition(",python=")
+            name, _, source = named_source.rpartition("=")
+            name = name or source
+            if name in builds:
+                sys.exit(f"two builds are called {name}: name them, as in before={source}")
+            builds[name] = _checked(source, python or sys.executable, directory / f"build-{number}")
+        return builds
     if not is_python_optimized():
         print("This Python seems to lack profile-guided optimization, which costs raftkv about a tenth.")
         print("For that of your distribution: make bench VENV=.venv/bench PYTHON=/usr/bin/python3")
-    found = {"raftkv": CHECKOUT}
-    if options.compiled:
-        if not zipfile.is_zipfile(options.compiled):
-            sys.exit(f"{options.compiled} is not a wheel: `make wheel` builds one")
-        with zipfile.ZipFile(options.compiled) as wheel:
-            wheel.extractall(directory / "wheel")
-        found = {"raftkv compiled": directory / "wheel", **found}
-    for number, other in enumerate(options.against):
-        found[f"raftkv at {other}"] = _checkout(other, directory / f"checkout-{number}")
-    return found
+    if not options.compiled:
+        return {"raftkv": Build()}
+    compiled = _checked(options.compiled, sys.executable, directory / "compiled")
+    if compiled.kind != "compiled":
+        sys.exit(f"{options.compiled} has no compiled modules: `make wheel` builds a wheel that has them")
+    return {"raftkv compiled": compiled, "raftkv": Build()}
 
 
-def _checkout(other: str, directory: Path) -> Path:
-    """Return the source of another version. A commit is extracted into `directory`."""
-    if Path(other, "raftkv").is_dir():
-        return Path(other).resolve()
+def _checked(source: str, python: str, directory: Path) -> Build:
+    """Return a build, after checking that `python` can run it.
+
+    Python silently ignores extension modules that were compiled for another version, and imports the source
+    files next to them. Without this check, the interpreted build would be measured as the compiled one.
+    """
+    program = shutil.which(python)
+    if program is None:
+        sys.exit(f"{python} is not a program: give the Python of a virtual environment")
+    # Resolving the symbolic link would leave the virtual environment.
+    build = Build(_extracted(source, directory), str(Path(program).absolute()))
+    command = [build.python, "-m", "raftkv", "--version"]
+    version = subprocess.run(command, cwd=build.source, capture_output=True, text=True, check=False)
+    if version.returncode != 0:
+        sys.exit(f"{python} can't run {source}. Are raftkv's dependencies installed?\n{version.stderr}")
+    if build.kind == "compiled" and "(compiled)" not in version.stdout:
+        sys.exit(f"{source} was compiled for another Python than {python}, and would run interpreted")
+    return build
+
+
+def _extracted(source: str, directory: Path) -> Path:
+    """Return the directory that contains the package. A wheel or a commit is extracted into `directory`."""
+    if Path(source, "raftkv").is_dir():
+        return Path(source).resolve()
+    if zipfile.is_zipfile(source):
+        with zipfile.ZipFile(source) as wheel:
+            wheel.extractall(directory)
+        return directory
     archive = subprocess.run(
-        ["git", "-C", CHECKOUT, "archive", other, "raftkv"], capture_output=True, check=False
+        ["git", "-C", CHECKOUT, "archive", source, "raftkv"], capture_output=True, check=False
     )
     if archive.returncode != 0:
-        sys.exit(f"{other} is neither a checkout of raftkv nor a commit")
+        sys.exit(f"{source} is not a checkout, a commit or a wheel of raftkv")
     directory.mkdir()
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return directory

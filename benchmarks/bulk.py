@@ -1,4 +1,4 @@
-"""Measures a bulk load, or the latency of another client during it.
+"""Measures a bulk load, or the latency of other clients during it.
 
 Like `redis-cli --pipe`, the loader sends all its commands on one connection without waiting for replies. A
 run lasts until the last reply, so all systems do the same work.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import socket
 import time
 from collections.abc import Iterator
@@ -21,23 +22,38 @@ from tests.support.wire import packed
 
 
 @contextlib.contextmanager
-def prepared(client: load.Client, port: int, workload: Workload, keys: Keys) -> Iterator[load.WarmClients]:
-    """Connect and encode the load. Delete its key at the end. Raises LoadFailed."""
-    data = packed(keys.bulk_load())
+def prepared(
+    client: load.Client, port: int, workload: Workload, keys: Keys, arrivals: Iterator[float] | None
+) -> Iterator[load.WarmClients]:
+    """Connect and encode the load. Delete its key at the end. Raises LoadFailed.
+
+    With `arrivals`, the other clients run in an open loop.
+    """
+    count = math.ceil(keys.count * workload.bulk_share)
+    data = packed(itertools.islice(keys.bulk_load(), count))
     with (
-        load.connected(client, port, 1) as others,
+        load.connected(client, port, max(workload.connections, 1)) as others,
         load.open_socket(port) as loader,
         ThreadPoolExecutor(2) as threads,
     ):
         loader.settimeout(SECONDS_MAX)
+        load.drive(others, [client.encode([(b"PING",)])] * len(others))  # all connections are accepted
 
         def run() -> Outcome:
             began = time.perf_counter()
             sending = threads.submit(_send, loader, data)
-            receiving = threads.submit(_receive, loader, keys.count)
+            receiving = threads.submit(_receive, loader, count)
+            requests = map(client.encode, workload.draw(keys))
+
+            def is_during_load(arrival: float) -> bool:
+                # Requests that have arrived during the load count, even if they are still unsent at its end.
+                return not receiving.done() or began + arrival < receiving.result()
+
             latencies = []
-            if workload.mix:
-                requests = map(client.encode, workload.draw(keys))
+            if arrivals is not None:
+                times = itertools.chain([0.0], itertools.takewhile(is_during_load, arrivals))
+                latencies = load.drive_on_schedule(others, zip(times, requests, strict=False))
+            elif workload.mix:
                 during_load = itertools.takewhile(lambda _: not receiving.done(), requests)
                 latencies = load.drive(others, itertools.chain([next(requests)], during_load))
             receiving.result()
@@ -45,7 +61,7 @@ def prepared(client: load.Client, port: int, workload: Workload, keys: Keys) -> 
             seconds = time.perf_counter() - began
             if workload.mix:
                 return Outcome.of(latencies, seconds=seconds)
-            return Outcome.of([seconds], seconds=seconds, pipeline=keys.count)
+            return Outcome.of([seconds], seconds=seconds, pipeline=count)
 
         yield load.WarmClients(run, time.process_time)
         load.drive(others, [client.encode([(b"DEL", BULK_KEY)])])
@@ -58,10 +74,14 @@ def _send(loader: socket.socket, data: bytes) -> None:
         unsent = unsent[loader.send(unsent) :]
 
 
-def _receive(loader: socket.socket, count: int) -> None:
-    """Wait for `count` integer replies. Parsing them would delay the other client's thread."""
+def _receive(loader: socket.socket, count: int) -> float:
+    """Wait for `count` integer replies, and return the `perf_counter` of the last one.
+
+    The replies are only counted, because parsing them would delay the thread of the other clients.
+    """
     while count:
         data = load.read(loader)
         if b"-" in data:
             raise LoadFailed(data[data.index(b"-") :].splitlines()[0].decode())
         count -= data.count(b"\n")
+    return time.perf_counter()

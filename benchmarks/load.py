@@ -1,12 +1,15 @@
 """The load generator. It is the same for all systems, and runs in this process on one thread.
 
-Each connection sends a request, waits for all its replies, and then sends the next one.
+In a closed loop (`drive`), each connection sends a request, waits for all its replies, and then sends the
+next one. That measures capacity, but hides stalls, because a stalled server gets no more requests. In an open
+loop (`drive_on_schedule`), requests arrive at given times, as those of independent users do.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import random
 import select
 import socket
 import time
@@ -166,6 +169,72 @@ def warmed_up(
             return Outcome.of(latencies, seconds=time.perf_counter() - began, pipeline=workload.pipeline)
 
         yield WarmClients(run, time.process_time)
+
+
+@contextlib.contextmanager
+def scheduled(
+    client: Client, port: int, workload: Workload, keys: Keys, arrivals: Iterator[float], *, seconds: float
+) -> Iterator[WarmClients]:
+    """Like `warmed_up`, for an open loop with the `arrivals` of the first `seconds`."""
+    requests = map(client.encode, workload.draw(keys))
+    times = [next(arrivals), *itertools.takewhile(lambda arrival: arrival < seconds, arrivals)]
+    schedule = list(zip(times, requests, strict=False))
+    with connected(client, port, workload.connections) as connections:
+        drive(connections, requests, seconds=seconds * WARM_UP_SHARE)
+
+        def run() -> Outcome:
+            began = time.perf_counter()
+            latencies = drive_on_schedule(connections, schedule)
+            return Outcome.of(latencies, seconds=time.perf_counter() - began)
+
+        yield WarmClients(run, time.process_time)
+
+
+def poisson_arrivals(per_second: float, *, seed: int) -> Iterator[float]:
+    """Yield the arrival times of independent requests, in seconds from the start, endlessly."""
+    generator = random.Random(seed)
+    return itertools.accumulate(generator.expovariate(per_second) for _ in itertools.count())
+
+
+def drive_on_schedule(
+    connections: Sequence[Connection], schedule: Iterable[tuple[float, Request]]
+) -> list[float]:
+    """Send each request at its time, given in seconds from now. Return the latencies in seconds.
+
+    The connections are a pool: a request that finds none idle waits for one. Latency counts from the
+    scheduled time, and no request is skipped, so a stall shows in all requests that arrive during it. This
+    avoids the error known as coordinated omission. Raises LoadFailed.
+    """
+    unsent = iter(schedule)
+    upcoming = next(unsent, None)
+    by_descriptor = {connection.socket.fileno(): connection for connection in connections}
+    idle = list(by_descriptor)
+    scheduled_at: dict[int, float] = {}
+    latencies: list[float] = []
+    clock = time.perf_counter
+    with select.epoll() as poller:
+        for descriptor in idle:
+            poller.register(descriptor, select.EPOLLIN)
+        began = clock()
+        while upcoming or scheduled_at:
+            if upcoming and idle:
+                arrival, request = upcoming
+                wait_seconds = began + arrival - clock()
+                if wait_seconds <= 0:
+                    descriptor = idle.pop()
+                    scheduled_at[descriptor] = began + arrival
+                    by_descriptor[descriptor].send(request)
+                    upcoming = next(unsent, None)
+                    continue
+                select.select([poller], [], [], wait_seconds)  # epoll would round up to a millisecond
+                events = poller.poll(0)
+            elif not (events := poller.poll(SECONDS_MAX)):
+                raise LoadFailed(f"no reply for {SECONDS_MAX:g} s")
+            for descriptor, _ in events:
+                if by_descriptor[descriptor].receive():
+                    latencies.append(clock() - scheduled_at.pop(descriptor))
+                    idle.append(descriptor)
+    return latencies
 
 
 def drive(

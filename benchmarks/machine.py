@@ -13,14 +13,18 @@ from pathlib import Path
 from tests.support.cluster import CHECKOUT
 
 
-def describe_setup(directory: Path) -> str:
-    """Return a sentence about this checkout and this machine. `directory` is for the data."""
+def describe_setup(directory: Path | None) -> str:
+    """Return a sentence about this checkout and this machine.
+
+    `directory` is for the data. None if the disks are simulated.
+    """
+    disk = f" and one disk ({_filesystem_of(directory.resolve())})" if directory else ""
     commit = _output("git", "-C", str(CHECKOUT), "rev-parse", "--short=8", "HEAD").strip() or "unknown"
     cores = f"{len(os.sched_getaffinity(0))} cores ({_processor_name()})"
     kind = "an optimized" if is_python_optimized() else "an unoptimized"
     return (
         f"Measured at commit {commit} with {kind} Python {platform.python_version()}. "
-        f"Servers and clients share {cores} and one disk ({_filesystem_of(directory.resolve())})."
+        f"Servers and clients share {cores}{disk}."
     )
 
 

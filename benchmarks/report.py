@@ -22,11 +22,11 @@ from rich.markdown import Markdown
 
 from benchmarks import scaling
 from benchmarks.results import ManyKeys, Outcome, Results, Run, ShardsRun
-from benchmarks.workload import APPLICATION_MIX, SECTIONS, VALUE_BYTES, Workload
+from benchmarks.workload import APPLICATION_MIX, SECTIONS, VALUE_BYTES, WORKLOADS, Workload
 from tests.support.cluster import CHECKOUT
 
 PERFORMANCE_PAGE = CHECKOUT / "docs/internals/performance.md"
-PAGES = (CHECKOUT / "README.md", PERFORMANCE_PAGE)
+PAGES = (CHECKOUT / "README.md", PERFORMANCE_PAGE, CHECKOUT / "docs/operate/sizing.md")
 #: The plot of the part `applications`.
 PLOT = PERFORMANCE_PAGE.with_name("bench.svg")
 PLACE = re.compile(r"(<!-- benchmarks: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -45,6 +45,10 @@ def parts_of(results: Results) -> dict[str, str]:
         if measured := _measured_workloads(results, workloads):
             parts[f"{section}-details"] = _details(results, measured)
             parts[section] = _summary(results, measured)
+    if simulated := {name: each for name, each in results.cloud.items() if each.runs}:
+        first = next(iter(simulated.values()))
+        parts["cloud"] = _summary(first, _measured_workloads(first, list(WORKLOADS.values())))
+        parts["cloud-disks"] = _disks(simulated)
     if results.takeovers:
         parts["failover"] = _takeovers(results)
     if results.shards_runs:
@@ -52,6 +56,37 @@ def parts_of(results: Results) -> dict[str, str]:
     if results.many_keys.restart_seconds:
         parts["keys"] = _many_keys(results.many_keys, results.setup)
     return parts
+
+
+def comparison(results: Results) -> str:
+    """Return a table that compares each system with the first one, round by round."""
+    figures: dict[str, Callable[[Run], float]] = {
+        "leader CPU, µs": lambda run: run.leader_us,
+        "per second": lambda run: run.outcome.per_second,
+        "median, ms": lambda run: run.outcome.p50_ms,
+        "p99, ms": lambda run: run.outcome.p99_ms,
+    }
+    baseline = results.systems[0]
+    rows = [["", "build", "rounds", *figures]]
+    for workload in WORKLOADS:
+        for system in results.systems:
+            if not (runs := results.of(system, workload)):
+                continue
+            row = [workload, system, str(len(runs))]
+            for figure in figures.values():
+                cell = rounded(statistics.median(map(figure, runs)))
+                ratios = results.ratios(system, baseline, workload, figure) if system != baseline else []
+                if ratios:
+                    cell += f": **{statistics.median(ratios):.2f}**"
+                if len(ratios) > 1:
+                    low, _, high = statistics.quantiles(ratios, method="inclusive")
+                    cell += f" ({low:.2f} to {high:.2f})"
+                row.append(cell)
+            if _is_limited_by_clients(runs):
+                row[1] += " †"
+            rows.append(row)
+    legend = f"Each cell has the median, then the median ratio to `{baseline}` with its quartiles."
+    return _with_notes(f"{table(rows)}\n\n{paragraph(legend)}", results, list(WORKLOADS.values()))
 
 
 def show(parts: Mapping[str, str]) -> None:
@@ -77,10 +112,14 @@ def _measured_workloads(results: Results, workloads: Sequence[Workload]) -> list
     return [workload for workload in workloads if workload.name in names]
 
 
+def _is_limited_by_clients(runs: Sequence[Run]) -> bool:
+    return statistics.median(run.client_cores for run in runs) >= _CLIENTS_BUSY_CORES
+
+
 def _rate_cell(runs: Sequence[Run]) -> str:
     """Return the median rate, marked if the clients may have limited it."""
-    is_limited = statistics.median(run.client_cores for run in runs) >= _CLIENTS_BUSY_CORES
-    return rounded(statistics.median(run.outcome.per_second for run in runs)) + (" †" if is_limited else "")
+    rate = rounded(statistics.median(run.outcome.per_second for run in runs))
+    return f"{rate} †" if _is_limited_by_clients(runs) else rate
 
 
 def latencies(outcomes: Sequence[Outcome]) -> str:
@@ -120,7 +159,7 @@ def _summary(results: Results, workloads: Sequence[Workload]) -> str:
     rows = [["", *systems]]
     for workload in workloads:
         columns = [results.of(system, workload.name) for system in systems]
-        if workload.connections == 1:
+        if workload.connections == 1 or workload.is_open_loop:
             cells = [latencies([run.outcome for run in runs]) if runs else EMPTY for runs in columns]
             rows.append([f"{workload.title}, ms: median / 99th percentile", *cells])
         else:
@@ -129,9 +168,19 @@ def _summary(results: Results, workloads: Sequence[Workload]) -> str:
         if workload is APPLICATION_MIX:
             cells = [_leader_cell(runs) if runs else EMPTY for runs in columns]
             rows.append([f"{workload.title}, processor time of the leader, µs", *cells])
-    text = table(rows)
+    for library, counts in results.fsyncs_per_job.items():
+        cells = [f"{counts[system]:.1f}" if system in counts else EMPTY for system in systems]
+        rows.append([f"fsyncs in series per {library} job", *cells])
+    return _with_notes(table(rows), results, workloads)
+
+
+def _with_notes(text: str, results: Results, workloads: Sequence[Workload]) -> str:
+    """Append the notes that explain a table of these workloads."""
     notes = [_BUSY_NOTE] if "†" in text else []
-    if gaps:
+    if results.arrival_rate and any(workload.is_open_loop for workload in workloads):
+        notes.append(f"The fixed rate is {rounded(results.arrival_rate)} requests per second.")
+    names = {workload.name for workload in workloads}
+    if gaps := [gap for gap in results.gaps if gap.workload in names]:
         notes.append(" ".join(["Empty cells:", *dict.fromkeys(gap.reason for gap in gaps)]))
     return "\n\n".join([text, *map(paragraph, [*notes, results.setup])])
 
@@ -167,6 +216,27 @@ def _details(results: Results, workloads: Sequence[Workload]) -> str:
 
 def _leader_cell(runs: Sequence[Run]) -> str:
     return rounded(statistics.median(run.leader_us for run in runs))
+
+
+def _disks(by_file_system: Mapping[str, Results]) -> str:
+    """Return a table of the device writes at the leader, for the workloads that ran on all file systems."""
+    first, *_ = by_file_system.values()
+    rows = [["", "system", "file system", "per second", "median, ms", "device writes each", "write IOPS"]]
+    for workload in WORKLOADS.values():
+        clients = "one client" if workload.connections == 1 else f"{workload.connections} clients"
+        title = workload.title if clients in workload.title else f"{workload.title}, {clients}"
+        for system in first.systems:
+            found = {name: results.of(system, workload.name) for name, results in by_file_system.items()}
+            if not all(found.values()):
+                continue
+            for name, runs in found.items():
+                p50_ms = statistics.median(run.outcome.p50_ms for run in runs)
+                writes = statistics.median(run.device_writes for run in runs)
+                iops = statistics.median(run.device_writes * run.outcome.per_second for run in runs)
+                figures = [_rate_cell(runs), rounded(p50_ms, 2), f"{writes:.2f}", f"{iops:,.0f}"]
+                rows.append([title, system, name, *figures])
+                title = ""
+    return _with_notes(table(rows), first, [])
 
 
 def _takeovers(results: Results) -> str:

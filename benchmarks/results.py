@@ -49,6 +49,8 @@ class Run:
     leader_us: float
     #: Processor seconds of the clients per second of the run.
     client_cores: float
+    #: Write requests to the leader's disk, per operation. Only simulated disks count them.
+    device_writes: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,6 +115,12 @@ class Results:
     takeovers: dict[str, list[float]] = field(default_factory=dict)
     many_keys: ManyKeys = field(default_factory=ManyKeys)
     shards_runs: list[ShardsRun] = field(default_factory=list)
+    #: Requests per second of the open-loop workloads. 0 until the first of them runs.
+    arrival_rate: float = 0.0
+    #: By job queue and system: the fsyncs that one job waits for in series.
+    fsyncs_per_job: dict[str, dict[str, float]] = field(default_factory=dict)
+    #: By file system: the results with simulated latency.
+    cloud: dict[str, Results] = field(default_factory=dict)
 
     def write_json(self, path: Path) -> None:
         """Write all runs, not only the medians."""
@@ -127,7 +135,11 @@ class Results:
 
         None if no round has both.
         """
-        ours = {run.round: figure(run) for run in self.of(self.systems[0], workload)}
-        theirs = {run.round: figure(run) for run in self.of(other, workload)}
-        ratios = [ours[number] / theirs[number] for number in ours if number in theirs]
+        ratios = self.ratios(self.systems[0], other, workload, figure)
         return statistics.median(ratios) if ratios else None
+
+    def ratios(self, system: str, other: str, workload: str, figure: Callable[[Run], float]) -> list[float]:
+        """Return the figure of `system` divided by that of `other`, for each round that has both."""
+        ours = {run.round: figure(run) for run in self.of(system, workload)}
+        theirs = {run.round: figure(run) for run in self.of(other, workload)}
+        return [ours[number] / theirs[number] for number in ours if number in theirs]

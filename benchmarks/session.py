@@ -2,27 +2,49 @@
 
 from __future__ import annotations
 
+import os
+import statistics
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks import bulk, durability, jobs, load
+from benchmarks.cloud import series
+from benchmarks.cloud.machines import PEER_HOST, Machines
 from benchmarks.process_counters import cpu_seconds, wait_until_calm
 from benchmarks.results import Gap, Results, Run
-from benchmarks.systems.system import System
+from benchmarks.systems.system import Deployment, Member, System
 from benchmarks.takeover import takeover_seconds
-from benchmarks.workload import OPERATIONS, Keys, LoadFailed, Unsupported, Workload
+from benchmarks.workload import APPLICATION_MIX, OPERATIONS, Command, Keys, LoadFailed, Unsupported, Workload
+from tests.support.wire import LOOPBACK
 
-#: Creates a system in a directory. The number is the size of raftkv's cache, or None for the default.
-#: Raises Unsupported if the system is not installed.
-Factory = Callable[[Path, int | None], System]
+#: Creates a system. Raises Unsupported if it is not installed.
+Factory = Callable[[Deployment], System]
 
 #: Number of attempts if the leader changes during a run.
 _TRIES = 3
-_ROUNDS_PER_START = 3
+#: The default arrival rate of an open loop, relative to the capacity of the first system.
+_UTILIZATION = 0.5
+_CAPACITY_RUNS = 3
+#: While keys are loaded, progress is printed after this many commands.
+_PROGRESS_COMMANDS = 500_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """How much is measured."""
+
+    keys: Keys
+    #: Runs of each workload on each system, and the length of one run.
+    rounds: int
+    seconds: float
+    #: The rounds are divided among this many starts of the systems. A Python process can be 10 % slower than
+    #: another one with the same code, and more runs after the same start don't change that.
+    starts: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,30 +57,34 @@ class _Started:
 class Session:
     """Measures workloads and failovers, and adds them to `results`."""
 
-    def __init__(self, directory: Path, results: Results, *, keys: Keys, rounds: int, seconds: float) -> None:
-        """`directory` is for all data. `seconds` is the length of a run."""
+    def __init__(self, directory: Path, results: Results, plan: Plan, cloud: Machines | None = None) -> None:
+        """`directory` is for all files. With `cloud`, the systems use its disks and network."""
         self._directory = directory
         self._results = results
-        self._keys = keys
-        self._rounds = range(1, rounds + 1)
-        self._seconds = seconds
+        self._plan = plan
+        self._cloud = cloud
+        #: The job queues of the current workload by port, and the stack that stops them.
+        self._queues: dict[int, jobs.JobQueue] = {}
+        self._queues_stack = ExitStack()
 
     def measure_workloads(self, factories: Mapping[str, Factory], workloads: Sequence[Workload]) -> None:
         """Measure each workload on each system in each round. Raises NotDurable.
 
-        All systems start anew after a few rounds: a Python process can be 10 % slower than another one with
-        the same code, and more runs after the same start don't change that. Data that exceeds the cache takes
-        too long to load for that, so its rounds share one start.
+        Data that exceeds the cache takes long to load, so its rounds always share one start.
         """
+        plan = self._plan
+        rounds = range(1, plan.rounds + 1)
         if usual := [workload for workload in workloads if not workload.has_small_cache]:
-            for first in range(0, len(self._rounds), _ROUNDS_PER_START):
+            for start in range(plan.starts):
+                first = start * plan.rounds // plan.starts
+                end = (start + 1) * plan.rounds // plan.starts
                 with self._running(factories, usual) as started:
-                    for round_number in self._rounds[first : first + _ROUNDS_PER_START]:
-                        self._take_turns(started, usual, round_number)
+                    for workload in usual:
+                        self._take_turns(started, workload, rounds[first:end])
         if uncached := [workload for workload in workloads if workload.has_small_cache]:
-            with self._running(factories, uncached, self._keys.small_cache_bytes) as started:
-                for round_number in self._rounds:
-                    self._take_turns(started, uncached, round_number)
+            with self._running(factories, uncached, plan.keys.small_cache_bytes) as started:
+                for workload in uncached:
+                    self._take_turns(started, workload, rounds)
 
     def measure_takeovers(self, factories: Mapping[str, Factory], *, times: int) -> None:
         """Measure failovers of the systems that have them. Raises NotDurable."""
@@ -73,11 +99,19 @@ class Session:
     ) -> Iterator[list[_Started]]:
         """Start the systems that are installed, and check that each is durable. Remove them at the end."""
         started: list[_Started] = []
+        volumes = self._cloud.volumes if self._cloud else ()
+        peer_host = PEER_HOST if self._cloud else LOOPBACK
         with ExitStack() as stack:
+
+            def temporary(parent: Path) -> Path:
+                directory = tempfile.TemporaryDirectory(dir=parent, ignore_cleanup_errors=True)
+                return Path(stack.enter_context(directory))
+
             for name, factory in factories.items():
-                directory = tempfile.TemporaryDirectory(dir=self._directory, ignore_cleanup_errors=True)
+                own_volumes = [temporary(volume) for volume in volumes]
+                deployment = Deployment(temporary(self._directory), own_volumes, peer_host, cache_bytes)
                 try:
-                    system = factory(Path(stack.enter_context(directory)), cache_bytes)
+                    system = factory(deployment)
                 except Unsupported as reason:
                     print(f"{name} is left out: {reason}", flush=True)
                     for workload in workloads:
@@ -85,65 +119,104 @@ class Session:
                     continue
                 stack.callback(system.close)
                 system.start()
-                self._results.durability[name] = durability.prove(system, self._directory)
+                with self._latency():
+                    disk = volumes[0] if volumes else self._directory
+                    self._results.durability[name] = durability.prove(system, disk)
                 started.append(_Started(system))
             yield started
 
-    def _take_turns(self, started: list[_Started], workloads: Sequence[Workload], round_number: int) -> None:
-        """Measure each workload once on each system. The order of the systems alternates between rounds."""
-        for workload in workloads:
-            for each in started if round_number % 2 else reversed(started):
-                name = each.system.name
-                try:
-                    each.system.check(workload)
-                    run = self._measure(each, workload, round_number)
-                except Unsupported as reason:
-                    self._note_gap(name, workload, str(reason))
-                    continue
-                except LoadFailed as failure:
-                    reason_text = f"{name} failed in round {round_number} of {workload.title}: {failure}"
-                    self._note_gap(name, workload, reason_text)
-                    print(reason_text, flush=True)
-                    continue
-                self._results.runs.append(run)
-                figures = f"{run.outcome.per_second:9,.0f} per second, {run.leader_us:7,.1f} µs at the leader"
-                print(f"round {round_number}: {workload.title:32} {name:16} {figures}", flush=True)
+    def _take_turns(self, started: list[_Started], workload: Workload, rounds: range) -> None:
+        """Measure a workload once per round on each system. The order of the systems rotates."""
+        systems = self._prepare(started, workload)
+        if not systems:
+            return
+        try:
+            for round_number in rounds:
+                first = (round_number - 1) % len(systems)
+                for system in systems[first:] + systems[:first]:
+                    with self._noting_gaps(system, workload):
+                        if workload.is_open_loop and not self._results.arrival_rate:
+                            self._results.arrival_rate = _UTILIZATION * self._capacity(systems[0])
+                        run = self._measure(system, workload, round_number)
+                        self._results.runs.append(run)
+                        title = f"round {round_number}: {workload.title:32} {system.name:16}"
+                        rate = f"{run.outcome.per_second:9,.0f} per second"
+                        print(f"{title} {rate}, {run.leader_us:7,.1f} µs at the leader", flush=True)
+            is_single_job = workload.library and workload.connections == 1
+            if self._cloud and is_single_job and workload.library not in self._results.fsyncs_per_job:
+                self._count_fsyncs(self._cloud, systems, workload)
+        finally:
+            self._stop_queues()
 
-    def _measure(self, started: _Started, workload: Workload, round_number: int) -> Run:
-        """Create the missing keys, and measure until a run ends with the leader that it began with."""
+    def _count_fsyncs(self, cloud: Machines, systems: Sequence[System], workload: Workload) -> None:
+        counts = self._results.fsyncs_per_job[workload.library] = {}
+        for system in systems:
+            with self._noting_gaps(system, workload):
+                leader = system.members()[0]
+                counts[system.name] = series.fsyncs_per_job(cloud, leader, self._queue(workload, leader.port))
+                print(f"{workload.title}: {system.name}, {counts[system.name]:.1f} fsyncs", flush=True)
+
+    def _prepare(self, started: list[_Started], workload: Workload) -> list[System]:
+        """Create the missing keys, on several systems at once. Return the systems that can run the workload.
+
+        No system is measured before all have their keys, because its first run would otherwise follow its
+        own load directly, or compete with the compactions of another system.
+        """
+        ready = []
+        threads = ThreadPoolExecutor(len(os.sched_getaffinity(0)))
+        try:
+            for each, filling in [(each, threads.submit(self._fill, each, workload)) for each in started]:
+                with self._noting_gaps(each.system, workload):
+                    filling.result()
+                    ready.append(each.system)
+        finally:
+            threads.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, loads end with their systems
+        return ready
+
+    def _fill(self, started: _Started, workload: Workload) -> None:
+        """Raises Unsupported, LoadFailed."""
         system = started.system
-        pids = [member.pid for member in system.members()]
+        system.check(workload)
         for data in dict.fromkeys(OPERATIONS[name].data for name in workload.mix):
             if data is not None and data not in started.filled:
-                system.client.fill(system.members()[0].port, data(self._keys))
+                title = f"{system.name}: loading {data.__name__.replace('_', ' ')}"
+                system.client.fill(system.members()[0].port, _with_progress(data(self._plan.keys), title))
                 started.filled.add(data)
-                wait_until_calm(pids)
+        wait_until_calm([member.pid for member in system.members()])
+
+    def _capacity(self, system: System) -> float:
+        """Return the rate of the application mix in a closed loop. Measure it if it is not known yet."""
+        runs = self._results.of(system.name, APPLICATION_MIX.name)
+        runs = runs or [self._measure(system, APPLICATION_MIX, 0) for _ in range(_CAPACITY_RUNS)]
+        return statistics.median(run.outcome.per_second for run in runs)
+
+    def _measure(self, system: System, workload: Workload, round_number: int) -> Run:
+        """Measure until a run ends with the leader that it began with."""
         for _ in range(_TRIES):
-            leader_pid = system.members()[0].pid
+            members = system.members()
+            if any(follower.port in self._queues for follower in members[1:]):
+                self._stop_queues()  # the worker at a former leader would take jobs from the new worker
             try:
-                run = self._run(system, workload, round_number)
+                with self._latency():
+                    run = self._run(system, members, workload, round_number)
             finally:
-                wait_until_calm(pids)  # the next system gets the whole machine
-            if system.members()[0].pid == leader_pid:
+                wait_until_calm([member.pid for member in members])  # the next system gets the whole machine
+            if system.members()[0].pid == members[0].pid:
                 return run
         raise LoadFailed(f"the leader changed in each of {_TRIES} tries")
 
-    def _run(self, system: System, workload: Workload, round_number: int) -> Run:
-        leader, follower, _ = system.members()
-        port = follower.port if workload.is_at_follower else leader.port
-        if workload.library:
-            warm_up = jobs.warmed_up(workload.library, port, seconds=self._seconds)
-        elif workload.has_bulk_load:
-            warm_up = bulk.prepared(system.client, port, workload, self._keys)
-        else:
-            warm_up = load.warmed_up(system.client, port, workload, self._keys, seconds=self._seconds)
-        with warm_up as clients:
+    def _run(self, system: System, members: list[Member], workload: Workload, round_number: int) -> Run:
+        leader = members[0]
+        port = members[1].port if workload.is_at_follower else leader.port
+        with self._clients(system.client, port, workload, round_number) as clients:
             began = time.perf_counter()
+            writes_before = self._writes_count(leader)
             leader_before = cpu_seconds(leader.pid)
             clients_before = clients.cpu_seconds()
             outcome = clients.run()
             clients_seconds = clients.cpu_seconds() - clients_before
             leader_seconds = cpu_seconds(leader.pid) - leader_before
+            writes_count = self._writes_count(leader) - writes_before
             seconds = time.perf_counter() - began
         return Run(
             system=system.name,
@@ -152,7 +225,62 @@ class Session:
             outcome=outcome,
             leader_us=leader_seconds * 1e6 / outcome.count,
             client_cores=clients_seconds / seconds,
+            device_writes=writes_count / outcome.count,
         )
+
+    def _clients(
+        self, client: load.Client, port: int, workload: Workload, round_number: int
+    ) -> AbstractContextManager[load.WarmClients]:
+        keys = self._plan.keys
+        seconds = self._plan.seconds
+        if workload.library:
+            return nullcontext(self._queue(workload, port).clients(workload.connections, seconds=seconds))
+        arrivals = None
+        if workload.is_open_loop:  # in one round, all systems get the same arrival times
+            arrivals = load.poisson_arrivals(self._results.arrival_rate, seed=round_number)
+        if workload.has_bulk_load:
+            return bulk.prepared(client, port, workload, keys, arrivals)
+        if arrivals is not None:
+            return load.scheduled(client, port, workload, keys, arrivals, seconds=seconds)
+        return load.warmed_up(client, port, workload, keys, seconds=seconds)
+
+    def _queue(self, workload: Workload, port: int) -> jobs.JobQueue:
+        """Return the warm job queue at a port. All rounds share it, because it takes seconds to start."""
+        if port not in self._queues:
+            queue = self._queues_stack.enter_context(jobs.started(workload.library, port))
+            queue.latencies(workload.connections, seconds=self._plan.seconds)
+            self._queues[port] = queue
+        return self._queues[port]
+
+    def _stop_queues(self) -> None:
+        self._queues_stack.close()
+        self._queues.clear()
+
+    def _latency(self) -> AbstractContextManager[None]:
+        return self._cloud.latency() if self._cloud else nullcontext()
+
+    def _writes_count(self, member: Member) -> int:
+        return self._cloud.writes_count(member.machine) if self._cloud else 0
+
+    @contextmanager
+    def _noting_gaps(self, system: System, workload: Workload) -> Iterator[None]:
+        """Turn Unsupported and LoadFailed into a note in the report."""
+        try:
+            yield
+        except Unsupported as reason:
+            self._note_gap(system.name, workload, str(reason))
+        except LoadFailed as failure:
+            text = f"{system.name} failed in {workload.title}: {failure}"
+            self._note_gap(system.name, workload, text)
+            print(text, flush=True)
 
     def _note_gap(self, system: str, workload: Workload, reason: str) -> None:
         self._results.gaps.append(Gap(system=system, workload=workload.name, reason=reason))
+
+
+def _with_progress(commands: Iterator[Command], title: str) -> Iterator[Command]:
+    for number, command in enumerate(commands):
+        if number % _PROGRESS_COMMANDS == 0:
+            line = f"{title}, {number:,} so far\n" if number else f"{title}\n"
+            print(line, end="", flush=True)  # one write, because other threads print too
+        yield command

@@ -197,6 +197,7 @@ class Workload:
     mix: Mapping[str, int] = field(default_factory=dict)
     #: The job queue that runs instead of a mix.
     library: str = ""
+    #: For a job queue, the number of pending jobs.
     connections: int = 50
     #: Operations that a connection sends at once.
     pipeline: int = 1
@@ -205,6 +206,10 @@ class Workload:
     has_small_cache: bool = False
     #: True if another connection sends `Keys.bulk_load` meanwhile. Without a mix, that load is measured.
     has_bulk_load: bool = False
+    #: The fraction of `Keys.bulk_load` that is sent.
+    bulk_share: float = 1.0
+    #: True if requests arrive at a fixed rate, whether or not earlier ones were answered.
+    is_open_loop: bool = False
 
     def draw(self, keys: Keys) -> Iterator[list[Command]]:
         """Yield the commands that a connection sends at once, endlessly."""
@@ -234,8 +239,9 @@ SECTIONS = {
         APPLICATION_MIX,
         Workload("mix-8", "the mix with 8 clients", APPLICATION_MIX.mix, connections=8),
         Workload("mix-1", "the mix with one client", APPLICATION_MIX.mix, connections=1),
+        Workload("fixed-rate", "the mix at a fixed rate", APPLICATION_MIX.mix, is_open_loop=True),
         Workload("bullmq", "BullMQ jobs", library="BullMQ"),
-        Workload("celery", "Celery jobs", library="Celery"),
+        Workload("celery", "Celery jobs", library="Celery", connections=10),
         Workload("set", "SET", {"set": 1}),
         Workload("get", "GET", {"get": 1}),
         Workload("alone", "one client's SET at the leader", {"set": 1}, connections=1),
@@ -286,4 +292,25 @@ SECTIONS = {
             has_bulk_load=True,
         ),
     ),
+    "latency": (
+        Workload("bullmq-1", "one BullMQ job", library="BullMQ", connections=1),
+        Workload("celery-1", "one Celery job", library="Celery", connections=1),
+        Workload(
+            "alone-bulk",
+            "one client's SET beside a short bulk load",
+            {"set": 1},
+            connections=1,
+            has_bulk_load=True,
+            bulk_share=0.05,
+        ),
+        Workload(
+            "fixed-rate-bulk",
+            "the mix at a fixed rate beside a short bulk load",
+            APPLICATION_MIX.mix,
+            has_bulk_load=True,
+            bulk_share=0.05,
+            is_open_loop=True,
+        ),
+    ),
 }
+WORKLOADS = {workload.name: workload for workloads in SECTIONS.values() for workload in workloads}

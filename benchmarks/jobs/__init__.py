@@ -1,8 +1,8 @@
 """Runs real job queues, each as a program of its own. They are those of `make test-apps`.
 
-A program gets a port, the seconds of its warm-up and those of the run. It adds a new job whenever one has
-ended. After the warm-up it prints a line, and waits for one. After the run it prints a JSON array with the
-seconds that each job took, and waits to be killed.
+A program gets a port as its argument. Each line of its input starts a run, and has the number of pending jobs
+and the seconds of the run. Until then, the program adds a new job whenever one has ended. It answers with a
+JSON array of the seconds that each job took.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import IO
 
-from benchmarks.load import WARM_UP_SHARE, WarmClients
+from benchmarks.load import WarmClients
 from benchmarks.process_counters import family_cpu_seconds
 from benchmarks.results import Outcome
 from benchmarks.workload import LoadFailed, Unsupported
@@ -28,6 +29,8 @@ from tests.support.waiting import SECONDS_MAX
 
 _NODE_MODULES = CHECKOUT / "tests/compat/apps/node_modules"
 _APPS_PYTHON = CHECKOUT / ".venv/apps/bin/python"
+#: The pause before a single job, in which the worker acknowledges the previous one and blocks again.
+_IDLE_SECONDS = 0.03
 
 
 def command_of(library: str) -> list[str]:
@@ -41,10 +44,49 @@ def command_of(library: str) -> list[str]:
     return [str(_APPS_PYTHON), str(Path(__file__).with_name("with_celery.py"))]
 
 
+class JobQueue:
+    """A running producer and its worker."""
+
+    def __init__(self, library: str, process: subprocess.Popen[bytes], errors: IO[bytes]) -> None:
+        self._library = library
+        self._process = process
+        self._errors = errors
+
+    def latencies(self, pending_count: int, *, seconds: float) -> list[float]:
+        """Run at least `pending_count` jobs, and return the seconds that each took. Raises LoadFailed."""
+        process = self._process
+        assert process.stdin is not None, "it was started with pipes"
+        assert process.stdout is not None, "it was started with pipes"
+        with contextlib.suppress(BrokenPipeError):  # reported below
+            os.write(process.stdin.fileno(), f"{pending_count} {seconds}\n".encode())
+            is_ready = select.select([process.stdout], [], [], seconds + SECONDS_MAX)[0]
+            if is_ready and (line := process.stdout.readline()):
+                return list(json.loads(line))
+        self._errors.seek(0)
+        last_words = " ".join(self._errors.read().decode(errors="replace").split())[-300:]
+        raise LoadFailed(f"{self._library} has ended, or does not answer: {last_words}")
+
+    def clients(self, pending_count: int, *, seconds: float) -> WarmClients:
+        """Return the clients for one run. With one pending job, each job finds the worker idle."""
+
+        def run() -> Outcome:
+            began = time.perf_counter()
+            if pending_count > 1:
+                latencies = self.latencies(pending_count, seconds=seconds)
+            else:
+                latencies = []
+                while not latencies or time.perf_counter() < began + seconds:
+                    time.sleep(_IDLE_SECONDS)
+                    latencies += self.latencies(1, seconds=0)
+            return Outcome.of(latencies, seconds=time.perf_counter() - began)
+
+        return WarmClients(run, lambda: family_cpu_seconds(self._process.pid))
+
+
 @contextlib.contextmanager
-def warmed_up(library: str, port: int, *, seconds: float) -> Iterator[WarmClients]:
-    """Start a program, and wait for its warm-up. Raises Unsupported, LoadFailed."""
-    command = [*command_of(library), str(port), str(seconds * WARM_UP_SHARE), str(seconds)]
+def started(library: str, port: int) -> Iterator[JobQueue]:
+    """Start a program, and wait for its first job. Raises Unsupported, LoadFailed."""
+    command = [*command_of(library), str(port)]
     with (
         tempfile.TemporaryFile() as errors,
         subprocess.Popen(
@@ -56,25 +98,9 @@ def warmed_up(library: str, port: int, *, seconds: float) -> Iterator[WarmClient
             start_new_session=True,
         ) as process,
     ):
-
-        def next_line() -> bytes:
-            assert process.stdout is not None, "it was started with a pipe"
-            is_ready = select.select([process.stdout], [], [], seconds + SECONDS_MAX)[0]
-            if is_ready and (line := process.stdout.readline()):
-                return line
-            errors.seek(0)
-            last_words = " ".join(errors.read().decode(errors="replace").split())[-300:]
-            raise LoadFailed(f"{library} has ended, or does not answer: {last_words}")
-
-        def run() -> Outcome:
-            assert process.stdin is not None, "it was started with a pipe"
-            began = time.perf_counter()
-            os.write(process.stdin.fileno(), b"\n")
-            latencies = json.loads(next_line())
-            return Outcome.of(latencies, seconds=time.perf_counter() - began)
-
         try:
-            next_line()
-            yield WarmClients(run, lambda: family_cpu_seconds(process.pid))
+            queue = JobQueue(library, process, errors)
+            queue.latencies(1, seconds=0)
+            yield queue
         finally:
             os.killpg(process.pid, signal.SIGKILL)

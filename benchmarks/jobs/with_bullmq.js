@@ -1,11 +1,10 @@
 // Adds jobs to a BullMQ queue and processes them. __init__.py describes the arguments and the output.
-const { once } = require("node:events");
+const { createInterface } = require("node:readline");
 const { Queue, Worker } = require("bullmq");
 
-const PENDING_JOBS = 50;
 const CONCURRENCY = 10;
 
-const [port, warmUpSeconds, seconds] = process.argv.slice(2).map(Number);
+const port = Number(process.argv[2]);
 const connection = { host: "127.0.0.1", port };
 const queue = new Queue("mail", { connection });
 const worker = new Worker("mail", async () => ({ sent: true }), { connection, concurrency: CONCURRENCY });
@@ -24,7 +23,7 @@ async function runJob() {
   pending.delete(number);
 }
 
-async function runFor(seconds) {
+async function runFor(pendingCount, seconds) {
   const end = performance.now() + seconds * 1000;
   const latencies = [];
   async function caller() {
@@ -34,16 +33,10 @@ async function runFor(seconds) {
       latencies.push((performance.now() - began) / 1000);
     } while (performance.now() < end);
   }
-  await Promise.all(Array.from({ length: PENDING_JOBS }, caller));
+  await Promise.all(Array.from({ length: pendingCount }, caller));
   return latencies;
 }
 
-async function main() {
-  await runJob();
-  await runFor(warmUpSeconds);
-  console.log("warm");
-  await once(process.stdin, "data");
-  console.log(JSON.stringify(await runFor(seconds)));
-}
-
-main();
+createInterface({ input: process.stdin })
+  .on("line", async (line) => console.log(JSON.stringify(await runFor(...line.split(" ").map(Number)))))
+  .on("close", () => process.exit());

@@ -11,7 +11,6 @@ from typing import Any
 
 from celery import Celery
 
-_PENDING_JOBS = 10
 _WORKER = ["--quiet", "worker", "--concurrency=2", "--without-mingle"]
 
 
@@ -19,10 +18,10 @@ def _send(address: str) -> dict[str, str]:
     return {"sent": address}
 
 
-def _run_for(task: Any, seconds: float) -> list[float]:
+def _run_for(task: Any, pending_count: int, seconds: float) -> list[float]:
     """Return the seconds that each job took."""
     end = time.perf_counter() + seconds
-    pending = deque((time.perf_counter(), task.delay("user@example.com")) for _ in range(_PENDING_JOBS))
+    pending = deque((time.perf_counter(), task.delay("user@example.com")) for _ in range(pending_count))
     latencies = []
     while pending:
         began, result = pending.popleft()
@@ -35,7 +34,7 @@ def _run_for(task: Any, seconds: float) -> list[float]:
 
 
 def main() -> None:
-    port, warm_up_seconds, seconds = sys.argv[1:]
+    (port,) = sys.argv[1:]
     url = f"redis://127.0.0.1:{port}"
     app = Celery(broker=url, backend=url)
     task = app.task(name="send")(_send)
@@ -43,12 +42,9 @@ def main() -> None:
         os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
         app.start(_WORKER)
         return
-    task.delay("user@example.com").get()
-    _run_for(task, float(warm_up_seconds))
-    print("warm", flush=True)
-    input()
-    print(json.dumps(_run_for(task, float(seconds))), flush=True)
-    input()
+    for line in sys.stdin:
+        pending_count, seconds = line.split()
+        print(json.dumps(_run_for(task, int(pending_count), float(seconds))), flush=True)
 
 
 if __name__ == "__main__":

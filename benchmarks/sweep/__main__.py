@@ -29,7 +29,7 @@ from benchmarks.sweep.families import FAMILIES, KB, MB
 from benchmarks.sweep.server import Server
 from benchmarks.systems.server_process import ServerProcess
 from benchmarks.workload import LoadFailed
-from tests.support.cluster import Cluster
+from tests.support.cluster import Host
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 
@@ -80,7 +80,7 @@ def main(words: Sequence[str] | None = None) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with tempfile.TemporaryDirectory(prefix="raftkv-sweep-") as name, ExitStack() as stack:
         directory = Path(name)
-        sources = builds.sources(options, directory)
+        sources = builds.selected(options, directory)
         servers = _start(stack, directory, sources, options.redis)
         print(f"microseconds: {' / '.join(servers)}")
         if options.quick:
@@ -99,12 +99,13 @@ def main(words: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _start(stack: ExitStack, directory: Path, sources: Mapping[str, Path], program: str) -> dict[str, Server]:
+def _start(
+    stack: ExitStack, directory: Path, sources: Mapping[str, builds.Build], program: str
+) -> dict[str, Server]:
     """Start one node of each build, and then Redis."""
     servers = {}
-    for number, (name, source) in enumerate(sources.items()):
-        cluster = stack.enter_context(Cluster(directory / str(number), node_count=1, checkout=source))
-        cluster.nodes[0].may_be_forked = False
+    for number, (name, build) in enumerate(sources.items()):
+        cluster = stack.enter_context(build.cluster(directory / str(number), [Host()]))
         node = cluster.start_and_wait()
         servers[name] = stack.enter_context(closing(Server(node.standalone_port, node.pid)))
     (port,) = free_ports(1)

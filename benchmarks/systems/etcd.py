@@ -13,7 +13,7 @@ from typing import Any
 from benchmarks.durability import NotDurable
 from benchmarks.systems.etcd_grpc import GrpcClient
 from benchmarks.systems.server_process import ServerProcess, require
-from benchmarks.systems.system import Member
+from benchmarks.systems.system import Deployment, Member
 from benchmarks.workload import Unsupported, Workload
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
@@ -59,21 +59,20 @@ class Etcd:
     takes_over = True
     client = GrpcClient()
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, deployment: Deployment) -> None:
         """Raises Unsupported."""
         require("etcd", package="etcd-server")
-        peers = [_url(port) for port in free_ports(_NODE_COUNT)]
+        peer_ports = free_ports(_NODE_COUNT)
+        peers = [f"http://{deployment.peer_host}:{port}" for port in peer_ports]
         everyone = ",".join(f"node{place}={url}" for place, url in enumerate(peers))
         self._members: list[EtcdMember] = []
         for place, port in enumerate(free_ports(_NODE_COUNT)):
-            own = directory / f"node{place}"
-            own.mkdir(parents=True)
             options = {
-                "name": own.name,
-                "data-dir": own / "data",
+                "name": f"node{place}",
+                "data-dir": deployment.make_data_dir(place),
                 "listen-client-urls": _url(port),
                 "advertise-client-urls": _url(port),
-                "listen-peer-urls": peers[place],
+                "listen-peer-urls": _url(peer_ports[place]),
                 "initial-advertise-peer-urls": peers[place],
                 "initial-cluster": everyone,
                 "quota-backend-bytes": _QUOTA_BYTES,
@@ -81,7 +80,8 @@ class Etcd:
                 "log-level": "warn",
             }
             command = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
-            self._members.append(EtcdMember(command, port=port, log=own / "etcd.log"))
+            log = deployment.directory / f"etcd-{place}.log"
+            self._members.append(EtcdMember(command, port=port, log=log, machine=place))
 
     def start(self) -> None:
         for member in self._members:

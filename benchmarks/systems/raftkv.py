@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
+from benchmarks.builds import Build
 from benchmarks.durability import NotDurable
 from benchmarks.load import RespClient
-from benchmarks.systems.system import Member, resp_writer
-from benchmarks.workload import Workload
+from benchmarks.systems.system import Deployment, Member, resp_writer
+from benchmarks.workload import Unsupported, Workload
 from raftkv.server.core.config.tuning import TUNING
-from tests.support.cluster import Cluster, NodeProcess
+from tests.support.cluster import Host, NodeProcess
 
 #: The names of settings that could turn off syncs. raftkv shows these two for compatibility with Redis tools.
 _SYNC_SETTINGS = {b"appendonly": b"yes", b"appendfsync": b"always"}
@@ -21,6 +21,7 @@ class RaftkvMember:
 
     def __init__(self, node: NodeProcess) -> None:
         self.port = node.standalone_port
+        self.machine = node.node_id - 1
         self._node = node
 
     @property
@@ -44,13 +45,14 @@ class Raftkv:
     takes_over = True
     client = RespClient()
 
-    def __init__(self, name: str, checkout: Path, directory: Path, cache_bytes: int | None) -> None:
-        """`checkout` is the version of raftkv to run. Nodes have 2 GB of memory, and default settings."""
+    def __init__(self, name: str, build: Build, deployment: Deployment, *, node_count: int = 3) -> None:
+        """Nodes have 2 GB of memory, and default settings."""
         self.name = name
-        settings = {"cache_bytes_max": cache_bytes} if cache_bytes else {}
-        self._cluster = Cluster(directory, checkout=checkout, settings=settings)
-        for node in self._cluster.nodes:
-            node.may_be_forked = False  # nodes are started as users start them
+        settings = {"cache_bytes_max": deployment.cache_bytes} if deployment.cache_bytes else {}
+        hosts = [Host(name=deployment.peer_host)] * node_count
+        self._cluster = build.cluster(deployment.directory, hosts, settings)
+        for machine, node in enumerate(self._cluster.nodes):
+            node.data_dir.symlink_to(deployment.make_data_dir(machine))
 
     def start(self) -> None:
         self._cluster.start_and_wait()
@@ -74,7 +76,8 @@ class Raftkv:
         return [RaftkvMember(node) for node in (leader, *followers)]
 
     def check(self, workload: Workload) -> None:
-        pass
+        if workload.is_at_follower and len(self._cluster.nodes) == 1:
+            raise Unsupported("A single node has no follower.")
 
     def wait_until_whole(self) -> None:
         self._cluster.wait_until_whole()

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 from benchmarks.durability import NotDurable
 from benchmarks.load import Connection, Request, RespClient, RespConnection, read
 from benchmarks.machine import version_of
 from benchmarks.systems.server_process import ServerProcess, require
-from benchmarks.systems.system import Member, resp_writer
+from benchmarks.systems.system import Deployment, Member, resp_writer
 from benchmarks.workload import READS, Command, LoadFailed, Unsupported, Workload
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
@@ -35,22 +34,24 @@ class Redis:
     takes_over = False
     client = RespClient()
 
-    def __init__(self, directory: Path, *, appendfsync: str = "always") -> None:
+    def __init__(self, deployment: Deployment, *, appendfsync: str = "always") -> None:
         """Raises Unsupported."""
         require("redis-server", package="redis-server")
         self._servers: list[RedisMember] = []
         master, *replicas = free_ports(3)
-        for port in (master, *replicas):
-            own = directory / str(port)
-            own.mkdir(parents=True)
-            options = ["--port", port, "--dir", own, "--save", "", "--bind", "127.0.0.1"]
+        for machine, port in enumerate((master, *replicas)):
+            data_dir = deployment.make_data_dir(machine)
+            options = ["--port", port, "--dir", data_dir, "--save", "", "--bind", "127.0.0.1"]
             options += ["--appendonly", "yes", "--appendfsync", appendfsync]
             # By default, the first synchronization waits 5 s for further replicas.
             options += ["--repl-diskless-sync-delay", "0"]
+            # Protected mode accepts only 127.0.0.1, and no other loopback address.
+            options += ["--protected-mode", "no"]
             if port != master:
-                options += ["--replicaof", f"127.0.0.1 {master}"]
+                options += ["--replicaof", f"{deployment.peer_host} {master}"]
             command = ["redis-server", *map(str, options)]
-            self._servers.append(RedisMember(command, port=port, log=own / "redis.log"))
+            log = deployment.directory / f"redis-{machine}.log"
+            self._servers.append(RedisMember(command, port=port, log=log, machine=machine))
 
     def start(self) -> None:
         for server in self._servers:
@@ -139,9 +140,9 @@ class WaitingRedis(Redis):
     name = "Redis + WAITAOF"
     client = WaitingClient()
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, deployment: Deployment) -> None:
         """Raises Unsupported."""
-        super().__init__(directory)
+        super().__init__(deployment)
         version = version_of("redis-server")
         if [int(number) for number in re.findall(r"\d+", version)] < [7, 2]:
             raise Unsupported(f"WAITAOF needs Redis 7.2, and this is {version}.")

@@ -13,7 +13,8 @@ from benchmarks.workload import Unsupported
 class ServerProcess:
     """A process that can be killed and started again. It runs after `start`."""
 
-    def __init__(self, command: Sequence[str], *, port: int, log: Path) -> None:
+    def __init__(self, command: Sequence[str], *, port: int, log: Path, machine: int = 0) -> None:
+        self.machine = machine
         self.port = port
         self._command = list(command)
         self._log = log

@@ -2,12 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Protocol
 
 from benchmarks.load import Client
 from benchmarks.workload import Workload
-from tests.support.wire import NoAnswer, Wire
+from tests.support.wire import LOOPBACK, NoAnswer, Wire
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """Where and how a system runs."""
+
+    #: An empty directory for configuration files and logs.
+    directory: Path
+    #: An empty directory on the disk of each machine. Without them, the data is in `directory` too.
+    volumes: Sequence[Path] = ()
+    #: The address at which the members reach each other. They listen on LOOPBACK.
+    peer_host: str = LOOPBACK
+    #: The size of raftkv's cache, or None for the default.
+    cache_bytes: int | None = None
+
+    def make_data_dir(self, machine: int) -> Path:
+        """Create the data directory of the member on a machine, and return it."""
+        path = (self.volumes[machine] if self.volumes else self.directory) / f"data-{machine}"
+        path.mkdir(mode=0o700)
+        return path
 
 
 class Member(Protocol):
@@ -15,6 +37,8 @@ class Member(Protocol):
 
     #: The port for clients.
     port: int
+    #: The number of its machine, from 0.
+    machine: int
 
     @property
     def pid(self) -> int:

@@ -35,6 +35,7 @@ from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import config_from
 from raftkv.server.core.keyspace.slots import slot_of
 from tests.packaging.containers import Container, Site, has_passed_in_namespaces, output_of
+from tests.packaging.examples import blocks_of
 from tests.support.cluster import CHECKOUT
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.wire import Wire, ask, error_prefix
@@ -262,6 +263,22 @@ def test_the_unit_runs_two_shards_on_the_same_machines(
     wait_until_ready(site, dict.fromkeys(names, second["http_port"]))
     check_two_shards(site, (names[0], port), dict.fromkeys(names, second["port"]), tool)
     assert {site.stop(name, instance) for name in names for instance in examples} == {0}
+
+
+def test_sizing_guide_configures_six_shards_for_one_machine(tmp_path: Path) -> None:
+    script, start = blocks_of((CHECKOUT / "docs/operate/sizing.md").read_text())
+    for example in UNITS.glob("*.toml"):
+        shutil.copy(example, tmp_path)
+    output_of("sh", "-ec", f"cd {tmp_path}\n{script.code}")
+    instances = ["node", "shard2", *re.findall(r"raftkv@(\w+)", start.code)]
+    assert len(instances) == 6
+    for shard, instance in enumerate(instances, 1):
+        settings = tomllib.loads((tmp_path / f"{instance}.toml").read_text())
+        config = config_from({**settings, "announce_host": "node1.example.com"}, {}, {})
+        assert (config.shard or 1, config.port, config.http_port) == (shard, 7000 + shard, 8000 + shard)
+        assert settings["members"] == [f"node{n}.example.com:{config.port}" for n in (1, 2, 3)]
+        unit = container_of_unit("raftkv@.service", tmp_path, tmp_path, instance)
+        assert unit.environment["RAFTKV_DATA_DIR"] == settings["data_dir"]
 
 
 # --- Docker -------------------------------------------------------------------------------------

@@ -89,6 +89,8 @@ class NodeProcess:
         self._checkout = checkout
         #: The program of the next start.
         self.module = module
+        #: The interpreter of the next start, unless the node is forked.
+        self.python = sys.executable
         self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._was_ended = False
         #: True while the process is stopped by SIGSTOP.
@@ -147,7 +149,7 @@ class NodeProcess:
             module = main_module() if self.module == "raftkv" else self.module
             with self.log_path.open("ab") as output:
                 self._process = subprocess.Popen(
-                    [*self.host.entry, sys.executable, "-m", module, *arguments],
+                    [*self.host.entry, self.python, "-m", module, *arguments],
                     env=environment,
                     cwd=self.directory,
                     stdin=subprocess.DEVNULL,

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks import durability
 from benchmarks.results import Results
-from benchmarks.session import Session
+from benchmarks.session import Plan, Session
 from benchmarks.systems.redis import Redis
 from benchmarks.workload import APPLICATION_MIX, Keys
 
@@ -17,8 +17,8 @@ from benchmarks.workload import APPLICATION_MIX, Keys
 def test_redis_that_syncs_once_a_second_is_refused(tmp_path: Path) -> None:
     """It is refused before anything is measured."""
     results = Results(["Redis"], "")
-    session = Session(tmp_path, results, keys=Keys(100), rounds=1, seconds=0.1)
-    factories = {"Redis": lambda directory, _: Redis(directory, appendfsync="everysec")}
+    session = Session(tmp_path, results, Plan(keys=Keys(100), rounds=1, seconds=0.1))
+    factories = {"Redis": lambda deployment: Redis(deployment, appendfsync="everysec")}
     with pytest.raises(durability.NotDurable, match="has appendfsync everysec"):
         session.measure_workloads(factories, [APPLICATION_MIX])
     assert results.runs == []

@@ -12,6 +12,7 @@ import pytest
 from benchmarks import load
 from benchmarks.systems import etcd_grpc
 from benchmarks.systems.etcd import Etcd, post
+from benchmarks.systems.system import Deployment
 from benchmarks.workload import Keys, LoadFailed
 
 
@@ -32,7 +33,7 @@ def test_range_has_the_key_alone() -> None:
 @pytest.mark.needs_tool("etcd")
 def test_etcd_stores_what_is_sent_and_its_errors_are_noticed(tmp_path: Path) -> None:
     """The replies exceed the initial window of HTTP/2. etcd refuses duplicate keys with a status of 200."""
-    with contextlib.closing(Etcd(tmp_path)) as etcd:
+    with contextlib.closing(Etcd(Deployment(tmp_path))) as etcd:
         etcd.start()
         client = etcd.client
         port = etcd.members()[0].port

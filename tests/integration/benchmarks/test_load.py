@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import socket
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from benchmarks.load import Connection, RespClient
+from benchmarks.load import Connection, RespClient, connected, drive_on_schedule, poisson_arrivals
 from benchmarks.results import Outcome
 from benchmarks.systems.redis import WaitingClient
 from benchmarks.workload import Command, LoadFailed
@@ -61,6 +64,34 @@ def test_read_needs_no_waitaof() -> None:
     with sent(WaitingClient(), (b"GET", b"a")) as (connection, server):
         server.sendall(b"$1\r\n1\r\n")
         assert connection.receive()
+
+
+def test_open_loop_charges_a_stall_to_all_requests_that_arrive_during_it() -> None:
+    """A closed loop would report one slow request. Only lower bounds are checked, which load can't break."""
+    client = RespClient()
+    request = client.encode([(b"PING",)])
+    schedule = [(arrival, request) for arrival in (0.0, 0.01, 0.02, 0.2)]
+    with (
+        socket.create_server((LOOPBACK, 0)) as listener,
+        connected(client, listener.getsockname()[1], 1) as connections,
+        ThreadPoolExecutor(1) as threads,
+        listener.accept()[0] as server,
+    ):
+        server.settimeout(SECONDS_MAX)
+        began = time.perf_counter()
+        latencies = threads.submit(drive_on_schedule, connections, schedule)
+        for stall_seconds in (0.1, 0, 0, 0):
+            assert server.recv(1000) == request.data
+            time.sleep(stall_seconds)
+            server.sendall(b"+PONG\r\n")
+        assert time.perf_counter() - began >= 0.2, "the last request was sent early"
+        assert min(latencies.result()[:3]) >= 0.08
+
+
+def test_arrivals_have_the_given_rate_and_repeat_with_their_seed() -> None:
+    first, second = (list(itertools.islice(poisson_arrivals(500, seed=1), 5000)) for _ in range(2))
+    assert first == second
+    assert first[-1] == pytest.approx(10, rel=0.05)
 
 
 def test_outcome_counts_each_operation_of_a_pipeline() -> None:

@@ -31,6 +31,13 @@ def test_ratio_is_the_median_of_the_rounds_ratios() -> None:
     assert results.ratio("etcd", "set", lambda run: run.outcome.per_second) is None
 
 
+def test_comparison_divides_each_round_by_that_of_the_first_build() -> None:
+    rates = {"old": (100.0, 10.0, 100.0), "new": (110.0, 15.0, 130.0)}
+    runs = [run_of(name, "mix", rate, number=n) for name in rates for n, rate in enumerate(rates[name])]
+    rows = report.rows_of(report.comparison(Results(list(rates), "", runs=runs)))
+    assert [row[4] for row in rows] == ["per second", "100", "110: **1.30** (1.20 to 1.40)"]
+
+
 def test_table_explains_its_marks_and_empty_cells() -> None:
     runs = [run_of("raftkv", "mix", 12_345), run_of("raftkv", "alone", 1), run_of("etcd", "alone", 1)]
     runs.append(run_of("raftkv", "celery", 64.12, cores=1.2))
@@ -77,13 +84,15 @@ def test_plot_has_exactly_the_figures_of_the_readme() -> None:
 
 
 def test_documentation_has_a_place_for_each_published_part() -> None:
-    readme, performance = (
+    readme, performance, sizing = (
         [name for _, name, _ in report.PLACE.findall(page.read_text())] for page in report.PAGES
     )
     assert readme == ["applications"]
+    assert sizing == ["cloud-disks"]
     assert performance == [
         "applications",
         "applications-details",
+        "cloud",
         "commands",
         "sweep",
         "bulk",

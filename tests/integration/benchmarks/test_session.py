@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -11,12 +12,13 @@ import pytest
 
 from benchmarks.__main__ import main
 from benchmarks.workload import SECTIONS
+from tests.support.cluster import SOURCE
 
 
 def results_of(directory: Path, options: str) -> Any:
     """Run the benchmarks, and return their JSON. They must leave only their results behind."""
     short = ["--rounds", "1", "--seconds", "0.05", "--keys", "100"]
-    assert main([*options.split(), *short, "--dir", str(directory), "--out", str(directory / "out")]) == 0
+    assert main([*short, *options.split(), "--dir", str(directory), "--out", str(directory / "out")]) == 0
     assert [path.name for path in directory.iterdir()] == ["out"]
     return json.loads((directory / "out/bench.json").read_text())
 
@@ -36,6 +38,30 @@ def test_every_mix_runs_on_raftkv_and_redis(tmp_path: Path) -> None:
     assert sorted(results["durability"]) == ["Redis", "raftkv"]
     assert {system: len(seconds) for system, seconds in results["takeovers"].items()} == {"raftkv": 1}
     assert "application mix" in (tmp_path / "out/bench.svg").read_text()
+
+
+def test_builds_take_turns_each_on_its_own_python(tmp_path_factory: pytest.TempPathFactory) -> None:
+    python = tmp_path_factory.mktemp("bin") / "python"
+    python.write_text(f'#!/bin/sh\necho "$3" >> "$0.calls"\nexec {sys.executable} "$@"\n')
+    python.chmod(0o700)
+    options = f"--compare a={SOURCE} b={SOURCE},python={python} --nodes 1 --rounds 2"
+    results = results_of(tmp_path_factory.mktemp("run"), f"{options} --workload mix fixed-rate")
+    assert "".join(run["system"] for run in results["runs"]) == "abba" * 2
+    capacities = [run["outcome"]["per_second"] for run in results["runs"][:4] if run["system"] == "a"]
+    assert results["arrival_rate"] == pytest.approx(sum(capacities) / 4)
+    assert python.with_suffix(".calls").read_text().split() == ["--version", "serve"]
+
+
+def test_build_that_would_run_interpreted_is_not_measured_as_compiled(tmp_path: Path) -> None:
+    package = tmp_path / "raftkv"
+    package.mkdir()
+    for path in (SOURCE / "raftkv").iterdir():
+        (package / path.name).symlink_to(path)
+    with pytest.raises(SystemExit, match="has no compiled modules"):
+        main(["--compiled", str(tmp_path)])
+    (package / "_compiled__mypyc.cpython-39-x86_64-linux-gnu.so").touch()
+    with pytest.raises(SystemExit, match="compiled for another Python"):
+        main(["--compiled", str(tmp_path)])
 
 
 def test_missing_programs_leave_explained_gaps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
