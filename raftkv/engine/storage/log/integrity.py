@@ -12,21 +12,25 @@ RocksDB's sequence number can't serve, because the list of tables remembers it e
 
 SYNCED may lag, but is never ahead of the disk, so a loss of power is not taken for damage. It is made durably
 with the log, and then overwritten in place. That relies on the disk to write one sector atomically.
+
+None of this reads old entries. Their checksums are verified when they are sent, applied or compacted.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 from bisect import bisect_left
+from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
-from rocksdict import Options
+from rocksdict import Options, Rdict
 
-from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure, disk_failures
-from raftkv.engine.storage.files import read_file
+from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure, disk_failures, reading
+from raftkv.engine.storage.files import file_exists, read_file
 from raftkv.engine.storage.log.rows import COUNT_KEY, count_of
-from raftkv.engine.storage.rocks import is_data_lost, opened_to_read, table_names
+from raftkv.engine.storage.rocks import is_data_lost, opened_to_read
 from raftkv.engine.storage.state.verify import verify_table
 
 #: Holds the count that a sync has covered, as `rows.count_row` encodes it.
@@ -35,9 +39,12 @@ SYNCED_FILE: Final = "SYNCED"
 _WAL_BLOCK_BYTES: Final = 32 << 10
 
 
-def check_integrity(path: Path, options: Options, scratch: Path | None = None) -> dict[str, int]:
+def check_integrity(
+    path: Path, options: Options, scratch: Path | None = None, table_bytes: int = sys.maxsize
+) -> dict[str, int]:
     """Check that a closed log has all synced writes, and that its tables can be read. Changes nothing.
 
+    Only about `table_bytes` of the newest tables are read. The others must exist and have the right size.
     If unsynced writes have a gap, return the length to which each write-ahead log must be cut, by its name.
     `scratch`: see `opened_to_read`. Raises LogCorrupted, StorageFailure.
     """
@@ -50,7 +57,7 @@ def check_integrity(path: Path, options: Options, scratch: Path | None = None) -
         wal_sizes = {name: (path / name).stat().st_size for name in wals}
         synced_count = read_synced_count(path)
     try:
-        count, cut = _recoverable(path, options, scratch, wal_sizes)
+        count, cut = _recoverable(path, options, scratch, wal_sizes, table_bytes)
     except (LogCorrupted, ReadFailed):
         raise
     except StorageFailure as failure:
@@ -76,7 +83,7 @@ def read_synced_count(path: Path) -> int:
 
 
 def _recoverable(
-    path: Path, options: Options, scratch: Path | None, wal_sizes: dict[str, int]
+    path: Path, options: Options, scratch: Path | None, wal_sizes: dict[str, int], table_bytes: int
 ) -> tuple[int, dict[str, int]]:
     """Return the number of operations before the first gap or the end, and the cut that removes the gap."""
     wals = list(wal_sizes)
@@ -84,8 +91,7 @@ def _recoverable(
         path, options, what="the Raft log", scratch=scratch, cut=dict.fromkeys(wals, 0)
     ) as tables:
         flushed_count = count_of(tables.get(COUNT_KEY))
-        for name in table_names(tables):
-            verify_table(path / name, scratch=scratch)
+        _verify_tables(path, tables, scratch, table_bytes)
 
     def count_after(cut: dict[str, int]) -> int | None:
         """Return the count that RocksDB recovers after this cut. None if there is a gap."""
@@ -106,3 +112,15 @@ def _recoverable(
     count = count_after(cut)
     assert count is not None, "the first cut leaves only the tables, which have no gap"
     return count, cut
+
+
+def _verify_tables(path: Path, database: Rdict, scratch: Path | None, left_bytes: int) -> None:
+    """Check the sizes of all tables, and read the newest `left_bytes`. Raises StorageFailure."""
+    for table in sorted(database.live_files(), key=itemgetter("end_key"), reverse=True):
+        file = path / table["name"].lstrip("/")
+        if left_bytes > 0:
+            verify_table(file, scratch=scratch)
+        left_bytes -= table["size"]
+        with disk_failures(f"verifying {file.name}"), reading(file):
+            if not file_exists(file) or file.stat().st_size != table["size"]:
+                raise LogCorrupted(None, f"{file} is missing or has the wrong size")

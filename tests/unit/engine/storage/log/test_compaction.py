@@ -205,6 +205,27 @@ def test_space_is_given_back_only_where_there_is_room_for_the_work(
     store.close()
 
 
+def test_a_log_that_is_larger_than_the_free_space_can_shrink(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Most of the retained entries are not rewritten, so they need no room."""
+    monkeypatch.setattr(log_store, "WRITE_BUFFER_BYTES", 64 << 10)
+    monkeypatch.setattr(log_store, "_LEVEL_1_BYTES", 256 << 10)
+    store = LogStore(tmp_path, create=True)
+    log = store.log()
+    for index in range(1, 129):
+        log.append(None, [entry(index, payload=Random(index).randbytes(32 << 10))])
+    store.database.compact_range(None, None)
+    newest = sorted(store.database.live_files(), key=lambda table: table["end_key"])[-10:]
+    usage = shutil.disk_usage(tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=SLACK_BYTES + (2 << 20)))
+    log.compact(32)
+    store.reclaim()
+    wait_until(lambda: table_bytes(tmp_path) < 3200 << 10, "the space is freed")
+    assert newest[0] in store.database.live_files()
+    store.close()
+
+
 def test_rocksdb_compacts_by_itself_only_while_the_disk_is_not_short(tmp_path: Path) -> None:
     """Such a compaction copies all entries, however little space is left."""
     store = LogStore(tmp_path, create=True)

@@ -20,6 +20,7 @@ from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
 from raftkv.engine.storage.log.integrity import check_integrity
 from raftkv.engine.storage.log.rows import count_row
 from raftkv.engine.storage.log.store import LogStore, log_options
+from raftkv.engine.storage.state.damage import SUSPECT_FILE, write_mark
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
 from tests.support.file_damage import KINDS, damage_file
 from tests.unit.engine.storage.log.killed_logs import (
@@ -374,8 +375,8 @@ def test_a_recovered_tail_does_not_depend_on_the_old_files(copy: Path) -> None:
 
 
 def test_a_tail_that_vanishes_after_the_check_is_missed(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def check_and_lose(path: Path, options: Options, scratch: Path) -> dict[str, int]:
-        cut = check_integrity(path, options, scratch)
+    def check_and_lose(path: Path, options: Options, scratch: Path, table_bytes: int) -> dict[str, int]:
+        cut = check_integrity(path, options, scratch, table_bytes)
         os.truncate(wal_of(path), 1000)
         return cut
 
@@ -394,3 +395,43 @@ def test_mark_names_only_writes_that_a_sync_has_covered(tmp_path: Path) -> None:
         store.mark_synced()
         assert (tmp_path / "SYNCED").read_bytes() == count_row(2)
     assert (tmp_path / "SYNCED").read_bytes() == count_row(8)
+
+
+@pytest.fixture
+def long_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A killed log with two tables, of which a start verifies only the newer one."""
+    monkeypatch.setattr("raftkv.engine.storage.log.store._VERIFIED_TABLE_BYTES", 1)
+    monkeypatch.setattr("raftkv.engine.storage.log.group_log.VERIFIED_ENTRIES_MAX", 1)
+    entries = expected(6010)
+    with closing(LogStore(tmp_path / "log", create=True)) as store:
+        for part in (entries[:3000], entries[3000:6000]):
+            store.log().append(HARD_STATE, part)
+            store.database.flush()
+        store.log().append(None, entries[6000:])
+        return crash(store, tmp_path / "log")
+
+
+def test_old_tables_are_read_at_a_start_only_after_a_failed_read(long_log: Path) -> None:
+    table = min(long_log.glob("*.sst"))
+    flip(table, table.stat().st_size // 2)
+    assert check_log(long_log, Findings(), lambda *_: None) is None
+    with closing(LogStore(long_log, create=False)) as store:
+        assert store.log().last_index == 6010
+        with pytest.raises(LogCorrupted):
+            store.log().read(1, 3001, 1 << 30)
+    write_mark(long_log.parent / SUSPECT_FILE, "a read has failed")
+    with pytest.raises(LogCorrupted):
+        LogStore(long_log, create=False).close()
+
+
+@pytest.mark.parametrize("damage", ["tail", "new table", "short old table", "missing old table"])
+def test_a_long_log_is_still_checked_for_lost_writes(long_log: Path, damage: str) -> None:
+    old, new = sorted(long_log.glob("*.sst"))
+    if damage == "new table":
+        flip(new, new.stat().st_size // 2)
+    elif damage == "missing old table":
+        old.unlink()
+    else:
+        os.truncate(wal_of(long_log) if damage == "tail" else old, 100)
+    with pytest.raises(LogCorrupted):
+        LogStore(long_log, create=False).close()
