@@ -176,7 +176,7 @@ def test_a_grant_reaches_a_later_leader_in_a_snapshot() -> None:
     leader.ask("RAFT COMPACT")
     leader.flush()
     cluster.run(100)
-    assert leader.engine.compactor.first_index > cluster[5].core.last_index + 1
+    assert leader.engine.retention.first_index > cluster[5].core.last_index + 1
     cluster.heal()
     cluster.run_seconds(1)
     cluster.elect(5)

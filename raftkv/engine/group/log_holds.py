@@ -1,6 +1,6 @@
 """Tracks the clients that copy the log to an archive: the entries that they need, their lag and failures.
 
-A hold is a request, not a promise: the `Compactor` ignores it once the log is too large. Nothing here is
+A hold is a request, not a promise: `LogRetention` ignores it once the log is too large. Nothing here is
 stored or replicated. A copier repeats its hold to each node every few seconds.
 """
 

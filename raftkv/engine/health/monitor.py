@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.retention import LogRetention
 from raftkv.engine.group.ticker import NOW_NS
 from raftkv.engine.health.clock_drift import ClockDriftDetector, Fault
 from raftkv.engine.health.disk_space import PRIORITIES, DiskSpaceMonitor
@@ -45,9 +46,12 @@ class HealthMonitor:
         clock_drift: ClockDriftDetector,
         store: KvStore,
         links: Transport,
+        *,
+        retention: LogRetention,
     ) -> None:
         self._group = group
         self._store = store
+        self._retention = retention
         self._disk = disk
         self._space_monitor = space
         self._clock_drift = clock_drift
@@ -115,7 +119,11 @@ class HealthMonitor:
         if self._group.is_leader:
             pressure = self._group.writes.disk_pressure
             report = GroupHealth(
-                priority, self._slow_disk.majority_sync_ms, self._commits.is_stalled, pressure
+                priority,
+                self._slow_disk.majority_sync_ms,
+                self._commits.is_stalled,
+                pressure,
+                self._retention.matched_index,
             )
             core.set_group_health(msgspec.msgpack.encode(report))
 

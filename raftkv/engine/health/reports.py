@@ -52,6 +52,8 @@ class GroupHealth(msgspec.Struct, array_like=True):
     majority_sync_ms: int = 0
     is_commit_stalled: bool = False
     disk_pressure: DiskPressure = DiskPressure.NONE
+    #: All members have the log up to this index. The nodes retain the entries after it.
+    matched_index: int = 0
 
 
 _Report = TypeVar("_Report", PeerHealth, GroupHealth)

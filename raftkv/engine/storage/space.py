@@ -12,6 +12,10 @@ for the log, and for writes that were accepted earlier. The two lowest limits al
 next flush. Disk pressure ends a quarter of the floor above the point where it began. Without that margin the
 node would switch back and forth at the limit.
 
+Retained log entries must not cause rejections. They may take half of the space that would otherwise be free
+above `free_bytes_min`, so they are dropped gradually as the disk fills up. If the free space falls suddenly,
+they count as room for the compaction, which waits until their space is freed.
+
 One long write could cross all of these limits at once. So its size is limited to what fits above FULL.
 
 `health.disk_space` takes a sample about once a second, never for a command, and acts on the result.
@@ -43,9 +47,6 @@ _DISK_SHARE: Final = 4
 _COPIES_PER_ENTRY: Final = 3
 #: With less free space at the start, `clear_leftovers` runs. Recovering the log can need as much.
 _START_BYTES: Final = 64 << 20
-#: `Disks.kept_log_bytes_max` is this multiple of the state's size, but at least so many bytes.
-_KEPT_LOG_PER_STATE: Final = 2
-_KEPT_LOG_BYTES_MIN: Final = 1 << 30
 
 
 class DiskPressure(IntEnum):
@@ -128,7 +129,7 @@ class DiskSpace:
         self._measure = measure
         self._settings = settings
         self.free_bytes = self.disk_bytes = self.floor_bytes = 0
-        #: With less free space, the disk is short.
+        #: With less free space, the disk is short, unless dropping retained log makes up for it.
         self.free_bytes_min = 0
         self.disk_pressure = DiskPressure.NONE
         #: The largest write that a leader should accept for this disk.
@@ -153,6 +154,16 @@ class DiskSpace:
     def is_exhausted(self) -> bool:
         """True if there is no room for entries in the log, even if a leader has accepted them."""
         return self._spare_bytes < 0
+
+    @property
+    def has_compaction_room(self) -> bool:
+        """True if RocksDB may start compactions of the state. It does not check the free space itself."""
+        return not self.is_short and self.free_bytes >= self.free_bytes_min
+
+    @property
+    def retention_bytes_max(self) -> int:
+        """How much log may be retained for followers and backups."""
+        return self.free_bytes - self.free_bytes_min if self.has_compaction_room else 0
 
     def charge(self, entry_bytes: int) -> None:
         """Count the space of new entries as used until the next sample. A burst can't wait for that."""
@@ -190,10 +201,13 @@ class DiskSpace:
         log_flush_bytes = min(room.log_bytes, margin_bytes // 2)
         exhausted_bytes = full_bytes - margin_bytes + log_flush_bytes
         self._spare_bytes = room.free_bytes - exhausted_bytes
+        # The newest entries can't be dropped before they are flushed, and may be stored twice.
+        retained_bytes = max(0, room.log_bytes - 2 * self._settings.config.flush_bytes_max)
+        short_bytes = self.free_bytes_min - min(retained_bytes, room.compaction_bytes)
         is_blocked = room.is_dropped or next_entry_bytes > self.entry_bytes_max
         if is_blocked or room.free_bytes < full_bytes + margin_bytes * self.is_full:
             self.disk_pressure = DiskPressure.FULL
-        elif room.free_bytes < self.free_bytes_min + margin_bytes * self.is_short:
+        elif room.free_bytes < short_bytes + margin_bytes * self.is_short:
             self.disk_pressure = DiskPressure.SHORT
         else:
             self.disk_pressure = DiskPressure.NONE
@@ -224,13 +238,3 @@ class Disks:
     def compact_state(self) -> None:
         """Give back the space of deleted rows, as far as there is room. Blocks. Raises StorageFailure."""
         self.kv_store.compact(keep_free_bytes=self.space.floor_bytes // 2)
-
-    def kept_log_bytes_max(self) -> int:
-        """Return how large the log may get for followers that are being sent a snapshot.
-
-        A follower that receives its snapshot faster than clients write then lacks less log than the state's
-        size. For a slower follower, another snapshot is cheaper than keeping the log. In any case the log may
-        only use disk space above `free_bytes_min`.
-        """
-        state_bytes = max(_KEPT_LOG_BYTES_MIN, _KEPT_LOG_PER_STATE * self.kv_store.table_bytes())
-        return min(state_bytes, self.space.free_bytes - self.space.free_bytes_min)

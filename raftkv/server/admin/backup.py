@@ -166,7 +166,7 @@ def _read_log(engine: Engine, args: list[bytes]) -> Reply:
 
 
 def _hold(engine: Engine, args: list[bytes]) -> Reply:
-    holds = engine.compactor.holds
+    holds = engine.retention.holds
     first = integer_of(args[5], least=0)
     if len(args) == 7:
         holds.on_archived(first, integer_of(args[6], least=0), now_ms=engine.group.now_ms())
@@ -177,5 +177,5 @@ def _hold(engine: Engine, args: list[bytes]) -> Reply:
 def _note_health(engine: Engine, args: list[bytes]) -> Reply:
     failure = args[5][:_FAILURE_BYTES_MAX].decode(errors="replace") if len(args) == 6 else ""
     # The text reaches operators' terminals.
-    engine.compactor.holds.on_health(args[4], "".join(filter(str.isprintable, failure)) or None)
+    engine.retention.holds.on_health(args[4], "".join(filter(str.isprintable, failure)) or None)
     return OK

@@ -177,7 +177,7 @@ def _membership(status: NodeStatus) -> Fields:
 
 
 def _log(report: InfoReport, engine: Engine) -> Fields:
-    first_index = engine.compactor.first_index
+    first_index = engine.retention.first_index
     raft = report.status.raft
     process = report.process
     yield "log_first_index", first_index
@@ -187,7 +187,7 @@ def _log(report: InfoReport, engine: Engine) -> Fields:
     yield "log_persisted_index", raft.persisted_index
     yield "log_committed_index", raft.commit_index
     yield "log_applied_index", raft.last_applied
-    yield "log_archived_index", engine.compactor.holds.archived_index
+    yield "log_archived_index", engine.retention.holds.archived_index
     yield "log_bytes", process.log_bytes
     yield "state_durable_index", process.state_durable_index
     yield "state_bytes", process.state_bytes

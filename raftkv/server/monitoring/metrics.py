@@ -357,7 +357,7 @@ METRICS: Final = {
         Metric(
             "raftkv_backup_broken", "gauge",
             "1 while the backup agent can't write, or finds that the latest state can't be restored.",
-            lambda s: s.probe.engine.compactor.holds.failure is not None,
+            lambda s: s.probe.engine.retention.holds.failure is not None,
         ),
         Metric(
             "raftkv_backup_lag_seconds", "gauge",

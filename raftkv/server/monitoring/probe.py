@@ -61,12 +61,12 @@ class NodeProbe:
         context = self.clients.context
         totals = Totals(sum(context.calls.values()), context.input_bytes, context.output_bytes)
         self.statistics.rates.sample(self.clock.now_ns(), totals)
-        self.engine.compactor.holds.on_second()
+        self.engine.retention.holds.on_second()
 
     def backup_lag_ms(self) -> int | None:
         """Return how far `raftkv backup --follow` lags behind this node. None if no copier reports."""
         group = self.engine.group
-        holds = self.engine.compactor.holds
+        holds = self.engine.retention.holds
         return holds.lag_ms(group.core.last_applied, group.now_ms()) if holds.archived_index else None
 
     def counters(self) -> Counters:

@@ -102,9 +102,9 @@ def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
         sentinel_name=config.sentinel_name,
         is_open=status.cluster_secret == "optional",
         plain_links=None if config.tls_cluster == "no" else status.plain_links_count,
-        archived_index=probe.engine.compactor.holds.archived_index,
+        archived_index=probe.engine.retention.holds.archived_index,
         backup_lag_ms=probe.backup_lag_ms(),
-        backup_failure=probe.engine.compactor.holds.failure,
+        backup_failure=probe.engine.retention.holds.failure,
     )
 
 

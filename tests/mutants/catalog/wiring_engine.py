@@ -6,12 +6,38 @@ from raftkv.engine import node
 from raftkv.engine.engine import Engine
 from raftkv.engine.environment import GuardedLoop
 from raftkv.engine.group.group import Group
+from raftkv.engine.group.retention import LogRetention
 from raftkv.engine.membership.repair import Rejoining
 from raftkv.engine.node import Node
 from raftkv.engine.storage import files
+from raftkv.engine.storage.log.store import LogStore
 from tests.mutants.mutant import Mutant, edited
 
 MUTANTS = [
+    # After a crash, neither the state nor the log has these entries.
+    Mutant(
+        "entries_are_dropped_before_the_state_is_flushed",
+        edited(LogRetention._maybe_drop_to, "store.durable_index, ", ""),
+        killed_by="unit/engine/group/test_retention.py::test_only_what_is_durable_in_the_state_is_dropped",
+    ),
+    # After a failover, the absent member needs a snapshot.
+    Mutant(
+        "only_the_leader_retains_log_for_an_absent_member",
+        edited(LogRetention._maybe_drop, "self._reported_index()", "core.last_index"),
+        killed_by=(
+            "simulation/nodes/test_retention.py::"
+            "test_the_log_is_retained_through_restarts_and_a_leader_change"
+        ),
+    ),
+    # The node resumes with a corrupt table that only a compaction reads.
+    Mutant(
+        "old_tables_of_a_suspect_log_are_not_verified",
+        edited(LogStore.__init__, "sys.maxsize", "_VERIFIED_TABLE_BYTES"),
+        killed_by=(
+            "unit/engine/storage/log/test_integrity.py::"
+            "test_old_tables_are_read_at_a_start_only_after_a_failed_read"
+        ),
+    ),
     # The node bootstraps a cluster as if it had the backup's data.
     Mutant(
         "restored_node_recreates_its_missing_stores",
@@ -102,9 +128,9 @@ MUTANTS = [
     ),
     Mutant(
         "log_after_a_snapshot_in_transfer_is_compacted",
-        edited(Engine.__init__, "lambda: snapshots.needed_index", "lambda: None"),
+        edited(Engine.__init__, "index=lambda: snapshots.needed_index", "index=lambda: None"),
         killed_by=(
-            "unit/engine/group/test_compaction.py::"
+            "unit/engine/group/test_retention.py::"
             "test_a_node_keeps_the_entries_that_follow_a_snapshot_in_transfer"
         ),
     ),

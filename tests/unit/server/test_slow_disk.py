@@ -219,7 +219,7 @@ def install_a_snapshot(cluster: Cluster) -> bytes | None:
     cluster.isolate(2)
     cluster[1].ask("SET a new")
     cluster[1].rows.flush()
-    cluster[1].engine.compactor.drop_all()
+    cluster[1].engine.retention.drop_all()
     cluster.cut.clear()
     cluster.run_until(lambda: cluster[2].copies._rows)
     return b"new"

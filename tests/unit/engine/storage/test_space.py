@@ -105,3 +105,19 @@ def test_a_start_on_a_full_disk_clears_what_a_compaction_left(
         assert leftover.exists() is (free_mb > 0)
         with closing(KvStore(data_dir.state_path, create=False)) as store:
             assert holds(store, 7)
+
+
+@pytest.mark.parametrize(
+    ("free_mb", "log_mb", "is_short", "retention_mb"),
+    [(2256, 900, False, 1000), (500, 900, False, 0), (500, 64, True, 0), (255, 9000, True, 0)],
+)
+def test_retained_log_counts_as_room_for_a_compaction_but_not_for_the_floor(
+    free_mb: int, log_mb: int, is_short: bool, retention_mb: int
+) -> None:
+    disk, room = space(free_mb)
+    room.compaction_bytes = 1000 * MB
+    room.log_bytes = log_mb * MB
+    disk.sample()
+    assert disk.is_short is is_short
+    assert disk.retention_bytes_max == retention_mb * MB
+    assert disk.has_compaction_room is (retention_mb > 0)

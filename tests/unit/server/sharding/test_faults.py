@@ -89,7 +89,7 @@ def test_values_of_every_type_that_change_during_a_move_equal_twins_that_stay(
 def lead_after_a_snapshot(shards: Shards, cluster: Cluster) -> None:
     """Node 3 has been cut off."""
     cluster[1].rows.flush()
-    cluster[1].engine.compactor.drop_all()
+    cluster[1].engine.retention.drop_all()
     cluster.cut.clear()
     shards.run_until(lambda: cluster[3].copies._rows)
     shards.run(300)

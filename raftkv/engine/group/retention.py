@@ -1,0 +1,235 @@
+"""Decides how much of the Raft log a node retains, and drops the older entries (Raft §7).
+
+There is one rule: an entry is retained while a reader still needs it, up to that reader's limit.
+
+    reader                                                      limit
+    unknown, such as a slot migration                           `log_tail_bytes`
+    any member, even if it is down                              a quarter of the state's size
+    a follower that receives entries or a snapshot; a backup    twice the state's size, at least 1 GB
+
+Beyond its limit a reader needs a snapshot, so the limits grow with the cost of one. While all members are up
+to date, the log stays short, however large the state is.
+
+Any node may be the leader when an absent member returns. So the leader reports up to which index all members
+have the log, and each node retains the rest. After a restart or an election, that index counts as 0 until
+all members have answered. Therefore nothing has to be stored.
+
+All limits yield to `DiskSpace.retention_bytes_max`, which reaches 0 before writes are rejected.
+
+Invariant: only entries that are durable in the state are dropped.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftkv.engine.config.settings import RuntimeSettings
+from raftkv.engine.group.clock import Clock
+from raftkv.engine.group.log_holds import LogHolds
+from raftkv.engine.group.ticker import Interval
+from raftkv.engine.storage.log.protocols import AnyGroupLog
+from raftkv.engine.storage.space import Disks
+from raftkv.engine.storage.threads import Loop
+from raftkv.raft.core import RaftCore
+from raftkv.raft.types import LEADER
+
+log = logging.getLogger(__name__)
+
+#: The limits, relative to the size of the state. Replaying a byte takes several times as long as copying it.
+_ABSENT_RATIO: Final = 0.25
+_ACTIVE_RATIO: Final = 2
+_ACTIVE_BYTES_MIN: Final = 1 << 30
+#: A long log is dropped in steps of this size. RocksDB frees no space until it has read all entries of a
+#: step, and the other log stores delete them in a transaction that delays new entries.
+_STEP_BYTES: Final = 64 << 20
+#: A segment grows until it holds about the log's size divided by this, which keeps their number small.
+_SEGMENTS_COUNT: Final = 128
+
+
+class LogRetention:
+    """Drops the entries of one node's log that no reader needs, or that exceed the limits."""
+
+    def __init__(
+        self,
+        core: RaftCore,
+        settings: RuntimeSettings,
+        *,
+        disks: Disks,
+        snapshot_index: Callable[[], int | None],
+        reported_index: Callable[[], int],
+        clock: Clock,
+        loop: Loop,
+    ) -> None:
+        self._core = core
+        self._settings = settings
+        self._disks = disks
+        self._log = disks.log_store.log()
+        self._segments = Segments(self._log, disks.log_store.size_bytes())
+        self.holds = LogHolds(clock)
+        #: Followers that were sent a snapshot need the entries after this index. None if there are none.
+        self._snapshot_index = snapshot_index
+        #: The leader's `matched_index`. 0 without a leader.
+        self._reported_index = reported_index
+        #: All members have the log up to this index. It is rounded down to a segment, because the leader
+        #: sends extra heartbeats for each change.
+        self.matched_index = 0
+        self._second = Interval(clock, 1)
+        self._reclaimer = loop.start_worker("reclaim")
+        self._is_reclaiming = False
+
+    @property
+    def first_index(self) -> int:
+        """The oldest entry in the log."""
+        return self._log.first_index
+
+    def on_flushed(self) -> None:
+        """Drop unneeded entries, after a flush has made more of the state durable. Raises StorageFailure."""
+        self._segments.end_segment()
+        self._maybe_drop()
+
+    def on_tick(self) -> None:
+        """Once a second, drop unneeded entries and free their disk space. Raises StorageFailure."""
+        if self._second.maybe_advance() and not self._is_reclaiming:
+            self._maybe_drop()
+            self._reclaim()  # also retries what failed earlier for lack of space
+
+    def drop_all(self, keep_count: int = 0) -> int:
+        """Drop all entries but the last `keep_count`, and those that a backup or a snapshot transfer needs.
+
+        Return the first index that is left. Raises StorageFailure.
+        """
+        self._maybe_drop_to(min(self._log.last_index - keep_count, self._held_index()))
+        return self._log.first_index
+
+    def _maybe_drop(self) -> bool:
+        """Apply the retention rule, for one step. Return True if entries were dropped."""
+        core = self._core
+        segments = self._segments
+        space = self._disks.space
+        if core.role is LEADER:
+            self.matched_index = segments.round_down(min(core.match_indexes, default=core.last_index))
+        else:
+            self.matched_index = self._reported_index()
+
+        state_bytes = self._disks.kv_store.table_bytes()
+        held_index = self._held_index()
+        # The last index that each reader has, and its limit in bytes.
+        readers = (
+            (0, self._settings.config.log_tail_bytes),
+            (self.matched_index, int(_ABSENT_RATIO * state_bytes)),
+            (min(core.replicated_index, held_index), max(_ACTIVE_BYTES_MIN, _ACTIVE_RATIO * state_bytes)),
+        )
+        index = min(max(segments.round_down(has), segments.keeping_at_least(limit)) for has, limit in readers)
+        index = max(index, segments.keeping_at_most(space.retention_bytes_max))
+        if not space.is_short:  # otherwise there may be no room to rewrite the entries that a step leaves
+            index = min(index, segments.dropping_at_least(_STEP_BYTES))
+
+        has_dropped = self._maybe_drop_to(index)
+        if self._log.first_index > held_index + 1:
+            log.warning(
+                "dropped log entries that a backup or a snapshot transfer needs, so it must start over;"
+                " check the free disk space and the transfer rate"
+            )
+        return has_dropped
+
+    def _held_index(self) -> int:
+        """Return the index after which backups and snapshot transfers need the log, or else the last index.
+
+        A reader whose next entry is already dropped does not count, because it can't use this log.
+        """
+        index = self._log.last_index
+        if (first_held := self.holds.first_held(self._log.first_index)) is not None:
+            index = min(index, first_held - 1)
+        snapshot_index = self._snapshot_index()
+        if snapshot_index is not None and snapshot_index + 1 >= self._log.first_index:
+            index = min(index, snapshot_index)
+        return index
+
+    def _maybe_drop_to(self, index: int) -> bool:
+        store = self._disks.kv_store
+        index = min(index, store.durable_index, self._log.last_index)
+        if index < self._log.first_index or store.damage:
+            return False
+        log.debug("dropping the log up to index %d", index)
+        self._disks.data_dir.save_members(store.applied)
+        self._log.compact(index)
+        return True
+
+    def _reclaim(self) -> None:
+        self._is_reclaiming = True
+        reclaim = partial(self._disks.log_store.reclaim, self._disks.space.is_short)
+        self._reclaimer.submit(reclaim, self._on_reclaimed)
+
+    def _on_reclaimed(self, _result: None) -> None:
+        self._is_reclaiming = False
+        if self._maybe_drop():
+            self._reclaim()
+
+
+class _End(NamedTuple):
+    """The last entry of a segment, and the log's `appended_bytes` after it."""
+
+    last_index: int
+    offset: int
+
+
+class Segments:
+    """Converts sizes to log indexes without reading entries, by noting the log's size at each flush.
+
+    The entries between two such points are a segment. Only whole segments are dropped, because freeing their
+    space takes work. Each method returns the last index to drop, or 0 for none.
+    """
+
+    def __init__(self, group_log: AnyGroupLog, size_bytes: int) -> None:
+        """The existing entries take `size_bytes`. Assume that they all have the same size."""
+        self._log = group_log
+        count = group_log.last_index + 1 - group_log.first_index
+        parts_count = min(count, _SEGMENTS_COUNT)
+        #: In ascending order. The first one precedes the log's first entry.
+        self._ends = [
+            _End(
+                group_log.last_index - count * part // parts_count,
+                group_log.appended_bytes - size_bytes * part // parts_count,
+            )
+            for part in range(parts_count, 0, -1)
+        ]
+        self._ends.append(_End(group_log.last_index, group_log.appended_bytes))
+
+    def end_segment(self) -> None:
+        """End a segment at the last entry, forget the dropped segments, and merge small ones."""
+        first = self._first_end()
+        newest = _End(self._log.last_index, self._log.appended_bytes)
+        bytes_min = (newest.offset - first.offset) // _SEGMENTS_COUNT
+        ends = [first]
+        for end in self._ends:
+            is_in_log = first.last_index < end.last_index < newest.last_index
+            if is_in_log and end.offset - ends[-1].offset > bytes_min:
+                ends.append(end)
+        self._ends = [*ends, newest]
+
+    def round_down(self, index: int) -> int:
+        """Drop no entry after `index`."""
+        return max((end.last_index for end in self._ends if end.last_index <= index), default=0)
+
+    def keeping_at_least(self, size_bytes: int) -> int:
+        """Keep at least `size_bytes`, besides the entries since the last flush."""
+        offset = self._ends[-1].offset - size_bytes
+        return max((end.last_index for end in self._ends if end.offset <= offset), default=0)
+
+    def keeping_at_most(self, size_bytes: int) -> int:
+        """Keep at most `size_bytes`, including the entries since the last flush."""
+        return self._index_from(self._log.appended_bytes - size_bytes)
+
+    def dropping_at_least(self, size_bytes: int) -> int:
+        """Drop at least `size_bytes`, or the whole log if it is smaller."""
+        return self._index_from(self._first_end().offset + size_bytes)
+
+    def _index_from(self, offset: int) -> int:
+        return next((end.last_index for end in self._ends if end.offset >= offset), self._log.last_index)
+
+    def _first_end(self) -> _End:
+        """Return the end of the last segment that is completely dropped."""
+        return max(end for end in self._ends if end.last_index < self._log.first_index)

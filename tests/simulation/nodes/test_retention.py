@@ -1,0 +1,93 @@
+"""A follower that was down catches up from the log, which the other nodes retain while they have room."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import pytest
+
+from tests.simulation.nodes.disk import outside
+from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.world import World, scenario
+
+pytestmark = pytest.mark.slow
+
+MB: Final = 1 << 20
+VALUE_BYTES: Final = MB // 8
+
+
+async def store(world: World, machine: Machine, size_mb: int) -> None:
+    """Set the first keys to incompressible values."""
+    for key in range(size_mb * MB // VALUE_BYTES):
+        assert await machine.call("SET", key, world.random.randbytes(VALUE_BYTES)) == b"OK"
+
+
+async def until_logs_are_freed(world: World, group: list[Machine]) -> None:
+    await world.until(lambda: all(each.disk.used_bytes("data/log") < MB for each in group), "the logs shrink")
+
+
+async def form_with_absent_follower(world: World) -> list[Machine]:
+    """Return a cluster with 10 MB of data. Its last node is down, and has missed 2 MB."""
+    group = await world.form(flush_bytes_max="256kb", disk_free_min="8mb")
+    await store(world, group[0], 10)
+    await until_logs_are_freed(world, group)
+    await group[2].stop()
+    await store(world, group[0], 2)
+    await asyncio.sleep(3)
+    assert all(each.disk.used_bytes("data/log") > 2 * MB for each in group[:2])
+    return group
+
+
+@scenario
+async def test_the_log_is_retained_through_restarts_and_a_leader_change(world: World) -> None:
+    leader, follower, absent = group = await form_with_absent_follower(world)
+    for machine in (follower, leader):
+        machine.restart()
+        await asyncio.sleep(2)
+        await world.write(machine)
+    await leader.stop()
+    absent.start()
+    await world.write(absent, 20)
+    leader.start()
+    await world.check_equal(group)
+    assert world.logged("snapshot_offered") == []
+    await store(world, leader, 1)
+    await until_logs_are_freed(world, group)
+
+
+@scenario
+async def test_removing_the_absent_member_frees_the_log(world: World) -> None:
+    leader, follower, absent = await form_with_absent_follower(world)
+    await world.cli("member", "remove", absent.identity.node_id, node=leader)
+    await until_logs_are_freed(world, [leader, follower])
+
+
+@scenario
+async def test_disks_that_fill_up_at_once_free_the_log_and_reject_no_write(world: World) -> None:
+    *running, absent = group = await form_with_absent_follower(world)
+    for machine in running:
+        machine.disk.leave_free(machine.engine.disks.space.free_bytes_min - MB // 2)
+    await until_logs_are_freed(world, running)
+    await world.write(running[0])
+    assert world.logged("disk_short") == world.logged("writes_refused") == []
+    world.heal()
+    absent.start()
+    await world.check_equal(group)
+
+
+@scenario
+async def test_corruption_in_the_retained_log_reaches_no_follower(world: World) -> None:
+    """The leader finds it when the follower returns. The other node's copy serves instead."""
+    leader, _, absent = group = await form_with_absent_follower(world)
+    database = leader.engine.disks.log_store.database
+    outside(database.flush)
+    table = max((leader.disk.path / "data/log").glob("*.sst"), key=lambda file: file.stat().st_size)
+    with table.open("r+b") as file:
+        file.seek(table.stat().st_size // 2)
+        file.write(bytes(100))
+    absent.start()
+    await world.event("repair", on=leader)
+    await world.until_healthy(group)
+    await world.check_equal(group)
+    assert world.logged("snapshot_installed", on=absent) == []

@@ -1,0 +1,287 @@
+"""Which log entries are dropped, and when."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import pytest
+
+from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
+from raftkv.engine.group import retention
+from raftkv.engine.group.log_holds import HOLD_SECONDS, HOLDS_MAX
+from raftkv.engine.group.retention import LogRetention
+from raftkv.engine.storage.row_store import AppliedState
+from raftkv.raft.types import FOLLOWER
+from tests.support.clock import DrivenClock
+from tests.support.driven.cluster import single_node, three_nodes
+
+
+@dataclass
+class Log:
+    """A log of entries of 100 bytes."""
+
+    first_index: int = 1
+    last_index: int = 0
+    compactions: list[int] = field(default_factory=list)
+
+    @property
+    def appended_bytes(self) -> int:
+        return 100 * self.last_index
+
+    def compact(self, to_index: int) -> None:
+        assert self.first_index <= to_index <= self.last_index
+        self.compactions.append(to_index)
+        self.first_index = to_index + 1
+
+
+class Group:
+    """A log with its state, its disk and its readers. It stands in for all that `LogRetention` uses."""
+
+    log_store = kv_store = space = data_dir = property(lambda self: self)
+    applied = AppliedState()
+    damage = ""
+    role = FOLLOWER
+
+    def __init__(self, entries_count: int = 0) -> None:
+        self.entries = Log(last_index=entries_count)
+        self.durable_index = entries_count
+        self.snapshot_index: int | None = None
+        self.matched_index = self.replicated_index = 1 << 60
+        self.state_bytes = 0
+        self.retention_bytes_max = 1 << 40
+        self.is_short = False
+        #: The log's first index at each call of `reclaim`.
+        self.reclaims: list[int] = []
+        self.settings = RuntimeSettings(EngineConfig(log_tail_bytes=1 << 10))
+        self.clock = DrivenClock()
+        self.retention = LogRetention(
+            self,
+            self.settings,
+            disks=self,
+            snapshot_index=lambda: self.snapshot_index,
+            reported_index=lambda: self.matched_index,
+            clock=self.clock,
+            loop=self,
+        )
+
+    def log(self) -> Log:
+        return self.entries
+
+    def save_members(self, _applied: AppliedState) -> None:
+        """Do nothing: the members don't change."""
+
+    def table_bytes(self) -> int:
+        return self.state_bytes
+
+    def size_bytes(self) -> int:
+        return 100 * (self.entries.last_index + 1 - self.entries.first_index)
+
+    def reclaim(self, _is_short: bool) -> None:
+        self.reclaims.append(self.entries.first_index)
+
+    def start_worker(self, _name: str) -> Group:
+        return self
+
+    def submit(self, job: Callable[[], None], on_done: Callable[[None], None] = lambda _: None) -> None:
+        """See `Worker`."""
+        job()
+        on_done(None)
+
+    def pass_second(self) -> list[int]:
+        """Let a second pass without writes. Return the dropped entries."""
+        self.entries.compactions.clear()
+        for _ in range(100):
+            self.clock.advance(10)
+            self.retention.on_tick()
+        return self.entries.compactions
+
+    def flush_at(self, last_index: int, *, durable_index: int | None = None) -> list[int]:
+        """Let the log grow, then end a flush. Return the entries that it drops."""
+        self.entries.last_index = last_index
+        self.durable_index = last_index if durable_index is None else durable_index
+        self.entries.compactions.clear()
+        self.retention.on_flushed()
+        return self.entries.compactions
+
+
+def test_a_tail_of_bytes_stays_in_the_log() -> None:
+    """`log_tail_bytes`: entries that a flush covers are dropped after this amount of later writes."""
+    group = Group()
+    assert group.flush_at(5) == []
+    assert group.flush_at(10) == []
+    assert group.flush_at(16) == [5]
+    assert group.flush_at(30) == [16]
+    assert group.flush_at(31) == []
+    assert group.flush_at(60) == [31]
+
+
+def test_only_what_is_durable_in_the_state_is_dropped() -> None:
+    """A crash would need the other entries."""
+    group = Group()
+    group.flush_at(20, durable_index=4)
+    assert group.flush_at(40, durable_index=4) == [4]
+    assert group.flush_at(60, durable_index=50) == [40]
+
+
+def test_a_leader_keeps_entries_for_a_slow_follower_but_not_for_a_dead_one() -> None:
+    cluster = three_nodes(log_tail_bytes=0)
+    leader = cluster[1]
+
+    def write_and_flush() -> None:
+        for _ in range(3):
+            assert leader.ask("SET a 1") == [b"OK"]
+            leader.engine.flush()
+            leader.flush()
+            cluster.settle()
+
+    cluster[3].disk.is_slow = True
+    stored_index = cluster[3].core.last_index
+    write_and_flush()
+    assert leader.engine.retention.first_index <= stored_index + 1
+    cluster.isolate(3)
+    cluster.run(3000)
+    write_and_flush()
+    assert leader.engine.retention.first_index > stored_index + 1
+
+
+def test_all_that_is_durable_goes_when_asked_for() -> None:
+    """RAFT COMPACT."""
+    group = Group()
+    group.flush_at(5)
+    assert group.retention.drop_all() == 6
+    group.durable_index, group.entries.last_index = 8, 9
+    assert group.retention.drop_all() == 9
+    assert group.entries.compactions == [5, 8]
+
+
+def test_a_larger_tail_takes_hold_at_the_next_flush() -> None:
+    """CONFIG SET log-tail-bytes."""
+    group = Group()
+    group.flush_at(20)
+    group.settings.adopt(EngineConfig(log_tail_bytes=1 << 20))
+    assert group.flush_at(60) == []
+
+
+def test_a_hold_too_many_ends_the_oldest() -> None:
+    holds = Group().retention.holds
+    for first in range(1, HOLDS_MAX + 2):
+        holds.hold(b"%d" % first, first)
+    assert holds.first_held(1) == 2
+
+
+def grow(group: Group, last_index: int) -> None:
+    """Append entries, with a flush after every tenth."""
+    for index in range(group.entries.last_index + 10, last_index + 1, 10):
+        group.flush_at(index)
+
+
+def test_a_large_state_retains_only_the_tail_while_no_member_lags() -> None:
+    group = Group()
+    group.state_bytes = 1 << 30
+    grow(group, 500)
+    assert group.retention.first_index == 481
+
+
+@pytest.mark.parametrize(("state_bytes", "first_index"), [(0, 481), (40_000, 401), (400_000, 21)])
+def test_an_absent_member_retains_up_to_a_quarter_of_the_state(state_bytes: int, first_index: int) -> None:
+    group = Group()
+    group.state_bytes = state_bytes
+    group.matched_index = 25
+    grow(group, 500)
+    assert group.retention.first_index == first_index
+
+
+@pytest.mark.parametrize("reader", ["replicated_index", "snapshot_index", "backup"])
+def test_an_active_reader_retains_up_to_twice_the_state(reader: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "_ACTIVE_BYTES_MIN", 0)
+    group = Group()
+    group.state_bytes = 10_000
+    if reader == "backup":
+        group.retention.holds.hold(b"slow", 21)
+    else:
+        setattr(group, reader, 20)
+    grow(group, 220)
+    assert group.retention.first_index == 21
+    assert group.flush_at(230) == [30]
+
+
+def test_a_reader_that_has_lost_its_entries_retains_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    """A slow backup does not cost a follower its snapshot either."""
+    group = Group()
+    group.retention_bytes_max = 10_000
+    group.retention.holds.hold(b"slow", 5)
+    group.snapshot_index = 60
+    grow(group, 120)
+    assert group.retention.first_index == 61
+    assert caplog.text.count("must start over") == 1
+    grow(group, 180)
+    assert group.retention.first_index == 161
+
+
+def test_held_entries_stay_until_the_slowest_copier_has_them_or_its_hold_expires() -> None:
+    group = Group()
+    group.retention.holds.hold(b"slow", 20)
+    group.retention.holds.hold(b"fast", 31)
+    grow(group, 100)
+    assert group.retention.first_index == 11
+    assert group.retention.drop_all() == 20
+    group.retention.holds.hold(b"slow", 0)
+    group.clock.advance(1000 * (HOLD_SECONDS - 2))
+    assert group.pass_second() == [30]
+    group.clock.advance(1000)
+    assert group.pass_second() == [80]
+
+
+def test_all_readers_yield_to_the_free_space() -> None:
+    group = Group()
+    group.state_bytes = 1 << 30
+    group.matched_index = group.replicated_index = group.snapshot_index = 0
+    grow(group, 100)
+    group.retention_bytes_max = 5500
+    assert group.pass_second() == [50]
+    group.retention_bytes_max = 0
+    assert group.pass_second() == [100]
+
+
+def test_a_restarted_node_retains_its_log_until_a_leader_reports_that_no_member_lags() -> None:
+    group = Group(entries_count=1280)
+    group.state_bytes = 1 << 30
+    group.matched_index = 0
+    assert group.pass_second() == []
+    group.matched_index = 1280
+    assert group.pass_second() == [1260]
+
+
+def test_a_long_log_is_dropped_and_freed_step_by_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "_STEP_BYTES", 50_000)
+    group = Group(entries_count=1280)
+    assert group.pass_second() == [500, 1000, 1260]
+    assert group.reclaims == [501, 1001, 1261]
+    assert group.pass_second() == []
+    assert len(group.reclaims) == 4, "again each second: there may have been no room before"
+
+
+def test_memory_does_not_grow_with_the_retained_log() -> None:
+    group = Group()
+    group.state_bytes = 4_000_000
+    group.matched_index = 0
+    grow(group, 20_000)
+    assert len(group.retention._segments._ends) <= 130
+    assert 1_000_000 <= group.size_bytes() < 1_030_000
+
+
+def test_a_node_keeps_the_entries_that_follow_a_snapshot_in_transfer() -> None:
+    """Otherwise, under steady writes, a follower would need one snapshot after another."""
+    node = single_node(log_tail_bytes=0)
+    snapshot_index = node.copies.needed_index = node.core.last_index
+    for number in range(5):
+        assert node.ask(f"SET a {number}") == [b"OK"]
+    for _ in range(2):  # a flush drops only entries that precede the previous flush
+        node.engine.flush()
+        node.flush()
+    node.cluster.run(1100)
+    assert node.engine.retention.first_index <= snapshot_index + 1
+    node.copies.needed_index = None
+    node.cluster.run(2000)
+    assert node.engine.retention.first_index == node.core.last_index + 1
