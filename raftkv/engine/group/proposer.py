@@ -91,6 +91,7 @@ class Proposer:
         #: Time for which commands have run in this turn.
         self._turn_ns = 0
         self._paused_until_ns = 0
+        self._wake_blocked: Callable[[], None] | None = None
         #: The term of the last `take_lost`.
         self.recovered_term = 0
         self.limit_to_space(may_add=True, takes_forwards=True, write_bytes_max=sys.maxsize)
@@ -104,6 +105,13 @@ class Proposer:
     def pause(self, until_ns: int) -> None:
         """As the leader, keep writes in the queue until this time of the `DeadlineClock`. 0 ends a pause."""
         self._paused_until_ns = until_ns
+
+    def set_blocked_clients(self, wake_blocked: Callable[[], None] | None) -> None:
+        """Call `wake_blocked` after an entry has emptied the queue. Pass None while no client is blocked.
+
+        The writes that it submits are proposed at once, so they share that entry's message and fsync.
+        """
+        self._wake_blocked = wake_blocked
 
     # -- events -----------------------------------------------------------------------------
 
@@ -196,6 +204,28 @@ class Proposer:
             entry_id = self.make_entry(run_queued=True)
             batcher.on_proposed(entry_id.index, now_ns)
             batcher.end_wait(queue.added_count)
+            if self._wake_blocked is not None:
+                self._propose_unblocked(now_ns)
+
+    def _propose_unblocked(self, now_ns: int) -> None:
+        """Propose the writes of the clients that the newest entry unblocks, without waiting for more.
+
+        Not after long commands: a blocked client may have disconnected meanwhile, and the event loop has to
+        notice that before an element is popped for it.
+        """
+        queue = self._queue
+        if (
+            self._wake_blocked is None
+            or queue.has_any
+            or self._turn_ns >= FULL_ENTRY_NS
+            or self._is_stalled()
+        ):
+            return
+        self._wake_blocked()
+        first = queue.first(self._core.current_term)
+        if first and self.may_make_entry() and not self._maybe_wait_for_rows(first):
+            self._batcher.on_proposed(self.make_entry(run_queued=True).index, now_ns)
+            self._batcher.end_wait(queue.added_count)
 
     def _maybe_wait_for_rows(self, batch: PendingBatch) -> bool:
         """Have the rows of a queued batch prefetched, once. Return True until they are loaded.

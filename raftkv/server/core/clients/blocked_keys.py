@@ -4,6 +4,7 @@ A woken client has a "turn": one attempt to pop, during which its element is off
 
 When this node stores a change of a key, `_on_change` notes it, and `_serve` gives its clients turns.
 Time alone can make a pending stream entry idle enough for XREADGROUP CLAIM, so such a queue also has a timer.
+The leader also wakes its clients as soon as it has proposed a change, which saves a commit (`_serve_newest`).
 
 The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
 or a node that is gone, and waiting costs no log entries. If nodes compete for an element, the log decides.
@@ -15,12 +16,13 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
+from operator import attrgetter
 from typing import Final, Protocol
 
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.server.core.clients.waiting import FOR_UNBLOCK
-from raftkv.server.core.commands.data.stream_groups import EntriesForGroup
+from raftkv.server.core.commands.data.stream_groups import EntriesBehind, EntriesForGroup
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.watch import KEY_BYTES
@@ -118,6 +120,7 @@ class BlockedKeys:
 
     def add(self, client: BlockedClient) -> None:
         self._listeners.count_memory(client.size_bytes)
+        self._group.proposer.set_blocked_clients(self._serve_newest)
         for name in client.names:
             if name not in self._queues:
                 db, key, _ = name
@@ -153,6 +156,8 @@ class BlockedKeys:
                 if not self._by_key[db, key]:
                     del self._by_key[db, key]
                     self._listeners.remove(db, key, self._on_change)
+        if not self._queues:
+            self._group.proposer.set_blocked_clients(None)
 
     @property
     def tick_due_ns(self) -> int:
@@ -197,7 +202,7 @@ class BlockedKeys:
             self._group.when_stored(self._serve)
 
     def _serve(self) -> None:
-        """Wake blocked clients of the changed keys: one per available element, minus the pops in flight."""
+        """Wake the blocked clients for which the stored state has elements."""
         changed = self._changed
         self._changed = {}
         for db, key in changed:
@@ -216,20 +221,43 @@ class BlockedKeys:
                 available_count = wanted.available(keyspace, key)
                 if not available_count and isinstance(wanted, EntriesForGroup):
                     self._set_timer(name, wanted.due_ms(keyspace, key))
-                free_count = available_count - queue.turns_count
-                sleeping = (client for client in queue.clients if client.is_asleep)
-                for count, client in enumerate(
-                    list(islice(sleeping, max(0, min(free_count, _TURNS_MAX)))), 1
-                ):
-                    if client.is_asleep:  # an earlier client's requests may have unblocked it
-                        client.turn = queue
-                        queue.turns_count += 1
-                        client.wake()
-                    if count == _TURNS_MAX or self._is_overdue():
-                        self._check(name)
-                        break
+                self._wake(name, queue, available_count)
             if self._is_overdue():
                 break
         self._is_scheduled = bool(self._to_serve or self._changed)
         if self._is_scheduled:
             self._group.when_stored(self._serve)
+
+    def _serve_newest(self) -> None:
+        """As the leader, wake the clients for which the entry that was just proposed has elements.
+
+        That entry may never be committed, so waking is only a hint. The pop is an ordinary write, which is
+        answered through its own, later entry. If both entries are lost, it runs again at the next leader, and
+        a client that gets nothing keeps its place. XREAD is not woken, because it reads the stored state.
+        """
+        for db, key in self._executor.awaited_keys():
+            for name, queue in list(self._by_key.get((db, key), {}).items()):
+                if self._is_overdue():
+                    return
+                wanted = name[2]
+                if len(queue.clients) == queue.turns_count or isinstance(wanted, EntriesBehind):
+                    continue
+                keyspace = self._executor.peek_newest(db)
+                if keyspace.serves(db, key):
+                    self._wake(name, queue, wanted.available(keyspace, key))
+
+    def _wake(self, name: _Name, queue: _Queue, available_count: int) -> None:
+        """Wake the longest-waiting clients of a queue: one per element, minus the pops in flight.
+
+        A pop counts even if it has run already. It may have found nothing, and its client is then the next.
+        """
+        free_count = min(available_count - queue.turns_count, _TURNS_MAX)
+        sleeping = filter(attrgetter("is_asleep"), queue.clients)
+        for count, client in enumerate(list(islice(sleeping, max(0, free_count))), 1):
+            if client.is_asleep:  # an earlier client's requests may have unblocked it
+                client.turn = queue
+                queue.turns_count += 1
+                client.wake()
+            if count == _TURNS_MAX or self._is_overdue():
+                self._check(name)
+                return

@@ -340,6 +340,26 @@ class Executor:
         )
         return changes, size_bytes
 
+    def awaited_keys(self) -> list[tuple[int, bytes]]:
+        """Return (database, key) for the keys with listeners that the entry which was just made has set."""
+        layer = self._overlay.pending.below
+        assert isinstance(layer, Layer), "all entries are stored"
+        by_key = self.listeners.by_key
+        database_at = self._open_newest().database_map.database_at
+        return [
+            (database_at(row_key[1]), row_key[layout.KEY_OFFSET :])
+            for row_key, row in layer.puts.items()
+            if row_key[layout.KEY_OFFSET :] in by_key and row_key[0] == layout.KEYS and row
+        ]
+
+    def peek_newest(self, db: int) -> Keyspace:
+        """Return the leader's newest state, with `db` selected. No reply may be computed from it."""
+        keyspace = self._open_newest()
+        keyspace.is_writing = False
+        keyspace.enter(UNLIMITED)
+        keyspace.db = db
+        return keyspace
+
     # -- applying entries -------------------------------------------------------------------
 
     def apply(self, entry_id: EntryId, payload: Payload) -> None:
