@@ -272,7 +272,7 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_commit_duration_seconds", "histogram",
-            "Time from the proposal of an entry until a majority has synced it. Only the leader adds to it.",
+            "Time from the proposal of an entry until it is committed. Only the leader adds to it.",
             lambda s: s.durations.commit,
         ),
         Metric(

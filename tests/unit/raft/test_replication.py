@@ -462,13 +462,13 @@ def test_an_entry_is_committed_once_a_majority_of_disks_has_it() -> None:
     assert node.take() == Ready(committed_entries=[Entry(1, 2, COMMAND, b"a")])
 
 
-def test_followers_commit_without_the_leaders_disk() -> None:
-    """Thesis §10.2.1: "may even commit before it has been written to its own disk". It is applied later."""
+def test_followers_do_not_commit_without_the_leaders_disk() -> None:
+    """Thesis §10.2.1 would allow it, but the leader's reads would then wait for its fsync."""
     node = leader()
     node.core.propose(b"a")
     ready = node.take()
     node.step(append_reply(node, 2, 2), append_reply(node, 3, 2))
-    assert node.core.commit_index == 2
+    assert node.core.commit_index == 1
     assert not node.core.has_ready()
     node.persist(ready)
     assert node.take() == Ready(committed_entries=[Entry(1, 2, COMMAND, b"a")])

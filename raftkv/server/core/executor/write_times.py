@@ -116,7 +116,7 @@ def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:
         committed_ns = batch.committed_ns or now_ns
         phases["own disk"] = batch.synced_ns - proposed_ns
         phases["majority"] = committed_ns - proposed_ns
-        phases["applying"] = now_ns - max(batch.synced_ns, committed_ns)
+        phases["applying"] = now_ns - committed_ns
     else:
         phases["forwarded"] = now_ns - proposed_ns
     count = batch.count + batch.forwarded_count

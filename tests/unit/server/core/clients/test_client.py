@@ -238,20 +238,21 @@ def test_a_read_waits_for_what_is_committed_and_not_yet_applied() -> None:
     cluster = three_nodes(batch_wait_ms=0.0)
     leader = cluster[1]
     leader.disk.is_slow = True
-    writer = talk(leader, "SET a 1")
-    assert leader.core.commit_index > leader.core.last_applied
-    reader = talk(leader, "GET a")
-    assert (writer.take(), reader.take()) == (b"", b"")
-    cluster.heal()
-    cluster.settle()
-    assert (writer.take(), reader.take()) == (b"+OK\r\n", b"$1\r\n1\r\n")
+    for value in range(5):
+        talk(leader, f"SET a {value}")
+    leader.set(slice_ms=1)
+    leader.clock.step_ns = 1_100_000  # a turn applies one entry
+    while leader.core.commit_index < leader.core.last_index:
+        assert leader.writer.finish() or cluster.turn()
+    assert leader.core.commit_index > leader.core.last_applied + 1
+    assert leader.ask("GET a") == [b"4"]
 
 
 def test_a_read_behind_an_own_write_reflects_what_others_committed_meanwhile() -> None:
     """`Router._queue_reads`: a follower may already have returned these values."""
     cluster = three_nodes(batch_wait_ms=0.0)
     leader = cluster[1]
-    leader.disk.is_slow = True
+    leader.rows.will_stall = True
     client = talk(leader, "SET a 1")
     talk(leader, "SET b 1")
     assert cluster[2].ask("READONLY", "GET b") == [b"OK", b"1"]
@@ -259,7 +260,7 @@ def test_a_read_behind_an_own_write_reflects_what_others_committed_meanwhile() -
     cluster.settle()
     assert client.take() == b""
     cluster.heal()
-    cluster.settle()
+    cluster.run(20)
     assert client.take() == b"+OK\r\n$1\r\n1\r\n$1\r\n1\r\n"
 
 

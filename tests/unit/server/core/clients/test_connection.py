@@ -78,7 +78,7 @@ def test_hello_waits_for_a_read_that_was_placed_behind_what_is_committed() -> No
     cluster = three_nodes()
     leader = cluster[1]
     client, other = leader.connect(), leader.connect()
-    leader.disk.is_slow = True
+    leader.rows.will_stall = True
     leader.set(batch_wait_ms=0.0)
     client.send("SET a 1")
     cluster.settle()
@@ -89,7 +89,7 @@ def test_hello_waits_for_a_read_that_was_placed_behind_what_is_committed() -> No
     cluster.settle()
     assert client.take() == b""
     cluster.heal()
-    cluster.settle()
+    cluster.run(20)
     assert client.take().startswith(b"+OK\r\n$-1\r\n%7\r\n")
 
 

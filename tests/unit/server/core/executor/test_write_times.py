@@ -28,7 +28,7 @@ def last_entry(cluster: Cluster) -> str:
 
 
 @pytest.mark.parametrize(
-    ("slow_ids", "phases"), [((1,), "60 own disk, 0 majority"), ((2, 3), "0 own disk, 60 majority")]
+    ("slow_ids", "phases"), [((1,), "60 own disk, 60 majority"), ((2, 3), "0 own disk, 60 majority")]
 )
 def test_the_line_tells_whose_disk_was_slow(
     caplog: pytest.LogCaptureFixture, slow_ids: tuple[int, ...], phases: str
