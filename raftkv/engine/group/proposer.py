@@ -4,7 +4,8 @@ Invariants:
 * Only a serving leader runs commands. Otherwise a command could miss an older entry that is committed later.
 * Running commands and proposing their entry are one step. The core is asked first, and must then take the
   entry. So the newest state always equals the store plus the leader's log.
-* Every command is answered through its own entry, even if it has changed nothing:
+* A command is answered through its own entry, even if it has changed nothing. The only exception needs the
+  lease (`_maybe_answer_as_reads`), because of this case:
 
   1. Leader A proposes entry 10, "put k", and is cut off. B is elected and commits it. Then B acknowledges
      "delete k".
@@ -24,6 +25,7 @@ from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.group.batch import (
     FULL_ENTRY_NS,
     Answer,
+    Changes,
     CorruptEntry,
     Origin,
     Payload,
@@ -34,7 +36,14 @@ from raftkv.engine.group.batching import Batcher
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.forwarding import CANCELLATION, ForwardInbox
 from raftkv.engine.group.log_clock import DeadlineClock, LogClock
-from raftkv.engine.group.pending import SORTED_COUNT_MIN, PendingBatch, PendingEntries, Proposal, WriteQueue
+from raftkv.engine.group.pending import (
+    SORTED_COUNT_MIN,
+    BatchResult,
+    PendingBatch,
+    PendingEntries,
+    Proposal,
+    WriteQueue,
+)
 from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.turns import LONG_PIPELINE_COUNT, LongPipelines, ShortTurn
@@ -65,10 +74,11 @@ class Proposer:
         queue: WriteQueue,
         batcher: Batcher,
         is_stalled: Callable[[], bool],
+        has_lease: Callable[[int], bool],
         wake: Callable[[], None],
         wake_in: Callable[[int], None],
     ) -> None:
-        """`is_stalled` returns `Applier.is_stalled`. `wake` schedules another turn."""
+        """`is_stalled` returns `Applier.is_stalled`. `has_lease` and `wake` are those of `Group`."""
         self._settings = settings
         self._core = core
         self._clock = clock
@@ -79,6 +89,7 @@ class Proposer:
         self._queue = queue
         self._batcher = batcher
         self._is_stalled = is_stalled
+        self._has_lease = has_lease
         self._wake = wake
         self._wake_in = wake_in
         self.pending = PendingEntries()
@@ -254,6 +265,7 @@ class Proposer:
 
         With `run_queued`, it runs the next commands until it is full, which may be inside a batch.
         With `due_count`, it removes up to so many expired items. With neither, it only carries the log time.
+        If the commands turn out to need no entry, they are answered, and the last entry's id is returned.
         """
         core = self._core
         machine = self._machine
@@ -304,6 +316,13 @@ class Proposer:
         if run_queued and not own:  # an empty batch, to measure the entry
             own.append((PendingBatch(queue.deadline_ns()), Answer(None)))
         changes, size_bytes = machine.end_entry(entry_id, has_backlog=has_backlog)
+        if (
+            not changes.puts
+            and commands_count
+            and not forwarded
+            and self._maybe_answer_as_reads(own, changes)
+        ):
+            return core.committed_entry
 
         # Propose the changes, and hold back the replies until `Writes.apply` gets the entry.
         payload = Payload(time_ms, commands_count, changes, forwarded)
@@ -322,6 +341,29 @@ class Proposer:
         else:
             self._removal.on_written(len(changes.puts))
         return entry_id
+
+    def _maybe_answer_as_reads(self, own: list[tuple[PendingBatch, Answer]], changes: Changes) -> bool:
+        """Discard the entry that was just made, and reply at once, if its commands amount to lease reads.
+
+        They must have changed nothing, and have seen only committed data, so the whole log must be applied.
+        The lease is checked after they have run, however long that took.
+
+        The entry must have no forwarded batch, because a follower learns the outcome only from the log. And
+        the queue must be empty, because only applied entries extend the deadlines of queued writes.
+        """
+        core = self._core
+        now_ns = self._clock.now_ns()
+        if core.last_applied < core.last_index or self._queue.has_any or not self._has_lease(now_ns):
+            return False
+        if any(answer.side_effects for _, answer in own) or not self._callbacks.maybe_discard_entry(changes):
+            return False
+        self._turn_ns = FULL_ENTRY_NS  # the answered clients may submit more at once, but others come first
+        results = []
+        for batch, answer in own:
+            batch.on_unlogged(now_ns)
+            results.append(BatchResult(batch, self._machine.replies_in(answer)))
+        self._callbacks.resolve(results, None)
+        return True
 
     def _run_batch(self, batch: PendingBatch, short_turn: ShortTurn | None) -> Answer:
         """Run commands from the start of a batch until the entry is full; see `StateMachine.execute`.

@@ -11,7 +11,7 @@ the same entries hold the same bytes.
 
 Invariants:
 * Nothing that was computed on the newest state leaves the node before its own entry is stored: no reply,
-  error, event, message or change of rights.
+  error, event, message or change of rights. `maybe_discard_entry` applies only while both states are equal.
 * The newest state belongs to one term, with everything that is derived from it. If the scan position of
   expiry outlived it, keys that a lost entry had removed would never expire.
 """
@@ -339,6 +339,22 @@ class Executor:
             has_cleared=history.has_flush,
         )
         return changes, size_bytes
+
+    def maybe_discard_entry(self, changes: Changes) -> bool:
+        """Take back the entry that has just ended, if it has no effect; see `GroupCallbacks`.
+
+        While data is due, even the entry's time is an effect. A script may have found a key expired without
+        deleting it, and the key would come back under a next leader whose time is behind.
+        """
+        keyspace = self._open_newest()
+        has_rows = changes.puts or changes.splices or changes.ranges
+        has_notifications = changes.events or changes.set_and_removed or changes.has_cleared
+        is_required = keyspace.history.required_version == keyspace.version
+        if has_rows or has_notifications or is_required or self.has_due(keyspace.now_ms):
+            return False
+        self._overlay.discard(self.applied.index)
+        self.monitored.on_stored(keyspace.index)
+        return True
 
     def awaited_keys(self) -> list[tuple[int, bytes]]:
         """Return (database, key) for the keys with listeners that the entry which was just made has set."""

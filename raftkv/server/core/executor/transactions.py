@@ -61,6 +61,7 @@ class Transaction(Struct, array_like=True):
             if has_left or guard_of(keyspace, guard.key) != guard:
                 return NULL_ARRAY
             if since_version and may_have_changed(keyspace, guard, since_version):
+                keyspace.require_entry()  # the retry needs a later version, even if the change was undone
                 return MAY_HAVE_CHANGED
         return None
 

@@ -54,7 +54,7 @@ class WriteTimes:
         durations = self._statistics.durations
         # A batch that has only commands from other nodes has no `begin_ns`.
         took_ns = now_ns - (batch.begin_ns or batch.proposed_ns)
-        if batch.synced_ns:
+        if batch.synced_ns and batch.entry_id is not None:
             durations.commit.observe((batch.committed_ns or now_ns) - batch.proposed_ns)
         (durations.write if batch.synced_ns else durations.forwarded).observe(took_ns, batch.count)
         is_slow = 0 < config.slow_request_ms * 1_000_000 <= took_ns
@@ -109,7 +109,8 @@ def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:
 
     The local fsync and the replication to a majority run in parallel, so their times overlap.
     """
-    assert batch.entry_id is not None, "an applied batch has no entry"
+    entry_id = batch.entry_id
+    entry = "without changes" if entry_id is None else f"{entry_id.term}.{entry_id.index}"
     proposed_ns = batch.proposed_ns
     phases = {"waiting": took_ns - (now_ns - proposed_ns)}
     if batch.synced_ns:
@@ -121,6 +122,6 @@ def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:
         phases["forwarded"] = now_ns - proposed_ns
     count = batch.count + batch.forwarded_count
     return (
-        f"slow write {batch.entry_id.term}.{batch.entry_id.index}, {count} command{'s' * (count != 1)}, "
+        f"slow write {entry}, {count} command{'s' * (count != 1)}, "
         f"{took_ns // 1_000_000} ms: " + ", ".join(f"{ns // 1_000_000} {name}" for name, ns in phases.items())
     )

@@ -219,6 +219,7 @@ def command_of(step: Step) -> list[bytes]:
 
 
 def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
+    keyspace.require_entry()  # other shards act on the reply and its time, so neither may depend on a lease
     step: Step = _decode_step(args[1])
     table = read_table(keyspace)
     if keyspace.ownership and keyspace.ownership.is_restored and not isinstance(step, Relocate):

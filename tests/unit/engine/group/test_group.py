@@ -165,7 +165,7 @@ def test_an_entry_ends_after_its_time() -> None:
     node.ask("EVAL return(1) 0")
     node.server.scripts.engine.add_listener(lambda _name: node.clock.advance(FULL_ENTRY_NS // 1_500_000))
     last_index = node.core.last_index
-    assert node.ask(*["EVAL return(1) 0"] * 6) == [1] * 6
+    assert node.ask(*["EVAL return(redis.call('incr','n')) 0"] * 6) == [1, 2, 3, 4, 5, 6]
     assert node.core.last_index == last_index + 3
 
 

@@ -103,7 +103,7 @@ def test_the_slow_log_only_gets_writes_that_reach_both_thresholds(settings: dict
     [
         (["INCR a"], "incr", "INCR a"),
         (["EVAL redis.call('incr','a') 0"], "eval", "EVAL redis.call('incr','a') 0"),
-        (["SUNIONSTORE a a"], "sunionstore", "SUNIONSTORE a a"),
+        (["PFMERGE a a"], "pfmerge", "PFMERGE a a"),
         (["MULTI", "INCR a", "EXEC"], "exec", "exec"),
         (["MULTI", "EVAL redis.call('incr','a') 0", "EXEC"], "exec", "exec"),
         (["ACL SETUSER app on >secret"], "acl|setuser", "acl setuser"),
