@@ -162,7 +162,7 @@ def test_an_entry_ends_at_its_size() -> None:
 
 def test_an_entry_ends_after_its_time() -> None:
     node = single_node(batch_wait_ms=0.0)
-    node.ask("EVAL return(1) 0")
+    node.ask("EVAL return(redis.call('incr','n')) 0", "DEL n")
     node.server.scripts.engine.add_listener(lambda _name: node.clock.advance(FULL_ENTRY_NS // 1_500_000))
     last_index = node.core.last_index
     assert node.ask(*["EVAL return(redis.call('incr','n')) 0"] * 6) == [1, 2, 3, 4, 5, 6]

@@ -56,7 +56,9 @@ def test_a_pop_that_is_queued_when_its_client_disconnects_takes_nothing(node_id:
     cluster = with_slow_scripts(100)
     client = cluster[node_id].connect_standalone()
     assert client.ask("BLPOP jobs 0") == []
-    cluster[1].connect_standalone().send("RPUSH jobs a")
+    cluster[1].connect_standalone().send("RPUSH jobs a", SLOW)  # a long entry wakes no client early
+    last_index = cluster[1].core.last_index
+    step_until(cluster, lambda: cluster[1].core.last_index > last_index)
     for _ in range(20):  # the pop has to queue behind these
         cluster[1].connect_standalone().send(SLOW)
     step_until(cluster, lambda: client.connection.client._task.is_writing)
