@@ -14,6 +14,7 @@ from raftkv.admin.reporter import BYTES, Reporter
 from raftkv.backup.archive.cluster import Moment
 from raftkv.backup.archive.errors import ArchiveDamaged, HistoryMismatch, NotRestorable
 from raftkv.backup.archive.history import Position
+from raftkv.engine.digests import COMPARISON_ROW
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
 from raftkv.engine.offline.restore import flush_rows, store_rows
 from raftkv.engine.storage.errors import disk_failures
@@ -23,7 +24,7 @@ from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
 from raftkv.engine.storage.splices import WrongBase
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
-from raftkv.raft.types import CLUSTER_VERSION, COMMAND
+from raftkv.raft.types import CLUSTER_VERSION, COMMAND, DIGEST
 
 #: The size of RocksDB's block cache, and of each of its four write buffers.
 _BUFFER_BYTES: Final = 16 << 20
@@ -99,6 +100,8 @@ def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
         elif entry.kind is CLUSTER_VERSION and decode_cluster_version(entry.payload) > cluster_version:
             overlay.unstored.add({CLUSTER_VERSION_ROW: entry.payload}, ())
             cluster_version = decode_cluster_version(entry.payload)
+        elif entry.kind is DIGEST:
+            overlay.unstored.add({COMPARISON_ROW: entry.payload}, ())
         applied = AppliedState(entry.index, entry.term, time_ms)
         if batch_bytes >= _BATCH_BYTES or ranges_count >= _RANGES_MAX:
             store_rows(overlay, store, applied)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, StrEnum
 from typing import Final
 
+from raftkv.engine.digests import Comparison
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import NOBODY, RaftStatus
 
@@ -153,7 +154,7 @@ class MemberStatus:
     release: str = ""
     #: True if it asks this node for a snapshot, because its state is damaged.
     is_damaged: bool = False
-    #: True if its data differed from the majority's when the leader last compared them.
+    #: True if its data has differed from that of others, and was neither verified nor replaced since.
     has_other_data: bool = False
     #: How far its clock is ahead of the majority's time. None unless this node leads and hears it.
     clock_error_ms: int | None = None
@@ -248,6 +249,8 @@ class NodeStatus:
     plain_links_count: int = 0
     #: How far the log time is ahead of the majority's time. 0 if this node is not the leader.
     time_lead_ms: int = 0
+    #: Progress and results of the comparison of replicas.
+    comparison: Comparison = field(default_factory=Comparison)
 
     @property
     def has_leader(self) -> bool:

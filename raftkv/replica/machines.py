@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 
 from raftkv.engine.config.settings import EngineConfig
+from raftkv.engine.digests import COMPARISON_ROW, PendingDigest, pending_digest
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, Payload, SubBatch
 from raftkv.engine.group.batch import Changes as EntryChanges
 from raftkv.engine.group.clock import Clock
@@ -27,7 +28,7 @@ from raftkv.engine.group.pending import BATCH_COMMANDS_MAX
 from raftkv.engine.group.state_machine import GroupCallbacks
 from raftkv.engine.storage.errors import WriteStalled
 from raftkv.engine.storage.overlay import Overlay
-from raftkv.engine.storage.row_store import AppliedState, PendingDigest, RowStore, digest_in_steps
+from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.version import FIRST_CLUSTER_VERSION
@@ -43,9 +44,7 @@ from raftkv.replica.errors import (
     error_reply,
 )
 from raftkv.replica.rows import (
-    EXPIRIES_END,
     EXPIRY_PREFIX_BYTES,
-    FIELDS_FIRST,
     Changes,
     RowView,
     StoredRows,
@@ -95,6 +94,10 @@ class LibraryMachine(GroupCallbacks):
         """Apply an entry without commands, such as the first one of a term."""
         self._advance(entry_id, self.applied.log_time_ms, self.applied.membership)
 
+    def apply_digest(self, entry_id: EntryId, _payload: bytes, /) -> None:
+        """Skip a DIGEST entry. Only a `RowMachine` has rows to compare."""
+        self.apply_empty(entry_id)
+
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
         """Apply an entry that changes the members. Their encoded form is stored with the state."""
         self._advance(entry_id, self.applied.log_time_ms, membership)
@@ -126,6 +129,7 @@ class RowMachine(LibraryMachine):
     def reload(self) -> None:
         """Continue from the state in the store. Fields that the class lacks stay stored."""
         super().reload()
+        self.digest_to_compare = pending_digest(self._store.get(COMPARISON_ROW))
         self._stored = StoredRows(self._store)
         self._overlay = Overlay(self._store)
         self._newest = StoredRows(self._overlay.pending)
@@ -211,11 +215,12 @@ class RowMachine(LibraryMachine):
             layer = overlay.layer_from(changes.ranges, changes.puts, changes.splices)
         overlay.unstored.add(layer.puts, layer.ranges)
 
-    def apply_empty(self, entry_id: EntryId) -> None:
-        """Apply an entry without commands, and set `digest_to_compare`."""
-        super().apply_empty(entry_id)
-        rows = self._overlay.unstored.scan(FIELDS_FIRST, EXPIRIES_END)
-        self.digest_to_compare = PendingDigest(entry_id.index, digest_in_steps(rows))
+    def apply_digest(self, entry_id: EntryId, payload: bytes) -> None:
+        """Store the progress of the comparison of replicas, and take a view of the range to compare."""
+        self.apply_empty(entry_id)
+        rows = self._overlay.unstored
+        rows.add({COMPARISON_ROW: payload}, ())
+        self.digest_to_compare = pending_digest(payload, lambda first: rows.scan(max(first, b"\x01"), None))
 
     def replies_in(self, answer: Answer) -> list[Any]:
         """Return the replies that the leader has logged with the entry."""

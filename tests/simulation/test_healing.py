@@ -18,6 +18,7 @@ from raftkv.engine.storage.state import incoming
 from raftkv.engine.storage.state.damage import read_damage
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Table, command
 from raftkv.replica.testing import SimulatedCluster, Simulation
+from tests.support.comparison import LAST_ROW, shorten_comparison
 from tests.unit.engine.storage.states import flip_bit, largest_table
 from tests.unit.replica.bank import until
 
@@ -331,3 +332,16 @@ async def test_a_byte_replica_heals_whether_or_not_a_snapshot_was_stored(
     await lose_state(cluster, victim)
     await healed(cluster, victim)
     assert cluster[victim]._state_machine.snapshot() == b"tape" + b"x" * count
+
+
+@pytest.mark.slow
+async def test_a_replica_with_other_rows_heals(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shorten_comparison(monkeypatch)
+    cluster = await simulation.start(Book, 3)
+    await cluster[1].apply(Book.add)
+    store = cluster[2]._engine.disks.kv_store
+    store.write({LAST_ROW: b"wrong"}, (), store.applied)
+    await healed(cluster, 2)
+    assert cluster[2]._engine.disks.kv_store.get(LAST_ROW) is None

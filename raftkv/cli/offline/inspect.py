@@ -206,7 +206,7 @@ def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, 
             f"DAMAGED entry {entry.index}: {entry.detail}"
         ]
     shown: dict[str, object] = {"index": entry.index, "term": entry.term, "kind": entry.kind.name.lower()}
-    text = "empty"
+    text = entry.kind.name.lower()
     details = []
     try:
         if entry.kind is MEMBERSHIP:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from msgspec import DecodeError, msgpack
 from rocksdict import Rdict
 
+from raftkv.engine.digests import COMPARISON_ROW
 from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.offline.state_check import PART, closed_state
 from raftkv.engine.storage.errors import StorageFailure
@@ -133,7 +134,13 @@ class _StateCheck:
         }
 
     def run(self, on_progress: Callable[[int], None]) -> None:
-        single = APPLIED_KEY, CLUSTER_VERSION_ROW, layout.VERSION_OFFSET_ROW, layout.LAST_ID_ROW
+        single = (
+            APPLIED_KEY,
+            CLUSTER_VERSION_ROW,
+            COMPARISON_ROW,
+            layout.VERSION_OFFSET_ROW,
+            layout.LAST_ID_ROW,
+        )
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
             if row_key not in single:
                 check = self._checks.get(row_key[0]) if row_key else None

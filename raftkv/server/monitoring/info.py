@@ -353,6 +353,12 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_plain_links", status.plain_links_count
     differing = [member.node_id for member in status.members if member.has_other_data]
     yield "raft_differing_nodes", ",".join(map(str, differing))
+    comparison = status.comparison
+    yield "raft_digest_in_progress", int(comparison.first is not None)
+    yield "raft_digest_ranges", comparison.ranges_count
+    yield "raft_digest_last_pass_ranges", comparison.last_ranges_count
+    yield "raft_digest_last_pass_time", comparison.last_pass_ms // 1000
+    yield "raft_digest_verified_nodes", ",".join(map(str, sorted(comparison.verified)))
     yield "raft_log_entries", raft.last_index - raft.first_index + 1
     yield "raft_current_index", raft.last_index
     yield "raft_commit_index", raft.commit_index

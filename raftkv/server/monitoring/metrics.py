@@ -259,6 +259,17 @@ METRICS: Final = {
             ("member",),
         ),
         Metric(
+            "raftkv_digest_last_pass_timestamp_seconds", "gauge",
+            "When the comparison of replicas last completed a pass over all data, or 0.",
+            lambda s: s.status.comparison.last_pass_ms // 1000,
+        ),
+        Metric(
+            "raftkv_digest_verified", "gauge",
+            "1 if the member agreed with a majority in every range of the last complete pass.",
+            lambda s: {m.node_id: m.node_id in s.status.comparison.verified for m in s.status.members},
+            ("member",),
+        ),
+        Metric(
             "raftkv_member_replaced_timestamp_seconds", "gauge",
             "When the member automatically replaced one that had lost its data, or 0. Every node has it.",
             lambda s: {each.node_id: each.replaced_ms // 1000 for each in s.status.members},

@@ -22,6 +22,7 @@ Rows = dict[bytes, bytes]
 #: The store's own row. It begins with the index, the term and the log time of the last entry.
 _APPLIED_ROW = b"\x00applied"
 #: No command writes the cluster version.
+_COMPARISON_ROW = b"\x00comparison"
 _VERSION_ROW = b"\x00level"
 _SIZE_BYTES = 4
 
@@ -138,6 +139,7 @@ def stored_state(data_dir: Path) -> tuple[list[int], Rows]:
     """Return the index, term and time of a stopped node's state, and the rows that entries have written."""
     rows = stored_rows(data_dir)
     rows.pop(_VERSION_ROW, None)
+    rows.pop(_COMPARISON_ROW, None)
     head = rows.pop(_APPLIED_ROW)
     return [int.from_bytes(head[first : first + 8]) for first in (0, 8, 16)], rows
 

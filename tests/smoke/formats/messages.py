@@ -40,6 +40,7 @@ _NOT_FORMATS = """
 _CONSTANTS = {
     "raft.types": "EntryKind",
     "engine.health.reports": "Priority",
+    "engine.digests": "COMPARISON_ROW",
     "engine.storage.row_store": "CLUSTER_VERSION_ROW",
     "engine.storage.space": "DiskPressure",
     "engine.storage.state.store": "APPLIED_KEY",

@@ -209,6 +209,7 @@ class Directory:
 
     def __init__(self) -> None:
         self.committed: EntryId | None = None
+        self.installed: EntryId | None = None
         self.lost = self.diverged = ""
         self.login_rows: dict[bytes, bytes] | None = None
 

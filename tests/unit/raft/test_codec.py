@@ -131,6 +131,6 @@ def test_an_entry_with_something_behind_it_is_refused() -> None:
 def test_an_entry_of_a_later_kind_is_refused() -> None:
     """An entry of a newer release must not be taken for another kind."""
     data = bytearray(encode_entry(Entry(1, 1, COMMAND, b"x")))
-    data[16] = 4
-    with pytest.raises(ProtocolError, match="unknown kind 4"):
+    data[16] = len(EntryKind)
+    with pytest.raises(ProtocolError, match=f"unknown kind {len(EntryKind)}"):
         decode_entry(bytes(data))

@@ -22,22 +22,22 @@ import logging
 import sys
 from collections.abc import Callable, Generator, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from operator import itemgetter
 from random import Random
 from typing import Any, Final
 
+from raftkv.engine.digests import COMPARISON_ROW, PendingDigest, Rows, digest_in_steps, pending_digest
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, Answer, Changes, Payload, SubBatch
 from raftkv.engine.storage.overlay import Layer, Overlay, TooLarge, WriteBatch
 from raftkv.engine.storage.row_store import (
     CLUSTER_VERSION_ROW,
     AppliedState,
     LimitExceeded,
-    PendingDigest,
     RowReader,
     RowStore,
     RowStoreFailure,
-    digest_in_steps,
 )
 from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.types import EntryId
@@ -159,7 +159,7 @@ class Executor:
         #: True if an unstored entry was not made on `_newest`, so the record cache lacks its changes. `store`
         #: then drops the affected records.
         self._is_cache_stale = False
-        self.digest_to_compare: PendingDigest | None = None
+        self.digest_to_compare: PendingDigest | None = pending_digest(store.get(COMPARISON_ROW))
         self.users.load_all(self.keyspace)
         load_settings(self._settings, self.keyspace)
 
@@ -392,12 +392,13 @@ class Executor:
         return answer.replies if answer.origin is None else unpack_replies(answer.replies)
 
     def apply_empty(self, entry_id: EntryId) -> None:
-        """Apply an entry without commands, such as the no-op of a new leader.
-
-        This also sets `digest_to_compare`, a checksum of the data at this entry, to detect diverged replicas.
-        """
+        """Apply an entry without commands, such as the no-op of a new leader."""
         self._advance(entry_id, self.log_time_ms, self.applied.membership)
-        self.digest_to_compare = _digest_of(self._overlay.unstored, entry_id.index)
+
+    def apply_digest(self, entry_id: EntryId, payload: bytes) -> None:
+        self.apply_empty(entry_id)
+        self._overlay.unstored.add({COMPARISON_ROW: payload}, ())
+        self.digest_to_compare = pending_digest(payload, partial(_compared_rows, self._overlay.unstored))
 
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
         self._advance(entry_id, self.log_time_ms, membership)
@@ -642,7 +643,7 @@ class Executor:
 
         The task's reply is the checksum in hex, and the log index of the state that the checksum covers.
         """
-        return Sliced(_reply_with(_digest_of(self.keyspace.rows, self.keyspace.index)))
+        return Sliced(_digest_reply(_compared_rows(self.keyspace.rows, b""), self.keyspace.index))
 
 
 def _remove_due_fields(keyspace: Keyspace, count: int) -> None:
@@ -658,16 +659,16 @@ def _remove_due_fields(keyspace: Keyspace, count: int) -> None:
                 return
 
 
-def _digest_of(layer: Layer, index: int) -> PendingDigest:
-    beside = [
-        (key, row) for key in (CLUSTER_VERSION_ROW, layout.VERSION_OFFSET_ROW) if (row := layer.get(key))
-    ]
-    rows = chain(beside, layer.scan(layout.DATA_FIRST, layout.DATA_END))
-    return PendingDigest(index, digest_in_steps(rows))
+def _compared_rows(layer: Layer, first: bytes) -> Rows:
+    """Return a view of the rows from `first` on that must be equal on all replicas."""
+    keys = CLUSTER_VERSION_ROW, layout.VERSION_OFFSET_ROW
+    beside = [(key, row) for key in keys if key >= first and (row := layer.get(key))]
+    return chain(beside, layer.scan(max(first, layout.DATA_FIRST), None))
 
 
-def _reply_with(digest: PendingDigest) -> Generator[None, None, Reply]:
-    return [(yield from digest.steps), digest.index]
+def _digest_reply(rows: Rows, index: int) -> Generator[None, None, Reply]:
+    digest, _ = yield from digest_in_steps(rows)
+    return [digest, index]
 
 
 def _moved_slots(served: SlotRanges, entries: list[tuple[Layer, Changes]]) -> SlotRanges:

@@ -1,169 +1,195 @@
-"""The leader finds replicas with different data, and the majority decides which are wrong."""
+"""The rules by which replicas are compared. Repairs are tested in `simulation/nodes/test_comparison.py`."""
 
 from __future__ import annotations
 
-import logging
+import inspect
 from collections.abc import Iterator
 
 import pytest
 
+from raftkv.engine import digests
+from raftkv.engine.digests import Comparison
 from raftkv.engine.health import corruption_check
 from raftkv.engine.storage.errors import StateDamaged
 from raftkv.engine.storage.space import Room
-from raftkv.raft.types import EMPTY
-from raftkv.server.core.keyspace.layout import key_row, pack_value
+from raftkv.raft.types import EntryId
+from tests.support.comparison import FIRST_ROW, LAST_ROW, shorten_comparison
 from tests.support.driven.cluster import Cluster, three_nodes
 
 
-def spoil(cluster: Cluster, *node_ids: int) -> None:
-    """Change a value in the rows of these nodes, differently on each."""
-    for node_id in node_ids:
-        cluster[node_id].rows.rows[key_row(0, b"k")] = pack_value(1, 0, 1, b"of node %d" % node_id)
-
-
-def compared(cluster: Cluster) -> set[int]:
-    """Let the next leader compare the replicas. Return the nodes that differ."""
-    leader = cluster.leader
-    assert leader is not None
-    leader = cluster.elect(leader.node_id % 2 + 1)
-    cluster.run_until(
-        lambda: (
-            leader.engine.corruption_check._compared_index == leader.engine.corruption_check._newest.index > 0
-        )
-    )
-    return set(leader.engine.corruption_check.differing)
-
-
-def filled_cluster() -> Cluster:
-    """Return three nodes with the same data. Node 1 leads."""
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    """Three nodes with the same three ranges of rows. Node 1 leads."""
+    shorten_comparison(monkeypatch)
     cluster = three_nodes()
-    cluster[1].ask("SET k v", "SET j v PX 100000")
+    cluster[1].ask(*(f"SET {number} v" for number in range(10)))
     cluster.run(200)
     return cluster
 
 
-def test_equal_replicas_are_found_equal() -> None:
-    """No node is marked."""
-    assert compared(filled_cluster()) == set()
+def state(cluster: Cluster) -> Comparison:
+    return cluster[1].engine.corruption_check.comparison
 
 
-@pytest.mark.parametrize("node_id", [2, 3], ids=["leader", "follower"])
-def test_a_node_that_differs_from_the_majority_is_damaged(node_id: int) -> None:
-    """The majority decides, not the leader."""
-    cluster = filled_cluster()
-    spoil(cluster, node_id)
-    cluster.elect(2)
+def next_pass(cluster: Cluster, ms_max: int = 20_000) -> Comparison:
+    """Run until a pass has ended. Raises StateDamaged if it has a node repaired."""
+    before_ms = state(cluster).last_pass_ms
+    cluster.run_until(lambda: state(cluster).last_pass_ms != before_ms, ms_max)
+    assert not state(cluster).corrupt
+    return state(cluster)
+
+
+def until_range(cluster: Cluster, number: int) -> None:
+    cluster.run_until(lambda: state(cluster).ranges_count == number)
+
+
+def test_equal_replicas_are_verified_with_one_entry_per_range(cluster: Cluster) -> None:
+    index = cluster[1].core.last_index
+    result = next_pass(cluster)
+    assert (result.verified, result.differing, result.last_ranges_count) == ({1, 2, 3}, set(), 3)
+    assert cluster[1].core.last_index == index + 4
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("position", [0, 3, 4, 10])
+@pytest.mark.parametrize("fault", ["changed", "missing", "before", "after"])
+def test_any_wrong_row_is_found(cluster: Cluster, fault: str, position: int) -> None:
+    """The rows are at both ends, and on both sides of a boundary. The leader is judged like any node."""
+    node = cluster[1 + position % 2]
+    key = [key for key, _ in node.rows.scan(b"\x01", None)][position]
+    key = {"before": key[:-1], "after": key + b"\0"}.get(fault, key)
+    node.rows.write({key: None if fault == "missing" else b"wrong"}, (), node.rows.applied)
     with pytest.raises(StateDamaged, match="differ from those of the majority"):
         cluster.run(10_000)
-    assert [each.node_id for each in cluster.nodes.values() if each.rows.recorder.found] == [node_id]
-    assert cluster[2].engine.corruption_check.differing == {node_id}
+    assert [each for each in cluster.nodes.values() if each.rows.recorder.found] == [node]
 
 
-@pytest.mark.slow
-def test_a_node_that_refuses_the_leader_is_not_compared(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other two may be clones, which have written other data at the same index."""
-    monkeypatch.setattr(corruption_check, "_PAUSE_NS", 3_000_000_000)
-    cluster = filled_cluster()
-    spoil(cluster, 3)
-    monkeypatch.setattr(cluster[2].links, "is_connected", lambda node_id: node_id != 3)
-    assert compared(cluster) == set()
+def test_long_keys_give_short_boundaries_that_skip_no_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(digests, "_BOUNDARY_BYTES_MAX", 2)
+    steps = digests.digest_in_steps(iter([(b"aa1", b""), (b"aa2", b""), (b"ab1", b"")]), 1)
+    next(steps)
+    with pytest.raises(StopIteration) as stop:
+        next(steps)
+    assert stop.value.value[1] == b"ab"
 
 
-def test_without_a_majority_all_are_named() -> None:
-    """It is unknown which node is right, so each keeps its state."""
-    cluster = filled_cluster()
-    spoil(cluster, 1, 2)
-    assert compared(cluster) == {1, 2, 3}
-    cluster.run(1000)
+def put(cluster: Cluster, node_id: int, row_key: bytes, row: bytes | None = b"wrong") -> None:
+    rows = cluster[node_id].rows
+    rows.write({row_key: row}, (), rows.applied)
 
 
-@pytest.mark.slow
-def test_the_leader_compares_again_and_again(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_a_node_that_refuses_the_leader_is_not_compared(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each comparison uses an entry without commands. A new result is logged."""
-    monkeypatch.setattr(corruption_check, "_PAUSE_NS", 5_000_000_000)
-    caplog.set_level(logging.INFO, "raftkv.engine.health.corruption_check")
-    cluster = filled_cluster()
-    leader, first = cluster[1], cluster[1].core.last_index + 1
-    row_key = key_row(0, b"k")
-    row = cluster[3].rows.rows[row_key]
-    spoil(cluster, 2, 3)
-    cluster.run_until(lambda: leader.engine.corruption_check.differing, 30_000)
-    cluster[2].rows.rows[row_key] = cluster[3].rows.rows[row_key] = row
-    cluster.run_until(lambda: not leader.engine.corruption_check.differing, 30_000)
-    entries = leader.disk.read(first, leader.core.last_index + 1, 1 << 20)
-    assert {entry.kind for entry in entries} == {EMPTY}
-    assert [record.message for record in caplog.records] == [
-        f"entry {entries[-2].index}: the data of nodes 1, 2, 3 differs, and no majority agrees",
-        f"entry {entries[-1].index}: all nodes have the same data again",
-    ]
+    """The other two may be clones, which have written other data at the same index."""
+    put(cluster, 3, LAST_ROW)
+    monkeypatch.setattr(cluster[1].links, "is_connected", lambda node_id: node_id != 3)
+    assert not next_pass(cluster).differing
 
 
-def test_a_digest_takes_a_hundredth_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dispute_lasts_until_a_majority_agrees_on_all_ranges(cluster: Cluster) -> None:
+    put(cluster, 2, FIRST_ROW)
+    cluster[3].is_stopped = True
+    result = next_pass(cluster)
+    assert (result.differing, result.verified) == ({1, 2}, set())
+    cluster[3].is_stopped = False
+    cluster.run_until(lambda: state(cluster).corrupt)
+    assert state(cluster).corrupt == state(cluster).differing == {2}
+
+
+def test_a_suspect_and_its_copy_do_not_outvote_the_good_node(cluster: Cluster) -> None:
+    put(cluster, 1, LAST_ROW)
+    cluster.run_until(lambda: state(cluster).suspects)
+    put(cluster, 2, LAST_ROW)
+    for _ in range(2):
+        result = next_pass(cluster)
+        assert (result.differing, result.verified) == ({1, 3}, set())
+    put(cluster, 1, LAST_ROW, None)
+    put(cluster, 2, LAST_ROW, None)
+    assert not next_pass(cluster).differing
+
+
+def test_a_snapshot_voids_the_ranges_that_a_node_has_matched(cluster: Cluster) -> None:
+    until_range(cluster, 1)
+    cluster[3].disk.directory.installed = EntryId(1, 2)
+    assert next_pass(cluster).verified == {1, 2}
+    assert next_pass(cluster).verified == {1, 2, 3}
+
+
+def test_a_repaired_node_ignores_the_verdict_in_its_snapshot(cluster: Cluster) -> None:
+    verdict = Comparison(cluster.cluster_id, corrupt=frozenset({1}), snapshot_indexes={1: 0})
+    cluster[1].disk.directory.installed = EntryId(1, 2)
+    cluster[1].executor.digest_to_compare = digests.PendingDigest(verdict)
+    assert next_pass(cluster).verified == {1, 2, 3}
+
+
+def test_the_results_of_another_cluster_are_ignored(cluster: Cluster) -> None:
+    """A backup contains them."""
+    restored = Comparison(b"other", corrupt=frozenset({1}), snapshot_indexes={1: 0})
+    cluster[1].executor.digest_to_compare = digests.PendingDigest(restored)
+    assert next_pass(cluster).verified == {1, 2, 3}
+
+
+@pytest.mark.parametrize("node_id", [1, 3], ids=["leader", "follower"])
+def test_a_slow_node_is_neither_blamed_nor_verified(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, node_id: int
+) -> None:
+    monkeypatch.setattr(cluster[node_id].engine.corruption_check, "_compute_step", lambda *_: None)
+    until_range(cluster, 1)
+    monkeypatch.delattr(cluster[node_id].engine.corruption_check, "_compute_step")
+    result = next_pass(cluster)
+    assert (result.verified, result.differing) == ({1, 2, 3} - {node_id}, set())
+
+
+def test_a_node_with_little_disk_space_keeps_no_view(cluster: Cluster) -> None:
+    """A view keeps deleted files on the disk, which must not cause refused writes."""
+    next_pass(cluster)
+    plenty = cluster[2].room
+    cluster[2].room = cluster[3].room = Room(free_bytes=300 << 20, disk_bytes=200 << 30)
+    until_range(cluster, 0)
+    cluster.run(2500)
+    assert inspect.getgeneratorstate(cluster[2].executor.digest_to_compare.steps) == inspect.GEN_CLOSED
+    assert (state(cluster).ranges_count, state(cluster).differing) == (0, set())
+    cluster[3].room = plenty
+    assert next_pass(cluster).verified == {1, 3}
+
+
+def test_a_digest_takes_a_hundredth_of_the_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients must not notice the comparison."""
-    cluster = three_nodes()
+    monkeypatch.setattr(digests, "_RANGE_ROWS", 1000)
     node = cluster[2]
-    node.cluster[1].ask(*(f"SET {number} v" for number in range(2000)))
-    real_scan, row_ns = node.rows.scan, 10_000
+    cluster[1].ask(*(f"SET {number} v" for number in range(1900)))
+    real_scan = node.rows.scan
+    times_ns = []
 
     def slow_scan(first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         for row in real_scan(first, end):
-            node.clock.ns += row_ns
+            node.clock.ns += 10_000
+            times_ns.append(node.clock.ns)
             yield row
 
     monkeypatch.setattr(node.rows, "scan", slow_scan)
-    cluster[1].core.propose(b"", EMPTY)
-    cluster[1].group.wake()
-    index = cluster[1].core.last_index
-    began_ns = node.clock.ns
-    cluster.run_until(lambda: node.engine.corruption_check._newest.index == index)
-    assert 0.7 * 2000 * row_ns * 100 < node.clock.ns - began_ns < 1.5 * 2000 * row_ns * 100
+    assert next_pass(cluster).verified == {1, 2, 3}
+    assert 70 < (times_ns[-1] - times_ns[0]) / (1900 * 10_000) < 150
 
 
-def test_a_disk_with_little_room_ends_a_digest() -> None:
-    """Its view keeps deleted files on the disk, which must not cause refused writes."""
-    cluster = filled_cluster()
-    node = cluster[2]
-    newest = node.engine.corruption_check._newest
-    node.room = Room(free_bytes=300 << 20, disk_bytes=200 << 30)
-    cluster.run(1000)
-    assert not node.engine.health.status().is_refusing_writes
-    cluster[1].core.propose(b"", EMPTY)
-    cluster[1].group.wake()
-    cluster.run(1000)
-    assert node.engine.corruption_check._newest == newest
-    assert node.engine.corruption_check._work is None
-
-
-def test_a_leader_without_answers_does_not_clear_its_own_mark() -> None:
-    """It logged that all nodes had the same data again."""
-    cluster = filled_cluster()
-    spoil(cluster, 1, 2)
-    assert compared(cluster) == {1, 2, 3}
-    check = cluster[2].engine.corruption_check
-    check._found = {2: check._newest.digest}
-    check._compare()
-    assert set(check.differing) == {1, 2, 3}
-
-
-@pytest.mark.parametrize("has_backup", [False, True])
-def test_a_long_comparison_is_repeated_rarely_until_something_is_written(
-    monkeypatch: pytest.MonkeyPatch, has_backup: bool
+def test_an_idle_cluster_rests_until_something_is_written(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With much data, an idle node computed digests most of the time."""
-    monkeypatch.setattr(corruption_check, "_PAUSE_NS", 100_000_000)
-    monkeypatch.setattr(corruption_check, "_ASK_NS", 10_000_000)
-    cluster = filled_cluster()
-    leader = cluster[1]
-    leader.ask(*(f"SET {number} v" for number in range(2000)))
-    check = leader.engine.corruption_check
-    written_index = leader.core.last_index
-    cluster.run_until(lambda: check._compared_index > written_index)
-    if has_backup:
-        leader.group.proposer.maybe_log_time()
-    cluster.run(300)
-    assert leader.core.last_index == check._compared_index + has_backup
-    leader.ask("SET k w")
-    cluster.run(20)
-    assert leader.core.last_index == check._compared_index + has_backup + 2
+    monkeypatch.setattr(corruption_check, "_IDLE_PAUSE_NS", 600_000_000_000)
+    index = next_pass(cluster).index
+    cluster[1].group.proposer.maybe_log_time()  # as a backup agent does
+    cluster.elect(2)
+    cluster.run(2000)
+    assert state(cluster).index == index
+    cluster[2].ask("SET k w")
+    next_pass(cluster)
+
+
+@pytest.mark.slow
+def test_the_default_settings_repair_a_node_within_two_minutes() -> None:
+    cluster = three_nodes()
+    put(cluster, 3, LAST_ROW)
+    with pytest.raises(StateDamaged):
+        cluster.run(120_000)
+    assert cluster[3].rows.recorder.found

@@ -1,0 +1,108 @@
+"""Computes digests of rows, and defines the DIGEST entries by which replicas compare them.
+
+`health.corruption_check` describes the protocol.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Final
+
+from msgspec import DecodeError, Struct, msgpack
+
+log = logging.getLogger(__name__)
+
+#: Holds the payload of the last DIGEST entry. No digest covers it.
+COMPARISON_ROW: Final = b"\x00comparison"
+#: The sizes of a step and of a range. A row counts once more for each KB that it has.
+_STEP_ROWS: Final = 256
+_RANGE_ROWS: Final = 32_768
+#: Ranges end at a prefix of a row key, because a whole key may be too long for a message.
+_BOUNDARY_BYTES_MAX: Final = 1024
+
+Rows = Iterator[tuple[bytes, bytes]]
+DigestSteps = Generator[None, None, tuple[bytes, bytes | None]]
+
+
+class Comparison(Struct, frozen=True, array_like=True):
+    """The payload of a DIGEST entry: the range to compare at this entry, and all results so far.
+
+    A *pass* compares all ranges in key order. The sets hold node ids.
+    """
+
+    #: A restored state has the row of another cluster, whose node ids mean nothing here.
+    cluster_id: bytes = b""
+    #: The log index of the entry.
+    index: int = 0
+    #: The row key at which the range begins. None between two passes.
+    first: bytes | None = None
+    #: How often this range was started again.
+    retries_count: int = 0
+    #: This pass: the number of compared ranges, the nodes that agreed with a majority in all of them, and
+    #: those that differed from a majority in any. A node that has only missed a range is in neither set.
+    ranges_count: int = 0
+    matching: frozenset[int] = frozenset()
+    mismatched: frozenset[int] = frozenset()
+    #: Across passes: the nodes that have differed from a majority, and from each other without a majority.
+    suspects: frozenset[int] = frozenset()
+    disputed: frozenset[int] = frozenset()
+    #: The nodes that must replace their state now.
+    corrupt: frozenset[int] = frozenset()
+    #: By node: the index of its last installed snapshot. The results above are about that copy of the state.
+    snapshot_indexes: dict[int, int] = {}
+    #: The last complete pass: its end in milliseconds of the Unix epoch, its ranges, and whom it verified.
+    last_pass_ms: int = 0
+    last_ranges_count: int = 0
+    verified: frozenset[int] = frozenset()
+
+    @property
+    def differing(self) -> frozenset[int]:
+        """The nodes whose data is in doubt."""
+        return self.suspects | self.disputed
+
+
+@dataclass(slots=True, eq=False)
+class PendingDigest:
+    """The last DIGEST entry that a state machine has applied."""
+
+    comparison: Comparison
+    #: Digests a view of the range at that entry. None between passes, and after a restart or a snapshot.
+    steps: DigestSteps | None = None
+
+
+def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None = None) -> PendingDigest:
+    """Decode a DIGEST entry or COMPARISON_ROW. `scan` returns a view of the rows from a key on."""
+    try:
+        comparison = msgpack.decode(payload, type=Comparison) if payload else Comparison()
+    except DecodeError as error:
+        log.warning("ignored an invalid state of the replica comparison: %s", error)
+        comparison = Comparison()
+    if scan is None or comparison.first is None:
+        return PendingDigest(comparison)
+    return PendingDigest(comparison, digest_in_steps(scan(comparison.first), _RANGE_ROWS))
+
+
+def digest_in_steps(rows: Rows, rows_max: int = sys.maxsize) -> DigestSteps:
+    """Digest about `rows_max` rows, and yield between small amounts of work. Closing it releases `rows`.
+
+    Return the BLAKE2b digest as 40 hex digits, and the key at which to continue, or None after the last row.
+    """
+    digest = blake2b(digest_size=20)
+    work = step_end = 0
+    previous_key = b""
+    for row_key, value in rows:
+        if work >= rows_max and (end := row_key[:_BOUNDARY_BYTES_MAX]) > previous_key:
+            return digest.hexdigest().encode(), end
+        if work >= step_end:
+            step_end = work + _STEP_ROWS
+            yield
+        work += 1 + ((len(row_key) + len(value)) >> 10)
+        digest.update(b"%d %d " % (len(row_key), len(value)))
+        digest.update(row_key)
+        digest.update(value)
+        previous_key = row_key
+    return digest.hexdigest().encode(), None

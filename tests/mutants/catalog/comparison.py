@@ -1,0 +1,102 @@
+"""Bugs in the background comparison of replicas."""
+
+from __future__ import annotations
+
+from raftkv.engine.health.corruption_check import CorruptionCheck
+from raftkv.server.core.executor.executor import Executor
+from tests.mutants.mutant import Mutant, edited
+
+_UNIT = "unit/engine/health/test_corruption_check.py"
+_NODES = "simulation/nodes/test_comparison.py"
+
+MUTANTS = (
+    Mutant(
+        "one_mismatch_starts_a_repair",
+        edited(CorruptionCheck._after_range, "outvoted - suspects", "False"),
+        killed_by=f"{_NODES}::test_a_wrong_diagnosis_repairs_nothing",
+    ),
+    Mutant(
+        "ranges_before_the_mismatch_count",
+        edited(
+            CorruptionCheck._after_range,
+            "self._new_pass(state)",
+            "replace(state, first=self.comparison.first)",
+        ),
+        killed_by=f"{_NODES}::test_the_only_good_copy_survives_faults_in_different_ranges",
+    ),
+    Mutant(
+        "a_majority_per_range_suffices",
+        edited(
+            CorruptionCheck._after_range,
+            "state.mismatched if is_conclusive else frozenset()",
+            "state.mismatched",
+        ),
+        killed_by=f"{_NODES}::test_no_node_is_repaired_if_all_are_corrupt[False]",
+    ),
+    Mutant(
+        "a_tie_has_a_winner",
+        edited(CorruptionCheck._after_range, "core.is_majority(agreeing)", "True"),
+        killed_by=f"{_NODES}::test_no_node_is_repaired_if_all_are_corrupt[True]",
+    ),
+    Mutant(
+        "a_match_clears_a_mismatch",
+        edited(CorruptionCheck._after_range, "(state.mismatched & unchanged) | outvoted", "outvoted"),
+        killed_by=f"{_NODES}::test_a_corrupt_node_is_repaired_once[follower]",
+    ),
+    Mutant(
+        "a_match_clears_a_dispute",
+        edited(CorruptionCheck._after_range, "state.disputed & unchanged", "state.disputed - agreeing"),
+        killed_by=f"{_UNIT}::test_a_dispute_lasts_until_a_majority_agrees_on_all_ranges",
+    ),
+    Mutant(
+        "a_suspect_is_a_witness",
+        edited(CorruptionCheck._after_range, "state.matching - suspects", "state.matching"),
+        killed_by=f"{_UNIT}::test_a_suspect_and_its_copy_do_not_outvote_the_good_node",
+    ),
+    Mutant(
+        "results_outlive_a_snapshot",
+        edited(CorruptionCheck._after_range, "state.matching & unchanged", "state.matching"),
+        killed_by=f"{_UNIT}::test_a_snapshot_voids_the_ranges_that_a_node_has_matched",
+    ),
+    Mutant(
+        "absent_node_is_verified",
+        edited(CorruptionCheck._after_range, "matching & agreeing", "matching - outvoted"),
+        killed_by=f"{_NODES}::test_an_absent_node_is_verified_only_if_it_returns_soon[True]",
+    ),
+    Mutant(
+        "absent_node_is_blamed",
+        edited(CorruptionCheck._after_range, "found.keys() - agreeing", "members - agreeing"),
+        killed_by=f"{_NODES}::test_an_absent_node_is_verified_only_if_it_returns_soon[True]",
+    ),
+    Mutant(
+        "absent_node_blocks_the_pass",
+        edited(CorruptionCheck._lead, "age_ns >= wait_ns", "not missing"),
+        killed_by=f"{_NODES}::test_an_absent_node_is_verified_only_if_it_returns_soon[True]",
+    ),
+    Mutant(
+        "verdict_outlives_the_repair",
+        edited(CorruptionCheck._take, "== self._snapshot_index", ">= 0"),
+        killed_by=f"{_UNIT}::test_a_repaired_node_ignores_the_verdict_in_its_snapshot",
+        failure="StateDamaged",
+    ),
+    Mutant(
+        "restored_verdict_is_obeyed",
+        edited(CorruptionCheck._take, "== self._cluster_id", "!= b''"),
+        killed_by=f"{_UNIT}::test_the_results_of_another_cluster_are_ignored",
+        failure="StateDamaged",
+    ),
+    Mutant(
+        "election_resets_the_pass",
+        edited(
+            Executor.apply_empty,
+            "self._advance(",
+            "self.digest_to_compare = pending_digest(None); self._advance(",
+        ),
+        killed_by=f"{_NODES}::test_a_pass_ends_despite_writes_and_frequent_elections",
+    ),
+    Mutant(
+        "restart_resets_the_pass",
+        edited(Executor._open, "store.get(COMPARISON_ROW)", "None"),
+        killed_by=f"{_NODES}::test_a_pass_continues_after_a_restart_of_all_nodes",
+    ),
+)

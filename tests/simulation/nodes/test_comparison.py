@@ -1,0 +1,158 @@
+"""The background comparison of replicas, and the repairs that it does and does not start."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.engine import digests
+from raftkv.engine.digests import Comparison
+from tests.simulation.nodes.machine import Machine
+from tests.simulation.nodes.steps import fields, until_status_says
+from tests.simulation.nodes.world import World, scenario
+from tests.support.comparison import FIRST_ROW, LAST_ROW, shorten_comparison
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _short_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
+    shorten_comparison(monkeypatch)
+
+
+def state(node: Machine) -> Comparison:
+    return node.engine.corruption_check.comparison if node.server else Comparison()
+
+
+def corrupt(node: Machine, row_key: bytes, row: bytes | None = b"wrong") -> None:
+    """Change a row as faulty memory would: with valid checksums."""
+    store = node.engine.disks.kv_store
+    store.write({row_key: row}, (), store.applied)
+
+
+async def in_mid_pass(world: World, keys_count: int = 20) -> list[Machine]:
+    """Return three nodes, the leader first, that have compared two ranges of several."""
+    group = await world.form()
+    await group[0].call("MSET", *range(2 * keys_count))
+    await world.until(lambda: state(group[0]).ranges_count == 2)
+    return group
+
+
+async def next_pass(world: World, node: Machine) -> Comparison:
+    before_ms = state(node).last_pass_ms
+    await world.until(lambda: state(node).last_pass_ms > before_ms, "a pass has ended", seconds=20)
+    return state(node)
+
+
+@pytest.mark.parametrize(
+    "position", [pytest.param(0, marks=pytest.mark.release), 1], ids=["leader", "follower"]
+)
+@scenario
+async def test_a_corrupt_node_is_repaired_once(world: World, position: int) -> None:
+    group = await in_mid_pass(world)
+    corrupt(group[position], FIRST_ROW)
+    await world.until(lambda: world.logged("state_healed"), seconds=20)
+    await world.until(lambda: len(state(group[2]).verified) == 3, seconds=20)
+    await world.until_healthy(group)
+    await world.check_equal(group)
+    assert [line.host for line in world.logged("state_healed")] == [group[position]]
+    assert world.logged("data_differ", text="will be replaced")
+    assert world.logged("data_same")
+
+
+@scenario
+async def test_a_wrong_diagnosis_repairs_nothing(world: World) -> None:
+    leader, victim, _ = await in_mid_pass(world)
+    corrupt(victim, LAST_ROW)
+    await world.event("data_differ")
+    corrupt(victim, LAST_ROW, None)
+    assert (await next_pass(world, leader)).verified == {1, 2, 3}
+    assert not state(leader).differing
+    await asyncio.sleep(0.5)
+    assert not world.logged("state_damaged")
+
+
+@scenario
+async def test_the_only_good_copy_survives_faults_in_different_ranges(world: World) -> None:
+    """The leader's wrong row is in a range that has already matched. Restarts forget nothing."""
+    leader, other, good = group = await in_mid_pass(world)
+    wrong_ids = {leader.id, other.id}
+    corrupt(leader, FIRST_ROW)
+    corrupt(other, LAST_ROW)
+    result = await next_pass(world, good)
+    assert (result.differing, result.corrupt, result.verified) == (wrong_ids, set(), set())
+    await world.compact(group)
+    for node in group:
+        node.restart()
+    await world.until(lambda: state(good).cluster_id)
+    assert state(good).differing == wrong_ids
+    assert (await next_pass(world, good)).differing == wrong_ids
+    await until_status_says(world, good, "DATA DIFFER")
+    assert not world.logged("state_damaged")
+
+
+@pytest.mark.parametrize("is_one_range", [True, False])
+@scenario
+async def test_no_node_is_repaired_if_all_are_corrupt(world: World, is_one_range: bool) -> None:
+    group = await in_mid_pass(world)
+    row_keys = [LAST_ROW] * 3 if is_one_range else [FIRST_ROW, b"\x02\x00\x20", LAST_ROW]
+    for node, row_key in zip(group, row_keys, strict=True):
+        corrupt(node, row_key, b"%d" % node.id)
+    for _ in range(2):
+        result = await next_pass(world, group[0])
+        assert (result.differing, result.corrupt, result.verified) == ({1, 2, 3}, set(), set())
+    await world.write(group[0])
+    assert not world.logged("state_damaged")
+
+
+@scenario
+async def test_a_pass_ends_despite_writes_and_frequent_elections(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No leader lasts as long as the digest of one range takes."""
+    monkeypatch.setattr(digests, "_STEP_ROWS", 1)
+    monkeypatch.setattr(digests, "_RANGE_ROWS", 20)
+    node, *_ = group = await in_mid_pass(world, 100)
+    began = state(node)
+    counts = []
+    while state(node).last_pass_ms == began.last_pass_ms:
+        counts.append(state(node).ranges_count)
+        assert len(counts) < 100
+        leader = await world.leader(group)
+        await world.write(leader, key=f"key {len(counts) % 8}")
+        await leader.call("RAFT", "TRANSFER", leader.id % 3 + 1)
+        await asyncio.sleep(0.03)
+    assert counts == sorted(counts)
+    assert node.engine.group.core.current_term > 2 * state(node).last_ranges_count
+    assert state(node).verified == {1, 2, 3}
+    assert not world.logged("data_differ")
+
+
+@scenario
+async def test_a_pass_continues_after_a_restart_of_all_nodes(world: World) -> None:
+    node, *_ = group = await in_mid_pass(world, 40)
+    await world.compact(group)
+    for each in group:
+        each.restart()
+    await world.leader(group)
+    assert state(node).ranges_count >= 2
+    assert (await fields(node, "INFO", "raft"))["raft_digest_in_progress"] == "1"
+    await next_pass(world, node)
+    info = await fields(node, "INFO", "raft")
+    assert (info["raft_digest_verified_nodes"], info["raft_digest_last_pass_ranges"]) == ("1,2,3", "11")
+    await node.stop()
+    await world.cli("check", node.data_dir)
+
+
+@pytest.mark.parametrize("is_long", [True, False])
+@scenario
+async def test_an_absent_node_is_verified_only_if_it_returns_soon(world: World, is_long: bool) -> None:
+    leader, other, absent = await in_mid_pass(world, 40)
+    await absent.stop()
+    if is_long:
+        await world.until(lambda: len(state(leader).matching) == 2, seconds=10)
+    absent.start()
+    result = await next_pass(world, leader)
+    assert result.verified == ({leader.id, other.id} if is_long else {1, 2, 3})
+    assert not world.logged("data_differ")
