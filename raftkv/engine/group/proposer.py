@@ -130,16 +130,9 @@ class Proposer:
         """Handle the beginning of a turn. Return True if the last entry has left commands in the queue."""
         self._batcher.begin_turn()
         self._turn_ns = 0
-        if self.pending:
-            self.note_progress()
         if self._is_expiry_wanted:
             self._expire()
         return self._queue.served is not None
-
-    def note_progress(self) -> None:
-        """Record the time in the batches that have just reached this node's disk, or a majority."""
-        core = self._core
-        self.pending.note_progress(core.persisted_index, core.commit_index, self._clock.now_ns())
 
     def take_forward(self, forward: Forward) -> None:
         """Queue the writes that a follower has forwarded in this term.

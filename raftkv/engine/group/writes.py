@@ -178,7 +178,9 @@ class Writes:
         if payload.commands_count:
             self._progress_ns = now_ns
         if proposal is not None:
-            self._origins.update([answer.origin.node_id for answer in payload.answers if answer.origin])
+            for answer in payload.answers:
+                if answer.origin is not None:
+                    self._origins.add(answer.origin.node_id)
             results = [
                 BatchResult(batch, machine.replies_in(each), each.side_effects)
                 for batch, each in proposal.own

@@ -97,7 +97,8 @@ class GroupLog:
             for entry in entries:
                 batch.put(ENTRIES_FIRST + entry.index.to_bytes(8, "big"), entry_row(entry))
                 self.appended_bytes += len(entry.payload) + ENTRY_HEADER_BYTES
-            self._delete(batch, first=entries[-1].index + 1, end=self.last_index + 1)
+            if entries[-1].index < self.last_index:
+                self._delete(batch, first=entries[-1].index + 1, end=self.last_index + 1)
         self._writes.write(batch)
         if hard_state is not None:
             self.hard_state = hard_state

@@ -98,6 +98,8 @@ class Eviction:
         Call this before building each log entry.
         """
         config = self._settings.config
+        if not config.maxmemory and self._maxmemory == NO_LIMIT:
+            return
         total_bytes = self._sizes.total_bytes
         limit_bytes = self.limit_bytes
         if limit_bytes != self._maxmemory or config.maxmemory_policy != self._policy:

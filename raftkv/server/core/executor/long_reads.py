@@ -76,7 +76,9 @@ class LongReads:
 
     def __len__(self) -> int:
         """Return the number of reads for which `run` has work."""
-        return len(self._runnable) + (len(self._queued) if len(self._begun) < _BEGUN_MAX else 0)
+        if self._queued and len(self._begun) < _BEGUN_MAX:
+            return len(self._runnable) + len(self._queued)
+        return len(self._runnable)
 
     @property
     def may_begin(self) -> bool:
