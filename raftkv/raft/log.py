@@ -219,10 +219,10 @@ class RaftLog:
         They are committed and durable on this node. The result is cut off at `bytes_max` payload bytes, but
         has at least one entry if any is due.
         """
-        end = min(self.commit_index, self.persisted_index) + 1
-        if self.applying_index + 1 >= end or not self.is_applying:
+        last = min(self.commit_index, self.persisted_index)
+        if self.applying_index >= last or not self.is_applying:
             return []
-        entries = self.entries(self.applying_index + 1, end, bytes_max)
+        entries = self.entries(self.applying_index + 1, last + 1, bytes_max)
         self.applying_index = entries[-1].index
         return entries
 

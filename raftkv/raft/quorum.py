@@ -22,15 +22,6 @@ WON = VoteResult.WON
 LOST = VoteResult.LOST
 
 
-def quorum_value(values: list[int]) -> int:
-    """Return the largest number that a majority has reached. `values` has one number per voter.
-
-    Sorts `values` in place.
-    """
-    values.sort()
-    return values[(len(values) - 1) // 2]
-
-
 def vote_result(votes: Collection[bool], voter_count: int) -> VoteResult:
     """Return the state of an election with `voter_count` voters. `votes` are the replies so far."""
     majority = voter_count // 2 + 1
@@ -47,7 +38,7 @@ def joint_value(values: Mapping[int, int], halves: Collection[tuple[int, ...]]) 
     `values` has a number for each voter, by id. `halves` has the ids of the voters, and in a joint membership
     also those of the outgoing voters. No half may be empty.
     """
-    return min([quorum_value([values[voter] for voter in voters]) for voters in halves])
+    return min([sorted(map(values.__getitem__, voters))[(len(voters) - 1) // 2] for voters in halves])
 
 
 def joint_vote_result(votes: Mapping[int, bool], halves: Collection[tuple[int, ...]]) -> VoteResult:

@@ -143,9 +143,9 @@ def change_membership(state: RaftState, change: MembershipChange) -> EntryId:
 def on_committed(state: RaftState) -> None:
     """Leader: take the next step of a change after the commit index has moved."""
     forget_superseded(state)
-    leader = state.leading()
     if not state.membership.is_joint and state.node_id in state.membership.voters:
         return
+    leader = state.leading()
     if state.memberships[-1].index > state.log.commit_index:
         return
     if state.node_id not in state.membership.voters:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.raft.quorum import LOST, PENDING, WON, joint_value, joint_vote_result, quorum_value, vote_result
+from raftkv.raft.quorum import LOST, PENDING, WON, joint_value, joint_vote_result, vote_result
 from tests.unit.raft.quorum_definition import defined_value, defined_vote_result
 
 VALUES = st.lists(st.integers(min_value=0, max_value=12), min_size=1, max_size=7)
@@ -21,12 +21,12 @@ ANSWERS = st.fixed_dictionaries({node_id: st.sampled_from([True, False, None]) f
 def test_a_quorum_value_is_the_largest_that_a_majority_reached(values: list[int]) -> None:
     """Raft Figure 2, Rules for Servers, Leaders: "a majority of matchIndex[i] >= N"."""
     reached = dict(enumerate(values))
-    assert quorum_value(list(values)) == defined_value(reached, [list(reached)])
+    assert joint_value(reached, [tuple(reached)]) == defined_value(reached, [list(reached)])
 
 
 def test_a_quorum_value_of_an_even_group_needs_more_than_half() -> None:
     """Raft §5.2: a majority of four is three."""
-    assert quorum_value([9, 9, 4, 1]) == 4
+    assert joint_value({1: 9, 2: 9, 3: 4, 4: 1}, [(1, 2, 3, 4)]) == 4
 
 
 @given(st.lists(st.booleans(), max_size=7), st.integers(min_value=1, max_value=7))
