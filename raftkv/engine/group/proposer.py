@@ -301,7 +301,7 @@ class Proposer:
             if short_turn and self._clock.now_ns() > short_turn.end_ns:
                 self._turn_ns = FULL_ENTRY_NS  # the event loop reads the others' writes before the next entry
                 break
-            if machine.is_entry_full:
+            if not queue.has_any or machine.is_entry_full:
                 break
         has_backlog = queue.has_any
         if has_backlog and commands_count:

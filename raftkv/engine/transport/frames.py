@@ -140,12 +140,16 @@ class FrameReader:
                 raise ProtocolError("wrong checksum")
             pos = end
             self.pieces_count += 1
-            frame = self._on_piece(kind, body)
-            if frame is not None:
+            if len(self._pieces) + length > self.frame_bytes_max:
+                raise ProtocolError(f"frame longer than the maximum of {self.frame_bytes_max} bytes")
+            if not (kind & MORE or self._pieces):
+                yield Frame(kind, body)
+            elif (frame := self._on_piece(kind, body)) is not None:
                 yield frame
         else:
             self._wanted = HEADER_BYTES if self.has_preamble else len(PREAMBLE)
-        self._held += view[pos:]
+        if pos < size:
+            self._held += view[pos:]
 
     def feed_one(self, data: bytes) -> tuple[Frame | None, bytes]:
         """Read up to the end of the next frame. Return it, if it is complete, and the unread bytes.
@@ -177,11 +181,7 @@ class FrameReader:
         return len(PREAMBLE)
 
     def _on_piece(self, kind: int, body: memoryview) -> Frame | None:
-        """Process one piece. Return the frame if it was the last piece."""
-        if len(self._pieces) + len(body) > self.frame_bytes_max:
-            raise ProtocolError(f"frame longer than the maximum of {self.frame_bytes_max} bytes")
-        if not kind & MORE and not self._pieces:
-            return Frame(kind, body)
+        """Store a piece of a large body. Return the frame if it was the last piece."""
         if self._pieces and kind & ~MORE != self._pieces_kind:
             raise ProtocolError("a frame begins before the previous one is complete")
         self._pieces += body

@@ -64,17 +64,20 @@ class WriteTimes:
             return
         session, name, args = oldest
         table = session.node.commands
-        # None if the command was turned into an internal one, as EXEC and ACL SETUSER are.
-        spec = table.find(args)
-        name = name if spec is None else spec.name
         # The slow log's own threshold alone is too low for this: on many disks, each fsync would exceed it.
         if is_slow and not logs_all and 0 <= config.slowlog_slower_than_us * 1000 <= took_ns:
-            shown = name.split(b"|") if spec is None or spec.has_secrets else args
+            # None if the command was turned into an internal one, as EXEC and ACL SETUSER are.
+            spec = table.find(args)
+            shown = (
+                (name if spec is None else spec.name).split(b"|")
+                if spec is None or spec.has_secrets
+                else args
+            )
             self._log(session, shown, took_ns // 1000)
         # The clock picks a command at random. Always taking the oldest would miss the rest of a pipeline.
         command_choice, sub_batch_choice = divmod(now_ns // 1000, len(sub_batches))
         commands = sub_batches[sub_batch_choice].commands
-        chosen = table.find(commands[command_choice % len(commands)])
+        chosen = table.find(commands[command_choice % len(commands)]) or table.find(args)
         self._statistics.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
 
     def _log_forwarded(self, batch: PendingBatch, replies: list[Any], took_us: int) -> None:
