@@ -52,7 +52,7 @@ from raftkv.raft.types import EntryId, Forward
 
 log = logging.getLogger(__name__)
 
-#: Maximum number of entries with commands that are proposed, and not applied yet.
+#: No command runs while this many entries are proposed, and not applied yet.
 _ENTRIES_IN_FLIGHT_MAX: Final = 64
 #: While the next batch waits for its rows, those of so many queued commands are loaded too.
 _PREFETCHED_COMMANDS_MAX: Final = 256

@@ -11,6 +11,7 @@ def test_commands_wait_while_an_entry_is_in_flight_but_not_longer_than_the_windo
     """An entry is in flight until it is applied."""
     batcher = Batcher()
     assert batcher.wait_ns(0, GATHER_NS) == 0
+    batcher.on_made(7, 1, 0)
     batcher.on_proposed(7, 1_000)
     assert batcher.wait_ns(1_000, GATHER_NS) == GATHER_NS
     assert batcher.wait_ns(1_000 + GATHER_NS, GATHER_NS) == 0
@@ -23,6 +24,7 @@ def test_commands_wait_while_an_entry_is_in_flight_but_not_longer_than_the_windo
 def test_nothing_of_an_earlier_term_is_waited_for() -> None:
     """The entry may never be applied."""
     batcher = Batcher()
+    batcher.on_made(7, 1, 0)
     batcher.on_proposed(7, 1_000)
     batcher.on_new_term()
     assert (batcher.in_flight_count, batcher.wait_ns(2_000, GATHER_NS)) == (0, 0)
