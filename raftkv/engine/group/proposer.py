@@ -195,7 +195,7 @@ class Proposer:
                 self._wake_in(wait_ns)
                 return
             # If there is a second batch, the first one is full and need not wait for more commands.
-            if len(queue) <= 1 and batcher.expects_more(queue.added_count, now_ns, wait_ns_max):
+            if len(queue) <= 1 and batcher.expects_more(queue, now_ns, wait_ns_max, is_leader=True):
                 self._wake()
                 return
             if queue.served:  # only now, so that the writes that have arrived meanwhile come first too

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from raftkv.engine.group.batching import HELD_BYTES_MAX, LONE_BATCHES_MIN, Batcher
+import pytest
+
+from raftkv.engine.group.batching import HELD_BYTES_MAX, LARGE_BATCH_COUNT, LONE_BATCHES_MIN, Batcher
+from tests.unit.engine.group.queues import Sink, add, new_queue
 
 GATHER_NS = 5_000_000
 
@@ -33,40 +36,51 @@ def test_nothing_of_an_earlier_term_is_waited_for() -> None:
 def test_more_commands_are_expected_until_a_turn_brings_none() -> None:
     """Repeated calls within a turn change nothing."""
     batcher = Batcher()
-    for count in (1, 2, 3):
+    queue = new_queue()
+    for seq in range(3):
         batcher.begin_turn()
-        assert [batcher.expects_more(count, 10, GATHER_NS) for _ in range(3)] == [True] * 3
+        add(queue, Sink(), seq, b"SET")
+        assert [batcher.expects_more(queue, 10, GATHER_NS, is_leader=True) for _ in range(3)] == [True] * 3
     batcher.begin_turn()
-    assert not batcher.expects_more(3, 10, GATHER_NS)
+    assert not batcher.expects_more(queue, 10, GATHER_NS, is_leader=True)
 
 
-def test_the_wait_for_more_commands_ends() -> None:
-    """After a millisecond, or after the window if that is shorter.
-
-    The wait starts anew for the next entry.
-    """
+@pytest.mark.parametrize(
+    ("is_leader", "commands_count", "window_ns", "expected_ns"),
+    [
+        (True, 1, GATHER_NS, 2 * GATHER_NS),
+        (True, LARGE_BATCH_COUNT, GATHER_NS, 1_000_000),
+        (False, 1, GATHER_NS, 1_000_000),
+        (True, 1, 0, 0),
+    ],
+    ids=["busy leader", "bulk load", "follower", "no window"],
+)
+def test_the_wait_for_more_commands_ends(
+    is_leader: bool, commands_count: int, window_ns: int, expected_ns: int
+) -> None:
+    """Even if every turn brings more. The wait starts anew for the next entry."""
     batcher = Batcher()
-    batcher.begin_turn()
-    assert batcher.expects_more(1, 10, GATHER_NS)
-    batcher.begin_turn()
-    assert batcher.expects_more(2, 9 + 1_000_000, GATHER_NS)
-    assert not batcher.expects_more(3, 10 + 1_000_000, GATHER_NS)
-    batcher.end_wait(3)
-    batcher.begin_turn()
-    assert batcher.expects_more(4, 11 + 1_000_000, GATHER_NS)
-    assert not batcher.expects_more(5, 1_000_021, 10)
-    assert not Batcher().expects_more(1, 10, 0), "without a window nothing waits"
+    queue = new_queue()
+    for begin_ns in (1, 1_000_000_000):
+        for waited_ns in range(0, 3 * GATHER_NS, 500_000):
+            batcher.begin_turn()
+            add(queue, Sink(), 0, *[b"SET"] * commands_count)
+            if not batcher.expects_more(queue, begin_ns + waited_ns, window_ns, is_leader=is_leader):
+                break
+        assert waited_ns == expected_ns
+        batcher.end_wait(queue.added_count)
 
 
 def test_a_lone_client_does_not_wait_until_another_one_writes() -> None:
     batcher = Batcher()
-    added_count = 0
+    queue = new_queue()
     waits = []
     for writes_count in [1] * LONE_BATCHES_MIN + [1, 1, 2, 1]:
-        added_count += writes_count
+        for _ in range(writes_count):
+            add(queue, Sink(), 0, b"SET")
         batcher.begin_turn()
-        waits.append(batcher.expects_more(added_count, 10, GATHER_NS))
-        batcher.end_wait(added_count)
+        waits.append(batcher.expects_more(queue, 10, GATHER_NS, is_leader=True))
+        batcher.end_wait(queue.added_count)
     assert waits == [True] * LONE_BATCHES_MIN + [False, False, True, True]
 
 

@@ -106,14 +106,14 @@ def test_a_batch_waits_for_clients_that_were_just_answered() -> None:
     assert [client.take() for client in clients] == [b":%d\r\n" % number for number in range(1, 11)]
 
 
-def test_a_batch_waits_for_more_commands_no_longer_than_a_millisecond() -> None:
+def test_a_batch_waits_for_more_commands_no_longer_than_ten_milliseconds() -> None:
     """Even if every turn brings more commands."""
     node = single_node()
     last_index = node.core.last_index
     for _ in range(10):
         node.connect().send("INCR a")
         node.loop.run_once()
-        node.clock.ns += 100_000
+        node.clock.ns += 1_000_000
     assert node.core.last_index == last_index
     node.connect().send("INCR a")
     node.loop.run_once()
