@@ -21,7 +21,7 @@ Rows = dict[bytes, bytes]
 
 #: The store's own row. It begins with the index, the term and the log time of the last entry.
 _APPLIED_ROW = b"\x00applied"
-#: No command writes the cluster version.
+#: No command writes these rows.
 _COMPARISON_ROW = b"\x00comparison"
 _VERSION_ROW = b"\x00level"
 _SIZE_BYTES = 4
