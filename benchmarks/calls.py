@@ -61,7 +61,7 @@ _SILENCE_SECONDS = 0.02
 #: These columns count the calls of one function each.
 _COLUMNS = {
     "turns": "Group._turn",
-    "messages": "Link.send",
+    "messages": "SendQueue.add",
     "syncs": "LogWrites.sync",
     "row reads": "KvStore.get",
 }

@@ -25,8 +25,8 @@ def want_snapshot(state: RaftState, progress: Progress) -> None:
 
 
 def maybe_leave_snapshot(state: RaftState, progress: Progress) -> None:
-    """Leader: resume sending entries if this log has all that the follower still needs."""
-    if progress.state is SNAPSHOT and progress.match_index + 1 >= state.log.first_index:
+    """Leader: leave the state SNAPSHOT if this log has all that the follower still needs."""
+    if progress.match_index + 1 >= state.log.first_index:
         progress.become_replicate()
 
 

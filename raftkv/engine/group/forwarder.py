@@ -55,7 +55,7 @@ class Forwarder:
         wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
         while len(queue):
             now_ns = self._clock.now_ns()
-            if len(queue) == 1 and self._batcher.expects_more(queue, now_ns, wait_ns_max, is_leader=False):
+            if self._batcher.expects_more(queue, now_ns, wait_ns_max, is_leader=False):
                 self._wake()
                 return
             self._batcher.end_wait(queue.added_count)

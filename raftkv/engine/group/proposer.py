@@ -179,7 +179,8 @@ class Proposer:
             return
         queue = self._queue
         batcher = self._batcher
-        while (first := queue.first(self._core.current_term)) and self.may_make_entry():
+        term = self._core.current_term
+        while (first := queue.first(term)) and self.may_make_entry():
             if self._turn_ns >= FULL_ENTRY_NS:  # messages and reads come first
                 self._wake()
                 return
@@ -187,15 +188,14 @@ class Proposer:
                 self._remove_due()
                 continue
             now_ns = self._clock.now_ns()
-            if batcher.in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
-                return
             wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
-            wait_ns = batcher.wait_ns(now_ns, wait_ns_max)
-            if wait_ns > 0:
-                self._wake_in(wait_ns)
-                return
-            # If there is a second batch, the first one is full and need not wait for more commands.
-            if len(queue) <= 1 and batcher.expects_more(queue, now_ns, wait_ns_max, is_leader=True):
+            if in_flight_count := batcher.in_flight_count:
+                if in_flight_count >= _ENTRIES_IN_FLIGHT_MAX:
+                    return
+                if (wait_ns := batcher.wait_ns(now_ns, wait_ns_max)) > 0:
+                    self._wake_in(wait_ns)
+                    return
+            if batcher.expects_more(queue, now_ns, wait_ns_max, is_leader=True):
                 self._wake()
                 return
             if queue.served:  # only now, so that the writes that have arrived meanwhile come first too

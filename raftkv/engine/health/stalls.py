@@ -80,14 +80,18 @@ class DiskStallDetector:
 
         def monitored() -> None:
             self.begin()
-            # Wait for `debug_sync_delay_ms`, which may change meanwhile.
-            began_ns = self._clock.now_ns()
-            while self._clock.now_ns() - began_ns < self._settings.config.debug_sync_delay_ms * 1_000_000:
-                select.select((), (), (), _DELAY_CHECK_SECONDS)
+            if self._settings.config.debug_sync_delay_ms:
+                self._delay()
             sync()
             self.end()
 
         return monitored
+
+    def _delay(self) -> None:
+        """Wait for `debug_sync_delay_ms`, which may change meanwhile."""
+        began_ns = self._clock.now_ns()
+        while self._clock.now_ns() - began_ns < self._settings.config.debug_sync_delay_ms * 1_000_000:
+            select.select((), (), (), _DELAY_CHECK_SECONDS)
 
     def begin(self) -> None:
         """Record that an fsync begins. Called on the sync thread."""

@@ -325,13 +325,17 @@ class Link:
         """Queue an encoded message for the next `flush`. Return False if it was dropped, which is counted."""
         if self.maybe_send(message):
             return True
+        self.on_dropped(message)
+        return False
+
+    def on_dropped(self, message: bytes) -> None:
+        """Count a message that was not queued. Log the reason, unless there is no connection."""
         self.dropped += 1
         if self.connection is not None:
             text = f"dropping messages, because {self.queued_bytes} bytes are queued"
             if self.connection.send_queue.is_too_large(message):
                 text = f"dropped a message of {len(message)} bytes, which is larger than frame_bytes_max"
             self._context.limited_log.warn(f"drop {self._hello.to}", f"{self._name}: {text}")
-        return False
 
     def maybe_send(self, message: bytes) -> bool:
         """Queue an encoded message for the next `flush`. Return False without a connection or enough room."""

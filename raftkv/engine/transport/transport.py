@@ -288,8 +288,10 @@ class Transport:
             link = peer.bulk if isinstance(message, _BULK_MESSAGES) else peer.urgent
             if (connection := link.connection) is None:
                 link.dropped += 1
-            elif link.send(encode(message)):
+            elif connection.send_queue.add(encoded := encode(message)):
                 used.append(connection)
+            else:
+                link.on_dropped(encoded)
         for connection in used:
             connection.flush()
 

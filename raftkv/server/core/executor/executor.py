@@ -441,6 +441,7 @@ class Executor:
         self._cache.free_some()
         tables = bytes(map(itemgetter(0), stored.puts))  # no loop in Python, since each SET pays for this
         if layout.DB_MAP in tables:
+            self.changes_count += 1
             keyspace.reload_database_map()
         if layout.USERS in tables:  # before the listeners, so that clients who lose rights hear nothing
             self.users.load(keyspace, stored.puts)
@@ -451,8 +452,9 @@ class Executor:
             keyspace.ownership and layout.CONFIG_VERSION_ROW in stored.puts
         ):
             self._load_slot_table(entries, stored)
-        flushes_count = sum(first[0] == layout.KEYS for first, _ in stored.ranges)
-        self.changes_count += tables.count(layout.KEYS) + (layout.DB_MAP in tables) + flushes_count
+        self.changes_count += tables.count(layout.KEYS)
+        for first, _ in stored.ranges:
+            self.changes_count += first[0] == layout.KEYS  # a flush
         self._notify(entries, stored, before_ms)
         if self.monitored.held:
             self.monitored.on_stored(self.applied.index)

@@ -44,7 +44,7 @@ class WriteTimes:
         oldest: OldestWrite | None = batch.oldest
         sub_batches = batch.sub_batches
         config = self._settings.config
-        logs_all = 0 <= config.slowlog_slower_than_us < THOROUGH_BELOW_US and not batch.synced_ns
+        logs_all = not batch.synced_ns and 0 <= config.slowlog_slower_than_us < THOROUGH_BELOW_US
         if logs_all and not was_answered and result.replies is not None:
             # Before the replies, because the next request of a pipeline may be SLOWLOG GET.
             self._log_forwarded(batch, result.replies, (now_ns - batch.begin_ns) // 1000)
