@@ -205,7 +205,7 @@ class Proposer:
                 for batch in queue.oldest(_PREFETCHED_COMMANDS_MAX):
                     self._maybe_wait_for_rows(batch)
                 return
-            entry_id = self.make_entry(run_queued=True)
+            entry_id = self.make_entry(first)
             batcher.on_proposed(entry_id.index, now_ns)
             batcher.end_wait(queue.added_count)
             if self._wake_blocked is not None:
@@ -228,7 +228,7 @@ class Proposer:
         self._wake_blocked()
         first = queue.first(self._core.current_term)
         if first and self.may_make_entry() and not self._maybe_wait_for_rows(first):
-            self._batcher.on_proposed(self.make_entry(run_queued=True).index, now_ns)
+            self._batcher.on_proposed(self.make_entry(first).index, now_ns)
             self._batcher.end_wait(queue.added_count)
 
     def _maybe_wait_for_rows(self, batch: PendingBatch) -> bool:
@@ -253,10 +253,10 @@ class Proposer:
         self._batcher.on_applied(core.last_applied)
         return not self._batcher.is_backed_up
 
-    def make_entry(self, *, run_queued: bool = False, due_count: int = 0) -> EntryId:
+    def make_entry(self, first: PendingBatch | None = None, *, due_count: int = 0) -> EntryId:
         """Make an entry, propose it, and return its id. Ask `may_make_entry` first.
 
-        With `run_queued`, it runs the next commands until it is full, which may be inside a batch.
+        With `first`, the queue's next batch, it runs commands until it is full, which may be inside a batch.
         With `due_count`, it removes up to so many expired items. With neither, it only carries the log time.
         If the commands turn out to need no entry, they are answered, and the last entry's id is returned.
         """
@@ -276,7 +276,8 @@ class Proposer:
         commands_count = 0
         forwarded_count = 0
         short_turn: ShortTurn | None = None
-        while run_queued and (batch := queue.first(entry_id.term)) and not self._maybe_wait_for_rows(batch):
+        batch = first
+        while batch is not None:
             if batch.count > LONG_PIPELINE_COUNT or self._pipelines.by_client:
                 its_turn = self._pipelines.begin_batch(batch, self._clock.now_ns())
                 short_turn = short_turn or its_turn
@@ -301,12 +302,13 @@ class Proposer:
             if short_turn and self._clock.now_ns() > short_turn.end_ns:
                 self._turn_ns = FULL_ENTRY_NS  # the event loop reads the others' writes before the next entry
                 break
-            if not queue.has_any or machine.is_entry_full:
+            batch = queue.first(entry_id.term)
+            if batch is not None and (machine.is_entry_full or self._maybe_wait_for_rows(batch)):
                 break
         has_backlog = queue.has_any
         if has_backlog and commands_count:
             queue.end_turn(done)
-        if run_queued and not own:  # an empty batch, to measure the entry
+        if not own and first is not None:  # an empty batch, to measure the entry
             own.append((PendingBatch(queue.deadline_ns()), Answer(None)))
         changes, size_bytes = machine.end_entry(entry_id, has_backlog=has_backlog)
         if (

@@ -12,7 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 
@@ -263,8 +263,8 @@ class TermRuns:
 
     def replace_from(self, entries: Sequence[Entry]) -> None:
         """Replace everything from the first of these entries on. There must be at least one."""
-        kept = bisect_left(self._starts, entries[0].index)
-        del self._starts[kept:], self._terms[kept:]
+        while self._starts and self._starts[-1] >= entries[0].index:
+            del self._starts[-1], self._terms[-1]
         for entry in entries:
             if not self._terms or self._terms[-1] != entry.term:
                 self._starts.append(entry.index)

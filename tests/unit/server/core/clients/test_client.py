@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.engine.group import proposer
+from raftkv.engine.group.batch import ForwardedBatch, Origin
 from raftkv.server.core.executor.waiting_read import WaitingRead
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 from tests.support.wire import request_bytes
@@ -148,7 +149,10 @@ def test_a_deposed_leader_forwards_its_lost_writes_in_order() -> None:
     client = cluster[1].connect()
     cluster.isolate(1)
     client.ask("RPUSH list first")
-    cluster[1].group.proposer.make_entry(run_queued=True)  # like one with only forwarded writes
+    group = cluster[1].group
+    term = group.core.current_term
+    group.writes.queue.add_forwarded(term, Origin(2, 1, 1), ForwardedBatch(), size_bytes=0)
+    group.proposer.make_entry(group.writes.queue.first(term))
     client.ask("RPUSH list second")
     cluster.run(1500)
     cluster.heal()
