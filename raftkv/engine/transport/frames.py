@@ -120,7 +120,7 @@ class FrameReader:
             data = self._held
             self._held = bytearray()
         view = memoryview(data)
-        pos = 0 if self.has_preamble else self._read_preamble(view)
+        pos: int = 0 if self.has_preamble else self._read_preamble(view)
         size = len(view)
         while size - pos >= HEADER_BYTES:
             length, kind, checksum = _HEADER.unpack_from(view, pos)
