@@ -425,6 +425,7 @@ def _read_entries(reader: PayloadReader, base_id: bytes, stream: Stream) -> None
         reader.count_item(sum(map(len, pairs[::2])) + len(pairs) // 2)  # common fields are copied
         require(entry_id > stream.counters.last_id)
         stream.append([entry_id + pack(pairs)])
+        stream.flush()
 
 
 def entries_in(items: Iterator[bytes], base_id: bytes) -> Iterator[tuple[bytes, list[bytes]]]:

@@ -45,5 +45,8 @@ class OpenCollections:
             collection.close()
 
     def close_all(self) -> None:
-        for key in list(self.by_key):
-            self.close(key)
+        """Write the changes of all collections, and forget them. Raises TooLarge, TooSlow."""
+        collections = self.by_key
+        self.by_key = {}
+        for collection in collections.values():
+            collection.close()

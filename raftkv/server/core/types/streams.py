@@ -185,7 +185,14 @@ class Stream(List):
             tree.flush()
         return self._rows.head.size_bytes + sum([len(tree.row) for tree in trees if tree.root is None])
 
+    def flush(self) -> None:
+        """Move the entries that `append` has buffered into their pages."""
+        if self._pushed:
+            self.push_all(self._pushed)
+            self._pushed = []
+
     def _write(self) -> None:
+        self.flush()
         head = self._rows.head
         for position, opened in self._maps.items():
             tree = opened.tree
@@ -200,9 +207,10 @@ class Stream(List):
     def append(self, entries: list[bytes]) -> None:
         """Append the encoded `entries`.
 
-        Their ids must be ascending, and greater than the stream's last id.
+        Their ids must be ascending, and greater than the stream's last id. They are buffered, so that
+        consecutive XADDs encode the last page once. Call `flush` before reading or removing entries.
         """
-        self.push_all(entries)
+        self._pushed += entries
         self.counters.last_id = entries[-1][:ID_BYTES]
         self.counters.added_count = min(self.counters.added_count + len(entries), INT64_MAX)
 

@@ -179,3 +179,11 @@ def test_a_full_disk_undoes_a_script_that_has_only_changed_an_open_collection() 
     replica.executor.execute(SubBatch(0, [request]), answer)
     replica.executor.execute(SubBatch(0, [words("SCARD s")]), answer)
     assert answer.replies == [NO_SPACE, 2]
+
+
+@pytest.mark.parametrize("trim", ["MINID 3", "MAXLEN 2"])
+def test_trimming_sees_the_entries_that_the_script_has_added(trim: str) -> None:
+    replica = Replica()
+    text = b"for i = 1, 4 do redis.call('xadd', 's', i, 'a', i) end return redis.call(unpack(ARGV))"
+    assert replica.write(*script(text, *words(f"XTRIM s {trim}"))) == 2
+    assert [entry[0] for entry in replica.read(*words("XRANGE s - +"))] == [b"3-0", b"4-0"]
