@@ -43,7 +43,7 @@ def read_expiry(text: bytes, unit: ExpiryUnit, now_ms: int, name: bytes, *, leas
     factor, is_relative = unit._value_  # `value` takes ten times as long
     given_ms: int = number * factor
     expires_ms = given_ms + now_ms if is_relative else given_ms
-    if number < least or given_ms < INT64_MIN or max(given_ms, expires_ms) > INT64_MAX:
+    if number < least or given_ms < INT64_MIN or expires_ms > INT64_MAX:
         raise CommandError(Error(f"ERR invalid expire time in '{name.decode().lower()}' command"))
     return expires_ms
 
