@@ -54,8 +54,6 @@ _PACKAGE = f"{Path(raftkv.__file__).parent}/"
 _SIMULATED = ("/memory_network.py", "/transport/streams.py", "/virtual_time.py")
 _PACKET_MS = 0.05
 _SYNC_SECONDS = 250e-6
-#: Real time for which a job queue runs.
-_JOBS_SECONDS = 8
 #: After this much silence, a job queue has probably sent all requests that it can send without a reply.
 _SILENCE_SECONDS = 0.02
 #: These columns count the calls of one function each.
@@ -248,18 +246,21 @@ async def run_requests(
     return count * workload.pipeline
 
 
-async def run_jobs(nodes: list[tuple[Server, Meter]], library: str) -> int:
-    """Relay between the sockets of a real job queue and the leader. Return the number of counted jobs.
+async def run_jobs(nodes: list[tuple[Server, Meter]], library: str, pending_count: int, count: int) -> int:
+    """Connect a real job queue to the leader, warm up, and count at least `count` jobs. Return their number.
 
     The queue and the cluster take turns, so the batches hardly depend on the machine's speed.
     Raises Unsupported, LoadFailed.
     """
 
     def run_program(port: int) -> int:
-        with jobs.warmed_up(library, port, seconds=_JOBS_SECONDS) as program:
-            for _, meter in nodes:
-                meter.is_on = True
-            return program.run().count
+        rounds = range(0, count, pending_count)
+        with jobs.started(library, port) as queue:
+            for is_warm in False, True:
+                for _, meter in nodes:
+                    meter.is_on = is_warm
+                done_count = sum(len(queue.latencies(pending_count, seconds=0)) for _ in rounds)
+        return done_count
 
     with ThreadPoolExecutor() as threads, ExitStack() as sockets:
         listener = sockets.enter_context(socket.create_server((LOOPBACK, 0)))
@@ -292,7 +293,7 @@ async def measure(workload: Workload, clients_count: int, keys: Keys, count: int
         await asyncio.sleep(3)  # virtual seconds, for the election
         nodes.sort(key=lambda node: not node[0].engine.group.is_leader)
         if workload.library:
-            operations_count = await run_jobs(nodes, workload.library)
+            operations_count = await run_jobs(nodes, workload.library, clients_count, count)
         else:
             operations_count = await run_requests(nodes, workload, clients_count, keys, count)
         meters = [meter for _, meter in nodes]
@@ -306,7 +307,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("loads", nargs="+", metavar="NAME[:CLIENTS]", help=", ".join(_WORKLOADS))
-    parser.add_argument("--count", type=int, default=500, help="requests to count (default: 500)")
+    parser.add_argument("--count", type=int, default=500, help="requests or jobs to count (default: 500)")
     parser.add_argument("--keys", type=int, default=20_000, help="size of the data (default: 20000)")
     parser.add_argument("--top", type=int, default=0, help="list so many functions of the leader")
     parser.add_argument("--follower", action="store_true", help="list those of a follower instead")

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import json
+import sys
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
-from subprocess import PIPE, Popen
+from subprocess import PIPE, Popen, check_output
 
 import pytest
 from redis import Redis, RedisCluster
 
 from tests.compat.apps.trial import CLIENTS, KILLS, Trial, on_both_ports
 from tests.support.certificates import Authority
-from tests.support.cluster import CHECKOUT, Cluster
+from tests.support.cluster import CHECKOUT, SOURCE, Cluster
 from tests.support.programs import run
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX
@@ -91,3 +92,11 @@ def test_cluster_clients_count_exactly_while_slots_move(tmp_path: Path) -> None:
         assert [program.returncode for program in programs] == [0, 0]
         values = RedisCluster(host="127.0.0.1", port=port).mget_nonatomic(names)
         assert values == [b"%d" % sum(map(int, outputs))] * len(names)
+
+
+@pytest.mark.needs_source
+def test_the_benchmark_counts_the_scripts_of_a_bullmq_job() -> None:
+    command = [sys.executable, "-m", "benchmarks.calls", "bullmq:5", "--count", "5", "--top", "1000"]
+    lines = check_output(command, cwd=SOURCE, text=True).splitlines()
+    calls = {function: float(count) for count, _, function in map(str.split, lines[4:])}
+    assert calls["LuaEngine.run"] >= 2  # one script adds the job, and another one completes it
