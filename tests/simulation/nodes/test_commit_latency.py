@@ -65,7 +65,8 @@ async def test_a_slow_fsync_at_the_leader_stalls_no_read(world: World) -> None:
     leader.disk.hang("sync")
     writer = await send(follower, "SET", "key", "new")
     began = world.now
-    assert [await each.call("GET", "key") for each in (follower, leader)] == [b"old", b"old"]
+    for machine in (follower, leader):
+        assert await machine.call("GET", "key") == b"old"
     assert world.now - began < 0.1
 
     assert await reply_of(writer) == b"OK"
