@@ -27,7 +27,7 @@ def count_entries(node: Node, *requests: str | list[bytes]) -> tuple[list[Any], 
 
 
 def slow_down_scripts(node: Node, ms: int) -> None:
-    node.server.scripts.engine.add_listener(lambda name: node.clock.advance(ms if name else 0))
+    node.server.scripts.engine.add_listener(lambda _name: node.clock.advance(ms))
 
 
 # -- pops ---------------------------------------------------------------------------------------
@@ -74,9 +74,11 @@ def test_a_client_whose_pop_has_found_nothing_is_not_overtaken() -> None:
 def test_nothing_is_popped_for_a_client_that_has_left_during_a_long_push() -> None:
     node = single_node()
     worker = waiting(node, "BLPOP q 0")
+    push = script("redis.call('rpush', 'q', 'a')")
+    node.ask([b"SCRIPT", b"LOAD", push[1]])
     node.disk.is_slow = True
     slow_down_scripts(node, 11)
-    waiting(node, script("redis.call('rpush', 'q', 'a')"))
+    waiting(node, push)
     worker.socket.reset()
     node.cluster.settle()
     node.cluster.heal()

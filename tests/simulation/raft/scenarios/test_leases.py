@@ -254,14 +254,15 @@ def test_a_pause_does_not_shorten_the_promise_of_a_follower() -> None:
 
 
 def test_a_read_waits_until_committed_entries_are_applied() -> None:
-    """Followers commit, apply and return entries that are not on the leader's own disk yet."""
+    """Followers apply and return entries that the leader has committed, but not applied yet."""
     stage = Stage()
     leader = stage.elect()
     stage.write(leader)
     follower = stage.others(leader)[0]
-    leader.fsync_slowness = 1_000
+    assert leader.process is not None
+    leader.process.is_apply_stalled = True
     stage.ask(leader, WRITE)
-    stage.run_until(lambda: follower.state.applied.index > leader.state.applied.index, within_ms=200)
+    stage.wait_until(lambda: follower.state.applied.index > leader.state.applied.index, "a follower is ahead")
     stage.read(follower, INDEX_READ)
     stage.read(leader, LEASE_READ)
 
