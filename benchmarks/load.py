@@ -29,9 +29,9 @@ WARM_UP_SHARE = 0.25
 #: Bounds the memory of the requests that are prepared for a run. The run ends early if it uses them all.
 _PREPARED_OPERATIONS_MAX = 500_000
 _READ_BYTES = 1 << 16
-#: Commands in a pipeline, and connections, while keys are created.
-_FILL_PIPELINE = 500
-_FILL_CONNECTIONS = 4
+#: Commands in a pipeline while keys are created. They use one connection, because several would take turns
+#: at the server, in small batches.
+_FILL_PIPELINE = 4000
 
 
 @dataclass(slots=True)
@@ -116,7 +116,7 @@ class RespClient:
 
     def fill(self, port: int, commands: Iterator[Command]) -> None:
         pipelines = iter(lambda: list(itertools.islice(commands, _FILL_PIPELINE)), [])
-        with connected(self, port, _FILL_CONNECTIONS) as connections:
+        with connected(self, port, 1) as connections:
             drive(connections, map(self.encode, pipelines))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import random
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -14,8 +15,9 @@ VALUE_BYTES = 64
 KEYS_COUNT = 100_000
 #: Elements of a small collection. There is one small collection of each type for this many strings.
 _SMALL = 10
-#: Elements that one command adds while a large collection is filled.
-_ADDED_AT_ONCE = 100
+#: A large collection is filled by this many commands. Each rewrites most of its pages, so more are slower.
+_FILL_COMMANDS = 20
+_ADDED_AT_ONCE_MAX = 5000
 _LONG_VALUE_BYTES = 1000
 BULK_KEY = b"bulk"
 #: A rate limiter.
@@ -104,8 +106,9 @@ class Keys:
             yield command, name(prefix, number), *(word for each in range(_SMALL) for word in element(each))
 
     def _large(self, command: bytes, key: bytes, element: Callable[[int], Command]) -> Iterator[Command]:
-        for first in range(0, self.count, _ADDED_AT_ONCE):
-            numbers = range(first, first + _ADDED_AT_ONCE)
+        at_once = min(math.ceil(self.count / _FILL_COMMANDS), _ADDED_AT_ONCE_MAX)
+        for first in range(0, self.count, at_once):
+            numbers = range(first, min(first + at_once, self.count))
             yield command, key, *(word for number in numbers for word in element(number))
 
 
