@@ -177,7 +177,7 @@ Thesis §9.6: pre-vote
 Thesis §10.2.1: the leader writes to its disk in parallel
     test_paper_thesis.test_a_leader_writes_its_disk_while_it_replicates
     test_paper_thesis.test_a_leaders_disk_counts_once_it_is_done
-    test_replication.test_followers_commit_without_the_leaders_disk
+    test_replication.test_followers_do_not_commit_without_the_leaders_disk
 """
 
 from __future__ import annotations
