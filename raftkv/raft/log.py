@@ -102,6 +102,11 @@ class RaftLog:
             and self.is_applying
         )
 
+    @property
+    def excess_bytes(self) -> int:
+        """By how much the cache exceeds its limit, because entries stay in it until they are applied."""
+        return max(0, self._cache_bytes - self._cache_bytes_max)
+
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`, 0 for index 0. Raises Compacted."""
         assert index <= self.last_index, f"term of entry {index} beyond the last one, {self.last_index}"

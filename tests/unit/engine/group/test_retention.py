@@ -285,3 +285,21 @@ def test_a_node_keeps_the_entries_that_follow_a_snapshot_in_transfer() -> None:
     node.copies.needed_index = None
     node.cluster.run(2000)
     assert node.engine.retention.first_index == node.core.last_index + 1
+
+
+@pytest.mark.slow
+def test_a_follower_that_catches_up_receives_no_more_than_it_can_apply() -> None:
+    """Otherwise it would hold the whole retained log in memory."""
+    cluster = three_nodes(log_cache_bytes_max=1 << 20, log_tail_bytes=1 << 30)
+    leader = cluster[1]
+    follower = cluster[3]
+    cluster.isolate(3)
+    for number in range(40):
+        assert leader.ask([b"SET", b"%d" % number, bytes(1 << 20)]) == [b"OK"]
+    cluster.heal()
+    follower.rows.is_stalled = True
+    cluster.run(2000)
+    assert 16 << 20 < follower.core.backlog_bytes < 28 << 20
+    assert leader.core.replicated_index == follower.core.last_index, "it still counts as an active reader"
+    follower.rows.is_stalled = False
+    cluster.run_until(lambda: follower.core.last_applied == leader.core.last_index)
