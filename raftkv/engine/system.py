@@ -174,6 +174,8 @@ def peak_resident_bytes(usage: resource.struct_rusage) -> int:
 MEMORY_DIRECTORY: Final = "/dev/shm" if IS_LINUX else None
 #: macOS may refuse a higher limit of open files, although it reports no hard limit.
 _OPEN_MAX: Final = 10240
+#: With this limit of open files, `open_tables_max` leaves plenty for connections.
+AMPLE_OPEN_FILES: Final = 16_384
 
 
 def open_descriptors() -> list[int]:
@@ -218,6 +220,15 @@ def raise_open_files_limit(needed: int) -> int:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
                 return limit
     return soft
+
+
+def open_tables_max() -> int:
+    """Return how many tables of the state may stay open: enough for 256 GB, or for 32 GB if files are scarce.
+
+    A read from any other table first has to open it, which takes several reads from the disk.
+    """
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return 4096 if soft == resource.RLIM_INFINITY or soft >= AMPLE_OPEN_FILES else 512
 
 
 def allocate(descriptor: int, size_bytes: int) -> None:

@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Final
 
 from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
-from raftkv.engine.system import raise_open_files_limit
+from raftkv.engine.system import AMPLE_OPEN_FILES, open_tables_max, raise_open_files_limit
 from raftkv.engine.transport.acceptor import AcceptLimits, Acceptor, BoundPort
 from raftkv.server.core.clients.access import adopt_users
 from raftkv.server.core.clients.connection import Connection
@@ -335,9 +335,9 @@ def _memory_of(connection: Connection) -> int:
     return _TLS_CONNECTION_BYTES if connection.state.is_tls else _CONNECTION_BYTES
 
 
-#: File descriptors for the databases (at most 128 and 512, and files being written), the other nodes, unknown
+#: File descriptors for the log (at most 128), tables that are being written, the other nodes, unknown
 #: connections on the peer port (at most 128), HTTP (at most 192) and the listeners.
-_RESERVED_FILES: Final = 1000
+_RESERVED_FILES: Final = 488
 #: Connections per listener that the kernel queues until they are accepted.
 BACKLOG_MAX: Final = 1024
 #: Each of the six listeners may have half a backlog of connections that do not count as clients yet.
@@ -346,11 +346,13 @@ _OPENING_BACKLOGS: Final = 3
 
 def room_for_clients(wanted: int) -> int:
     """Raise the process's limit of open files as far as needed. Return how many of `wanted` clients fit."""
-    needed = wanted + _RESERVED_FILES + _OPENING_BACKLOGS * BACKLOG_MAX
+    raise_open_files_limit(AMPLE_OPEN_FILES)
+    reserved = _RESERVED_FILES + open_tables_max()
+    needed = wanted + reserved + _OPENING_BACKLOGS * BACKLOG_MAX
     soft = raise_open_files_limit(needed)
     if soft == needed:
         return wanted
-    return min(wanted, max(soft - _RESERVED_FILES - _OPENING_BACKLOGS * backlog(), soft // 8, 1))
+    return min(wanted, max(soft - reserved - _OPENING_BACKLOGS * backlog(), soft // 8, 1))
 
 
 def backlog() -> int:
