@@ -55,6 +55,8 @@ log = logging.getLogger(__name__)
 #: is multiplied by the seconds that making the snapshot took, so that a leader does not do that all the time.
 _PAUSE_SECONDS: Final = 1.0
 _PAUSE_SECONDS_MAX: Final = 8.0
+#: Limits that factor, because the follower of a large state would otherwise wait for hours.
+_PAUSE_FACTOR_MAX: Final = 60.0
 #: A damaged follower repeats its Request each second. It counts as damaged for this long after each.
 _REQUEST_NS: Final = 3_000_000_000
 
@@ -272,7 +274,7 @@ class SnapshotManager:
             self._paused.discard(node_id)
             group.on_snapshot_sent(node_id, 0)
 
-        self._loop.call_later(pause * max(1.0, self._making_ns / 1e9), end_pause)
+        self._loop.call_later(pause * min(max(1.0, self._making_ns / 1e9), _PAUSE_FACTOR_MAX), end_pause)
 
     def _remove(self) -> None:
         if self._snapshot is not None:

@@ -15,7 +15,7 @@ from raftkv.engine.storage.errors import StorageFailure, disk_failures, reading
 from raftkv.engine.storage.files import remove_tree
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of, is_snapshot_file
 from raftkv.engine.storage.state.store import KvStore, read_applied
-from raftkv.engine.storage.state.verify import verify_tables
+from raftkv.engine.storage.state.verify import verify_table
 from raftkv.raft.types import ProtocolError
 
 
@@ -81,7 +81,6 @@ def make_snapshot(kv_store: KvStore, snapshots_path: Path) -> Snapshot:
     path = make_checkpoint(kv_store, snapshots_path)
     try:
         with kv_store.recorder.watching("verifying the snapshot"):
-            verify_tables(path, scratch=snapshots_path)
             # Read the copy's own index: the store has applied more entries since.
             applied = read_applied(path)
         assert applied.index > 0, "there is nothing to make a snapshot of"
@@ -90,9 +89,11 @@ def make_snapshot(kv_store: KvStore, snapshots_path: Path) -> Snapshot:
                 assert log.stat().st_size == 0, "rows in a write-ahead log, which the state doesn't use"
             # Only what a peer needs, not diagnostic logs and options.
             names = sorted(name for name in os.listdir(path) if is_snapshot_file(name))
-            files = [
-                SnapshotFile(name, (path / name).stat().st_size, digest_of(path / name)) for name in names
-            ]
+            files = []
+            for name in names:  # one file at a time, so that its second read comes from the page cache
+                if name.endswith(".sst"):
+                    verify_table(path / name, scratch=snapshots_path)
+                files.append(SnapshotFile(name, (path / name).stat().st_size, digest_of(path / name)))
     except BaseException:
         # The node may go on, and links to old tables would keep their space in use until the next start.
         shutil.rmtree(path, ignore_errors=True)

@@ -411,7 +411,9 @@ def test_a_follower_rejects_damage_that_the_leader_missed_and_the_leader_suspect
     leader, follower = sides
     table = largest_table(leader.data_dir.state_path)
     if has_matching_digests:
-        monkeypatch.setattr(snapshots, "verify_tables", lambda *_, **__: flip_bit(table))
+        monkeypatch.setattr(
+            snapshots, "verify_table", lambda path, **_: path.name == table.name and flip_bit(table)
+        )
     leader.manager.send_to(2)
     leader.jobs.run()
     if not has_matching_digests:
