@@ -30,6 +30,7 @@ from raftkv.backup.archive.errors import ArchiveDamaged, ArchiveError
 from raftkv.backup.archive.history import History, Position, newest_history, reverts_before, reverts_in
 from raftkv.backup.archive.pruning import prune
 from raftkv.backup.source import (
+    ANSWER_SECONDS_MAX,
     Download,
     States,
     ask_node,
@@ -41,6 +42,7 @@ from raftkv.backup.source import (
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.snapshots.limits import TokenBucket
 from raftkv.engine.storage.errors import SnapshotRefused
+from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.raft.types import COMMAND, NOBODY, Entry
 from raftkv.server.admin.backup import SourceState
 
@@ -56,6 +58,8 @@ GAP_WAIT_SECONDS = 30
 #: How often a node is asked whether it has applied an entry, and the pause in between.
 _POLLS_MAX: Final = 200
 _POLL_SECONDS: Final = 0.05
+#: Time between two renewals of the hold on the log while a node makes a snapshot.
+_RENEWAL_SECONDS: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -373,6 +377,26 @@ class Copier:
                         raise
                     log.warning("%s: %s; trying the next node", self, failure)
 
+    async def _await_snapshot(self, download: Download, node: Address, state: SourceState) -> Manifest:
+        """Have a node make its snapshot. With much data that outlasts a hold on the log, so renew the hold.
+
+        Raises AdminError, also if the node stops answering meanwhile.
+        """
+        making = asyncio.create_task(download.begin(state, may_be_stale=self._job.may_be_stale))
+        try:
+            while True:
+                await asyncio.wait([making], timeout=_RENEWAL_SECONDS)
+                if making.done():
+                    return making.result()
+                log.info("%s: waiting for %s to verify its snapshot", self, node)
+                await ask_node(self._client, node, "STATE", seconds_max=ANSWER_SECONDS_MAX)
+                if self._chain is None:
+                    await self._hold(state.applied_index + 1)
+                else:
+                    await self.hold_log()
+        finally:
+            making.cancel()
+
     async def _download(
         self, node: Address, state: SourceState, newest: History | None, *, is_current: bool
     ) -> None:
@@ -383,7 +407,7 @@ class Copier:
                 self._chain = None
             await self._hold(state.applied_index + 1)
         with contextlib.closing(Download(node, job.login, job.bucket)) as download:
-            manifest = await download.begin(self._cluster_id, may_be_stale=job.may_be_stale)
+            manifest = await self._await_snapshot(download, node, state)
             position = Position.of(manifest)
             await self.copy_log()  # a snapshot belongs to a history only if that history's log leads to it
             if self._chain is None:

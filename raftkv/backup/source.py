@@ -30,8 +30,10 @@ from raftkv.server.admin.backup import SourceState
 #: The most bytes that one request asks for. The node serves no other client while it reads entries.
 _LOG_BYTES: Final = 256 << 10
 #: Longest waits for an answer, and for a node to make a snapshot. Both outlast a long write.
-_ANSWER_SECONDS_MAX: Final = 100.0
+ANSWER_SECONDS_MAX: Final = 100.0
 _BEGIN_SECONDS_MAX: Final = 600.0
+#: A node reads all of its data to make a snapshot. The wait is extended for a disk of this speed.
+_BEGIN_BYTES_PER_SECOND: Final = 10 << 20
 #: Longest wait for an answer that another node can give as well.
 SHORT_SECONDS_MAX: Final = 10.0
 #: Pause until the rate of a download is checked again.
@@ -110,13 +112,14 @@ class Download:
         self._is_closed = True
         self._client.close()
 
-    async def begin(self, cluster_id: str, *, may_be_stale: bool) -> Manifest:
+    async def begin(self, state: SourceState, *, may_be_stale: bool) -> Manifest:
         """Have the node make the snapshot. Raises AdminError."""
         words = ("BEGIN", "STALE") if may_be_stale else ("BEGIN",)
-        reply = await self._ask(*words, seconds_max=_BEGIN_SECONDS_MAX)
+        seconds_max = _BEGIN_SECONDS_MAX + state.state_bytes // _BEGIN_BYTES_PER_SECOND
+        reply = await self._ask(*words, seconds_max=seconds_max)
         try:
             self._backup_id, manifest, found_id, _ = reply
-            if found_id != cluster_id.encode():
+            if found_id != state.cluster_id.encode():
                 raise NodeUnavailable(str(self._node), "belongs to another cluster")
             return Manifest.decode(manifest)
         except (TypeError, ValueError, ProtocolError) as error:
@@ -145,7 +148,7 @@ class Download:
             raise NodeUnavailable(str(self._node), f"did not send the requested {length} bytes of {name}")
         return data
 
-    async def _ask(self, *words: Word, seconds_max: float = _ANSWER_SECONDS_MAX) -> Any:
+    async def _ask(self, *words: Word, seconds_max: float = ANSWER_SECONDS_MAX) -> Any:
         return await ask_node(self._client, self._node, *words, seconds_max=seconds_max)
 
 

@@ -44,6 +44,8 @@ class SourceState(Struct):
     members: list[tuple[str, int]]
     #: The members whose data is damaged, or differs from the majority's. Only the leader knows them.
     unsound_ids: list[int]
+    #: The size of the data on disk.
+    state_bytes: int = 0
 
 
 async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
@@ -146,6 +148,7 @@ def _state_of(probe: NodeProbe, session: Session) -> SourceState:
         applied_index=status.raft.last_applied,
         members=[(each.host, each.port) for each in status.members],
         unsound_ids=[each.node_id for each in status.members if each.is_damaged or each.has_other_data],
+        state_bytes=probe.engine.disks.kv_store.table_bytes(),
     )
 
 

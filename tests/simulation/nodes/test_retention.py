@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Final
 
 import pytest
 
+from raftkv.backup import copier, source
+from raftkv.engine.group import log_holds
+from raftkv.engine.storage.state import snapshots
 from tests.simulation.nodes.disk import outside
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.world import World, scenario
@@ -91,3 +95,25 @@ async def test_corruption_in_the_retained_log_reaches_no_follower(world: World) 
     await world.until_healthy(group)
     await world.check_equal(group)
     assert world.logged("snapshot_installed", on=absent) == []
+
+
+@scenario
+async def test_a_backup_holds_the_log_while_a_large_snapshot_is_verified(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The times are scaled down: verifying takes longer than a hold, and than the timeout for little data."""
+    monkeypatch.setattr(log_holds, "HOLD_SECONDS", 1)
+    monkeypatch.setattr(copier, "_RENEWAL_SECONDS", 0.2)
+    monkeypatch.setattr(source, "_BEGIN_SECONDS_MAX", 1)
+    monkeypatch.setattr(source, "_BEGIN_BYTES_PER_SECOND", 10)
+    (node,) = await world.form("a", flush_commands_max=2)
+    await world.write(node)
+    await world.compact([node])
+    monkeypatch.setattr(snapshots, "verify_table", lambda *_, **__: time.sleep(3))
+    agent = world.spawn("backup", world.path / "archive", node=node)
+    await world.event(text="to verify its snapshot")
+    index = node.engine.group.commit_index
+    await store(world, node, 1)
+    await asyncio.sleep(2.5)
+    assert node.engine.retention.first_index <= index + 1
+    assert (await world.wait(agent)).returncode == 0
