@@ -31,6 +31,9 @@ app = typer.Typer(
     help="List and change the nodes of a running cluster.\n\nExamples:\n raftkv member list",
 )
 
+#: The default timeout of commands that wait for a copy of all data. With 100 GB, that can exceed an hour.
+_CATCH_UP_SECONDS = 6 * 3600
+
 _Member = Annotated[str, typer.Argument(metavar="MEMBER", help="A member's id, or its HOST:PORT.")]
 _Address = Annotated[
     str,
@@ -59,7 +62,7 @@ def list_members(options: Options) -> None:
 
 
 @app.command("set", cls=Command)
-@with_options(timeout_s=600)
+@with_options(timeout_s=_CATCH_UP_SECONDS)
 def set_members(
     options: Options,
     texts: Annotated[
@@ -98,7 +101,7 @@ def set_members(
 
 
 @app.command(cls=Command)
-@with_options(timeout_s=600)
+@with_options(timeout_s=_CATCH_UP_SECONDS)
 def add(
     options: Options,
     address: _Address,
@@ -119,7 +122,7 @@ def add(
 
 
 @app.command(cls=Command)
-@with_options(timeout_s=600)
+@with_options(timeout_s=_CATCH_UP_SECONDS)
 def promote(options: Options, member: _Member) -> None:
     """Make a learner a voter, as soon as it has all data.
 
@@ -139,7 +142,7 @@ def promote(options: Options, member: _Member) -> None:
 
 
 @app.command(cls=Command)
-@with_options(timeout_s=600)
+@with_options(timeout_s=_CATCH_UP_SECONDS)
 def replace(options: Options, member: _Member, address: _Address) -> None:
     """Replace a voter by a new node, and wait until the new node has all data and votes.
 
