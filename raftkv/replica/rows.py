@@ -22,7 +22,6 @@ from raftkv.engine.storage.row_store import RowReader, RowStoreFailure
 
 FIELDS_FIRST: Final = b"\x20"
 EXPIRIES_FIRST: Final = b"\x21"
-EXPIRIES_END: Final = b"\x22"
 TABLE_MARK: Final = "[]"
 #: Length of an expiry row's key before the entry's row key.
 EXPIRY_PREFIX_BYTES: Final = 9
