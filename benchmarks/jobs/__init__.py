@@ -1,8 +1,8 @@
 """Runs real job queues, each as a program of its own. They are those of `make test-apps`.
 
 A program gets a port as its argument. Each line of its input starts a run, and has the number of pending jobs
-and the seconds of the run. Until then, the program adds a new job whenever one has ended. It answers with a
-JSON array of the seconds that each job took.
+and the seconds of the run. During the run, the program adds a new job whenever one has ended. It answers with
+a JSON array of the seconds that each job took.
 """
 
 from __future__ import annotations

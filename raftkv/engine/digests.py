@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 #: Holds the payload of the last DIGEST entry. No digest covers it.
 COMPARISON_ROW: Final = b"\x00comparison"
-#: The sizes of a step and of a range. A row counts once more for each KB that it has.
+#: Rows between two yields, and rows in one range. Each full KB of a row counts as another row.
 _STEP_ROWS: Final = 256
 _RANGE_ROWS: Final = 32_768
 #: Ranges end at a prefix of a row key, because a whole key may be too long for a message.

@@ -6,6 +6,6 @@ stores their rows, and only then acknowledges the writes. `reads` holds reads ba
 enough. `state_machine` defines what the application has to provide, and `batch` the format of an entry.
 
 The rest supports these: `pending` has the queues, `batching` decides when an entry is made, `turns` keeps the
-entries of long pipelines short, `clock` keeps the log time, `flushes` makes the state durable,
+entries of long pipelines short, `log_clock` keeps the log time, `flushes` makes the state durable,
 `compaction` shrinks it, `retention` trims the log, and `transitions` logs changes of the role.
 """

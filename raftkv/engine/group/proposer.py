@@ -4,8 +4,8 @@ Invariants:
 * Only a serving leader runs commands. Otherwise a command could miss an older entry that is committed later.
 * Running commands and proposing their entry are one step. The core is asked first, and must then take the
   entry. So the newest state always equals the store plus the leader's log.
-* A command is answered through its own entry, even if it has changed nothing. The only exception needs the
-  lease (`_maybe_answer_as_reads`), because of this case:
+* A command is answered through its own entry, even if it has changed nothing. The only exception is
+  `_maybe_answer_as_reads`, which needs the lease. Without an entry or a lease, this could happen:
 
   1. Leader A proposes entry 10, "put k", and is cut off. B is elected and commits it. Then B acknowledges
      "delete k".

@@ -38,7 +38,8 @@ from raftkv.raft.types import LEADER
 
 log = logging.getLogger(__name__)
 
-#: The limits, relative to the size of the state. Replaying a byte takes several times as long as copying it.
+#: The limits, relative to the size of the state. Replaying log takes several times as long as copying a
+#: snapshot of the same size, so for an absent member a longer log would save no time.
 _ABSENT_RATIO: Final = 0.25
 _ACTIVE_RATIO: Final = 2
 _ACTIVE_BYTES_MIN: Final = 1 << 30
@@ -180,7 +181,7 @@ class Segments:
     """Converts sizes to log indexes without reading entries, by noting the log's size at each flush.
 
     The entries between two such points are a segment. Only whole segments are dropped, because freeing their
-    space takes work. Each method returns the last index to drop, or 0 for none.
+    space takes work. No method drops anything: each query returns the last index to drop, or 0 for none.
     """
 
     def __init__(self, group_log: AnyGroupLog, size_bytes: int) -> None:
@@ -211,20 +212,20 @@ class Segments:
         self._ends = [*ends, newest]
 
     def round_down(self, index: int) -> int:
-        """Drop no entry after `index`."""
+        """Return the last segment end at or before `index`."""
         return max((end.last_index for end in self._ends if end.last_index <= index), default=0)
 
     def keeping_at_least(self, size_bytes: int) -> int:
-        """Keep at least `size_bytes`, besides the entries since the last flush."""
+        """Return the index that keeps at least `size_bytes`, besides the entries since the last flush."""
         offset = self._ends[-1].offset - size_bytes
         return max((end.last_index for end in self._ends if end.offset <= offset), default=0)
 
     def keeping_at_most(self, size_bytes: int) -> int:
-        """Keep at most `size_bytes`, including the entries since the last flush."""
+        """Return the index that keeps at most `size_bytes`, including the entries since the last flush."""
         return self._index_from(self._log.appended_bytes - size_bytes)
 
     def dropping_at_least(self, size_bytes: int) -> int:
-        """Drop at least `size_bytes`, or the whole log if it is smaller."""
+        """Return the index that drops at least `size_bytes`, or the whole log if it is smaller."""
         return self._index_from(self._first_end().offset + size_bytes)
 
     def _index_from(self, offset: int) -> int:

@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 _CORE_SHARE: Final = 0.01
 #: The longest pause after a step. Otherwise a process that was frozen in one would keep its view for hours.
 _STEP_PAUSE_NS_MAX: Final = 10_000_000_000
-#: Time between two passes, and for which the leader waits for the digest of any connected node.
+#: Time between two passes. Also the wait for a connected node that this pass can no longer verify.
 _PAUSE_NS: Final = 60_000_000_000
 #: While nothing is written, the time between two passes is this much for each range, so that idle nodes rest.
 _IDLE_PAUSE_NS: Final = 600_000_000_000
@@ -138,7 +138,7 @@ class CorruptionCheck:
         self._proposed_term = 0
         if state.first == b"":
             self._commands_count = self._group.applier.commands_count
-        # The snapshot that repairs this node contains the verdict too.
+        # The snapshot that repairs this node contains the verdict too, and must not cause another repair.
         if self._node_id in state.corrupt and state.snapshot_indexes[self._node_id] == self._snapshot_index:
             reason = f"its rows before entry {state.index} differ from those of the majority"
             raise self._disks.kv_store.recorder.mark(reason)

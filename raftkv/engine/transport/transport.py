@@ -102,7 +102,7 @@ class Peer:
             link.redial("timed out")
 
     async def close(self) -> None:
-        """Close all links. Flushed messages are still sent if possible."""
+        """Close all links. Pending messages are still sent if possible."""
         await asyncio.gather(*(link.close() for link in self.links))
 
 
@@ -110,8 +110,8 @@ class Transport:
     """Exchanges messages with peers.
 
     Call `listen`, then `start` once the cluster's id is known. Before `start`, only questions are asked and
-    answered. To send, call `send` for several messages and then `flush` once. Callbacks run on the event loop
-    and must not raise, except for the ProtocolErrors that their types mention.
+    answered. Callbacks run on the event loop and must not raise, except for the ProtocolErrors that their
+    types mention.
     """
 
     def __init__(
@@ -270,7 +270,7 @@ class Transport:
         return dialed_count + self._listener.plain_count
 
     async def close(self) -> None:
-        """Close all connections. Flushed messages are still sent if possible."""
+        """Close all connections. Pending messages are still sent if possible."""
         await self._listener.close()
         await asyncio.gather(*(peer.close() for peer in self._linked.values()), *self._closing)
 

@@ -42,7 +42,7 @@ class SourceState(Struct):
     applied_index: int
     #: The hosts and ports of the members, for clients.
     members: list[tuple[str, int]]
-    #: The members whose data is damaged, or differs from the majority's. Only the leader knows them.
+    #: The members whose data differs from that of others, or is damaged. Only the leader knows the latter.
     unsound_ids: list[int]
     #: The size of the data on disk.
     state_bytes: int = 0

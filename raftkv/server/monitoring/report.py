@@ -20,7 +20,7 @@ class MemberReport(Struct, array_like=True):
     suffrage: str
     zone: str
 
-    # Only the leader knows the rest.
+    # Only the leader knows the rest, except for `has_other_data`.
 
     #: True if the member has answered the leader within an election timeout.
     is_heard: bool

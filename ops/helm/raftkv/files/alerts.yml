@@ -32,7 +32,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses writes: it or a majority is short of disk space."
 
-      # Only the leader knows, and a new leader has to compare the data again. The range bridges that time.
+      # Only the leader has this metric. The range bridges elections, and keeps a quick repair visible.
       - alert: RaftkvDigestMismatch
         expr: max by (job, shard, member) (max_over_time(raftkv_digest_mismatch[30m])) == 1
         labels: {severity: critical}

@@ -249,7 +249,7 @@ class BlockedKeys:
     def _wake(self, name: _Name, queue: _Queue, available_count: int) -> None:
         """Wake the longest-waiting clients of a queue: one per element, minus the pops in flight.
 
-        A pop counts even if it has run already. It may have found nothing, and its client is then the next.
+        A pop counts even if it has run already. If it found nothing, its client is still first in line.
         """
         free_count = min(available_count - queue.turns_count, _TURNS_MAX)
         sleeping = filter(attrgetter("is_asleep"), queue.clients)

@@ -357,7 +357,7 @@ class Executor:
         return True
 
     def awaited_keys(self) -> list[tuple[int, bytes]]:
-        """Return (database, key) for the keys with listeners that the entry which was just made has set."""
+        """Return (database, key) for each key that the newest entry has set and that has listeners."""
         layer = self._overlay.pending.below
         assert isinstance(layer, Layer), "all entries are stored"
         by_key = self.listeners.by_key
