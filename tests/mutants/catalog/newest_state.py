@@ -26,7 +26,7 @@ from raftkv.server.core.keyspace.cache import RecordCache
 from raftkv.server.core.keyspace.events import messages_of
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.watch import Watch
-from tests.mutants.mutant import Mutant, Patch, replaced, returning
+from tests.mutants.mutant import Mutant, Patch, edited, replaced, returning
 
 _TESTS = "unit/server/test_newest_state.py"
 _FIELDS = "unit/server/test_expiring_fields.py"
@@ -94,19 +94,6 @@ def _keep_cached(table: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         RecordCache, "drop_rows", lambda self, keys: drop_rows(self, [key for key in keys if key[0] != table])
     )
-
-
-def _keep_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    clear = RecordCache.clear
-    store = Executor.store
-
-    def store_without_clearing(self: Executor) -> int:
-        monkeypatch.setattr(RecordCache, "clear", lambda _: None)
-        count = store(self)
-        monkeypatch.setattr(RecordCache, "clear", clear)
-        return count
-
-    monkeypatch.setattr(Executor, "store", store_without_clearing)
 
 
 def _keep_the_layers(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -291,7 +278,7 @@ MUTANTS = (
     ),
     _mutant(
         "follower_keeps_its_cache_after_a_range_deletion",
-        _keep_the_cache,
+        edited(Executor.store, "self._cache.drop_ranges(stored.ranges)", "pass"),
         "test_a_range_deletion_clears_the_cache_of_a_follower",
     ),
     _mutant("rows_of_lost_entries_are_kept", _keep_the_layers, "test_lost_writes_leave_no_trace"),
