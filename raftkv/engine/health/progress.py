@@ -6,7 +6,6 @@ The detectors only report. `leadership` decides whether another node would do be
 from __future__ import annotations
 
 import logging
-from statistics import median_high
 from typing import Final
 
 from raftkv.engine.group.group import Group
@@ -52,7 +51,7 @@ class SlowDiskDetector:
         self._disk = disk
         #: Since when the fsyncs have been slower than the majority's. None while they are not.
         self._since_ns: int | None = None
-        #: The median of this node's last fsyncs.
+        #: The typical duration of this node's last fsyncs.
         self.sync_ms = 0
         self.majority_sync_ms = 0
         self._comparisons = Interval(group.clock, 0.1)
@@ -61,7 +60,7 @@ class SlowDiskDetector:
     def on_tick(self, now_ns: int, report: GroupHealth) -> None:
         """Update `sync_ms` and `is_slow`. Only further fsyncs prove that a disk stays slow, not idle time."""
         disk = self._disk
-        self.sync_ms = median_high(disk.recent_syncs_ms)
+        self.sync_ms = disk.typical_sync_ms
         if self._core.role is not LEADER:
             if self._core.group_health:
                 self.majority_sync_ms = report.majority_sync_ms
@@ -75,7 +74,7 @@ class SlowDiskDetector:
             self._since_ns = now_ns
         was_slow = self.is_slow
         has_lasted = self._since_ns is not None and disk.synced_ns - self._since_ns >= _SLOW_NS
-        # If writes are rare, the median may still show a slowdown that ended long ago.
+        # If writes are rare, `sync_ms` may still show a slowdown that ended long ago.
         self.is_slow = has_lasted and (was_slow or disk.recent_syncs_ms[-1] >= limit_ms)
         if self.is_slow and not was_slow:
             log.warning(

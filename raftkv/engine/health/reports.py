@@ -35,7 +35,7 @@ class Priority(IntEnum):
 class PeerHealth(msgspec.Struct, array_like=True):
     """A follower's report to its leader."""
 
-    #: The median duration of its last fsyncs.
+    #: The typical duration of its last fsyncs.
     sync_ms: int = 0
     #: True if it has committed entries to apply.
     has_backlog: bool = False

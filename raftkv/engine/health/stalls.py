@@ -12,6 +12,7 @@ import logging
 import select
 from collections import deque
 from collections.abc import Callable
+from statistics import median_high
 from typing import Final
 
 from raftkv.engine.config.settings import RuntimeSettings
@@ -28,6 +29,8 @@ _STALL_MS_MIN: Final = 500
 _NS_PER_MB: Final = 50_000_000
 #: Number of fsyncs whose times are kept.
 _RECENT_COUNT: Final = 5
+#: Latency spikes count if they fill half of this time, however many fast fsyncs lie between them.
+_SPIKES_WINDOW_MS: Final = 4000
 #: Seconds between two checks whether `debug_sync_delay_ms` has changed.
 _DELAY_CHECK_SECONDS: Final = 0.01
 
@@ -60,6 +63,10 @@ class DiskStallDetector:
         #: its size in MB. They are measured by counting ticks, because a clock would include the sync
         #: thread's wait for the GIL during long commands.
         self.recent_syncs_ms = deque([0] * _RECENT_COUNT, _RECENT_COUNT)
+        #: The duration in ms and the end time of each fsync in the window that took at least a tick.
+        self._spikes: deque[tuple[int, int]] = deque()
+        #: The median of `recent_syncs_ms`, or the duration of the spikes if that is longer.
+        self.typical_sync_ms = 0
         self._running_ms = 0.0
         #: The newest of these fsyncs: its number, and the time of the tick after its end.
         self._timed_count = 0
@@ -104,6 +111,22 @@ class DiskStallDetector:
         """Record that the fsync has ended. Called on the sync thread."""
         self._ended_count = self._begun_count
 
+    def _record(self, sync_ms: int, now_ns: int) -> None:
+        """Add the duration of an fsync that has just ended, and update `typical_sync_ms`."""
+        self.synced_ns = now_ns
+        self.recent_syncs_ms.append(sync_ms)
+        self.typical_sync_ms = median_high(self.recent_syncs_ms)
+        if sync_ms:
+            self._spikes.append((sync_ms, now_ns))
+        while self._spikes and now_ns - self._spikes[0][1] > _SPIKES_WINDOW_MS * 1_000_000:
+            self._spikes.popleft()
+        total_ms = 0
+        for spike_ms, _ in sorted(self._spikes, reverse=True):
+            total_ms += spike_ms
+            if 2 * total_ms >= _SPIKES_WINDOW_MS:
+                self.typical_sync_ms = max(self.typical_sync_ms, spike_ms)
+                break
+
     def on_tick(self, now_ns: int) -> None:
         """Update `is_stalled`: True if an fsync hangs, until none has for the time of the limit."""
         elapsed_ns = min(max(0, now_ns - self._ticked_ns), TICK_NS_MAX)
@@ -112,8 +135,7 @@ class DiskStallDetector:
         ended_count = self._ended_count
         if ended_count != self._timed_count:
             self._timed_count = ended_count
-            self.synced_ns = now_ns
-            self.recent_syncs_ms.append(int(self._running_ms))
+            self._record(int(self._running_ms), now_ns)
             self._running_ms = 0
         if begun_count <= ended_count or begun_count != self._seen_count:
             self._running_ns = 0

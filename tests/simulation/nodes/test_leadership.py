@@ -67,6 +67,22 @@ async def test_a_stalled_leader_with_a_full_write_queue_is_replaced(world: World
     await world.write(follower)
 
 
+@pytest.mark.parametrize("is_shared", [False, True])
+@scenario
+async def test_a_leader_with_frequent_fsync_spikes_yields_to_a_better_disk(
+    world: World, is_shared: bool
+) -> None:
+    """Most fsyncs are fast, but most of the time goes to the others, and every commit waits for them."""
+    leader, follower, _ = group = await world.form(flush_commands_max=100_000)
+    for seconds in [0.001, 0.001, 1.2] * 9:
+        for machine in group if is_shared else [leader]:
+            machine.disk.slow(seconds, "sync")
+        await follower.call("INCR", "counter")
+        await asyncio.sleep(0.05)
+    assert leader.is_leader == is_shared
+    assert len(world.logged("disk_slow")) == (0 if is_shared else 1)
+
+
 @scenario
 async def test_a_shared_slowdown_that_ends_last_at_the_leader_changes_no_leader(world: World) -> None:
     leader, *followers = group = await world.form()

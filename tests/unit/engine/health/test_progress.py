@@ -102,7 +102,7 @@ def test_a_leader_with_a_slow_disk_hands_over_and_no_write_fails(sync_ms: int, n
     cluster.count_for(9, node_id)
     assert (cluster.leader, cluster.term, cluster.slow_ids()) == (cluster[2], 2, [1])
     cluster.sync_ms = {}
-    cluster.count_for(2)
+    cluster.count_for(3)
     assert (cluster.term, cluster.slow_ids()) == (2, [])
 
 
