@@ -49,7 +49,7 @@ class Links:
 
     def __init__(self, cluster: Cluster, node_id: int) -> None:
         self._cluster = cluster
-        self._node_id = node_id
+        self.node_id = node_id
         #: By node id: the address to connect to.
         self.peers: dict[int, Address] = {}
         #: Nodes with an open connection from this one, which therefore know its address.
@@ -65,11 +65,11 @@ class Links:
         self, address: Address, kind: int, question: bytes, on_answer: Callable[[bytes | str], None]
     ) -> None:
         """See `Transport`."""
-        answer = self._cluster.answer_at(address, kind, question, sender=self._node_id)
-        self._cluster[self._node_id].loop.call_soon(lambda: on_answer(answer))
+        answer = self._cluster.answer_at(address, kind, question, sender=self.node_id)
+        self._cluster[self.node_id].loop.call_soon(lambda: on_answer(answer))
 
     def send(self, messages: list[Message]) -> None:
-        self._cluster.network.extend((self._node_id, message.to, encode(message)) for message in messages)
+        self._cluster.network.extend((self.node_id, message.to, encode(message)) for message in messages)
 
     @property
     def peer_ids(self) -> list[int]:
@@ -77,9 +77,9 @@ class Links:
 
     def send_pubsub(self, to: int, body: bytes) -> bool:
         """The sender notices a cut link, but not a stopped peer."""
-        if (self._node_id, to) in self._cluster.cut:
+        if (self.node_id, to) in self._cluster.cut:
             return False
-        self._cluster.published.append((self._node_id, to, body))
+        self._cluster.published.append((self.node_id, to, body))
         return True
 
     def status(self, node_id: int) -> LinkStatus:
@@ -92,19 +92,19 @@ class Links:
         for node_id, node in self._cluster.nodes.items():
             version = self._cluster.cluster_versions.get(node_id, 0)
             memory = node.settings.config.announced_memory if self.is_connected(node_id) else 0
-            if node_id != self._node_id and (version or memory):
+            if node_id != self.node_id and (version or memory):
                 release = f"0.{version}.0" if version else ""
                 endpoints[node_id] = Endpoint(node_id, bytes(16), bytes(8), version, release, memory=memory)
         return endpoints
 
     def incomplete_bytes(self, node_id: int) -> int:
-        return self._cluster.incomplete_bytes.get((node_id, self._node_id), 0)
+        return self._cluster.incomplete_bytes.get((node_id, self.node_id), 0)
 
     def is_connected(self, node_id: int) -> bool:
-        return self._cluster.reaches(self._node_id, node_id)
+        return self._cluster.reaches(self.node_id, node_id)
 
     def running_address(self, node_id: int) -> Address | None:
-        if node_id != self._node_id and not self.is_connected(node_id):
+        if node_id != self.node_id and not self.is_connected(node_id):
             return None
         member = self._cluster[node_id].settings.config.member
         return member.peer_host, member.peer_port

@@ -71,6 +71,8 @@ _PEER, _CLIENT, _EVENT = range(3)
 _SHARED_BYTES: Final = 16 << 10
 #: By `TopicKind`: the encoded start of a message, without the first byte, which differs in RESP2 and RESP3.
 _HEADERS: Final = (b"3\r\n$7\r\nmessage\r\n", b"4\r\n$8\r\npmessage\r\n", b"3\r\n$8\r\nsmessage\r\n")
+#: An argument of `Verb.CHECK_PATTERNS`: a node's id, and the checksum of its patterns.
+_VERSION_FORMAT: Final = b"%d:%x"
 
 _Request = tuple[Verb, TopicKind, Annotated[list[bytes], msgspec.Meta(max_length=COUNTED_CHANNELS_MAX)]]
 
@@ -480,6 +482,10 @@ class PubSub:
         tally.add(self.peers.reported.tally(verb, kind, args))
         return tally
 
+    @property
+    def _patterns_version(self) -> bytes:
+        return _VERSION_FORMAT % (self._links.node_id, self.subscriptions.patterns_checksum)
+
     def count_patterns(self, *, may_wait: bool) -> Reply | LateReply:
         """Implements `PubSubView.count_patterns`.
 
@@ -489,10 +495,10 @@ class PubSub:
         count = len(self.peers.patterns)
         if not may_wait:
             return count
-        own = self.subscriptions
         reported = self.peers.reported.names[PATTERN]
-        known: list[Iterable[bytes]] = [own.topics[PATTERN], *reported.values()]
-        checksums = [own.patterns_checksum, *(self.peers.reported.checksums[peer] for peer in reported)]
+        known: list[Iterable[bytes]] = [self.subscriptions.topics[PATTERN], *reported.values()]
+        args = [self._patterns_version]
+        args += [_VERSION_FORMAT % (peer, self.peers.reported.checksums[peer]) for peer in reported]
 
         def shape(tally: Tally) -> Reply:
             if tally.is_refused:
@@ -501,7 +507,6 @@ class PubSub:
                 return count
             return len(set(tally.names).union(*compress(known, tally.counts)))
 
-        args = [b"%x" % checksum for checksum in checksums]
         return self.run(Verb.CHECK_PATTERNS, PATTERN, args, shape, of_all=True)
 
     def run(
@@ -567,6 +572,10 @@ class PubSub:
     # -- delivery ---------------------------------------------------------------------------
 
     def _execute(self, verb: Verb, kind: TopicKind, args: list[bytes], source: int) -> Tally:
+        if verb is Verb.CHECK_PATTERNS:
+            matches = [int(each == self._patterns_version) for each in args]
+            listed = Tally() if any(matches) else self.subscriptions.tally(Verb.LIST, PATTERN, [])
+            return Tally(matches, listed.names, listed.is_refused)
         if verb is not Verb.PUBLISH:
             return self.subscriptions.tally(verb, kind, args)
         channel, message = args

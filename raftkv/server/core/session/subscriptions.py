@@ -51,8 +51,8 @@ class Verb(IntEnum):
     COUNT = 1
     #: Arguments: none, or a pattern for the names.
     LIST = 2
-    #: Arguments: values of `patterns_checksum`. A node counts 1 for each that matches its own. If none does,
-    #: it lists its patterns.
+    #: Arguments: node ids, each with a `patterns_checksum`. A node counts 1 for the one that describes it.
+    #: If none does, it lists its patterns.
     CHECK_PATTERNS = 3
 
 
@@ -234,13 +234,6 @@ class Subscriptions:
         topics = self.topics[kind]
         if verb is Verb.COUNT:
             return Tally([self._count_of(topics[name]) if name in topics else 0 for name in args])
-        if verb is Verb.CHECK_PATTERNS:
-            matches = [int(each == b"%x" % self.patterns_checksum) for each in args]
-            listed = Tally() if any(matches) else self._list(topics, [])
-            return Tally(matches, listed.names, listed.is_refused)
-        return self._list(topics, args)
-
-    def _list(self, topics: dict[bytes, Topic], args: list[bytes]) -> Tally:
         if args and not _split(args[0])[1]:  # a plain name
             return Tally(names=[name for name in args if name in topics])
         names = list(topics)

@@ -130,3 +130,16 @@ def test_numpat_is_exact_although_reports_were_lost() -> None:
     cluster.published = []
     assert in_script(cluster[1], "PUBSUB NUMPAT") == 5, "the reports are outdated"
     assert cluster[1].connect_standalone().ask("PUBSUB NUMPAT") == [4]
+
+
+def test_numpat_counts_a_pattern_that_has_just_moved_to_another_node() -> None:
+    cluster = three_nodes()
+    old = cluster[2].connect()
+    new = cluster[3].connect()
+    client = cluster[1].connect_standalone()
+    old.ask("PSUBSCRIBE a*")
+    new.send("PSUBSCRIBE a*")
+    old.send("PSUBSCRIBE b*", "PUNSUBSCRIBE a*")
+    cluster.turn()
+    cluster.turn()  # the reports are still in the network
+    assert client.ask("PUBSUB NUMPAT") == [2]
