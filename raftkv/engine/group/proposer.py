@@ -352,7 +352,9 @@ class Proposer:
             return False
         if any(answer.side_effects for _, answer in own) or not self._callbacks.maybe_discard_entry(changes):
             return False
-        self._turn_ns = FULL_ENTRY_NS  # the answered clients may submit more at once, but others come first
+        # End this turn's proposals. There is no entry for `_propose_unblocked` to examine, and other clients
+        # come before the next writes of the answered ones.
+        self._turn_ns = FULL_ENTRY_NS
         results = []
         for batch, answer in own:
             batch.on_unlogged(now_ns)

@@ -323,6 +323,9 @@ class ScriptRunner:
         """Return the error if the running script may not call the command `args`, or None if it may.
 
         Raises ScriptAborted if the disk is full and the script has earlier effects, which must be undone.
+
+        Callers skip this unless the command is `noscript` or `_is_restricted` is set, so that flag must cover
+        every other reason.
         """
         if "noscript" in spec.flags:
             return NOT_FROM_SCRIPT
