@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from raftkv.engine.digests import Comparison
 from raftkv.raft.membership import Membership
 from raftkv.raft.types import NOBODY, RaftStatus
+
+if TYPE_CHECKING:  # msgspec would slow down the start of every command-line tool
+    from raftkv.engine.digests import Comparison
 
 #: A time of day that differs by more than this from the majority's is reported as wrong.
 SKEW_MS_MAX: Final = 1000
@@ -250,7 +252,7 @@ class NodeStatus:
     #: How far the log time is ahead of the majority's time. 0 if this node is not the leader.
     time_lead_ms: int = 0
     #: Progress and results of the comparison of replicas.
-    comparison: Comparison = field(default_factory=Comparison)
+    comparison: Comparison = field(kw_only=True)
 
     @property
     def has_leader(self) -> bool:
