@@ -1,6 +1,6 @@
 """Benchmarks raftkv on this machine, compared with Redis and etcd, or compares builds of raftkv.
 
-  python -m benchmarks                                    all sections except `cloud` and `keys`
+  python -m benchmarks                                    all sections except `latency`, `cloud` and `keys`
   python -m benchmarks --section applications             the table and the plot of the README
   python -m benchmarks --compare before=HEAD~1 after=.    the effect of a change, as ratios to the first build
 
@@ -47,7 +47,7 @@ _RIVALS: Mapping[str, tuple[str, Factory]] = {
     "waitaof": (WaitingRedis.name, WaitingRedis),
     "etcd": (Etcd.name, Etcd),
 }
-_DEFAULT_SECTIONS = (*SECTIONS, "failover", scaling.SECTION)
+_DEFAULT_SECTIONS = ("applications", "commands", "bulk", "failover", scaling.SECTION)
 #: The default workloads of --compare.
 _COMPARED = ("mix", "fixed-rate", "bullmq", "set-16", "large-writes", "alone-bulk", "fixed-rate-bulk")
 #: The default workloads of the section `cloud`, by file system.
@@ -191,7 +191,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     add = parser.add_argument
     names = list(WORKLOADS)
-    add("--section", nargs="+", choices=(*_DEFAULT_SECTIONS, "cloud", "keys"), default=[])
+    add("--section", nargs="+", choices=(*_DEFAULT_SECTIONS, "latency", "cloud", "keys"), default=[])
     add("--workload", nargs="+", choices=names, default=[], metavar="NAME", help=f"of: {', '.join(names)}")
     builds.add_options(parser)
     add("--rivals", nargs="*", choices=_RIVALS, help="default: all, or none with --compare; may be empty")
