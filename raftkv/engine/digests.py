@@ -18,9 +18,11 @@ log = logging.getLogger(__name__)
 
 #: Holds the payload of the last DIGEST entry. No digest covers it.
 COMPARISON_ROW: Final = b"\x00comparison"
-#: Rows between two yields, and rows in one range. Each full KB of a row counts as another row.
+#: Rows between two yields, and rows in the first range. Each full KB of a row counts as another row.
 _STEP_ROWS: Final = 256
 _RANGE_ROWS: Final = 32_768
+#: Ranges double in size after this many. With a fixed size, a pass might never get past a busy stream.
+_DOUBLING_RANGES: Final = 32
 #: Ranges end at a prefix of a row key, because a whole key may be too long for a message.
 _BOUNDARY_BYTES_MAX: Final = 1024
 
@@ -42,18 +44,24 @@ class Comparison(Struct, frozen=True, array_like=True):
     first: bytes | None = None
     #: How often this range was started again.
     retries_count: int = 0
-    #: This pass: the number of compared ranges, the nodes that agreed with a majority in all of them, and
-    #: those that differed from a majority in any. A node that has only missed a range is in neither set.
+
+    #: The number of ranges that this pass has compared.
     ranges_count: int = 0
+    #: True if this pass was started to confirm a new suspect.
+    is_urgent: bool = False
+    #: The nodes that agreed in all of these ranges, and those that were outvoted in any.
     matching: frozenset[int] = frozenset()
     mismatched: frozenset[int] = frozenset()
-    #: Across passes: the nodes that have differed from a majority, and from each other without a majority.
+
+    #: Since they were last verified, these nodes were outvoted (or have copied such a node),
     suspects: frozenset[int] = frozenset()
+    #: have differed from each other without a majority,
     disputed: frozenset[int] = frozenset()
-    #: The nodes that must replace their state now.
-    corrupt: frozenset[int] = frozenset()
+    #: or have installed a snapshot.
+    copies: frozenset[int] = frozenset()
     #: By node: the index of its last installed snapshot. The results above are about that copy of the state.
     snapshot_indexes: dict[int, int] = {}
+
     #: The last complete pass: its end in milliseconds of the Unix epoch, its ranges, and whom it verified.
     last_pass_ms: int = 0
     last_ranges_count: int = 0
@@ -63,6 +71,16 @@ class Comparison(Struct, frozen=True, array_like=True):
     def differing(self) -> frozenset[int]:
         """The nodes whose data is in doubt."""
         return self.suspects | self.disputed
+
+    @property
+    def corrupt(self) -> frozenset[int]:
+        """The nodes that must resync now: they were outvoted in a pass that has verified a majority."""
+        return self.mismatched if self.first is None and self.verified else frozenset()
+
+    @property
+    def range_scale(self) -> int:
+        """The size of the current range, as a multiple of the first one."""
+        return 1 << (self.ranges_count // _DOUBLING_RANGES)
 
 
 @dataclass(slots=True, eq=False)
@@ -83,7 +101,8 @@ def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None =
         comparison = Comparison()
     if scan is None or comparison.first is None:
         return PendingDigest(comparison)
-    return PendingDigest(comparison, digest_in_steps(scan(comparison.first), _RANGE_ROWS))
+    rows_max = _RANGE_ROWS * comparison.range_scale
+    return PendingDigest(comparison, digest_in_steps(scan(comparison.first), rows_max))
 
 
 def digest_in_steps(rows: Rows, rows_max: int = sys.maxsize) -> DigestSteps:

@@ -292,8 +292,8 @@ class ClusterMember(ABC):
 
     @property
     def _has_state(self) -> bool:
-        """True if the engine runs, and its state is not damaged."""
-        return self._is_started and not self._engine.disks.kv_store.damage
+        """True if the engine runs, and its state is neither damaged nor quarantined."""
+        return self._is_started and self._engine.group.applier.is_state_readable
 
     def _stop(self, reason: str) -> None:
         """Refuse all calls from now on, including those that wait."""

@@ -218,6 +218,8 @@ class Server(CoreServer):
         health = self.engine.health.status()
         if health.damage:
             return "state damaged"
+        if not self._group.applier.is_state_readable:
+            return "data differs"
         if self._group.leader_id == NOBODY:
             return "no leader"
         if health.is_commit_stalled:

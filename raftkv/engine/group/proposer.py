@@ -46,6 +46,7 @@ from raftkv.engine.group.pending import (
 )
 from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
+from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.group.turns import LONG_PIPELINE_COUNT, LongPipelines, ShortTurn
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import EntryId, Forward
@@ -101,7 +102,10 @@ class Proposer:
         self._expiry = EntryId(0, 0)
         #: Time for which commands have run in this turn.
         self._turn_ns = 0
+        #: The end of the pause that was requested, and of the one in effect, which a quarantine extends.
+        self._requested_pause_ns = 0
         self._paused_until_ns = 0
+        self._is_quarantined = False
         self._wake_blocked: Callable[[], None] | None = None
         #: The term of the last `take_lost`.
         self.recovered_term = 0
@@ -115,7 +119,13 @@ class Proposer:
 
     def pause(self, until_ns: int) -> None:
         """As the leader, keep writes in the queue until this time of the `DeadlineClock`. 0 ends a pause."""
-        self._paused_until_ns = until_ns
+        self._requested_pause_ns = until_ns
+        self._paused_until_ns = NEVER_NS if self._is_quarantined else until_ns
+
+    def set_quarantined(self, is_quarantined: bool) -> None:
+        """While quarantined, run no writes and expire nothing, because that would replicate wrong rows."""
+        self._is_quarantined = is_quarantined
+        self.pause(self._requested_pause_ns)
 
     def set_blocked_clients(self, wake_blocked: Callable[[], None] | None) -> None:
         """Call `wake_blocked` after an entry has emptied the queue. Pass None while no client is blocked.
@@ -404,7 +414,7 @@ class Proposer:
         is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
         if is_under_way or not self.may_make_entry() or self._is_stalled():
             return
-        if self._machine.has_due(self._log_clock.now_ms()):
+        if self._machine.has_due(self._log_clock.now_ms()) and not self._is_quarantined:
             self._expiry = self._remove_due()
 
     def _remove_due(self) -> EntryId:

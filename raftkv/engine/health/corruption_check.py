@@ -2,28 +2,30 @@
 
     leader                                       every node
       proposes a DIGEST entry, with the     ->   stores it in a row, takes a view of its rows at that entry,
-        first key of a range                     and slowly digests a fixed amount of them
+        first key of a range                     and slowly digests a given amount of them
       asks for the digests                  ->   answers with its digest, and the key at which it stopped
       proposes the next DIGEST entry, with the results so far
 
 Equal entries produce equal rows. So if digests differ, a node applied an entry differently, or a disk or
 memory changed its data. Progress and results are replicated, so any leader can collect the digests and go on.
 
-A repair replaces the whole state, so a majority in one range does not justify it:
+An outvoted node becomes a *suspect*. It is quarantined at once: it gives up leadership and serves no data,
+but still votes, applies entries and computes digests. That is easy to undo, and a resync is not:
 
 1. Node A is wrong in one range, and the leader B in another one.
 2. B and C outvote A, which gets a snapshot of B.
 3. A and B outvote C, which had the only good copy.
 
-So an outvoted node only becomes a *suspect*, and the pass starts over. The node is repaired if it differs
-again, and a majority of the voters without any suspect has agreed in every range of that pass.
+Two rules prevent this. Against step 2, the pass starts over, and the suspect resyncs only if it differs again
+while one majority agrees in every range. Against step 3, which can follow any snapshot, a node that has
+installed one counts toward no majority until a pass has verified it.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -32,7 +34,7 @@ from msgspec.structs import replace
 
 from raftkv.engine.digests import Comparison, DigestSteps, PendingDigest
 from raftkv.engine.group.group import Group
-from raftkv.engine.group.ticker import NEVER_NS
+from raftkv.engine.group.ticker import NEVER_NS, NOW_NS
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.transport import handshake
 from raftkv.engine.transport.transport import Transport
@@ -40,8 +42,10 @@ from raftkv.raft.types import DIGEST, ProtocolError
 
 log = logging.getLogger(__name__)
 
-#: Share of a core that the digest uses. A range takes about 15 seconds.
+#: Share of a core that the digest uses. The first range takes about 15 seconds.
 _CORE_SHARE: Final = 0.01
+#: The pass that confirms a suspect has this many times the share, and asks as much more often.
+_URGENT_SPEEDUP: Final = 10
 #: The longest pause after a step. Otherwise a process that was frozen in one would keep its view for hours.
 _STEP_PAUSE_NS_MAX: Final = 10_000_000_000
 #: Time between two passes. Also the wait for a connected node that this pass can no longer verify.
@@ -65,6 +69,19 @@ class Digest(Struct, frozen=True, array_like=True):
     end: bytes | None = None
     #: The index of the node's last installed snapshot, or 0.
     snapshot_index: int = 0
+
+
+def _without_majority(state: Comparison, results: Mapping[int, object]) -> Comparison:
+    """Return `state` with the marks for a range in which nobody is outvoted. `results` is by node."""
+    others = results.keys() - state.suspects
+    if len({results[each] for each in others}) <= 1:
+        return state
+    # A copy that shares a suspect's difference has presumably got its snapshot from that suspect.
+    suspect_results = {results[each] for each in state.suspects.intersection(results)}
+    suspect_results -= {results[each] for each in others - state.copies}
+    if heirs := {each for each in others if results[each] in suspect_results}:
+        return replace(state, suspects=state.suspects | heirs)
+    return replace(state, disputed=state.disputed.union(results))
 
 
 class CorruptionCheck:
@@ -102,6 +119,9 @@ class CorruptionCheck:
         self._ask_ns = 0
         #: The number of applied commands when the last pass began.
         self._commands_count = 0
+        # Not only at the next tick, because waiting reads run as soon as a restarted node has caught up.
+        group.applier.add_digest_listener(self._update_quarantine)
+        self._update_quarantine()
 
     def on_question(self, _question: bytes) -> bytes:
         """Answer the leader with this node's `Digest`. Its index is 0 while it is being computed."""
@@ -109,7 +129,9 @@ class CorruptionCheck:
 
     @property
     def tick_due_ns(self) -> int:
-        """When the next step of the digest is due."""
+        """When the next step of the digest is due. No node rests during an urgent pass."""
+        if self.comparison.is_urgent:
+            return NOW_NS
         return NEVER_NS if self._steps is None else self._resume_ns
 
     def on_tick(self) -> None:
@@ -120,17 +142,18 @@ class CorruptionCheck:
         now_ns = self._now_ns()
         if pending is not self._taken:
             self._take(pending, now_ns)
+        if self.comparison.suspects or group.is_suspect:
+            self._update_quarantine()
         if self._steps is not None and now_ns >= self._resume_ns:
             self._compute_step(self._steps, now_ns)
-        if now_ns >= self._ask_ns and group.is_serving and group.has_peers:
-            self._ask_ns = now_ns + _ASK_NS
+        if now_ns >= self._ask_ns and group.is_serving:
+            self._ask_ns = now_ns + _ASK_NS // self._speedup
             if self._proposed_term != group.core.current_term:
                 self._lead(now_ns - self._taken_ns)
 
     def _take(self, pending: PendingDigest, now_ns: int) -> None:
         """Switch to a new DIGEST entry, and drop the view of the previous one."""
-        is_own = pending.comparison.cluster_id == self._cluster_id
-        state = self.comparison = pending.comparison if is_own else Comparison(self._cluster_id)
+        state = self.comparison = self._applied_comparison()
         self._taken = pending
         self._taken_ns = now_ns
         self._steps = pending.steps
@@ -138,10 +161,34 @@ class CorruptionCheck:
         self._proposed_term = 0
         if state.first == b"":
             self._commands_count = self._group.applier.commands_count
-        # The snapshot that repairs this node contains the verdict too, and must not cause another repair.
-        if self._node_id in state.corrupt and state.snapshot_indexes[self._node_id] == self._snapshot_index:
+        if self._node_id in state.corrupt and self._is_suspect(state):
             reason = f"its rows before entry {state.index} differ from those of the majority"
             raise self._disks.kv_store.recorder.mark(reason)
+
+    def _applied_comparison(self) -> Comparison:
+        pending = self._group.machine.digest_to_compare
+        if pending is not None and pending.comparison.cluster_id == self._cluster_id:
+            return pending.comparison
+        return Comparison(self._cluster_id)
+
+    def _is_suspect(self, state: Comparison) -> bool:
+        """True if this node was outvoted. A later snapshot contains that result too, but voids it."""
+        node_id = self._node_id
+        return node_id in state.suspects and state.snapshot_indexes[node_id] == self._snapshot_index
+
+    def _update_quarantine(self) -> None:
+        """Quarantine this node if it is a suspect, unless that could leave no node to serve."""
+        state = self._applied_comparison()
+        core = self._group.core
+        is_suspect = self._is_suspect(state)
+        others = core.membership.voter_ids - state.suspects
+        # If the others are a majority, every quorum includes one of them, which can take over.
+        can_others_serve = core.leader_id in others or core.is_majority(others)
+        self._group.set_suspect(is_suspect=is_suspect, is_quarantined=is_suspect and can_others_serve)
+
+    @property
+    def _speedup(self) -> int:
+        return _URGENT_SPEEDUP if self.comparison.is_urgent else 1
 
     @property
     def _snapshot_index(self) -> int:
@@ -158,7 +205,8 @@ class CorruptionCheck:
             digest, end = stop.value or (b"", None)
             self._answers[self._node_id] = Digest(self.comparison.index, digest, end, self._snapshot_index)
             self._steps = None
-        self._resume_ns = now_ns + min(int((self._now_ns() - now_ns) / _CORE_SHARE), _STEP_PAUSE_NS_MAX)
+        pause_ns = int((self._now_ns() - now_ns) / (_CORE_SHARE * self._speedup))
+        self._resume_ns = now_ns + min(pause_ns, _STEP_PAUSE_NS_MAX)
 
     # -- the leader -------------------------------------------------------------------------
 
@@ -171,7 +219,8 @@ class CorruptionCheck:
             pause_ns = max(_PAUSE_NS, _IDLE_PAUSE_NS * state.last_ranges_count if is_idle else 0)
             if state.last_pass_ms:  # so that a restart does not extend the pause
                 age_ns = max(age_ns, (self._group.clock.wall_ms() - state.last_pass_ms) * 1_000_000)
-            if age_ns >= pause_ns:
+            # A sole voter needs a pass only to clear the marks from when it had peers.
+            if age_ns >= pause_ns and (self._group.has_peers or state.differing):
                 self._propose(self._new_pass(state))
             return
 
@@ -184,6 +233,8 @@ class CorruptionCheck:
         deserves_retry = failed & state.matching and state.retries_count < _RETRIES_MAX
         is_stuck = age_ns >= _GRACE_NS and not core.is_majority([*found, *expected])
         wait_ns = _GRACE_NS if missing & state.matching else _PAUSE_NS if expected else 0
+        if expected:
+            wait_ns *= state.range_scale
         if deserves_retry or is_stuck:
             self._propose(replace(state, retries_count=state.retries_count + 1))
         elif age_ns >= wait_ns and core.is_majority(found):
@@ -208,54 +259,61 @@ class CorruptionCheck:
 
     def _new_pass(self, state: Comparison) -> Comparison:
         members = self._group.core.membership.member_ids
+        return replace(state, first=b"", ranges_count=0, matching=members, mismatched=frozenset())
+
+    def _note_snapshots(self, state: Comparison, found: dict[int, Digest]) -> Comparison:
+        """Return `state` without the results, good or bad, of nodes that have left or have a new snapshot."""
+        members = self._group.core.membership.member_ids
+        before = {each: state.snapshot_indexes.get(each, 0) for each in members}
+        indexes = before | {each: answer.snapshot_index for each, answer in found.items()}
+        unchanged = {each for each in members if indexes[each] == before[each]}
         return replace(
-            state, first=b"", ranges_count=0, matching=members, mismatched=frozenset(), corrupt=frozenset()
+            state,
+            matching=state.matching & unchanged if state.ranges_count else members,
+            mismatched=state.mismatched & unchanged,
+            suspects=state.suspects & unchanged,
+            disputed=state.disputed & unchanged,
+            copies=(state.copies & members) | (members - unchanged),
+            snapshot_indexes=indexes,
         )
+
+    def _is_conclusive(self, state: Comparison, agreeing: frozenset[int]) -> bool:
+        """True if these nodes are a majority without the copies, or no voter is left to contradict them."""
+        core = self._group.core
+        return core.is_majority(agreeing - state.copies) or core.membership.voter_ids <= agreeing
 
     def _after_range(self, state: Comparison, found: dict[int, Digest]) -> Comparison:
         """Return the state that follows from the digests of the current range."""
-        core = self._group.core
-        members = core.membership.member_ids
-        voters = core.membership.voter_ids
-        # Only voters count. Learners that copied their state from a wrong node would side with it.
-        votes = Counter((found[each].digest, found[each].end) for each in voters.intersection(found))
+        state = self._note_snapshots(state, found)
+        results = {each: (answer.digest, answer.end) for each, answer in found.items()}
+        votes = Counter(results[each] for each in self._group.core.membership.voter_ids.intersection(found))
         digest, end = max(votes, key=votes.__getitem__)
-        agreeing = frozenset(each for each in found if (found[each].digest, found[each].end) == (digest, end))
-        has_majority = core.is_majority(agreeing)
-        outvoted = frozenset(found.keys() - agreeing if has_majority else ())
+        agreeing = frozenset(each for each in found if results[each] == (digest, end))
 
-        # Earlier results, good or bad, do not apply to a node that has installed a snapshot since.
-        before = state.snapshot_indexes
-        indexes = {
-            each: found[each].snapshot_index if each in found else before.get(each, 0) for each in members
-        }
-        unchanged = {each for each in members if indexes[each] == before.get(each)}
-        matching = state.matching & unchanged if state.ranges_count else members
-        suspects = state.suspects & unchanged
+        if not self._is_conclusive(state, agreeing):
+            state = _without_majority(state, results)
+        elif len(agreeing - state.copies) > 1:  # a sole voter does not outvote a learner
+            state = replace(state, mismatched=state.mismatched.union(found.keys() - agreeing))
         state = replace(
             state,
             first=end,
             retries_count=0,
             ranges_count=state.ranges_count + 1,
-            matching=matching & agreeing if has_majority else frozenset(),
-            mismatched=(state.mismatched & unchanged) | outvoted,
-            suspects=suspects | outvoted,
-            disputed=(state.disputed & unchanged).union(() if has_majority else found),
-            snapshot_indexes=indexes,
+            matching=state.matching & agreeing,
         )
-        if outvoted - suspects:
+        if state.mismatched - state.suspects:
+            state = replace(state, suspects=state.suspects | state.mismatched, is_urgent=True)
             return self._new_pass(state)
         if end is not None:
             return state
 
-        # A suspect is no witness, because the node that agrees with it may have copied its state.
-        is_conclusive = core.is_majority(state.matching - suspects) or voters <= state.matching
-        verified = state.matching if is_conclusive else frozenset()
+        verified = state.matching if self._is_conclusive(state, state.matching) else frozenset()
         return replace(
             state,
-            suspects=suspects - verified,
+            is_urgent=False,
+            suspects=state.suspects - verified,
             disputed=state.disputed - verified,
-            corrupt=state.mismatched if is_conclusive else frozenset(),
+            copies=state.copies - verified,
             last_pass_ms=self._group.clock.wall_ms(),
             last_ranges_count=state.ranges_count,
             verified=verified,
@@ -273,7 +331,7 @@ class CorruptionCheck:
         if state.corrupt:
             verdict = f"the data of node {names} differs from the majority, and will be replaced"
         elif names:
-            verdict = f"the data of node {names} differs; a repair needs a majority that agrees on all data"
+            verdict = f"the data of node {names} differs; a resync needs a majority that agrees on all data"
         else:
             verdict = "no node is known to have different data any more"
         index = self.comparison.index

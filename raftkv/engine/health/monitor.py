@@ -99,6 +99,8 @@ class HealthMonitor:
             faults.append(Priority.STALLED_DISK)
         if group.applier.awaits_snapshot or group.core.last_applied < self._awaited_index:
             faults.append(Priority.NOT_APPLYING)
+        if group.is_suspect:
+            faults.append(Priority.SUSPECT_DATA)
         if self.leadership.step_downs_count or now_ns - self._took_rows_ns > _WRITE_STALL_NS:
             faults.append(Priority.NO_PROGRESS)
         if pressure := self._space_monitor.space.disk_pressure:

@@ -26,6 +26,8 @@ class Priority(IntEnum):
     FULL_DISK = 50
     #: It has led without committing, or its store refuses writes.
     NO_PROGRESS = CAMPAIGNS_LATE
+    #: It was outvoted in the comparison of replicas.
+    SUSPECT_DATA = 30
     #: It has no state, or has won an election with a long backlog of entries to apply.
     NOT_APPLYING = REFUSES_TRANSFER
     STALLED_DISK = 10

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from raftkv.engine import digests
+from raftkv.engine.group.applier import Applier
+from raftkv.engine.group.proposer import Proposer
+from raftkv.engine.group.reads import Reads
+from raftkv.engine.health import corruption_check
 from raftkv.engine.health.corruption_check import CorruptionCheck
+from raftkv.engine.health.monitor import HealthMonitor
 from raftkv.server.core.executor.executor import Executor
 from tests.mutants.mutant import Mutant, edited
 
@@ -12,7 +18,7 @@ _NODES = "simulation/nodes/test_comparison.py"
 MUTANTS = (
     Mutant(
         "one_mismatch_starts_a_repair",
-        edited(CorruptionCheck._after_range, "outvoted - suspects", "False"),
+        edited(CorruptionCheck._after_range, "return self._new_pass(state)", "pass"),
         killed_by=f"{_NODES}::test_a_wrong_diagnosis_repairs_nothing",
     ),
     Mutant(
@@ -28,44 +34,88 @@ MUTANTS = (
         "a_majority_per_range_suffices",
         edited(
             CorruptionCheck._after_range,
-            "state.mismatched if is_conclusive else frozenset()",
-            "state.mismatched",
+            "self._is_conclusive(state, state.matching)",
+            "True",
         ),
-        killed_by=f"{_NODES}::test_no_node_is_repaired_if_all_are_corrupt[False]",
+        killed_by=f"{_NODES}::test_the_only_good_copy_survives_faults_in_different_ranges",
     ),
     Mutant(
         "a_tie_has_a_winner",
-        edited(CorruptionCheck._after_range, "core.is_majority(agreeing)", "True"),
+        edited(CorruptionCheck._after_range, "self._is_conclusive(state, agreeing)", "True"),
         killed_by=f"{_NODES}::test_no_node_is_repaired_if_all_are_corrupt[True]",
     ),
     Mutant(
         "a_match_clears_a_mismatch",
-        edited(CorruptionCheck._after_range, "(state.mismatched & unchanged) | outvoted", "outvoted"),
+        edited(CorruptionCheck._after_range, "state.mismatched.union(", "frozenset("),
         killed_by=f"{_NODES}::test_a_corrupt_node_is_repaired_once[follower]",
     ),
     Mutant(
         "a_match_clears_a_dispute",
-        edited(CorruptionCheck._after_range, "state.disputed & unchanged", "state.disputed - agreeing"),
+        edited(CorruptionCheck._note_snapshots, "state.disputed & unchanged", "frozenset()"),
         killed_by=f"{_UNIT}::test_a_dispute_lasts_until_a_majority_agrees_on_all_ranges",
     ),
     Mutant(
-        "a_suspect_is_a_witness",
-        edited(CorruptionCheck._after_range, "state.matching - suspects", "state.matching"),
+        "a_copy_is_a_witness",
+        edited(CorruptionCheck._note_snapshots, "members - unchanged", "frozenset()"),
+        killed_by=f"{_NODES}::test_a_node_and_its_snapshot_do_not_outvote_the_good_copy[disputed]",
+    ),
+    Mutant(
+        "a_copy_inherits_no_suspicion",
+        edited(corruption_check._without_majority, "state.suspects | heirs", "state.suspects"),
         killed_by=f"{_UNIT}::test_a_suspect_and_its_copy_do_not_outvote_the_good_node",
     ),
     Mutant(
+        "a_suspect_keeps_leading",
+        edited(HealthMonitor._faults, "group.is_suspect", "False"),
+        killed_by=f"{_UNIT}::test_a_suspect_and_its_copy_do_not_outvote_the_good_node",
+    ),
+    Mutant(
+        "a_suspect_answers_reads",
+        edited(Reads.set_quarantined, "_reject_all", "self._answer"),
+        killed_by=f"{_NODES}::test_a_suspect_serves_nothing_even_after_a_crash",
+    ),
+    Mutant(
+        "a_suspect_runs_writes",
+        edited(Proposer.pause, "NEVER_NS", "until_ns"),
+        killed_by=f"{_NODES}::test_an_outvoted_leader_neither_serves_nor_spreads_its_value",
+    ),
+    Mutant(
+        "quarantine_waits_for_a_tick",
+        edited(Applier._apply, "listener()", "pass"),
+        killed_by=f"{_NODES}::test_a_suspect_serves_nothing_even_after_a_crash",
+    ),
+    Mutant(
+        "all_nodes_are_quarantined",
+        edited(CorruptionCheck._update_quarantine, "is_suspect and can_others_serve", "is_suspect"),
+        killed_by=f"{_NODES}::test_no_node_is_repaired_if_all_are_corrupt[False]",
+    ),
+    Mutant(
+        "ranges_do_not_grow",
+        edited(digests.pending_digest, "comparison.range_scale", "1"),
+        killed_by=f"{_NODES}::test_a_pass_gets_past_a_busy_stream",
+    ),
+    Mutant(
+        "a_sole_voter_stays_marked",
+        edited(CorruptionCheck._lead, " or state.differing", ""),
+        killed_by=f"{_NODES}::test_the_last_member_loses_its_mark",
+    ),
+    Mutant(
         "results_outlive_a_snapshot",
-        edited(CorruptionCheck._after_range, "state.matching & unchanged", "state.matching"),
+        edited(CorruptionCheck._note_snapshots, "state.matching & unchanged", "state.matching"),
         killed_by=f"{_UNIT}::test_a_snapshot_voids_the_ranges_that_a_node_has_matched",
     ),
     Mutant(
         "absent_node_is_verified",
-        edited(CorruptionCheck._after_range, "matching & agreeing", "matching - outvoted"),
+        edited(CorruptionCheck._after_range, "matching & agreeing", "matching - state.mismatched"),
         killed_by=f"{_NODES}::test_an_absent_node_is_verified_only_if_it_returns_soon[True]",
     ),
     Mutant(
         "absent_node_is_blamed",
-        edited(CorruptionCheck._after_range, "found.keys() - agreeing", "members - agreeing"),
+        edited(
+            CorruptionCheck._after_range,
+            "found.keys() - agreeing",
+            "state.snapshot_indexes.keys() - agreeing",
+        ),
         killed_by=f"{_NODES}::test_an_absent_node_is_verified_only_if_it_returns_soon[True]",
     ),
     Mutant(
@@ -75,13 +125,13 @@ MUTANTS = (
     ),
     Mutant(
         "verdict_outlives_the_repair",
-        edited(CorruptionCheck._take, "== self._snapshot_index", ">= 0"),
+        edited(CorruptionCheck._is_suspect, "== self._snapshot_index", ">= 0"),
         killed_by=f"{_UNIT}::test_a_repaired_node_ignores_the_verdict_in_its_snapshot",
         failure="StateDamaged",
     ),
     Mutant(
         "restored_verdict_is_obeyed",
-        edited(CorruptionCheck._take, "== self._cluster_id", "!= b''"),
+        edited(CorruptionCheck._applied_comparison, "== self._cluster_id", "!= b''"),
         killed_by=f"{_UNIT}::test_the_results_of_another_cluster_are_ignored",
         failure="StateDamaged",
     ),

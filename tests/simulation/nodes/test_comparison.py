@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
 from raftkv.engine import digests
 from raftkv.engine.digests import Comparison
+from raftkv.engine.health.corruption_check import CorruptionCheck
+from raftkv.raft.types import NOBODY
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.steps import fields, until_status_says
 from tests.simulation.nodes.world import World, scenario
 from tests.support.comparison import FIRST_ROW, LAST_ROW, shorten_comparison
+from tests.support.wire import NoAnswer
 
 pytestmark = pytest.mark.slow
 
@@ -71,6 +75,112 @@ async def test_a_wrong_diagnosis_repairs_nothing(world: World) -> None:
     assert not state(leader).differing
     await asyncio.sleep(0.5)
     assert not world.logged("state_damaged")
+    assert await victim.call("GET", 0) == b"1"
+    await world.write(victim)
+
+
+async def with_good_value(world: World) -> list[Machine]:
+    """Return three nodes, the leader first, that have the key k on disk and in no cache."""
+    group = await world.form()
+    await group[0].call("MSET", "k", "good", *range(80))
+    await world.compact(group)
+    for node in group:
+        node.restart()
+    await world.until_healthy(group)
+    return sorted(group, key=lambda node: not node.is_leader)
+
+
+async def rejects_reads(node: Machine) -> bool:
+    """True if GET fails. The standalone port closes the connection first, and later answers -LOADING."""
+    try:
+        return "LOADING" in str(await node.call("GET", "k"))
+    except NoAnswer:
+        return True
+
+
+def corrupt_value(node: Machine) -> None:
+    rows = node.engine.disks.kv_store.scan(FIRST_ROW, None)
+    ((row_key, row),) = [each for each in rows if b"good" in each[1]]
+    corrupt(node, row_key, row.replace(b"good", b"evil"))
+
+
+@scenario
+async def test_an_outvoted_leader_neither_serves_nor_spreads_its_value(world: World) -> None:
+    leader, other, _ = await with_good_value(world)
+    corrupt_value(leader)
+    with patch.object(leader.engine.leadership, "hand_over", return_value=NOBODY):  # a slow transfer
+        await world.until(lambda: state(leader).suspects)
+        append = asyncio.create_task(other.call("APPEND", "k", "!"))
+        assert await rejects_reads(leader)
+        await asyncio.sleep(0.05)
+    assert await append == 5
+    assert await other.call("GET", "k") == b"good!"
+    assert not world.logged("state_damaged")
+
+
+@scenario
+async def test_a_suspect_serves_nothing_even_after_a_crash(world: World) -> None:
+    leader, victim, _ = await with_good_value(world)
+    corrupt_value(victim)
+    await world.write(leader)
+    await world.compact([victim])
+    await world.until(lambda: state(victim).suspects)
+    with patch.object(leader.engine.corruption_check, "_lead"):  # a long pass
+        assert await rejects_reads(victim)
+        victim.crash()
+        # It has to find the result in its log, before the next tick.
+        with patch.object(CorruptionCheck, "on_tick"):
+            victim.start()
+            await asyncio.sleep(1)
+            assert await rejects_reads(victim)
+        assert victim.server.unready_reason() == "data differs"
+        await until_status_says(world, victim, "DATA DIFFER")
+    await world.until(lambda: world.logged("data_same"), seconds=20)
+    assert await victim.call("GET", "k") == b"good"
+
+
+@pytest.mark.parametrize(
+    "is_known", [True, pytest.param(False, marks=pytest.mark.release)], ids=["disputed", "undetected"]
+)
+@scenario
+async def test_a_node_and_its_snapshot_do_not_outvote_the_good_copy(world: World, is_known: bool) -> None:
+    leader, copy, good = await in_mid_pass(world)
+    await copy.stop()
+    corrupt(leader, FIRST_ROW)
+    await world.write(leader, 5)
+    if is_known:
+        await world.until(lambda: state(good).disputed, seconds=20)
+    await world.compact([leader, good])
+    copy.start()
+    await world.event("snapshot_installed")
+    for _ in range(3):
+        assert not (await next_pass(world, leader)).suspects
+    assert state(good).disputed == {1, 2, 3}
+    assert good.engine.disks.kv_store.get(FIRST_ROW) is None
+
+
+@scenario
+async def test_a_pass_gets_past_a_busy_stream(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(digests, "_DOUBLING_RANGES", 4)
+    leader, *_ = await world.form()
+    while state(leader).last_ranges_count < 4:  # the first pass may have begun before the stream
+        assert state(leader).ranges_count < 40
+        await leader.call("XADD", "s", "MAXLEN", 12, "*", "f", "x" * 5000)
+        await asyncio.sleep(0.03)
+    assert state(leader).verified == {1, 2, 3}
+
+
+@scenario
+async def test_the_last_member_loses_its_mark(world: World) -> None:
+    leader, wrong, absent = await in_mid_pass(world)
+    removed_ids = absent.id, wrong.id
+    await absent.stop()
+    corrupt(wrong, LAST_ROW)
+    await world.until(lambda: state(leader).disputed, seconds=20)
+    for node_id in removed_ids:
+        await world.cli("member", "remove", node_id, node=leader)
+    await world.until(lambda: not state(leader).differing, seconds=20)
+    await world.cli("backup", world.path / "archive", node=leader)
 
 
 @scenario
@@ -82,13 +192,19 @@ async def test_the_only_good_copy_survives_faults_in_different_ranges(world: Wor
     corrupt(other, LAST_ROW)
     result = await next_pass(world, good)
     assert (result.differing, result.corrupt, result.verified) == (wrong_ids, set(), set())
-    await world.compact(group)
+    for node in group:
+        await node.call("RAFT", "COMPACT")
     for node in group:
         node.restart()
     await world.until(lambda: state(good).cluster_id)
     assert state(good).differing == wrong_ids
     assert (await next_pass(world, good)).differing == wrong_ids
     await until_status_says(world, good, "DATA DIFFER")
+    assert good.is_leader
+    assert await rejects_reads(other)
+    await good.stop()
+    await world.leader([leader, other])
+    await world.write(other)
     assert not world.logged("state_damaged")
 
 
@@ -102,6 +218,7 @@ async def test_no_node_is_repaired_if_all_are_corrupt(world: World, is_one_range
     for _ in range(2):
         result = await next_pass(world, group[0])
         assert (result.differing, result.corrupt, result.verified) == ({1, 2, 3}, set(), set())
+    assert not await rejects_reads(group[0])
     await world.write(group[0])
     assert not world.logged("state_damaged")
 

@@ -101,9 +101,11 @@ def test_a_suspect_and_its_copy_do_not_outvote_the_good_node(cluster: Cluster) -
     put(cluster, 1, LAST_ROW)
     cluster.run_until(lambda: state(cluster).suspects)
     put(cluster, 2, LAST_ROW)
+    cluster[2].disk.directory.installed = EntryId(1, 2)
     for _ in range(2):
         result = next_pass(cluster)
-        assert (result.differing, result.verified) == ({1, 3}, set())
+        assert (result.differing, result.verified) == ({1, 2}, set())
+    assert cluster[3].group.is_leader
     put(cluster, 1, LAST_ROW, None)
     put(cluster, 2, LAST_ROW, None)
     assert not next_pass(cluster).differing
@@ -116,8 +118,34 @@ def test_a_snapshot_voids_the_ranges_that_a_node_has_matched(cluster: Cluster) -
     assert next_pass(cluster).verified == {1, 2, 3}
 
 
+def test_a_suspect_that_matches_again_is_cleared_although_another_is_wrong(cluster: Cluster) -> None:
+    put(cluster, 2, FIRST_ROW)
+    put(cluster, 3, LAST_ROW)
+    assert next_pass(cluster).suspects == {2, 3}
+    put(cluster, 2, FIRST_ROW, None)
+    cluster.run_until(lambda: state(cluster).corrupt)
+    assert state(cluster).corrupt == state(cluster).differing == {3}
+
+
+def test_only_the_pass_that_confirms_a_suspect_is_fast(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(corruption_check, "_ASK_NS", 1_000_000_000)
+    put(cluster, 3, LAST_ROW)
+    cluster.run_until(lambda: state(cluster).suspects)
+    put(cluster, 3, LAST_ROW, None)
+    assert not next_pass(cluster, ms_max=2000).is_urgent
+
+
+def verdict_against_node_1(cluster_id: bytes) -> Comparison:
+    wrong = frozenset({1})
+    return Comparison(
+        cluster_id, mismatched=wrong, suspects=wrong, verified=frozenset({2, 3}), snapshot_indexes={1: 0}
+    )
+
+
 def test_a_repaired_node_ignores_the_verdict_in_its_snapshot(cluster: Cluster) -> None:
-    verdict = Comparison(cluster.cluster_id, corrupt=frozenset({1}), snapshot_indexes={1: 0})
+    verdict = verdict_against_node_1(cluster.cluster_id)
     cluster[1].disk.directory.installed = EntryId(1, 2)
     cluster[1].executor.digest_to_compare = digests.PendingDigest(verdict)
     assert next_pass(cluster).verified == {1, 2, 3}
@@ -125,7 +153,7 @@ def test_a_repaired_node_ignores_the_verdict_in_its_snapshot(cluster: Cluster) -
 
 def test_the_results_of_another_cluster_are_ignored(cluster: Cluster) -> None:
     """A backup contains them."""
-    restored = Comparison(b"other", corrupt=frozenset({1}), snapshot_indexes={1: 0})
+    restored = verdict_against_node_1(b"other")
     cluster[1].executor.digest_to_compare = digests.PendingDigest(restored)
     assert next_pass(cluster).verified == {1, 2, 3}
 
