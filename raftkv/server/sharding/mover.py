@@ -120,7 +120,8 @@ class Mover:
         """If this node leads a shard that is moving slots away, send the next batch of rows when due."""
         group = self._group
         table = self._map.own_table
-        if table is None or table.outgoing is None or table.is_removed or not group.is_serving:
+        may_send = group.is_serving and group.applier.is_state_readable
+        if table is None or table.outgoing is None or table.is_removed or not may_send:
             self.progress = None
             return
         outgoing = table.outgoing

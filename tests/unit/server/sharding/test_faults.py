@@ -290,3 +290,18 @@ def test_a_shard_without_a_majority_takes_down_only_its_slots_and_those_released
     shards.assert_clean()
     assert shards.ask(2, "GET own", "GET released") == [b"1", b"1"]
     assert shards.ask(1, "GET planned") == [b"2"]
+
+
+def test_a_quarantined_leader_sends_no_rows_to_another_shard() -> None:
+    shards = Shards(nodes_count=1)
+    gate = Gate(shards, 1)
+    shards.ask(1, "SET {t}0 value")
+    shards.start_move("t", 1, 2)
+    applier = shards.leader(1).engine.group.applier
+    applier.set_quarantined(True)
+    gate.let_pass()
+    shards.run(1000)
+    assert shards.owns(1, "t")
+    applier.set_quarantined(False)
+    assert shards.end_move(1) == ""
+    assert shards.ask(2, "GET {t}0") == [b"value"]
