@@ -255,13 +255,13 @@ class ClusterClient:
             *("RAFT", "INFO", "JSON"),
             reply_type=NodeReport,
             seconds_max=_SELECT_SECONDS,
-            is_sufficient=lambda report: report.is_current and not report.damage,
+            is_sufficient=lambda report: report.is_current and not report.corruption,
         )
         if needs_one_group and len({report.cluster_id for report in reports.values()}) > 1:
             raise AdminError("these nodes belong to different shards or clusters; name only nodes of one")
         if reports:
             ranked = sorted(
-                reports, key=lambda node: (bool(reports[node].damage), not reports[node].is_current)
+                reports, key=lambda node: (bool(reports[node].corruption), not reports[node].is_current)
             )
             self.nodes = [
                 node for node in ranked if reports[node].cluster_id == reports[ranked[0]].cluster_id

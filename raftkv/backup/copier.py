@@ -26,7 +26,7 @@ from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
 from raftkv.admin.reporter import BYTES, SILENT, Reporter
 from raftkv.backup.archive.cluster import ClusterArchive
-from raftkv.backup.archive.errors import ArchiveDamaged, ArchiveError
+from raftkv.backup.archive.errors import ArchiveCorrupted, ArchiveError
 from raftkv.backup.archive.history import History, Position, newest_history, reverts_before, reverts_in
 from raftkv.backup.archive.pruning import prune
 from raftkv.backup.source import (
@@ -177,8 +177,8 @@ class Copier:
                 chain.snapshot_bytes = self.folder.manifest_of(snapshot).size_bytes
                 chain.log_bytes = history.log_bytes_after(snapshot.position.index)
                 self._source_id = self.folder.node_of(snapshot)
-        except ArchiveDamaged as damage:
-            self._end_history(str(damage))
+        except ArchiveCorrupted as corruption:
+            self._end_history(str(corruption))
             return
         log.info("%s: the archive ends with %s", self, chain.end)
         self.changed_ms = chain.end.time_ms
@@ -197,8 +197,8 @@ class Copier:
             chain.check_from = await asyncio.to_thread(
                 self.folder.check_complete, chain.name, chain.end.index, chain.check_from
             )
-        except ArchiveDamaged as damage:
-            fault = str(damage)
+        except ArchiveCorrupted as corruption:
+            fault = str(corruption)
         if self._chain is chain and chain.snapshot_ms == snapshot_ms:  # otherwise the result is outdated
             if fault and not self.fault:
                 log.warning("%s: %s; taking a new snapshot", self, fault)
@@ -427,9 +427,9 @@ class Copier:
                     node_id=state.node_id,
                     on_bytes=partial(job.reporter.progress, f"{self}: snapshot", unit=BYTES),
                 )
-            except SnapshotRefused as damage:
+            except SnapshotRefused as corruption:
                 await download.end()
-                raise NodeUnavailable(str(node), f"sent a damaged snapshot: {damage}") from None
+                raise NodeUnavailable(str(node), f"sent a damaged snapshot: {corruption}") from None
             await download.end("DISCARD" if job.is_temporary else "COMPLETE")
         chain.snapshot_ms = _now_ms()
         chain.snapshot_bytes = manifest.size_bytes

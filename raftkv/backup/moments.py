@@ -71,7 +71,7 @@ class Selection:
         self.url = archive.url
         self.target = target
         # Damage in another cluster's folder must not prevent the restore of a named one.
-        groups = archive.clusters(on_damage=(lambda _: None) if cluster else None)
+        groups = archive.clusters(on_corruption=(lambda _: None) if cluster else None)
         if not groups:
             raise NotRestorable(
                 f"{self.url} has no backups; give the URL that `raftkv backup` has written to"

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv.admin.reporter import BYTES, Reporter
 from raftkv.backup.archive.cluster import Moment
-from raftkv.backup.archive.errors import ArchiveDamaged, HistoryMismatch, NotRestorable
+from raftkv.backup.archive.errors import ArchiveCorrupted, HistoryMismatch, NotRestorable
 from raftkv.backup.archive.history import Position
 from raftkv.engine.digests import COMPARISON_ROW
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
@@ -85,7 +85,7 @@ def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
                 changes = payload.changes
                 layer = overlay.layer_from(changes.ranges, changes.puts, changes.splices)
             except CorruptEntry as fault:
-                raise ArchiveDamaged(
+                raise ArchiveCorrupted(
                     f"{moment.cluster.url}: entry {entry.index} is damaged: {fault}"
                 ) from None
             except WrongBase:
@@ -116,7 +116,7 @@ def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
 def _check_is_at(store: KvStore, expected: Position, moment: Moment) -> None:
     found = Position(store.applied.index, store.applied.term, store.applied.log_time_ms)
     if found != expected:
-        raise ArchiveDamaged(
+        raise ArchiveCorrupted(
             f"{moment.cluster.url} is damaged: it names {expected} of term {expected.term}, but has the state"
             f" after {found} of term {found.term}"
         )

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory, gettempdir
 from raftkv.admin.connection import AdminError
 from raftkv.admin.reporter import BYTES, SILENT, Reporter
 from raftkv.backup.archive.cluster import Moment
-from raftkv.backup.archive.errors import ArchiveDamaged, NotRestorable
+from raftkv.backup.archive.errors import ArchiveCorrupted, NotRestorable
 from raftkv.backup.archive.history import format_time
 from raftkv.backup.moments import Selection, at_of
 from raftkv.backup.replay import build_state
@@ -193,7 +193,7 @@ def verify(selection: Selection, shard: int | None = None, reporter: Reporter = 
             visit_shards(selection, check)
         else:
             check(shard)
-    except (ArchiveDamaged, NotRestorable) as failure:
+    except (ArchiveCorrupted, NotRestorable) as failure:
         if isinstance(failure, NotRestorable) and not result.faults:
             raise  # the request is wrong, not the archive
         result.faults.add(str(failure))

@@ -154,8 +154,8 @@ def changes(before: GroupStatus | None, now: GroupStatus) -> list[str]:
     earlier = {} if before is None else {node.id: node for node in before.nodes}
     for node in now.nodes:
         former = earlier.get(node.id)
-        if node.damage and not (former is not None and former.damage):
-            lines.append(f"node {node.id} is damaged: {node.damage}")
+        if node.corruption and not (former is not None and former.corruption):
+            lines.append(f"node {node.id} is damaged: {node.corruption}")
         if former is not None and (former.reachable, former.refusal) == (node.reachable, node.refusal):
             if node.disk not in (former.disk, None):
                 lines.append(f"node {node.id} {DISK_TEXTS.get(node.disk, 'has a working disk again')}")

@@ -42,9 +42,9 @@ from raftkv.engine.storage.errors import (
 )
 from raftkv.engine.storage.handle import DirectoryHandle, check_volume
 from raftkv.engine.storage.healing import open_state
-from raftkv.engine.storage.rocks import is_damage, is_read_error
+from raftkv.engine.storage.rocks import is_data_loss, is_read_error
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_node
-from raftkv.engine.storage.state.damage import (
+from raftkv.engine.storage.state.corruption import (
     SUSPECT_FILE,
     VERIFIED_FILE,
     mark_verified,
@@ -259,7 +259,7 @@ class Node:
         except (DataDirRefused, StorageFailure) as failure:
             self._files.close()
             self._is_unreadable = is_read_error(failure)
-            if not (self._is_unreadable or is_damage(failure)):
+            if not (self._is_unreadable or is_data_loss(failure)):
                 raise
             lock_for_writing(self._handle)  # an unreadable FORMAT is refused before the lock is taken
             with suppress(ReadFailed):  # the next attempt decides
@@ -282,7 +282,7 @@ class Node:
             raise DataDirRefused(data_dir.path, data_dir.diverged)
         identity = open_identity(data_dir, config, nonce=environment.random.randbytes(16))
         if data_dir.lost:
-            raise DataDirRefused(data_dir.path, data_dir.lost, is_damage=True)
+            raise DataDirRefused(data_dir.path, data_dir.lost, is_data_loss=True)
         # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
         is_new = data_dir.is_being_replaced or (identity.cluster_id is None and not identity.restored)
         suspicion = read_mark(data_dir.path / SUSPECT_FILE)

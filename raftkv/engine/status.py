@@ -155,7 +155,7 @@ class MemberStatus:
     cluster_version: int = 0
     release: str = ""
     #: True if it asks this node for a snapshot, because its state is damaged.
-    is_damaged: bool = False
+    is_corrupt: bool = False
     #: True if its data has differed from that of others, and was neither verified nor replaced since.
     has_other_data: bool = False
     #: How far its clock is ahead of the majority's time. None unless this node leads and hears it.
@@ -177,7 +177,7 @@ class MemberStatus:
     @property
     def is_ready(self) -> bool:
         """True if clients may be sent to it: it is neither being admitted, nor damaged."""
-        return self.suffrage not in (STAGED, NON_MEMBER) and not self.is_damaged
+        return self.suffrage not in (STAGED, NON_MEMBER) and not self.is_corrupt
 
 
 @dataclass(slots=True)
@@ -214,7 +214,7 @@ class HealthStatus:
     #: True if the leader reports that its entries have come no closer to a majority for some seconds.
     is_commit_stalled: bool = False
     #: Why this node's state is damaged. Empty if no damage is known. A damaged node still votes.
-    damage: str = ""
+    corruption: str = ""
     #: True if the clock can be trusted for leases.
     is_clock_trusted: bool = True
     clock_faults_count: int = 0

@@ -74,7 +74,7 @@ def snapshot_steps(
     on_obstacle: Callable[[str], None],
     on_rounding: Callable[[str], None],
 ) -> Iterator[Step]:
-    """Yield the steps after `last`. Raises DamagedFile.
+    """Yield the steps after `last`. Raises CorruptFile.
 
     A key that can't be imported is left out, if `on_obstacle` returns.
     """

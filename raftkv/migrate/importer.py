@@ -55,7 +55,7 @@ from raftkv.migrate.target import (
 from raftkv.migrate.users import user_commands
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.resp.replies import quoted
-from raftkv.server.rdb.file_reader import DamagedFile, Limits, RdbReader
+from raftkv.server.rdb.file_reader import CorruptFile, Limits, RdbReader
 
 _Item = TypeVar("_Item")
 
@@ -159,7 +159,7 @@ async def _info(master: Source, *sections: str) -> dict[str, str]:
 
 
 async def _verified(file: BinaryIO, path: Path, limits: Limits, reporter: Reporter) -> RdbReader:
-    """Return a reader for an RDB file whose checksum is correct. Raises DamagedFile."""
+    """Return a reader for an RDB file whose checksum is correct. Raises CorruptFile."""
     reader = RdbReader(file, str(path), limits)
     report = partial(reporter.progress, f"verifying {path.name}", unit=BYTES)
     offsets = reader.verify()
@@ -178,7 +178,7 @@ async def read_snapshots(
 ) -> None:
     """Pass the file, or a new snapshot of each master in turn, to `consume`.
 
-    The snapshots are stored in `directory` meanwhile. Raises AdminError, DamagedFile, OSError.
+    The snapshots are stored in `directory` meanwhile. Raises AdminError, CorruptFile, OSError.
     """
 
     async def read(path: Path) -> None:
@@ -344,7 +344,7 @@ class _Part:
             applying = asyncio.create_task(self._apply(batch, reader))
             try:
                 batch = await _next_of(remaining)
-            except (AdminError, DamagedFile):
+            except (AdminError, CorruptFile):
                 await applying  # so that the import stops at the key that has failed
                 raise
             except asyncio.CancelledError:
@@ -485,7 +485,7 @@ async def copy(
         if not options.follows:
             raise
         return None
-    except (AdminError, DamagedFile, OSError, sqlite3.Error) as failure:
+    except (AdminError, CorruptFile, OSError, sqlite3.Error) as failure:
         now = await target.running_import()
         if now is not None and now.id != running.id:  # another process has begun at the same time
             raise
@@ -707,7 +707,7 @@ async def check(
 ) -> tuple[int, int]:
     """Describe each key or user that can't be imported exactly to `on_finding`, and change nothing.
 
-    Return the number of keys, and how many can't be imported. Raises AdminError, DamagedFile, OSError.
+    Return the number of keys, and how many can't be imported. Raises AdminError, CorruptFile, OSError.
     """
     keys_count = 0
     obstacles_count = 0

@@ -160,7 +160,7 @@ async def merge(
 ) -> Imported:
     """Restore the keys of an RDB file or a server into a cluster that keeps serving.
 
-    Raises AdminError, DamagedFile, OSError. Each key is then either unchanged or completely restored.
+    Raises AdminError, CorruptFile, OSError. Each key is then either unchanged or completely restored.
     """
     limits = await target.limits()
     limits = limits._replace(rounds_numbers=options.rounds_numbers, entry_fields_max=_ENTRY_FIELDS_MAX)

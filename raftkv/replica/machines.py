@@ -351,7 +351,7 @@ class ByteMachine(LibraryMachine):
         """Restore the user's machine from the stored snapshot, if there is one."""
         super().reload()
         snapshot = b"".join([chunk for _, chunk in self._store.scan(_CHUNKS_FIRST, _CHUNKS_END)])
-        if self.applied.index and not self._store.damage:
+        if self.applied.index and not self._store.corruption:
             self._machine.restore(snapshot)
         elif not isinstance(self._machine.snapshot(), bytes):  # otherwise all replicas would stop much later
             raise Stopped(f"{type(self._machine).__name__}.snapshot must return bytes")

@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 
 _NOT_TAKEN_TEXT = "the leader has changed, or is overloaded"
 _FORKED_TEXT = "a started replica can't be used after a fork; start it in the child, or use a Client there"
-DAMAGED_TEXT = "this replica is damaged or was removed, and it waits for a snapshot"
+CORRUPT_TEXT = "this replica is damaged or was removed, and it waits for a snapshot"
 
 #: Events that a slow reader of `events` may have left. Older ones are dropped.
 _EVENTS_MAX: Final = 1000
@@ -277,16 +277,16 @@ class ClusterMember(ABC):
             self._cause = self._cause or error
         self._stop(reason)
 
-    def _start_again(self, damage: RestartNeeded) -> None:
+    def _start_again(self, corruption: RestartNeeded) -> None:
         """End the engine, so that `_run` starts one that repairs the data. Waits go on with that one."""
         if self._ended.is_set():
             return
-        log.error("the replica starts again: %s", damage)
+        log.error("the replica starts again: %s", corruption)
         if self._is_started:
             self._node.loop.is_running = False
         self._is_started = False
         for future in self._writes.values():
-            _resolve(future, error_reply(OutcomeUnknown(f"the replica starts again: {damage}")))
+            _resolve(future, error_reply(OutcomeUnknown(f"the replica starts again: {corruption}")))
         self._writes.clear()
         self._ended.set()
 
@@ -389,7 +389,7 @@ class ClusterMember(ABC):
             raise NotDone("this replica has not caught up yet" if is_behind else "no leader is known")
         self._check()
         if not self._has_state:
-            raise NotDone(DAMAGED_TEXT)
+            raise NotDone(CORRUPT_TEXT)
 
     # -- writes and reads -------------------------------------------------------------------
 
@@ -547,7 +547,7 @@ class ClusterMember(ABC):
         """
         await self._catch_up()
         if not self._has_state:
-            raise NotDone(DAMAGED_TEXT)
+            raise NotDone(CORRUPT_TEXT)
         await recovery.back_up(self._node, Path(file), self._KIND)
 
     def restore(self, file: str | Path) -> None:

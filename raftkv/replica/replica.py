@@ -21,7 +21,7 @@ from raftkv.engine.transport.network import Network
 from raftkv.replica.client import Commands
 from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, Stopped, error_reply, result_in
 from raftkv.replica.machines import ByteMachine, RowMachine, StateMachine
-from raftkv.replica.member import DAMAGED_TEXT, ClusterMember
+from raftkv.replica.member import CORRUPT_TEXT, ClusterMember
 from raftkv.replica.rpc import APPLY, READ, WaitForRoom
 from raftkv.replica.settings import arguments_in
 from raftkv.replica.state import Command, P, R, S
@@ -163,12 +163,12 @@ class Replica(ClusterMember, Commands[S]):
 
     def _read_local(self, function: Callable[[S], R]) -> tuple[R, bool]:
         if not self._has_state:
-            raise NotDone(DAMAGED_TEXT)
+            raise NotDone(CORRUPT_TEXT)
         try:
             return self._machine.read(function, self._engine.group.now_ms())
         except RowStoreFailure as failure:
             self._fail(failure)
-            raise NotDone(DAMAGED_TEXT) if self._end is None else self._stopped() from failure
+            raise NotDone(CORRUPT_TEXT) if self._end is None else self._stopped() from failure
 
     # -- watching ---------------------------------------------------------------------------
 
@@ -269,7 +269,7 @@ class Replica(ClusterMember, Commands[S]):
         except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the replica
             self._check()
             if not self._has_state:
-                raise NotDone(DAMAGED_TEXT) from None
+                raise NotDone(CORRUPT_TEXT) from None
             return self._machine.failure_reply(name, error)
         if len(reply) > self._config.command_bytes_max:
             raise CommandFailed("the result exceeds command_bytes_max")
@@ -296,7 +296,9 @@ class ByteReplica(ClusterMember):
         store = resources.disks.kv_store
         if self._initial is None:
             self._initial = self._state_machine.snapshot()
-        elif not (store.applied.index or store.damage):  # after a repair, it applies the log from the start
+        elif not (
+            store.applied.index or store.corruption
+        ):  # after a repair, it applies the log from the start
             self._state_machine.restore(self._initial)
         return ByteMachine(self._state_machine, store, self._config)
 

@@ -29,10 +29,10 @@ from raftkv.engine.node import Node
 from raftkv.engine.storage.errors import (
     DataDirRefused,
     RestartNeeded,
-    StateDamaged,
+    StateCorrupted,
     StorageFailure,
 )
-from raftkv.engine.storage.rocks import is_damage
+from raftkv.engine.storage.rocks import is_data_loss
 from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.storage.threads import SWITCH_INTERVAL_SECONDS, log_before_exit
 from raftkv.engine.system import exit_with_parent
@@ -202,7 +202,7 @@ def _start_again(
     For the data and the clients this is like a crash. The process id stays, so no supervisor is needed.
     If the node `is_stopping`, for example right after its removal, exit and leave the rest to the next start.
     """
-    if isinstance(reason, StateDamaged):
+    if isinstance(reason, StateCorrupted):
         log_before_exit(log.error, "the node starts again: %s", reason, extra={"event": "state_damaged"})
     else:
         log_before_exit(log.warning, "the node starts again: %s", reason)
@@ -241,7 +241,7 @@ def _config_that_fits(config: ServerConfig) -> ServerConfig:
 
 def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) -> str:
     """Return advice for an operator whose node can't start; empty if the reason is not damaged data."""
-    if not is_damage(failure):
+    if not is_data_loss(failure):
         return ""
     path = config.data_dir
     check = f"This node must not vote with damaged data. `raftkv check {path}` shows the damage."

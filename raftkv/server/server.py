@@ -216,7 +216,7 @@ class Server(CoreServer):
         if self.settings.config.node_id not in self._group.core.membership.member_ids:
             return "not a member"
         health = self.engine.health.status()
-        if health.damage:
+        if health.corruption:
             return "state damaged"
         if not self._group.applier.is_state_readable:
             return "data differs"

@@ -38,7 +38,7 @@ def test_http_reports_the_damage_and_reveals_no_requests(tmp_path: Path) -> None
             each.terminate()
         (node.data_dir / "state" / "CURRENT").unlink()
         node.start()
-        cluster.wait_for(lambda: node.raft().get("raft_state") == "damaged", "the start")
+        cluster.wait_for(lambda: node.raft().get("raft_state") == "corrupt", "the start")
         ready = fetch(node.http_port, "GET", "/readyz")
         assert (ready.status, ready.body) == (503, b"state damaged\n")
         # It can't tell who may read the requests of the other nodes' clients.

@@ -147,10 +147,10 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     ),
     "a follower has missed the end of an import": (lambda node_id, _: {"raftkv_importing": node_id == 3}, {}),
     "damage that heals": (
-        lambda _id, minutes: {'raftkv_member_damaged{member="3"}': minutes == 0},
-        {"StateDamaged": 0},
+        lambda _id, minutes: {'raftkv_member_corrupt{member="3"}': minutes == 0},
+        {"StateCorrupted": 0},
     ),
-    "damage that no leader reports": (lambda _id, _: {"raftkv_state_damaged": 1}, {"StateDamaged": 0}),
+    "damage that no leader reports": (lambda _id, _: {"raftkv_state_corrupt": 1}, {"StateCorrupted": 0}),
     "replaced node": (lambda _id, _: {REPLACED: FAULT_MINUTE * 60}, {"NodeReplaced": 0}),
     "added node": (lambda _id, _: {REPLACED: 0}, {}),
     "one slower disk": (lambda node_id, _: {"raftkv_disk_slow": node_id == 3}, {"DiskSlow": 5}),

@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from tests.robustness.chaos import isolation
 from tests.robustness.options import EXIT_SKIPPED, MissingPrerequisite, Options, UsageError, say
-from tests.support import file_damage
+from tests.support import file_corruption
 
 _COMMAND: Final = f"python -m {__package__}"
 
@@ -55,8 +55,8 @@ _WORKLOADS: Final = {
         ("seconds",),
         is_isolated=True,
     ),
-    "damage": Workload(
-        "file corruption stays on its node", "damage.rounds", ("seconds", "rounds", "files", "damage")
+    "corruption": Workload(
+        "file corruption stays on its node", "damage.rounds", ("seconds", "rounds", "files", "corruption")
     ),
     "archive": Workload(
         "point-in-time recovery is exact", "archive.scenarios", ("seconds", "shards", "moments")
@@ -84,7 +84,7 @@ _STANDARD_SET: Final = (
     "consistency --shards 3",
     "transactions --shards 3",
     "power",
-    "damage",
+    "corruption",
     "archive",
     "archive --only faults --shards 3",
     "hostile",
@@ -131,7 +131,7 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument_group("other workloads").add_argument
     add("--rounds", type=int, help="damage: rounds, instead of --seconds; full-disks: runs of each case")
     add("--files", action="append", help="damage: the pattern of the files to corrupt; repeatable")
-    add("--damage", choices=file_damage.KINDS, help="damage: use only this kind of corruption")
+    add("--damage", choices=file_corruption.KINDS, help="damage: use only this kind of corruption")
     add("--moments", type=int, help="archive: restores per scenario (default 50)")
     add("--disk-mb", type=int, help="full-disks: the size of each disk (default 512)")
     add("--storage", choices=("rocksdb", "sqlite"), help="library (default rocksdb)")

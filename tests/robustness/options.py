@@ -34,7 +34,7 @@ class Options:
     history: Path | None = None
     rounds: int = 0
     files: Sequence[str] = ()
-    damage: str = ""
+    corruption: str = ""
     moments: int = 50
     disk_mb: int = 512
     storage: str = "rocksdb"

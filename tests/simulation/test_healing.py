@@ -15,7 +15,7 @@ import pytest
 
 from raftkv.engine.storage.errors import DROPPED_TEXT
 from raftkv.engine.storage.state import incoming
-from raftkv.engine.storage.state.damage import read_damage
+from raftkv.engine.storage.state.corruption import read_corruption
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Table, command
 from raftkv.replica.testing import SimulatedCluster, Simulation
 from tests.support.comparison import LAST_ROW, shorten_comparison
@@ -75,7 +75,7 @@ async def filled(simulation: Simulation, size: int = 3, **settings: Any) -> tupl
 async def healed(cluster: SimulatedCluster[Any], number: int) -> None:
     await until(lambda: state_of(cluster[number]).name != "state")
     await cluster[number].ready()
-    assert not read_damage(state_of(cluster[number]))
+    assert not read_corruption(state_of(cluster[number]))
 
 
 async def lose_state(cluster: SimulatedCluster[Any], number: int) -> None:
@@ -89,7 +89,7 @@ def cut_table_list(state: Path) -> None:
     os.truncate(file, file.stat().st_size - 100)
 
 
-DAMAGES: dict[str, Callable[[Path], None]] = {
+CORRUPTIONS: dict[str, Callable[[Path], None]] = {
     "table cut": lambda state: os.truncate(largest_table(state), 1000),
     "table deleted": lambda state: largest_table(state).unlink(),
     "list of tables cut": cut_table_list,
@@ -98,15 +98,15 @@ DAMAGES: dict[str, Callable[[Path], None]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("damage", DAMAGES)
-async def test_a_state_that_was_damaged_during_a_stop_heals(simulation: Simulation, damage: str) -> None:
+@pytest.mark.parametrize("corruption", CORRUPTIONS)
+async def test_a_state_that_was_damaged_during_a_stop_heals(simulation: Simulation, corruption: str) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     await cluster.crash(victim)
-    DAMAGES[damage](state_of(cluster[victim]))
+    CORRUPTIONS[corruption](state_of(cluster[victim]))
     tables = set(state_of(cluster[victim]).glob("*.sst"))
     await cluster.restart(victim)
     assert set(state_of(cluster[victim]).glob("*.sst")) == tables
-    with pytest.raises(NotDone, match="damaged"):
+    with pytest.raises(NotDone, match="corrupt"):
         cluster[victim].read_stale(Book.checked_count)
     await healed(cluster, victim)
     assert await cluster[victim].read(Book.checked_count) == 0
@@ -130,7 +130,7 @@ async def test_a_leader_whose_command_meets_damage_heals_and_its_watchers_go_on(
 async def test_a_read_that_meets_damage_can_be_repeated(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     flip_bit(largest_table(state_of(cluster[victim])))
-    with pytest.raises(NotDone, match="damaged"):
+    with pytest.raises(NotDone, match="corrupt"):
         await cluster[victim].read(Book.checked_count)
     await cluster[victim].ready()
     assert await cluster[victim].read(Book.checked_count) == 0
@@ -155,7 +155,7 @@ async def test_a_corrupt_state_is_not_resumed(simulation: Simulation) -> None:
     flip_bit(largest_table(state_of(cluster[victim])))
     cluster[victim]._engine.disks.kv_store.suspect()
     await asyncio.sleep(3)
-    with pytest.raises(NotDone, match="damaged"):
+    with pytest.raises(NotDone, match="corrupt"):
         cluster[victim].read_stale(lambda book: book.count)
 
 

@@ -62,19 +62,19 @@ def folders(cluster: Cluster, number: int, kind: str) -> list[Path]:
     return list(path_of(cluster, number).glob(f"{kind}-*"))
 
 
-def meet_damage(*_: object) -> None:
+def hit_corruption(*_: object) -> None:
     raise LogCorrupted(7, "its row has a wrong checksum")
 
 
-def damage_running_log(cluster: Cluster, number: int) -> None:
-    vars(cluster._logs[number])["load"] = meet_damage
-    cluster[number]._node.loop.run(meet_damage)
+def corrupt_running_log(cluster: Cluster, number: int) -> None:
+    vars(cluster._logs[number])["load"] = hit_corruption
+    cluster[number]._node.loop.run(hit_corruption)
 
 
-async def damage_log(cluster: Cluster, number: int) -> None:
+async def corrupt_log(cluster: Cluster, number: int) -> None:
     """Kill a replica, and make its log unreadable."""
     await cluster.crash(number)
-    vars(cluster._logs[number])["load"] = meet_damage
+    vars(cluster._logs[number])["load"] = hit_corruption
 
 
 def copy_disk(cluster: Cluster, number: int) -> Callable[[], Awaitable[None]]:
@@ -136,7 +136,7 @@ async def test_a_leader_that_meets_damage_is_replaced_and_its_watchers_go_on(sim
     cluster, (leader, other, _) = await started(simulation)
     counts = cluster[leader].watch(lambda counter: counter.count)
     assert await anext(counts) == 1
-    damage_running_log(cluster, leader)
+    corrupt_running_log(cluster, leader)
     await repaired(cluster, leader, leader)
     await cluster[other].apply(Counter.add)
     assert await anext(counts) == 2
@@ -156,7 +156,7 @@ async def test_a_replica_on_an_old_copy_replaces_itself(simulation: Simulation) 
 
 async def test_without_auto_repair_a_damaged_replica_does_not_start(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation, auto_repair=False)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     assert "the log is damaged" in await refusal_at_start(cluster, victim)
     await cluster.wipe(victim)
 
@@ -170,7 +170,7 @@ async def test_a_storage_that_keeps_the_old_log_gets_no_new_id_to_run_with(
         patch.setattr(cluster, "_on_end", lambda *_: None)
         await cluster.restart(victim)
         cluster[victim]._engine.disks.data_dir.mark_lost("a test")
-        cluster[victim]._node.loop.run(meet_damage)
+        cluster[victim]._node.loop.run(hit_corruption)
         with pytest.raises(Stopped, match="its old log is stored elsewhere"):
             await cluster[victim].serve_forever()
         await asyncio.sleep(1)
@@ -181,7 +181,7 @@ async def test_a_storage_that_keeps_the_old_log_gets_no_new_id_to_run_with(
 async def test_old_files_are_kept_while_the_new_id_is_a_learner(simulation: Simulation) -> None:
     """With the third replica cut off, the new id receives the log but cannot be promoted."""
     cluster, (_, victim, other) = await started(simulation)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     await cluster.restart(victim)
     await until(lambda: cluster[victim].id and cluster[victim]._engine.group.leader_id)
     cluster.cut(other)
@@ -205,7 +205,7 @@ async def test_old_files_make_room_for_the_snapshot(
         return IncomingSnapshot(*arguments, **options)
 
     monkeypatch.setattr(manager, "IncomingSnapshot", on_small_disk)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     await cluster.restart(victim)
     await repaired(cluster, victim, victim)
     assert "former id to make room" in caplog.text
@@ -225,7 +225,7 @@ async def test_repairs_amid_crashes_and_cuts_lose_no_write(simulation: Simulatio
     cluster.run(write)
     async with cluster.faults():
         for _ in range(3):
-            await damage_log(cluster, victim)
+            await corrupt_log(cluster, victim)
             await asyncio.sleep(simulation.random.uniform(1, 12))
     await repaired(cluster, victim, victim)
     assert len(set(acknowledged)) == len(acknowledged)
@@ -238,7 +238,7 @@ async def test_repairs_amid_crashes_and_cuts_lose_no_write(simulation: Simulatio
 async def test_files_are_untouched_until_the_admission_is_committed(simulation: Simulation) -> None:
     """The leader still leads for a moment, and can append the admission. It can't commit it."""
     cluster, (leader, victim, other) = await started(simulation, election_timeout_ms=2000)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     files = files_of(cluster, victim)
     await cluster.restart(victim)
     await asyncio.sleep(1.9)  # the leader waits for an election timeout before it replaces a member
@@ -252,7 +252,7 @@ async def test_files_are_untouched_until_the_admission_is_committed(simulation: 
 
 async def test_a_damaged_replica_forms_no_cluster_with_empty_ones(simulation: Simulation) -> None:
     cluster, (victim, *others) = await started(simulation)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     files = files_of(cluster, victim)
     for number in others:
         await cluster.wipe(number)
@@ -266,7 +266,7 @@ async def test_a_damaged_replica_forms_no_cluster_with_empty_ones(simulation: Si
 
 async def test_a_repaired_replica_gets_a_new_id(simulation: Simulation) -> None:
     cluster, (leader, _, _) = await started(simulation)
-    await damage_log(cluster, leader)
+    await corrupt_log(cluster, leader)
     await cluster.restart(leader)
     await until(lambda: cluster[leader].id)
     assert cluster[leader].id == 4, "the old id votes with an empty log"
@@ -274,7 +274,7 @@ async def test_a_repaired_replica_gets_a_new_id(simulation: Simulation) -> None:
 
 async def test_a_copy_taken_during_a_repair_gets_another_id(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     await cluster.restart(victim)
     put_back = copy_disk(cluster, victim)
     assert await repaired(cluster, victim, victim) == 4
@@ -285,7 +285,7 @@ async def test_a_copy_taken_during_a_repair_gets_another_id(simulation: Simulati
 
 async def test_a_damaged_replica_joins_no_other_cluster(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     (path_of(cluster, victim) / "COMMITTED").unlink()
     put_back = copy_disk(cluster, victim)
     for number in cluster.ids:
@@ -309,7 +309,7 @@ async def test_files_of_an_unknown_cluster_are_kept(simulation: Simulation) -> N
 
 async def test_old_files_are_kept_until_the_new_id_votes(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     await cluster.restart(victim)
     await until(lambda: cluster[victim].id)
     cluster.cut(victim)
@@ -333,7 +333,7 @@ async def lose_a_write(simulation: Simulation) -> tuple[Cluster, int]:
     await cluster.crash(away)
     await cluster[leader].apply(Counter.add)
     await asyncio.sleep(0.5)
-    await damage_log(cluster, leader)
+    await corrupt_log(cluster, leader)
     await put_back()
     await cluster.restart(away)
     assert await count_at(cluster[away]) == 1
@@ -389,7 +389,7 @@ async def test_a_diverged_replica_does_not_repair_itself(simulation: Simulation)
 
 async def test_a_repair_does_not_bring_back_a_removed_replica(simulation: Simulation) -> None:
     cluster, (leader, victim, _) = await started(simulation)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     await cluster[leader].remove(victim)
     await cluster.restart(victim)
     await asyncio.sleep(REPAIR_SECONDS)
@@ -418,10 +418,10 @@ async def test_a_fourth_repair_in_a_day_is_refused(simulation: Simulation) -> No
     cluster, (_, victim, _) = await started(simulation)
     node_id = victim
     for _ in range(3):
-        await damage_log(cluster, victim)
+        await corrupt_log(cluster, victim)
         await cluster.restart(victim)
         node_id = await repaired(cluster, victim, node_id)
-    await damage_log(cluster, victim)
+    await corrupt_log(cluster, victim)
     assert "its disk is suspect" in await refusal_at_start(cluster, victim), "repairs never end"
     path = path_of(cluster, victim)
     salvage = directory.read_salvage(path)
@@ -446,6 +446,6 @@ class Tape:
 async def test_a_repair_applies_no_command_twice(simulation: Simulation) -> None:
     cluster = await simulation.start_bytes(Tape, log_tail_bytes=1 << 20)
     await cluster[1].propose(b"x")
-    damage_running_log(cluster, 1)
+    corrupt_running_log(cluster, 1)
     await repaired(cluster, 1, 1)
     assert cluster[1]._state_machine.snapshot() == b"x", "commands are applied twice"

@@ -27,7 +27,7 @@ async def sharded_overview(cluster: ClusterClient, own: GroupStatus) -> Overview
     try:
         return await ask_overview(cluster, own)
     except Refused as refusal:
-        is_corrupt = refusal.code == "LOADING" and any(node.damage for node in own.nodes)
+        is_corrupt = refusal.code == "LOADING" and any(node.corruption for node in own.nodes)
         if refusal.code not in (ErrorCode.NO_SHARDS, ErrorCode.NO_SLOTS) and not is_corrupt:
             raise
         return without_table(own)
@@ -49,9 +49,9 @@ async def ask_overview(cluster: ClusterClient, own: GroupStatus | None = None) -
         return Address(host, port, cluster.tls)
 
     # A damaged node has no slot table.
-    sound = [node for node in own.nodes if node.role and not node.damage]
+    sound = [node for node in own.nodes if node.role and not node.corruption]
     view = await ask(
-        address_of(sound[0]) if sound and any(node.damage for node in own.nodes) else cluster.node
+        address_of(sound[0]) if sound and any(node.corruption for node in own.nodes) else cluster.node
     )
     groups = {view.own_number: own}
     answers = {}

@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 
 from msgspec import DecodeError, Struct, msgpack
 
-from raftkv.backup.archive.errors import ArchiveBusy, ArchiveDamaged, HistoryMismatch, NotRestorable
+from raftkv.backup.archive.errors import ArchiveBusy, ArchiveCorrupted, HistoryMismatch, NotRestorable
 from raftkv.backup.archive.history import (
     History,
     Period,
@@ -37,7 +37,7 @@ from raftkv.backup.archive.locks import Lock
 from raftkv.backup.archive.objects import Keys, read_object, write_object
 from raftkv.backup.archive.segments import SEGMENT_BYTES_MAX, Content, make_segments
 from raftkv.backup.archive.stores import Store
-from raftkv.engine.storage.errors import SnapshotDamaged, StorageFailure, disk_failures
+from raftkv.engine.storage.errors import SnapshotCorrupted, StorageFailure, disk_failures
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.state.manifest import DIGEST_BYTES, MANIFEST_BYTES_MAX, Manifest, SnapshotFile
 from raftkv.engine.storage.state.verify import verify_table
@@ -142,7 +142,7 @@ class ClusterArchive:
         """Store a node's snapshot, and return the number of bytes that the archive lacked.
 
         Parts that exist are read back, and replaced if they are damaged. One file at a time is verified in
-        the temporary directory. Also raises SnapshotDamaged, StorageFailure, and the exceptions of `read`.
+        the temporary directory. Also raises SnapshotCorrupted, StorageFailure, and the exceptions of `read`.
         """
         tag = self._keys.tag
         new_bytes = 0
@@ -208,7 +208,9 @@ class ClusterArchive:
         has_all_steps = 0 < len(content.steps) == content.last.index - content.previous.index
         ends = (content.previous.index + 1, content.last.point)
         if not has_all_steps or ends != (segment.first_index, segment.last):
-            raise ArchiveDamaged(f"{self.url}/{segment.name} is damaged: it has other entries than it names")
+            raise ArchiveCorrupted(
+                f"{self.url}/{segment.name} is damaged: it has other entries than it names"
+            )
         return content
 
     def pieces(self, file: SnapshotFile, key_tag: str) -> Iterator[bytes]:
@@ -219,7 +221,7 @@ class ClusterArchive:
             digest.update(piece)
             yield piece
         if digest.digest() != file.digest:
-            raise ArchiveDamaged(f"{self.url}/files/{file.digest.hex()}-* is damaged: its digest is wrong")
+            raise ArchiveCorrupted(f"{self.url}/files/{file.digest.hex()}-* is damaged: its digest is wrong")
 
     def entries(self, history: History, after: Position, last: Position) -> Iterator[Entry]:
         """Yield the entries that follow `after`, up to `last`, and check that they form one chain."""
@@ -337,12 +339,12 @@ class ClusterArchive:
         """
         try:
             missing = self.parts_of(snapshot).keys() - stored
-        except ArchiveDamaged as fault:
+        except ArchiveCorrupted as fault:
             return str(fault)
         return f"{self.url}/{min(missing)} is missing" if missing else None
 
     def check_complete(self, history_name: str, last_index: int, first_index: int = 0) -> int:
-        """Raise ArchiveDamaged if a history's newest snapshot or its log up to `last_index` lacks an object.
+        """Raise ArchiveCorrupted if a history's newest snapshot or its log up to `last_index` lacks an object.
 
         Only the segments from `first_index` on are listed. Return the value for the next check, so that its
         cost does not grow with the retention period.
@@ -352,24 +354,24 @@ class ClusterArchive:
         names += (f"log/{name}" for name in self.store.names(f"{folder}/log", after=f"{first_index:016}"))
         history = newest_history(histories_of(f"{history_name}/{name}" for name in names))
         if history is None or not history.snapshots:
-            raise ArchiveDamaged(f"{self.store.url}/{folder} has lost its snapshots")
+            raise ArchiveCorrupted(f"{self.store.url}/{folder} has lost its snapshots")
         snapshot = history.snapshots[-1]
         if fault := self.missing_from(snapshot, self.stored_parts()):
-            raise ArchiveDamaged(fault)
+            raise ArchiveCorrupted(fault)
         if (reached := history.reach_from(snapshot)) < last_index:
-            raise ArchiveDamaged(f"{self.store.url}/{folder}/log: entry {reached + 1} is missing")
+            raise ArchiveCorrupted(f"{self.store.url}/{folder}/log: entry {reached + 1} is missing")
         return next((each.first_index for each in history.chain(snapshot.position.index)), first_index)
 
     def fault_of_part(self, name: str) -> str | None:
         """Read a part of a file back, and describe its damage. None if it is intact."""
         try:
             self._read(name, PART_BYTES)
-        except ArchiveDamaged as fault:
+        except ArchiveCorrupted as fault:
             return str(fault)
         return None
 
     def check_continued(self, history: History, snapshot: StoredSnapshot) -> None:
-        """Raise ArchiveDamaged if a segment follows a snapshot, and can't be replayed on it."""
+        """Raise ArchiveCorrupted if a segment follows a snapshot, and can't be replayed on it."""
         if segment := next(history.chain(snapshot.position.index), None):
             self.content_of(segment).check_has(snapshot.position, f"{self.url}/{segment.name}")
 
@@ -393,7 +395,7 @@ class ClusterArchive:
                         parts[name] = size_bytes
                         users[name].append(snapshot)
                     self.check_continued(history, snapshot)
-                except ArchiveDamaged as fault:
+                except ArchiveCorrupted as fault:
                     yield str(fault), [snapshot]
         done_bytes = 0
         total_bytes = sum(parts.values())
@@ -420,7 +422,7 @@ class ClusterArchive:
                         content.check_has(last, f"{self.url}/{segment.name}")
                     if segment.last_index == index:
                         last = content.last
-                except ArchiveDamaged as fault:
+                except ArchiveCorrupted as fault:
                     yield str(fault), history.snapshots_until(segment.last_index)
                 done_bytes += segment.size_bytes
                 on_bytes(done_bytes, total_bytes)
@@ -437,17 +439,17 @@ class ClusterArchive:
         try:
             return msgpack.decode(self._read(name, bytes_max), type=kind)
         except DecodeError as error:
-            raise ArchiveDamaged(f"{self.url}/{name} is damaged: {error}") from error
+            raise ArchiveCorrupted(f"{self.url}/{name} is damaged: {error}") from error
 
     def _read_snapshot(self, snapshot: StoredSnapshot) -> tuple[Manifest, _SnapshotContent]:
         content = self._decode(snapshot.name, _SnapshotContent, MANIFEST_BYTES_MAX)
         try:
             manifest = Manifest.decode(content.manifest)
         except ProtocolError as error:
-            raise ArchiveDamaged(f"{self.url}/{snapshot.name} is damaged: {error}") from error
+            raise ArchiveCorrupted(f"{self.url}/{snapshot.name} is damaged: {error}") from error
         # The tag becomes a part of paths.
         if Position.of(manifest) != snapshot.position or not content.key_tag.isalnum():
-            raise ArchiveDamaged(
+            raise ArchiveCorrupted(
                 f"{self.url}/{snapshot.name} is damaged: it is not the snapshot that it names"
             )
         return manifest, content
@@ -490,7 +492,7 @@ def _parts_of(file: SnapshotFile, key_tag: str) -> dict[int, str]:
 
 
 def _download(file: SnapshotFile, read: ReadFile, path: Path) -> None:
-    """Copy a node's file to `path`, and verify it. Raises SnapshotDamaged, StorageFailure."""
+    """Copy a node's file to `path`, and verify it. Raises SnapshotCorrupted, StorageFailure."""
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     for offset in range(0, file.size_bytes, _READ_BYTES):
         data = read(file.name, offset, min(_READ_BYTES, file.size_bytes - offset))
@@ -498,13 +500,13 @@ def _download(file: SnapshotFile, read: ReadFile, path: Path) -> None:
         with disk_failures(f"copying {file.name} to {gettempdir()} (TMPDIR)"), open(path, "ab") as copy:
             copy.write(data)
     if digest.digest() != file.digest:
-        raise SnapshotDamaged(f"{file.name} has arrived with a wrong digest")
+        raise SnapshotCorrupted(f"{file.name} has arrived with a wrong digest")
     try:
         if file.is_table:
             verify_table(path, scratch=path.parent)
     except StorageFailure as failure:
         if is_data_lost(failure):
-            raise SnapshotDamaged(str(failure)) from failure
+            raise SnapshotCorrupted(str(failure)) from failure
         raise
 
 

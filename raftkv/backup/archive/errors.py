@@ -25,18 +25,18 @@ class AccessDenied(ArchiveError):
     """The credentials are wrong, or lack a right."""
 
 
-class ArchiveDamaged(ArchiveError):
+class ArchiveCorrupted(ArchiveError):
     """An object is not as it was written."""
 
 
-class ObjectMissing(ArchiveDamaged):
+class ObjectMissing(ArchiveCorrupted):
     """An object does not exist."""
 
     def __init__(self, url: str) -> None:
         super().__init__(f"{url} is missing")
 
 
-class HistoryMismatch(ArchiveDamaged):
+class HistoryMismatch(ArchiveCorrupted):
     """Log entries don't continue the entry or the snapshot before them."""
 
 

@@ -7,14 +7,14 @@ from itertools import pairwise
 
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.cluster import ClusterArchive
-from raftkv.backup.archive.errors import ArchiveDamaged, NotRestorable
+from raftkv.backup.archive.errors import ArchiveCorrupted, NotRestorable
 from raftkv.backup.archive.history import History, Period, Point, format_time
 
 
 def list_archive(archive: Archive) -> Iterator[str]:
     """Yield the lines of `raftkv backup list`. That needs no secret key. Raises ArchiveError."""
-    faults: list[ArchiveDamaged] = []
-    clusters = archive.clusters(on_damage=faults.append)
+    faults: list[ArchiveCorrupted] = []
+    clusters = archive.clusters(on_corruption=faults.append)
     yield from (f"DAMAGED: {fault}" for fault in faults)
     if not clusters:
         raise NotRestorable(f"{archive.url} has no backups")
@@ -72,7 +72,7 @@ def _events_of(cluster: ClusterArchive, history: History, period: Period) -> Ite
             continue
         try:
             content = cluster.content_of(segment)
-        except ArchiveDamaged as fault:
+        except ArchiveCorrupted as fault:
             yield segment.first_index, str(fault)
             continue
         flushes = set(content.flushes)

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import xxhash
 
-from raftkv.backup.archive.errors import ArchiveDamaged, ArchiveError, WrongKey
+from raftkv.backup.archive.errors import ArchiveCorrupted, ArchiveError, WrongKey
 from raftkv.backup.archive.stores import INSTALL_ADVICE, Store
 
 FORMAT: Final = 6
@@ -36,12 +36,12 @@ def write_object(store: Store, name: str, content: bytes) -> None:
 
 
 def read_object(store: Store, name: str, bytes_max: int) -> bytes:
-    """Return the checked content of an object. Raises ArchiveDamaged, or another ArchiveError."""
+    """Return the checked content of an object. Raises ArchiveCorrupted, or another ArchiveError."""
     stored = store.get(name, bytes_max + _OVERHEAD_BYTES)
     content = stored[_HEAD_BYTES:]
     number = int.from_bytes(stored[len(_MAGIC) : len(_MAGIC) + 1])
     if stored[:_HEAD_BYTES] != _head_of(number, name, content):
-        raise ArchiveDamaged(f"{store.url}/{name} is damaged: its checksum is wrong")
+        raise ArchiveCorrupted(f"{store.url}/{name} is damaged: its checksum is wrong")
     if number != FORMAT:
         raise ArchiveError(
             f"{store.url}/{name} has format {number}, but this release supports {FORMAT}; use the release"

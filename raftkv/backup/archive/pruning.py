@@ -15,7 +15,7 @@ from itertools import islice, takewhile
 from typing import Final
 
 from raftkv.backup.archive.cluster import ClusterArchive
-from raftkv.backup.archive.errors import ArchiveBusy, ArchiveDamaged
+from raftkv.backup.archive.errors import ArchiveBusy, ArchiveCorrupted
 from raftkv.backup.archive.history import History, StoredSnapshot, newest_history
 from raftkv.backup.archive.locks import Lock
 
@@ -77,8 +77,8 @@ def prune(cluster: ClusterArchive, keep_ms: int, *, now_ms: int) -> Pruned:
     try:
         with suppress(ArchiveBusy):  # a snapshot is being added, so the files wait for the next run
             pruned.parts_count = _delete_unused_parts(cluster)
-    except ArchiveDamaged as damage:  # a manifest, whose files are unknown
-        pruned.faults.append(str(damage))
+    except ArchiveCorrupted as corruption:  # a manifest, whose files are unknown
+        pruned.faults.append(str(corruption))
     return pruned
 
 
@@ -93,7 +93,7 @@ def _fault_of(cluster: ClusterArchive, history: History, snapshot: StoredSnapsho
     try:
         cluster.check_continued(history, snapshot)
         return next(filter(None, map(cluster.fault_of_part, cluster.parts_of(snapshot))), None)
-    except ArchiveDamaged as fault:
+    except ArchiveCorrupted as fault:
         return str(fault)
 
 

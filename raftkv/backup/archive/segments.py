@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import DecodeError, Struct, msgpack
 
-from raftkv.backup.archive.errors import ArchiveDamaged, HistoryMismatch
+from raftkv.backup.archive.errors import ArchiveCorrupted, HistoryMismatch
 from raftkv.backup.archive.history import Position, Segment, checksum_of
 from raftkv.backup.archive.objects import Keys
 from raftkv.engine.config.settings import ENTRY_BYTES_MAX
@@ -51,15 +51,15 @@ class Content(Struct):
             )
 
     def entries(self, segment: Segment, keys: Keys, url: str) -> list[Entry]:
-        """Return the entries. Raises WrongKey, ArchiveDamaged."""
+        """Return the entries. Raises WrongKey, ArchiveCorrupted."""
         compressed = keys.decrypt(self.data, self.key_tag, url)
         try:
             data = zlib.decompressobj().decompress(compressed, min(segment.size_bytes, SEGMENT_BYTES_MAX) + 1)
             entries = [decode_entry(each) for each in msgpack.decode(data, type=list[memoryview])]
         except (zlib.error, DecodeError, ProtocolError) as error:
-            raise ArchiveDamaged(f"{url} is damaged: {error}") from error
+            raise ArchiveCorrupted(f"{url} is damaged: {error}") from error
         if len(entries) != len(self.steps) or checksum_of(entries[-1]) != self.last.checksum:
-            raise ArchiveDamaged(f"{url} is damaged: it has other entries than it names")
+            raise ArchiveCorrupted(f"{url} is damaged: it has other entries than it names")
         return entries
 
 

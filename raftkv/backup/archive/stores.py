@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 
 from raftkv.backup.archive.errors import (
     AccessDenied,
-    ArchiveDamaged,
+    ArchiveCorrupted,
     ArchiveError,
     ObjectMissing,
     StoreUnavailable,
@@ -49,7 +49,7 @@ class Store(Protocol):
         """Create or replace an object, atomically and durably."""
 
     def get(self, name: str, bytes_max: int) -> bytes:
-        """Return an object. Raises ObjectMissing, or ArchiveDamaged if it has more than `bytes_max`."""
+        """Return an object. Raises ObjectMissing, or ArchiveCorrupted if it has more than `bytes_max`."""
 
     def names(self, folder: str, after: str = "") -> Iterator[str]:
         """Yield the names of all objects below a folder, relative to that folder, in any order.
@@ -80,7 +80,7 @@ def open_store(url: str) -> Store:
 
 def _check_size(url: str, size_bytes: int, bytes_max: int) -> None:
     if size_bytes > bytes_max:
-        raise ArchiveDamaged(f"{url} is damaged: it has {size_bytes} bytes, expected at most {bytes_max}")
+        raise ArchiveCorrupted(f"{url} is damaged: it has {size_bytes} bytes, expected at most {bytes_max}")
 
 
 class Directory:

@@ -153,7 +153,7 @@ def run_log(
             try:
                 write(*_head_of(path, log))
             except LogCorrupted as fault:
-                write({"damaged": fault.detail}, [f"DAMAGED: {fault.detail}"])
+                write({"corrupt": fault.detail}, [f"DAMAGED: {fault.detail}"])
             for entry in log.entries(first, None if last is None else last + 1):
                 is_intact = is_intact and not isinstance(entry, LogCorrupted)
                 write(*describe(entry, has_rows=has_rows))
@@ -162,7 +162,7 @@ def run_log(
                 check_integrity(log_path, log_options())
         except LogCorrupted as fault:
             # RocksDB took the damage for the end of the log, which hides the entries after it.
-            write({"damaged": fault.detail}, [f"DAMAGED: {fault.detail}"])
+            write({"corrupt": fault.detail}, [f"DAMAGED: {fault.detail}"])
             is_intact = False
     return 0 if is_intact else 1
 
@@ -202,7 +202,7 @@ def _applied_in(path: Path) -> int | None:
 def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, object], list[str]]:
     """Describe an entry, as a JSON object and as lines."""
     if isinstance(entry, LogCorrupted):
-        return {"index": entry.index, "damaged": entry.detail}, [
+        return {"index": entry.index, "corrupt": entry.detail}, [
             f"DAMAGED entry {entry.index}: {entry.detail}"
         ]
     shown: dict[str, object] = {"index": entry.index, "term": entry.term, "kind": entry.kind.name.lower()}
@@ -234,7 +234,7 @@ def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, 
                 shown["cluster_version"] = unknown.cluster_version
             text = f"cluster version {shown['cluster_version']}"
     except (CorruptEntry, ProtocolError) as fault:
-        shown["damaged"] = str(fault)
+        shown["corrupt"] = str(fault)
         text = f"DAMAGED: {fault}"
     return shown, [f"{entry.index} term {entry.term} {text}", *details]
 

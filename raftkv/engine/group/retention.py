@@ -152,7 +152,7 @@ class LogRetention:
     def _maybe_drop_to(self, index: int) -> bool:
         store = self._disks.kv_store
         index = min(index, store.durable_index, self._log.last_index)
-        if index < self._log.first_index or store.damage:
+        if index < self._log.first_index or store.corruption:
             return False
         log.debug("dropping the log up to index %d", index)
         self._disks.data_dir.save_members(store.applied)

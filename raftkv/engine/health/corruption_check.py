@@ -135,7 +135,7 @@ class CorruptionCheck:
         return NEVER_NS if self._steps is None else self._resume_ns
 
     def on_tick(self) -> None:
-        """Continue the current digest and, as the leader, the comparison. Raises StateDamaged."""
+        """Continue the current digest and, as the leader, the comparison. Raises StateCorrupted."""
         group = self._group
         if (pending := group.machine.digest_to_compare) is None:
             return

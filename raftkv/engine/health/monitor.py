@@ -146,7 +146,7 @@ class HealthMonitor:
             is_refusing_writes=bool(self._group.writes.disk_pressure),
             is_disk_stalled=self._disk.is_stalled,
             disk_stalls_count=self._disk.stalls_count,
-            damage=self._store.damage,
+            corruption=self._store.corruption,
             is_disk_slow=self._slow_disk.is_slow,
             is_commit_stalled=decode_report(GroupHealth, self._group.core.group_health).is_commit_stalled,
             is_clock_trusted=self._clock_drift.is_trusted,

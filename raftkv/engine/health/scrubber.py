@@ -42,7 +42,7 @@ class Scrubber:
     def on_tick(self) -> None:
         """Begin the next check if it is due. Raises StorageFailure."""
         store = self._disks.kv_store
-        if self._began_ns is not None or store.damage or self._disks.space.is_full:
+        if self._began_ns is not None or store.corruption or self._disks.space.is_full:
             return
         now_ns = self._clock.now_ns()
         if not self._is_urgent and store.take_suspicion():

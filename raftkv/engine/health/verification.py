@@ -1,6 +1,6 @@
 """Verifies a node's files after a failed read, so that the node resumes if the failure was transient.
 
-A failed read marks the state or the log as suspect (`storage.state.damage`), and restarts the node. Then
+A failed read marks the state or the log as suspect (`storage.state.corruption`), and restarts the node. Then
 verification races with the repair, because all nodes may have had the same failure:
 
 * With a suspect state, the node votes and asks for a snapshot (`storage.healing`); see `StateVerifier`.
@@ -17,10 +17,10 @@ from typing import Final
 
 from raftkv.engine.group.group import Group
 from raftkv.engine.snapshots.manager import SnapshotManager
-from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded, StateDamaged, StorageFailure
+from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded, StateCorrupted, StorageFailure
 from raftkv.engine.storage.rocks import is_data_lost, is_read_error
 from raftkv.engine.storage.space import Disks
-from raftkv.engine.storage.state.damage import DAMAGED_FILE, VERIFIED_FILE, mark_verified, read_mark
+from raftkv.engine.storage.state.corruption import CORRUPT_FILE, VERIFIED_FILE, mark_verified, read_mark
 from raftkv.engine.storage.state.recovery import durable_index_of
 from raftkv.engine.storage.state.store import verify_table_list
 from raftkv.engine.storage.state.verify import verify_table
@@ -65,19 +65,19 @@ class StateVerifier:
         if self._tables:
             verify_table(self._tables[-1], scratch=self._path.parent)
             self._tables.pop()
-        elif reason := read_mark(self._path / DAMAGED_FILE):
-            raise StateDamaged(reason)
+        elif reason := read_mark(self._path / CORRUPT_FILE):
+            raise StateCorrupted(reason)
         else:
             self._tables = verify_table_list(self._path, self._durable_index)
 
     def _continue(self, failure: StorageFailure | None = None) -> None:
         """Handle the result of `_verify_next`: give up, retry later, verify the next file, or restart."""
         group = self._group
-        if not self._disks.kv_store.damage:
+        if not self._disks.kv_store.corruption:
             return
         is_only_voter = group.core.membership.voter_ids == {self._node_id}
         if failure and is_only_voter and not is_read_error(failure):
-            if not (isinstance(failure, StateDamaged) or is_data_lost(failure)):
+            if not (isinstance(failure, StateCorrupted) or is_data_lost(failure)):
                 raise failure  # such as a full disk, which says nothing about the state
             raise DataDirRefused(
                 self._path.parent,

@@ -56,8 +56,8 @@ def may_repair(config: EngineConfig, salvage: Salvage) -> bool:
     return config.auto_repair and not has_no_cluster and bool(_contacts_of(config, salvage))
 
 
-def repairs_after(damage: str, path: Path, salvage: Salvage, now_ms: int) -> list[int]:
-    """Return the times of the last day's repairs, with one for `damage` at `now_ms`.
+def repairs_after(corruption: str, path: Path, salvage: Salvage, now_ms: int) -> list[int]:
+    """Return the times of the last day's repairs, with one for `corruption` at `now_ms`.
 
     Raises DataDirRefused if the directory at `path` needs an operator instead.
     """
@@ -70,7 +70,7 @@ def repairs_after(damage: str, path: Path, salvage: Salvage, now_ms: int) -> lis
     if len(recent_ms) >= _REPAIRS_MAX:
         raise DataDirRefused(
             path,
-            f"{damage}. This node has repaired itself {len(recent_ms)} times within a day, so its disk is"
+            f"{corruption}. This node has repaired itself {len(recent_ms)} times within a day, so its disk is"
             f" suspect. Replace the disk, or delete {path / REPAIRS} to allow more repairs",
         )
     return [*recent_ms, now_ms]

@@ -20,7 +20,7 @@ from raftkv.engine.storage.handle import DirectoryHandle
 from raftkv.engine.storage.log.backends import Storage, is_replica, storage_of
 from raftkv.engine.storage.replacement import NEXT_IDENTITY
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.damage import SUSPECT_FILE
+from raftkv.engine.storage.state.corruption import SUSPECT_FILE
 from raftkv.engine.storage.state.incoming import files_in, manifest_in
 from raftkv.engine.storage.state.installs import (
     INCOMING,

@@ -66,8 +66,8 @@ def plan_recovery(report: Report) -> Recovery:
     log = report.log
     applied = report.applied
     if not report.is_intact:
-        damage = "; ".join(f"{finding.part}: {finding.text}" for finding in report.findings)
-        raise DataDirRefused(report.path, f"it is damaged and can't be used for a new cluster: {damage}")
+        corruption = "; ".join(f"{finding.part}: {finding.text}" for finding in report.findings)
+        raise DataDirRefused(report.path, f"it is damaged and can't be used for a new cluster: {corruption}")
     if identity is None or identity.cluster_id is None or log is None or applied is None:
         raise DataDirRefused(report.path, "its node does not belong to a cluster yet")
     if log.last_index == 0:

@@ -16,7 +16,7 @@ from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.rocks import opened_to_read, table_names
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.damage import DAMAGED_FILE, read_mark
+from raftkv.engine.storage.state.corruption import CORRUPT_FILE, read_mark
 from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
 from raftkv.engine.storage.state.verify import verify_table
 from raftkv.raft.membership import decode_membership
@@ -41,8 +41,8 @@ def closed_state(path: Path, *, scratch: Path | None = None) -> AbstractContextM
 def check_applied(path: Path, findings: Findings) -> AppliedState | None:
     """Return how far the log was applied to the state at `path`, None if that can't be read."""
     try:
-        if reason := read_mark(path / DAMAGED_FILE):
-            findings.add(PART, f"the node has marked it as damaged, in {path.name}/{DAMAGED_FILE}: {reason}")
+        if reason := read_mark(path / CORRUPT_FILE):
+            findings.add(PART, f"the node has marked it as damaged, in {path.name}/{CORRUPT_FILE}: {reason}")
         with closed_state(path) as database:
             applied = applied_of(database.get(APPLIED_KEY))
         if applied.membership:

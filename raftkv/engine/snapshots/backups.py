@@ -95,7 +95,7 @@ class Backups:
             raise BackupInUse("another backup is being created")
         if self._snapshot is not None and not self._has_left():
             raise BackupInUse("there is a backup already")
-        if self._disks.kv_store.damage:
+        if self._disks.kv_store.corruption:
             raise BackupError("the state of this node is damaged; back up another node")
         if self._disks.kv_store.applied.index == 0:
             raise BackupError("there is nothing to back up yet")

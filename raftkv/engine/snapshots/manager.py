@@ -138,7 +138,7 @@ class SnapshotManager:
         return bool(self._snapshot or self._waiting or self._catch_ups or self._receiver.progress())
 
     @property
-    def damaged_followers(self) -> set[int]:
+    def corrupt_followers(self) -> set[int]:
         """The followers that have lately asked this node for a snapshot, because their state is damaged."""
         since_ns = self._clock.now_ns() - _REQUEST_NS
         return {node_id for node_id, asked_ns in self._requests_ns.items() if asked_ns > since_ns}
@@ -151,7 +151,7 @@ class SnapshotManager:
     def on_tick(self) -> None:
         """Retry and repeat what is due, and drop what is not needed any more."""
         self._receiver.on_tick()
-        leader_id = self._group.leader_id if self._disks.kv_store.damage else NOBODY
+        leader_id = self._group.leader_id if self._disks.kv_store.corruption else NOBODY
         if leader_id not in (NOBODY, self._node_id) and self._second.maybe_advance():
             # Only the leader answers. The other nodes learn that they must send no clients here.
             for node_id in sorted(self._group.core.peers | {leader_id}):
@@ -203,7 +203,7 @@ class SnapshotManager:
 
     def _serve_waiting(self) -> None:
         """Offer the snapshot to the followers that wait for one. Make a new one if necessary and possible."""
-        if not self._waiting or self._made_from is not None or self._disks.kv_store.damage:
+        if not self._waiting or self._made_from is not None or self._disks.kv_store.corruption:
             return
         group = self._group
         snapshot = self._snapshot
@@ -225,7 +225,7 @@ class SnapshotManager:
                 for node_id in sorted(waiting):
                     self._sender.offer(node_id, snapshot, term=group.core.current_term)
         elif self._sender.is_idle and not self._disks.space.is_full:
-            if self._waiting & self.damaged_followers and not group.callbacks.maybe_store_all():
+            if self._waiting & self.corrupt_followers and not group.callbacks.maybe_store_all():
                 return  # the next tick tries again
             self._remove()
             self._made_from = self._disks.kv_store.applied.index
@@ -294,7 +294,9 @@ class SnapshotManager:
         if manifest.snapshot_id != offer.snapshot_id:
             raise SnapshotRefused("its manifest names another snapshot")
         disks = self._disks
-        index_min = disks.kv_store.applied.index if disks.kv_store.damage else self._group.commit_index + 1
+        index_min = (
+            disks.kv_store.applied.index if disks.kv_store.corruption else self._group.commit_index + 1
+        )
         if manifest.index < index_min:
             raise SnapshotRefused(f"the receiver has entry {manifest.index} already")
 
@@ -314,7 +316,7 @@ class SnapshotManager:
                         extra={"event": "state_dropped"},
                     )
                     disks.data_dir.remove_replaced_files()
-                elif not disks.kv_store.damage:
+                elif not disks.kv_store.corruption:
                     self._loop.call_soon_threadsafe(
                         partial(self._make_room, manifest.entry_id, refusal.lacking_bytes)
                     )
@@ -324,7 +326,7 @@ class SnapshotManager:
                         "deleting the damaged state to make room for a snapshot",
                         extra={"event": "state_dropped"},
                     )
-                    disks.data_dir.remove_damaged_tables()
+                    disks.data_dir.remove_corrupt_tables()
                 raise
 
         return open_files
@@ -389,7 +391,7 @@ class SnapshotManager:
         assert received is not None, "no snapshot was received"
         assert received.manifest.entry_id == entry_id, f"received another snapshot than {entry_id}"
         disks.data_dir.install_state(received)
-        if disks.kv_store.damage:
+        if disks.kv_store.corruption:
             log.info("a snapshot has replaced the damaged state", extra={"event": "state_healed"})
         close_old = disks.kv_store.switch_to(disks.data_dir.state_path)
         disks.data_dir.save_members(disks.kv_store.applied)

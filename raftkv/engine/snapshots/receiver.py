@@ -265,9 +265,9 @@ class SnapshotReceiver:
         transfer.bytes_done += size_bytes
         self._pump(transfer)
 
-    def _on_verified(self, transfer: _Receiving, files: IncomingSnapshot, damaged: list[str]) -> None:
-        if damaged:
-            log.warning("received damaged files, requesting them again: %s", ", ".join(damaged))
+    def _on_verified(self, transfer: _Receiving, files: IncomingSnapshot, corrupt: list[str]) -> None:
+        if corrupt:
+            log.warning("received damaged files, requesting them again: %s", ", ".join(corrupt))
             self._fetch(transfer, files)
             return
         self._transfer = None

@@ -6,6 +6,6 @@ Raft log, and `state/` the rows and their snapshots. `row_store` is the state ma
 rows on threads while the disk is slow.
 
 A failed write or fsync raises `errors.StorageFailure` and is never retried: the node stops. A damaged state
-raises `errors.StateDamaged`, and `healing` describes how the node recovers. After other damage the node
+raises `errors.StateCorrupted`, and `healing` describes how the node recovers. After other damage the node
 needs a new id, and `replacement` sets its files aside. After a failed read, see `health.verification`.
 """

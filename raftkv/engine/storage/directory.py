@@ -16,7 +16,7 @@
     LOST        exists once the node is known to have lost what it acknowledged; says why (`raft.lost_state`)
     REMOVED     the same, once the node is known to have been removed from its cluster
     DIVERGED    the same, once the other nodes are known to have lost entries that this one has
-    SUSPECT, VERIFIED    a read of the log has failed (`state.damage`)
+    SUSPECT, VERIFIED    a read of the log has failed (`state.corruption`)
     RESERVE     disk space that is reserved for a start or a flush on a full disk
     REPAIRS     JSON: when the node has lately repaired itself (`membership.repair`)
     TRAFFIC     JSON: recent request rates, for the server's console; never synced
@@ -53,7 +53,7 @@ from raftkv.engine.storage.format_file import read_format, refuse_development_fo
 from raftkv.engine.storage.handle import MODE, DirectoryHandle
 from raftkv.engine.storage.replacement import NEXT_IDENTITY, remove_replaced, replaced_in, set_aside
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.damage import SUSPECT_FILE, VERIFIED_FILE, read_mark, write_mark
+from raftkv.engine.storage.state.corruption import SUSPECT_FILE, VERIFIED_FILE, read_mark, write_mark
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.installs import (
     INCOMING,
@@ -322,7 +322,7 @@ class DataDir:
         self.members = applied
         self.login_rows = login_rows
 
-    def remove_damaged_tables(self) -> None:
+    def remove_corrupt_tables(self) -> None:
         """Delete the tables of a damaged state, and keep its mark. Blocks. Raises StorageFailure."""
         with disk_failures(f"removing the damaged state in {self.path}"):
             for table in self.state_path.glob("*.sst"):
@@ -558,7 +558,7 @@ def _open_locked(path: Path, node_id: int | None) -> Identity | None:
             raise DataDirRefused(
                 path,
                 f"it contains {min(data)} but no IDENTITY file; put that file back",
-                is_damage=True,
+                is_data_loss=True,
             )
         return None
     if node_id not in (None, identity.node_id):
@@ -572,7 +572,7 @@ def read_identity(path: Path, name: str = "IDENTITY") -> Identity | None:
     try:
         return decode_fields(read_file(file), _identity_of) if file_exists(file) else None
     except ValueError as error:
-        raise DataDirRefused(path, f"its {name} file is damaged: {error}", is_damage=True) from error
+        raise DataDirRefused(path, f"its {name} file is damaged: {error}", is_data_loss=True) from error
 
 
 def _encode_identity(identity: Identity) -> bytes:

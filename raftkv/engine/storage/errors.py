@@ -51,7 +51,7 @@ class RestartNeeded(Exception):
     """The node must start again. Its data directory has a mark that tells the start what to repair."""
 
 
-class StateDamaged(StorageFailure, RestartNeeded):
+class StateCorrupted(StorageFailure, RestartNeeded):
     """The state is corrupt or unreadable, and is marked as such. The log and the votes are not affected.
 
     The exception may interrupt any work. So the node starts again, and then heals; see `healing`.
@@ -104,12 +104,12 @@ def failure_of(action: str, error: Exception) -> StorageFailure | WriteStalled:
 class DataDirRefused(Exception):
     """This node must not use the data directory. The directory was not changed."""
 
-    def __init__(self, path: Path, reason: str, *, is_damage: bool = False) -> None:
-        """`is_damage`: the directory has lost data or files that only a backup or a copy can bring back."""
+    def __init__(self, path: Path, reason: str, *, is_data_loss: bool = False) -> None:
+        """`is_data_loss`: the directory has lost data or files that only a backup or a copy can bring back."""
         super().__init__(real_paths(f"data directory {path}: {reason}"))
         self.path = Path(real_paths(path))
         self.reason = real_paths(reason)
-        self.is_damage = is_damage
+        self.is_data_loss = is_data_loss
 
 
 class DataDirInUse(DataDirRefused):
@@ -139,7 +139,7 @@ class SnapshotRefused(Exception):
         self.reason = real_paths(reason)
 
 
-class SnapshotDamaged(SnapshotRefused):
+class SnapshotCorrupted(SnapshotRefused):
     """The files of a snapshot are damaged, probably at the sender already."""
 
     code = SnapshotErrorCode.CORRUPT
@@ -161,6 +161,6 @@ class NoRoomForSnapshot(SnapshotRefused):
         self.lacking_bytes = missing_bytes + reserved_bytes - free_bytes
 
 
-def is_corruption(damage: str | None) -> bool:
+def is_corruption(corruption: str | None) -> bool:
     """True if this reason for running without a state deserves an alert. A dropped state does not."""
-    return bool(damage) and damage != DROPPED_TEXT
+    return bool(corruption) and corruption != DROPPED_TEXT

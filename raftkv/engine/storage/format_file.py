@@ -47,7 +47,7 @@ def read_format(path: Path) -> int:
         raise DataDirRefused(
             path,
             "its FORMAT file is missing or damaged (a copy from another node can replace it)",
-            is_damage=(path / "IDENTITY").exists(),  # otherwise the directory may not be raftkv's
+            is_data_loss=(path / "IDENTITY").exists(),  # otherwise the directory may not be raftkv's
         ) from error
     if number != _FORMAT:
         raise DataDirRefused(

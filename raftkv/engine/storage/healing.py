@@ -2,7 +2,7 @@
 
 This is how a node heals:
 
-1. A read fails, or a majority agrees on another digest. The state is marked (`state.damage`).
+1. A read fails, or a majority agrees on another digest. The state is marked (`state.corruption`).
 2. The node starts again, because the failed read may have interrupted any work.
 3. It finds the mark, and runs on the placeholder. The damaged files are left as they are. The log is intact,
    so the node votes and stores entries as before. But it applies no entries, and so serves nothing.
@@ -23,13 +23,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import DataDirRefused, StateDamaged
+from raftkv.engine.storage.errors import DataDirRefused, StateCorrupted
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.damage import (
+from raftkv.engine.storage.state.corruption import (
     SUSPECT_FILE,
-    DamageRecorder,
+    CorruptionRecorder,
     mark_verified,
-    read_damage,
+    read_corruption,
     read_mark,
 )
 from raftkv.engine.storage.state.installs import PLACEHOLDER
@@ -41,7 +41,7 @@ from raftkv.engine.storage.state.verify import verify_table
 def open_state(
     data_dir: DataDir, group_log: RecoverableLog, open_store: Callable[[Path, bool], KvStore], *, is_new: bool
 ) -> KvStore:
-    """Return the node's state, or a placeholder whose `damage` says what is wrong with the state.
+    """Return the node's state, or a placeholder whose `corruption` says what is wrong with the state.
 
     `open_store` gets a directory, and True if the store is to be created.
     Raises StorageFailure, and DataDirRefused if the state is damaged and the members are unknown.
@@ -57,19 +57,19 @@ def open_state(
             verify_table(table, scratch=data_dir.path)
         mark_verified(path)
     try:
-        if not (reason := read_damage(path)):
+        if not (reason := read_corruption(path)):
             # Read-only first. If RocksDB's list of tables has lost its end, opening the state for writing
             # would delete the tables that the list no longer names.
             if not is_new and (path / "CURRENT").exists():
-                with DamageRecorder(path).watching("opening the state"):
+                with CorruptionRecorder(path).watching("opening the state"):
                     verify_table_list(path, durable_index)
             return open_store(path, is_new)
-    except StateDamaged as damage:
-        reason = damage.reason
+    except StateCorrupted as corruption:
+        reason = corruption.reason
 
     if applied is None:
         refusal = f"its state is damaged ({reason}), and it has no valid MEMBERS file"
-        raise DataDirRefused(data_dir.path, refusal, is_damage=True)
+        raise DataDirRefused(data_dir.path, refusal, is_data_loss=True)
     if applied.index < boundary.index:
         applied = AppliedState(boundary.index, boundary.term, membership=applied.membership)
     placeholder = open_store(data_dir.path / PLACEHOLDER, True)

@@ -195,9 +195,9 @@ def is_data_lost(failure: Exception) -> bool:
     return is_wrong or isinstance(failure, LogCorrupted) or is_read_error(failure)
 
 
-def is_damage(failure: DataDirRefused | StorageFailure) -> bool:
+def is_data_loss(failure: DataDirRefused | StorageFailure) -> bool:
     """True if a node can't start because files of its data directory are damaged or missing."""
-    return failure.is_damage if isinstance(failure, DataDirRefused) else is_data_lost(failure)
+    return failure.is_data_loss if isinstance(failure, DataDirRefused) else is_data_lost(failure)
 
 
 def directory_bytes(path: Path) -> int:

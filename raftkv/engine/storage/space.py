@@ -35,10 +35,10 @@ from typing import Final
 
 from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.errors import DROPPED_TEXT, StateDamaged, disk_failures
+from raftkv.engine.storage.errors import DROPPED_TEXT, StateCorrupted, disk_failures
 from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.rocks import SLACK_BYTES
-from raftkv.engine.storage.state.damage import read_damage
+from raftkv.engine.storage.state.corruption import read_corruption
 from raftkv.engine.storage.state.store import KvStore
 
 #: The floor is at most the disk's size divided by this.
@@ -93,7 +93,7 @@ def room_for_node(data_dir: DataDir, log_store: AnyLogStore, kv_store: KvStore) 
     room.unflushed_bytes = kv_store.unflushed_bytes()
     room.compaction_bytes = max(0, kv_store.compaction_bytes() + room.unflushed_bytes - returning_bytes)
     room.log_bytes = log_store.size_bytes()
-    room.is_dropped = kv_store.damage == DROPPED_TEXT
+    room.is_dropped = kv_store.corruption == DROPPED_TEXT
     return room
 
 
@@ -107,17 +107,17 @@ def clear_leftovers(data_dir: DataDir) -> None:
     Raises StorageFailure.
     """
     state_path = data_dir.state_path
-    if read_damage(state_path) == DROPPED_TEXT:
-        data_dir.remove_damaged_tables()
+    if read_corruption(state_path) == DROPPED_TEXT:
+        data_dir.remove_corrupt_tables()
     if room_of(data_dir.path).free_bytes >= _START_BYTES or not (state_path / "CURRENT").exists():
         return
     with disk_failures("deleting diagnostic logs"):
         for path in (data_dir.log_path, state_path):
             for file in path.glob("LOG*"):
                 file.unlink()
-    if read_damage(state_path):
+    if read_corruption(state_path):
         return
-    with suppress(StateDamaged):  # the state is marked now, and `open_state` handles that
+    with suppress(StateCorrupted):  # the state is marked now, and `open_state` handles that
         KvStore(state_path, create=False).close()  # a running store deletes files later, on a thread
 
 

@@ -120,7 +120,7 @@ async def _begin(backups: Backups, session: Session, *, may_be_stale: bool) -> R
         return cluster_down("this node has no contact to a leader, so its data may be old; use another node")
     if refusal_of_all(session.node.keyspace.ownership) is NO_TABLE:  # it may have lost all its data
         return NO_TABLE
-    if not (may_be_stale or session.node.is_damaged):  # a follower may lack acknowledged writes
+    if not (may_be_stale or session.node.is_corrupt):  # a follower may lack acknowledged writes
         task = await current_task()
         await task.read(lambda _keyspace: None)
     backup = await wait_until(backups.begin(lambda: session.is_closing))
@@ -147,7 +147,7 @@ def _state_of(probe: NodeProbe, session: Session) -> SourceState:
         is_leader=probe.engine.group.is_serving,
         applied_index=status.raft.last_applied,
         members=[(each.host, each.port) for each in status.members],
-        unsound_ids=[each.node_id for each in status.members if each.is_damaged or each.has_other_data],
+        unsound_ids=[each.node_id for each in status.members if each.is_corrupt or each.has_other_data],
         state_bytes=probe.engine.disks.kv_store.table_bytes(),
     )
 
@@ -163,8 +163,8 @@ def _read_log(engine: Engine, args: list[bytes]) -> Reply:
         return [encode_entry(entry) for entry in core.applied_entries(first, bytes_max)]
     except Compacted:
         return None
-    except LogCorrupted as damage:  # the node itself no longer needs this entry
-        log.warning("backup: %s", damage)
+    except LogCorrupted as corruption:  # the node itself no longer needs this entry
+        log.warning("backup: %s", corruption)
         return None
 
 

@@ -117,7 +117,7 @@ class _StateCheck:
             if row := database.get(layout.MIRROR_ROW):
                 _, self._copy_prefix = _decode_mirror(row)
         #: True if the size of a key is unknown.
-        self._has_damaged_key = False
+        self._has_corrupt_key = False
         self._checks: dict[int, Callable[[bytes, bytes], str]] = {
             layout.KEYS: self._check_key,
             layout.LONG: self._check_element,
@@ -146,7 +146,7 @@ class _StateCheck:
                 check = self._checks.get(row_key[0]) if row_key else None
                 fault = "its kind is unknown" if check is None else check(row_key, row)
                 if fault:
-                    self._has_damaged_key |= row_key[:1] == layout.KEYS_FIRST
+                    self._has_corrupt_key |= row_key[:1] == layout.KEYS_FIRST
                     self._add(f"the row {_shown(row_key)}: {fault}")
             if count % _LOOKUPS_PER_TURN == 0:
                 self._look_up()
@@ -278,7 +278,7 @@ class _StateCheck:
         for physical_db in sorted({*self.keys, *self._expiring, *self._counts}):
             found = self.keys[physical_db], self._expiring[physical_db]
             told = self._counts.get(physical_db, (0, 0, 0, 0))
-            if (size_bytes := self._sizes[physical_db]) != told[3] and not self._has_damaged_key:
+            if (size_bytes := self._sizes[physical_db]) != told[3] and not self._has_corrupt_key:
                 self._add(
                     f"physical database {physical_db} has {size_bytes} bytes, but its counter is {told[3]}"
                 )

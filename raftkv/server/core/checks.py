@@ -52,7 +52,7 @@ NOT_SHARDED: Final = Error(
 )
 NO_TABLE: Final = Error(f"ERR this shard has no slot table yet, and serves nothing; {INIT_OR_REPAIR}")
 #: The slot table is a part of the state. Without it, a node can't even tell whether the cluster has shards.
-TABLE_DAMAGED: Final = loading("this node is damaged, and does not know the slots; ask another node")
+TABLE_CORRUPT: Final = loading("this node is damaged, and does not know the slots; ask another node")
 #: Redis's error for a script that uses a key of another shard.
 NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
 

@@ -225,13 +225,13 @@ class CoreServer:
             return f"receiving a snapshot, {transfer.percent} %"
         if self._group.leader_id == NOBODY:
             return "waiting for a leader"
-        if self.is_damaged or not self._group.core.last_applied:
+        if self.is_corrupt or not self._group.core.last_applied:
             return "waiting for the leader's data"
         return "waiting for the users of shard 1" if self._group.is_current else "applying the log"
 
     @property
-    def is_damaged(self) -> bool:
-        return bool(self.engine.disks.kv_store.damage)
+    def is_corrupt(self) -> bool:
+        return bool(self.engine.disks.kv_store.corruption)
 
     @property
     def reports_loading(self) -> bool:

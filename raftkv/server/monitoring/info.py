@@ -333,7 +333,7 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_node_id", status.node_id
     if number := report.node.keyspace.shard_number:
         yield "raft_shard", number
-    yield "raft_state", "damaged" if health.damage else "up"
+    yield "raft_state", "corrupt" if health.corruption else "up"
     yield "raft_role", role_name(raft.role)
     yield "raft_is_voting", "yes" if status.myself.is_voter else "no"
     yield "raft_leader_id", -1 if raft.leader_id == NOBODY else raft.leader_id

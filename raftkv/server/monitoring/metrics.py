@@ -120,9 +120,9 @@ METRICS: Final = {
         Metric("raftkv_cluster_version", "gauge", "The current cluster version.",
                lambda s: s.status.cluster_version),
         Metric(
-            "raftkv_state_damaged", "gauge",
+            "raftkv_state_corrupt", "gauge",
             "1 if the state of this node is damaged, until it is verified or a snapshot has replaced it.",
-            lambda s: is_corruption(s.health.damage),
+            lambda s: is_corruption(s.health.corruption),
         ),
         Metric("redis_up", "gauge", "Always 1.", lambda _: 1),
         Metric(
@@ -276,9 +276,9 @@ METRICS: Final = {
             ("member",),
         ),
         Metric(
-            "raftkv_member_damaged", "gauge",
+            "raftkv_member_corrupt", "gauge",
             "1 if the state of the member is damaged. Only the leader has it.",
-            lambda s: {n.id: is_corruption(n.damage) for n in s.verdict.nodes} if s.verdict else None,
+            lambda s: {n.id: is_corruption(n.corruption) for n in s.verdict.nodes} if s.verdict else None,
             ("member",),
         ),
         Metric(

@@ -169,7 +169,7 @@ def without_table(own: GroupStatus) -> Overview:
     verdict = f"does not serve: shard {number} has no slot table yet; {advice}"
     if own.repair_advice:
         verdict = f"does not serve: shard {number} {own.repair_advice}"
-    elif any(node.damage for node in own.nodes):  # the table is a part of the damaged state
+    elif any(node.corruption for node in own.nodes):  # the table is a part of the damaged state
         verdict = f"can't be judged by a damaged node; shard {number} {own.verdict}"
     return Overview(verdict, _in_shard(number, own.problems), _in_shard(number, own.notes))
 

@@ -25,7 +25,7 @@ class MemberReport(Struct, array_like=True):
     #: True if the member has answered the leader within an election timeout.
     is_heard: bool
     #: True if the member has asked for a snapshot to replace its damaged state.
-    is_damaged: bool
+    is_corrupt: bool
     has_other_data: bool
     snapshot_percent: int | None
     clock_error_ms: int | None
@@ -74,7 +74,7 @@ class NodeReport(Struct):
     time_lead_ms: int
 
     #: Why the node's state is damaged, or "". This field and the next four come from `HealthStatus`.
-    damage: str
+    corruption: str
     disk: str
     disk_free_bytes: int
     is_refusing_writes: bool

@@ -62,7 +62,7 @@ class NodeSummary:
     #: True if the node answers the status request, but has no contact with the leader.
     is_cut_off: bool = False
     #: Why the node's state is damaged. None if it is not.
-    damage: str | None = None
+    corruption: str | None = None
 
     # See `MemberReport`.
     zone: str | None = None
@@ -245,7 +245,7 @@ def _obstacle(newest: NodeReport, nodes: list[NodeSummary]) -> str:
     """Return why a group serves nothing although a majority of it runs. Return "" if it serves."""
     leader = next((node for node in nodes if node.id == newest.leader_id), None)
     voting = [node for node in nodes if node.suffrage in ("voter", "outgoing")]
-    if all(node.damage for node in voting if node.reachable):
+    if all(node.corruption for node in voting if node.reachable):
         return "no voter with a sound state answers"
     if leader is None or leader.role not in ("leader", None):
         return "no leader is elected"
@@ -279,7 +279,7 @@ def _survivable_failures(newest: NodeReport, nodes: list[NodeSummary]) -> int:
         if node.disk not in ("short", "stalled")
     ]
     sound_count = sum(
-        node.suffrage == "voter" and not (node.damage or node.has_other_data) for node in storing
+        node.suffrage == "voter" and not (node.corruption or node.has_other_data) for node in storing
     )
     return max(0, min(_spare_votes(newest, {node.id for node in storing}), sound_count - 1))
 
@@ -295,7 +295,7 @@ def _summary_of(
         reachable=address in refusals,
         refusal=refusals.get(address),
         suffrage=member.suffrage if is_member else "removed",
-        damage="its log has the reason" if member.is_damaged else None,
+        corruption="its log has the reason" if member.is_corrupt else None,
         zone=member.zone or None,
         has_other_data=member.has_other_data,
         snapshot_percent=member.snapshot_percent,
@@ -306,7 +306,7 @@ def _summary_of(
             node,
             reachable=True,
             refusal="maxclients" if report.clients_count >= report.clients_max else None,
-            damage=report.damage or None,
+            corruption=report.corruption or None,
             # The node may have answered later than the leader, and then be ahead of the leader's answer.
             lag=max(0, newest.commit_index - report.applied_index) if newest.leader_id else None,
             **{name: getattr(report, name) for name in _REPEATED},
@@ -334,16 +334,16 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
     if not node.reachable:
         return [("unreachable", "does not answer")]
     faults = []
-    if node.damage:
-        text = f"is damaged, and serves nothing until a sound leader has healed it: {node.damage}"
-        faults.append(("DAMAGED", text))
+    if node.corruption:
+        text = f"is damaged, and serves nothing until a sound leader has healed it: {node.corruption}"
+        faults.append(("CORRUPT", text))
     elif node.has_other_data:
         faults.append(("DATA DIFFER", "has other data than the majority"))
     if node.is_cut_off:
         faults.append(("cut off", "has no contact with the leader"))
     elif node.is_commit_stalled:
         faults.append(("no commits", "waits for entries that are not being committed"))
-    if node.lag is not None and node.lag > _LAG_MAX and not node.damage:
+    if node.lag is not None and node.lag > _LAG_MAX and not node.corruption:
         faults.append(("behind", f"is {node.lag} entries behind"))
     if node.disk in DISK_TEXTS:
         faults.append((f"disk {node.disk}", DISK_TEXTS[node.disk]))

@@ -110,18 +110,18 @@ class Record(NamedTuple):
     expires_ms: int | None
 
 
-class DamagedFile(Exception):
+class CorruptFile(Exception):
     """An RDB file is truncated or invalid. The message has the offset and the nearest key."""
 
 
 class RdbReader(RdbDecoder):
     """Reads an RDB file as a series of records, each with the commands that recreate one key.
 
-    Its methods raise DamagedFile, and so does iterating over a record's commands.
+    Its methods raise CorruptFile, and so does iterating over a record's commands.
     """
 
     def __init__(self, file: BinaryIO, name: str, limits: Limits) -> None:
-        """Read the header of `file`, which error messages call `name`. Raises DamagedFile.
+        """Read the header of `file`, which error messages call `name`. Raises CorruptFile.
 
         `limits` are those of the target cluster. A key that exceeds them can't be imported.
         """
@@ -141,7 +141,7 @@ class RdbReader(RdbDecoder):
         self.modules: set[str] = set()
         self._seek(0)
         if not (header := re.fullmatch(rb"REDIS(\d{4})|VALKEY(\d{3})", file.read(_HEADER_BYTES))):
-            raise self._damage("it does not begin like an RDB file")
+            raise self._corruption("it does not begin like an RDB file")
         self.version = int(header[1] or header[2])
         self._is_valkey = self.version >= VALKEY_9
         self._seek(_HEADER_BYTES)
@@ -154,27 +154,27 @@ class RdbReader(RdbDecoder):
                 if field == b"repl-stream-db" and value.isdigit():
                     self.stream_db = int(value[:9])
         except CommandError:
-            raise self._damage() from None
+            raise self._corruption() from None
 
     @property
     def offset(self) -> int:
         """The current position in the file."""
         return self._pos
 
-    def _damage(self, reason: str = "its format is invalid") -> DamagedFile:
+    def _corruption(self, reason: str = "its format is invalid") -> CorruptFile:
         place = f"at offset {self._pos}"
         if self._key is not None:
             place += f", in the key {quoted(self._key)}"
         elif self._last_key is not None:
             place += f", after the key {quoted(self._last_key)}"
-        return DamagedFile(f"{self._name} can't be read {place}: {reason}")
+        return CorruptFile(f"{self._name} can't be read {place}: {reason}")
 
     # -- the whole file ---------------------------------------------------------------------
 
     def verify(self) -> Iterator[int]:
         """Check that the file is complete and undamaged, and yield the current offset as progress.
 
-        Afterwards the attribute `fingerprint` identifies the file's content. Raises DamagedFile.
+        Afterwards the attribute `fingerprint` identifies the file's content. Raises CorruptFile.
         """
         self._seek(0)
         crc = bytes(8)
@@ -192,10 +192,10 @@ class RdbReader(RdbDecoder):
                 if self._pos - last >= _CHECKED_AT_ONCE:
                     yield (last := self._pos)
         if any(stored) and self.version >= _FIRST_VERSION_WITH_CHECKSUM:
-            raise self._damage("the checksum is wrong, so some value before it is damaged")
+            raise self._corruption("the checksum is wrong, so some value before it is damaged")
 
     def records(self, offset: int = 0, db: int = 0) -> Iterator[Record]:
-        """Yield the file's keys and function libraries. Raises DamagedFile.
+        """Yield the file's keys and function libraries. Raises CorruptFile.
 
         To resume at a record, pass the `offset` and `db` of that record.
         """
@@ -222,11 +222,13 @@ class RdbReader(RdbDecoder):
                 else:
                     self._skip_note(code)
         except CommandError:
-            raise self._damage() from None
+            raise self._corruption() from None
         if self.version >= _FIRST_VERSION_WITH_CHECKSUM:
             self.take(8)
         if self.has_more:
-            raise self._damage("more data follows its end, as in an append-only file; make a file with SAVE")
+            raise self._corruption(
+                "more data follows its end, as in an append-only file; make a file with SAVE"
+            )
 
     def _skip_note(self, code: int) -> None:
         if code == Opcode.FREQUENCY:
@@ -240,26 +242,26 @@ class RdbReader(RdbDecoder):
             self.modules.add(self._module_name())
             self._skip_module_value()
         elif code == Opcode.METADATA and self._is_valkey:
-            raise self._damage("it was saved while slots were migrated; save it again afterwards")
+            raise self._corruption("it was saved while slots were migrated; save it again afterwards")
         elif code == Opcode.METADATA:
             for _ in range(self.length()):
                 self.take(4)
                 self._skip_module_value()
         else:
-            raise self._damage(f"the opcode {code} of RDB version {self.version} is unknown")
+            raise self._corruption(f"the opcode {code} of RDB version {self.version} is unknown")
 
     # -- strings ----------------------------------------------------------------------------
 
     def take(self, count: int) -> bytes:
-        """Read the next `count` bytes of the file. Raises DamagedFile if fewer are left."""
+        """Read the next `count` bytes of the file. Raises CorruptFile if fewer are left."""
         if count > self._end - self._pos or len(data := self._file.read(count)) < count:
-            raise self._damage("the file is truncated, or a length is wrong")
+            raise self._corruption("the file is truncated, or a length is wrong")
         self._pos += count
         return data
 
     def _seek(self, offset: int) -> None:
         if offset > self._end:
-            raise self._damage("the file is truncated, or a length is wrong")
+            raise self._corruption("the file is truncated, or a length is wrong")
         self._pos = self._file.seek(offset)
 
     def _copy(self, first: int) -> bytes:
@@ -308,7 +310,7 @@ class RdbReader(RdbDecoder):
             if expires_ms is not None:
                 yield [b"PEXPIREAT", key, b"%d" % expires_ms]
         except CommandError:
-            raise self._damage() from None
+            raise self._corruption() from None
 
     def _value(self, code: int, key: bytes) -> Iterable[Command]:
         """Return the commands that recreate `key` from a value of the RDB type `code`, except a string."""
@@ -327,7 +329,7 @@ class RdbReader(RdbDecoder):
                 self._skip_array()
                 self.obstacle = "raftkv has no arrays"
                 return ()
-        raise self._damage(f"the type {code} of RDB version {self.version} is unknown")
+        raise self._corruption(f"the type {code} of RDB version {self.version} is unknown")
 
     def _collection(self, code: int, key: bytes) -> Iterator[Command]:
         kind = COLLECTION_KINDS[code]
@@ -342,7 +344,7 @@ class RdbReader(RdbDecoder):
             try:
                 require(not isnan(float(score)))
             except ValueError:
-                raise self._damage("a score is not a number") from None
+                raise self._corruption("a score is not a number") from None
             if len(member) > MEMBER_BYTES_MAX:
                 self.obstacle = f"it has a member of more than {MEMBER_BYTES_MAX} bytes"
             yield (b"%r" % score if isinstance(score, float) else score), member

@@ -56,7 +56,7 @@ class Redirects:
 
         False on a node with a damaged state, which can't tell.
         """
-        return not (self.is_served(slot) or self.is_in_transit(slot) or self._node.is_damaged)
+        return not (self.is_served(slot) or self.is_in_transit(slot) or self._node.is_corrupt)
 
     def is_served(self, slot: int) -> bool:
         ownership = self._executor.keyspace.ownership

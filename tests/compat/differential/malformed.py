@@ -43,13 +43,13 @@ def malformed(values: Values) -> bytes:
     random = values.random
     data = b"".join(random.choice(_REQUESTS) for _ in range(random.randrange(3)))
     if values.chance(3):
-        return data + _damaged(values, random.choice(_REQUESTS) + random.choice(_REQUESTS))
+        return data + _corrupt(values, random.choice(_REQUESTS) + random.choice(_REQUESTS))
     data += random.choice(_LONG if values.chance(12) else _PIECES)
     # A line beyond 64 KB must not end: both servers accept it if its end happens to come in the same read.
     return data + (random.choice(_REQUESTS) if values.chance(2) and len(data) < 70_000 else b"")
 
 
-def _damaged(values: Values, data: bytes) -> bytes:
+def _corrupt(values: Values, data: bytes) -> bytes:
     random = values.random
     place = random.randrange(len(data))
     match random.randrange(3):

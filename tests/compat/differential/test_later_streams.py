@@ -79,8 +79,8 @@ def test_a_damaged_payload_of_redis_8_is_refused_or_gives_valid_rows(twins: Twin
     body = twins.theirs.call("DUMP", "s")[:-10]
     replica = Replica()
     for position, byte in product(range(len(body)), (0, 1, 0xFF)):
-        damaged = sealed(body[:position] + bytes((byte,)) + body[position + 1 :])
-        replies = [replica.write(b"RESTORE", b"s", b"0", damaged, b"REPLACE")]
+        corrupt = sealed(body[:position] + bytes((byte,)) + body[position + 1 :])
+        replies = [replica.write(b"RESTORE", b"s", b"0", corrupt, b"REPLACE")]
         replies.append(replica.read(b"XINFO", b"STREAM", b"s", b"FULL"))
         replies.append(replica.write(*b"XREADGROUP GROUP g d CLAIM 0 STREAMS s >".split()))
         assert "internal" not in str(replies)

@@ -74,5 +74,5 @@ def test_report_on_the_most_members_with_long_names_fits_into_an_answer() -> Non
     report = node_report(three_nodes()[1].server.probe)
     member = replace(report.myself, host="h" * 150, ports=(65535,) * 5, clock_error_ms=1 << 40)
     report.members = [member] * MEMBERS_MAX
-    report.damage = report.repair_advice = report.import_source = "x" * 400
+    report.corruption = report.repair_advice = report.import_source = "x" * 400
     assert len(msgspec.msgpack.encode(report)) + 1000 < TransportLimits().handshake_bytes_max

@@ -114,7 +114,7 @@ MUTANTS = (
         "clones_compare_the_digest_of_an_original",
         edited(CorruptionCheck._lead, "self._links.is_connected(each)", "True"),
         killed_by="unit/engine/health/test_corruption_check.py::test_a_node_that_refuses_the_leader_is_not_compared",
-        failure="AssertionError|StateDamaged",
+        failure="AssertionError|StateCorrupted",
     ),
     Mutant(
         "missed_move_is_not_learned",

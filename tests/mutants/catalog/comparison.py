@@ -127,13 +127,13 @@ MUTANTS = (
         "verdict_outlives_the_repair",
         edited(CorruptionCheck._is_suspect, "== self._snapshot_index", ">= 0"),
         killed_by=f"{_UNIT}::test_a_repaired_node_ignores_the_verdict_in_its_snapshot",
-        failure="StateDamaged",
+        failure="StateCorrupted",
     ),
     Mutant(
         "restored_verdict_is_obeyed",
         edited(CorruptionCheck._applied_comparison, "== self._cluster_id", "!= b''"),
         killed_by=f"{_UNIT}::test_the_results_of_another_cluster_are_ignored",
-        failure="StateDamaged",
+        failure="StateCorrupted",
     ),
     Mutant(
         "election_resets_the_pass",

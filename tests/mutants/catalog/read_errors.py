@@ -6,7 +6,7 @@ from raftkv.engine.health import verification
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.node import Node
 from raftkv.engine.storage.log import sqlite, store
-from raftkv.engine.storage.state.damage import DamageRecorder
+from raftkv.engine.storage.state.corruption import CorruptionRecorder
 from tests.mutants.mutant import Mutant, combined, edited, returning
 
 _TESTS = "simulation/nodes/test_read_errors.py"
@@ -15,7 +15,7 @@ MUTANTS = (
     Mutant(
         "io_error_is_final",
         combined(
-            edited(DamageRecorder.on_error, ", SUSPECT_FILE", ""),
+            edited(CorruptionRecorder.on_error, ", SUSPECT_FILE", ""),
             edited(Node._note_failure, "SUSPECT_FILE", '"LOST"'),
         ),
         killed_by=f"{_TESTS}::test_all_nodes_resume_after_read_errors[2-running-abc]",
@@ -47,7 +47,7 @@ MUTANTS = (
     ),
     Mutant(
         "digest_mismatch_is_verified_away",
-        edited(verification.StateVerifier._verify_next, "raise StateDamaged(reason)", "self._tables = []"),
+        edited(verification.StateVerifier._verify_next, "raise StateCorrupted(reason)", "self._tables = []"),
         killed_by=f"{_TESTS}::test_verification_does_not_clear_a_digest_mismatch",
     ),
     Mutant(

@@ -135,8 +135,8 @@ MUTANTS = [
             returning(LogWrites, "mark_synced", None),
             killed_by="unit/engine/storage/log/test_integrity.py::test_write_that_does_not_lengthen_the_log_is_missed_only_if_lost",
         ),
-        damage=(
-            "robustness/damage/test_damage.py::test_truncated_log_does_not_elect_a_stale_leader",
+        corruption=(
+            "robustness/corruption/test_corruption.py::test_truncated_log_does_not_elect_a_stale_leader",
             "lost write: ",
         ),
     ),
@@ -146,9 +146,9 @@ MUTANTS = [
             edited(verify_table, "Rdict.repair(view, options)", "return"),
             killed_by="unit/backup/archive/test_archive.py::test_damaged_table_of_a_node_is_not_stored",
         ),
-        damage=(
-            "robustness/damage/test_damage.py::test_corrupt_table_reaches_no_snapshot_or_backup",
-            "a second node is damaged|an accepted backup does not restore",
+        corruption=(
+            "robustness/corruption/test_corruption.py::test_corrupt_table_reaches_no_snapshot_or_backup",
+            "a second node is corrupt|an accepted backup does not restore",
         ),
     ),
     *_with_soak_tests(

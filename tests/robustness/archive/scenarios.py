@@ -22,7 +22,7 @@ from tests.robustness.archive.stage import (
     terminate,
 )
 from tests.robustness.options import MissingPrerequisite, Options, say
-from tests.support.file_damage import KINDS, damage_file
+from tests.support.file_corruption import KINDS, corrupt_file
 
 _FAULTS = ("kill leader", "kill all nodes", "kill copier", "second copier", "kill S3", "pause S3")
 _SNAPSHOTS = "--snapshot-every=4s"
@@ -223,7 +223,7 @@ def gap(stage: Stage) -> None:
         assert not refusal or before <= index < after, f"lost moment {at}: {refusal}"
 
 
-def damage(stage: Stage) -> None:
+def corruption(stage: Stage) -> None:
     """One object at a time is damaged, deleted, or replaced by its neighbour. A restore may then fail."""
     first = last = stage.catch_up()
     for options in ((), ("--snapshot-every=1s",), (), ()):
@@ -239,7 +239,7 @@ def damage(stage: Stage) -> None:
             neighbour = stage.source.choice([each for each in objects if each.parent == path.parent])
             path.write_bytes(neighbour.read_bytes())
         else:
-            damage_file(path, kind, stage.source)
+            corrupt_file(path, kind, stage.source)
         at, index = oracle.draw(stage.source, first, last)
         refusal = stage.restore(at, (oracle, index))
         path.write_bytes(content)
@@ -275,7 +275,7 @@ def pruning(stage: Stage) -> None:
 
 
 SCENARIOS: dict[str, Callable[[Stage], None]] = {
-    each.__name__: each for each in (faults, reverted, gap, damage, pruning)
+    each.__name__: each for each in (faults, reverted, gap, corruption, pruning)
 }
 
 

@@ -18,6 +18,6 @@ def test_every_moment_restores_after_faults(shards_count: int, tmp_path: Path) -
     soak(tmp_path, f"archive --only faults --seconds 0 --shards {shards_count} --moments {moments_count}")
 
 
-@pytest.mark.parametrize("scenario", ["reverted", "gap", "damage", "pruning"])
+@pytest.mark.parametrize("scenario", ["reverted", "gap", "corruption", "pruning"])
 def test_restore_gives_the_exact_rows_or_fails(scenario: str, tmp_path: Path) -> None:
     soak(tmp_path, f"archive --only {scenario} --seconds 3 --moments 24")

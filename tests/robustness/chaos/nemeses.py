@@ -90,7 +90,7 @@ class Nemeses(Faults):
             "slow disk": self._slow_disk,
             "frozen disk": self._freeze_disk,
             "torn log": self._tear_log,
-            "damaged log": self._damage_log,
+            "damaged log": self._corrupt_log,
             "clock jump": self._jump_clock,
             "transfer storm": self._storm,
             "slow link": self._disturb_links,
@@ -206,7 +206,7 @@ class Nemeses(Faults):
         victim.start()
         self._recorder.end_fault()
 
-    async def _damage_log(self) -> None:
+    async def _corrupt_log(self) -> None:
         """Flip a bit in synced data. The node refuses to start until the bit is restored."""
         victim, role = await self._victim()
         self._begin(f"damaged log {role}", [victim])

@@ -24,7 +24,7 @@ from tests.robustness.endurance.backup import Backup
 from tests.robustness.options import say
 from tests.robustness.power.stage import PowerFaults
 from tests.support.cluster import NodeProcess
-from tests.support.file_damage import damage_file
+from tests.support.file_corruption import corrupt_file
 from tests.support.wire import NoAnswer
 
 #: The beginnings of the kinds that end no process.
@@ -114,17 +114,17 @@ class EnduranceFaults(PowerFaults, Nemeses):
         """Flip a bit in the largest table of a running node. The node must get rid of that table."""
         victim, role = await self._victim()
         self._begin(f"flipped bit in state {role}", [victim])
-        await asyncio.to_thread(self._damage_state, victim)
+        await asyncio.to_thread(self._corrupt_state, victim)
         self.take_alarms(victim)
         self._recorder.end_fault()
 
-    def _damage_state(self, victim: NodeProcess) -> None:
+    def _corrupt_state(self, victim: NodeProcess) -> None:
         def maybe_flip() -> Path | None:
             with suppress(NoAnswer, FileNotFoundError):  # a compaction may delete the table
                 victim.ask("SAVE")
                 if tables := list(victim.data_dir.glob("state*/*.sst")):
                     largest = max(tables, key=lambda path: path.stat().st_size)
-                    damage_file(largest, "flip", self._source)
+                    corrupt_file(largest, "flip", self._source)
                     return largest
             return None
 

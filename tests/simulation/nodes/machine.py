@@ -14,7 +14,7 @@ from raftkv.engine.engine import Engine
 from raftkv.engine.environment import Environment
 from raftkv.engine.health.busy import BusySender, WatchdogSetup
 from raftkv.engine.storage.directory import Identity, read_identity
-from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded, StateDamaged, StorageFailure
+from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded, StateCorrupted, StorageFailure
 from raftkv.raft.membership import Membership
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import config_from
@@ -239,7 +239,7 @@ class Machine(Host):
         self.failures.append(error)
         if not (isinstance(error, RestartNeeded) and self.should_run):
             _die(error)
-        event = "state_damaged" if isinstance(error, StateDamaged) else "restart"
+        event = "state_damaged" if isinstance(error, StateCorrupted) else "restart"
         log.warning("the node starts again: %s", error, extra={"event": event})
         process.exit(_EXEC)
 

@@ -22,7 +22,7 @@ from tests.simulation.nodes.invariants import Invariants
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.workload import TAG, Workload
 from tests.simulation.nodes.world import World, simulate
-from tests.support.file_damage import KINDS, damage_file
+from tests.support.file_corruption import KINDS, corrupt_file
 from tests.support.wire import NoAnswer
 
 EPISODES_COUNT: Final = 6
@@ -230,7 +230,7 @@ class FaultInjector:
                 if kind == "bad sector":
                     machine.disk.make_unreadable(file)
                 else:
-                    damage_file(file, kind, Random(random.random()))
+                    corrupt_file(file, kind, Random(random.random()))
                 if pattern == _STATE_TABLES:
                     self._corrupted.append((machine, file.parent.resolve()))
             machine.start()

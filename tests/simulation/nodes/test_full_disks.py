@@ -181,7 +181,7 @@ async def test_a_follower_drops_its_outdated_state_for_a_snapshot(world: World, 
         follower.restart()
     else:
         await world.until(
-            lambda: follower.server and follower.engine.disks.kv_store.damage, "it has restarted"
+            lambda: follower.server and follower.engine.disks.kv_store.corruption, "it has restarted"
         )
         page = outside(render_metrics, follower.server.probe, await world.status(leader))
         assert b"\nraftkv_state_damaged 0\n" in page

@@ -185,7 +185,7 @@ async def test_a_resumed_state_catches_up_from_the_entries_that_its_placeholder_
 async def test_verification_does_not_clear_a_digest_mismatch(world: World) -> None:
     _, victim, _ = group = await formed(world)
     world.isolate(victim)
-    for name in ("SUSPECT", "DAMAGED"):
+    for name in ("SUSPECT", "CORRUPT"):
         (victim.data_dir / "state" / name).write_text("its digest differs")
     victim.restart()
     await asyncio.sleep(3)

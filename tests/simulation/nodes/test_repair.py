@@ -87,9 +87,9 @@ async def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_kno
     await until_status_says(world, leader, report)
     await leader.call("ACL", "SETUSER", "viewer", "on", ">secret", "+raft|info")
     await until_status_says(world, leader, report, "--user", "viewer", "--password", "secret")
-    assert (await fields(node, "INFO", "raft"))["raft_state"] == "damaged"
+    assert (await fields(node, "INFO", "raft"))["raft_state"] == "corrupt"
     page = render_metrics(leader.server.probe, await world.status(leader))
-    assert b'raftkv_member_damaged{member="%d"} 1' % node.id in page
+    assert b'raftkv_member_corrupt{member="%d"} 1' % node.id in page
 
 
 @pytest.mark.parametrize("settings", [{}, {"shard": 1}], ids=["after-init", "with-setting"])
@@ -121,7 +121,7 @@ async def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(
     assert error_prefix(await node.call("GET", "key:0")) == "MOVED"
     await world.until(is_unlisted)
     assert await flags() == {b"slave,fail"}
-    assert node.server.is_damaged
+    assert node.server.is_corrupt
 
 
 @scenario
@@ -131,7 +131,7 @@ async def test_a_damaged_node_is_not_offered_as_a_replica(world: World) -> None:
     await fill(world, group, count=3)
     restart_with_corrupt_state(node)
     await world.until(
-        lambda: other.engine.snapshots.damaged_followers and leader.engine.snapshots.damaged_followers
+        lambda: other.engine.snapshots.corrupt_followers and leader.engine.snapshots.corrupt_followers
     )
     for asked in (leader, other):
         replicas = await asked.call("SENTINEL", "REPLICAS", "mymaster", port=26379)

@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from raftkv.admin.connection import UsersNotLoaded
-from raftkv.engine.storage.state.damage import DamageRecorder
+from raftkv.engine.storage.state.corruption import CorruptionRecorder
 from raftkv.server.monitoring.metrics import render_metrics
 from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.world import World, scenario
@@ -70,9 +70,9 @@ async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(worl
     assert "can't check the login yet" in str((await world.status(leader)).problems)
 
     await victim.stop()
-    DamageRecorder(victim.data_dir / "state").mark("its digest differs")
+    CorruptionRecorder(victim.data_dir / "state").mark("its digest differs")
     assert await error_after_restart("leaked") == "LOADING"
-    assert victim.server.is_damaged
+    assert victim.server.is_corrupt
     assert victim.server.lacks_users
 
     world.heal()

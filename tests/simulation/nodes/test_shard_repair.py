@@ -72,10 +72,10 @@ async def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(worl
     must_stop.set()
     await moves
     assert (await world.cli("backup", "verify", backup)).stdout.endswith("no damage found\n")
-    damaged = Path(shutil.copytree(backup, world.path / "damaged"))
-    victim = min(damaged.glob(f"{second.identity.cluster_id.hex()}/files/*"))
-    victim.write_text("damaged")
-    assert f"DAMAGED: {victim}" in (await world.cli("backup", "verify", damaged, code=1)).stdout
+    corrupt = Path(shutil.copytree(backup, world.path / "corrupt"))
+    victim = min(corrupt.glob(f"{second.identity.cluster_id.hex()}/files/*"))
+    victim.write_text("corrupt")
+    assert f"DAMAGED: {victim}" in (await world.cli("backup", "verify", corrupt, code=1)).stdout
     await shard(world, first, "move", "0-999", "--to", 2)
     await routed(world, first, [("DEL", key) for key in KEYS[100:]])
     merged = await world.cli("import", backup, "--merge", "--keep-existing", node=second)

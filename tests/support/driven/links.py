@@ -259,7 +259,7 @@ class Copies:
     #: No log entry is kept for a transfer, unless a test sets this.
     needed_index: int | None = None
     is_active = False
-    damaged_followers: frozenset[int] = frozenset()
+    corrupt_followers: frozenset[int] = frozenset()
 
     def __init__(self, node: Node) -> None:
         self._node = node

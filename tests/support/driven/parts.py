@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from raftkv.engine.storage.errors import StateDamaged
+from raftkv.engine.storage.errors import StateCorrupted
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import Entry, HardState
 from raftkv.server.core.clients.connection import Connection
@@ -140,12 +140,12 @@ class DrivenDisk(MemoryLog):
 
 
 class Recorder:
-    """Replaces `DamageRecorder`."""
+    """Replaces `CorruptionRecorder`."""
 
-    found: StateDamaged | None = None
+    found: StateCorrupted | None = None
 
-    def mark(self, reason: str) -> StateDamaged:
-        self.found = StateDamaged(reason)
+    def mark(self, reason: str) -> StateCorrupted:
+        self.found = StateCorrupted(reason)
         return self.found
 
 
@@ -157,7 +157,7 @@ class StallingRows(MemoryRows):
         self.will_stall = False
         self.on_write: Callable[[], object] = lambda: None
         self.durable_index = 0
-        self.damage = ""
+        self.corruption = ""
         self.recorder = Recorder()
         self._flushed: tuple[dict[bytes, bytes], AppliedState] = {}, self.applied
         #: The keys of the rows that count as being only on the disk. `on_wait` gets one when it is read.

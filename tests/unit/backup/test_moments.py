@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.errors import ArchiveDamaged, NotRestorable
+from raftkv.backup.archive.errors import ArchiveCorrupted, NotRestorable
 from raftkv.backup.archive.history import Target, parse_target
 from raftkv.backup.moments import Selection, at_of, choose_moment, is_new_shard
 from raftkv.backup.restore import StoredSlots, visit_shards
@@ -67,7 +67,7 @@ def test_a_cluster_without_its_info_is_skipped_only_if_another_is_named(archive:
     add(archive, "b", 20)
     for path in Path(archive.url).glob("a*/INFO*"):
         path.unlink()
-    with pytest.raises(ArchiveDamaged, match="INFO is missing"):
+    with pytest.raises(ArchiveCorrupted, match="INFO is missing"):
         chosen(archive)
     assert chosen(archive, cluster="b") == ("b", 20)
 

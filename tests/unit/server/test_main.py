@@ -17,12 +17,12 @@ OF_THREE = ServerConfig(
     members=tuple(Member(node_id, "127.0.0.1", 7000 + node_id) for node_id in (1, 2, 3)),
     data_dir="/data/2",
 )
-DAMAGE = LogCorrupted(7, "its row is missing")
+CORRUPTION = LogCorrupted(7, "its row is missing")
 
 
 def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
     """The directory itself may be a mount point."""
-    advice = advice_on(DAMAGE, OF_THREE)
+    advice = advice_on(CORRUPTION, OF_THREE)
     assert "`raftkv check /data/2`" in advice
     assert "Move the directory's content away" in advice
     assert "start the node again" in advice
@@ -30,7 +30,9 @@ def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
 
 def test_damaged_log_of_a_single_node_is_restored() -> None:
     """No other node has its data."""
-    assert "`raftkv restore URL --data-dir /data/1`" in advice_on(DAMAGE, ServerConfig(data_dir="/data/1"))
+    assert "`raftkv restore URL --data-dir /data/1`" in advice_on(
+        CORRUPTION, ServerConfig(data_dir="/data/1")
+    )
 
 
 @pytest.mark.parametrize(
@@ -38,7 +40,7 @@ def test_damaged_log_of_a_single_node_is_restored() -> None:
     [
         StorageFailure("opening the state at /x", Exception("Corruption: block checksum mismatch")),
         StorageFailure("opening the Raft log", "there is no database at /data/2/log"),
-        DataDirRefused(Path("/data/2"), "its IDENTITY file is damaged", is_damage=True),
+        DataDirRefused(Path("/data/2"), "its IDENTITY file is damaged", is_data_loss=True),
     ],
 )
 def test_all_that_was_durable_once_counts(failure: StorageFailure | DataDirRefused) -> None:

@@ -81,9 +81,9 @@ groups:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has had a problem for an hour. `raftkv status` names it."
 
       # A damaged node can't check the login of Prometheus, so the leader reports it too. The range outlasts the healing.
-      - alert: RaftkvStateDamaged
+      - alert: RaftkvStateCorrupted
         expr: >
-          max by (job, shard) (max_over_time(raftkv_member_damaged[30m]) or max_over_time(raftkv_state_damaged[30m])) == 1
+          max by (job, shard) (max_over_time(raftkv_member_corrupt[30m]) or max_over_time(raftkv_state_corrupt[30m])) == 1
         labels: {severity: warning}
         annotations:
           summary: "A node of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has found damage in its state. Check its disk."

@@ -133,7 +133,7 @@ class GroupLog:
     def reclaim(self) -> None:
         """Give back the disk space of the dropped entries; see `LogStore.reclaim`."""
         first_index = self.first_index
-        with self._writes.noting_damage("compacting the Raft log"):
+        with self._writes.recording_corruption("compacting the Raft log"):
             self._database.compact_range(ENTRIES_FIRST, entry_key(first_index))
         self._reclaimed_index = first_index
 
@@ -169,7 +169,7 @@ class GroupLog:
         entries: list[Entry] = []
         size = 0
         rows = rows_between(self._database, entry_key(first), ENTRIES_END)
-        with self._writes.noting_damage("reading the Raft log"), closing(rows):
+        with self._writes.recording_corruption("reading the Raft log"), closing(rows):
             for index in range(first, end):
                 entry = _next_entry(index, rows)
                 size += len(entry.payload)

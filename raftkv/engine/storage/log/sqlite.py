@@ -37,7 +37,7 @@ from raftkv.engine.storage.log.rows import (
 from raftkv.raft.types import Entry, EntryId, HardState
 
 #: SQLITE_ERROR stands for a missing table or column, since the statements are fixed.
-_DAMAGE_CODES = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+_CORRUPTION_CODES = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 #: SQLite reports EIO during a statement as SQLITE_CORRUPT, so that code does not prove corruption.
 _READ_ERRORS = ("SQLITE_CORRUPT", "SQLITE_IOERR_CORRUPTFS", "SQLITE_IOERR_READ")
 
@@ -185,7 +185,7 @@ class SqliteLog:
         except (sqlite3.Error, OSError) as error:
             if getattr(error, "sqlite_errorname", "") in _READ_ERRORS:
                 raise ReadFailed(f"reading the Raft log at {self._path}", error) from error
-            if (getattr(error, "sqlite_errorcode", 0) & 0xFF) in _DAMAGE_CODES:
+            if (getattr(error, "sqlite_errorcode", 0) & 0xFF) in _CORRUPTION_CODES:
                 raise LogCorrupted(None, f"{self._path}: {error}") from error
             raise StorageFailure(f"{verb} the Raft log at {self._path}", error) from error
 

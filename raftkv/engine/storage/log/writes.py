@@ -94,13 +94,13 @@ class LogWrites:
         return os.open(self._synced_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
     @contextmanager
-    def noting_damage(self, action: str) -> Iterator[None]:
+    def recording_corruption(self, action: str) -> Iterator[None]:
         """Like `log_failures`. After LogCorrupted the log refuses all writes."""
         try:
             with log_failures(action):
                 yield
-        except LogCorrupted as damage:
-            self.failure = self.failure or damage
+        except LogCorrupted as corruption:
+            self.failure = self.failure or corruption
             raise
 
     def _raise_failure(self) -> None:

@@ -4,5 +4,5 @@ Start with `store.KvStore`, the rows in RocksDB. A snapshot is a set of its file
 `snapshots` makes one, `incoming` receives one, and `installs` makes it the current state. At a start,
 `recovery` checks that the log continues after the state. `engine.snapshots` moves the files between nodes.
 
-`verify` finds damaged blocks, `damage` remembers them, and `storage.healing` describes the recovery.
+`verify` finds damaged blocks, `corruption` remembers them, and `storage.healing` describes the recovery.
 """

@@ -24,7 +24,7 @@ from pathlib import Path
 from raftkv.engine.storage.errors import (
     NoRoomForSnapshot,
     ReadFailed,
-    SnapshotDamaged,
+    SnapshotCorrupted,
     SnapshotRefused,
     StorageFailure,
     disk_failures,
@@ -43,7 +43,7 @@ _FILES_DIRECTORY = "files"
 #: Free space to leave on the disk for other programs, and for a node, which stops if it can't write.
 _RESERVED_BYTES = 256 << 20
 #: If the complete files were damaged so many times, those of the sender must be damaged.
-_DAMAGES_MAX = 3
+_CORRUPTIONS_MAX = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class IncomingSnapshot:
         #: Names of the files whose digest was checked.
         self._verified: set[str] = set()
         #: How often `finish` found damaged files.
-        self._damages = 0
+        self._corruptions = 0
         with disk_failures(self._action):
             self.files_path.mkdir(parents=True, exist_ok=True)
             replace_file(self.path / _MANIFEST_FILE, manifest.encode())
@@ -154,12 +154,14 @@ class IncomingSnapshot:
         """
         assert self.missing_bytes == 0, f"{self.missing_bytes} bytes are missing"
         with disk_failures(self._action):
-            damaged = [file.name for file in self.manifest.files if not self._verify(file)]
-            if damaged:
-                self._damages += 1
-                if self._damages == _DAMAGES_MAX:
-                    raise SnapshotDamaged(f"files arrived damaged {_DAMAGES_MAX} times: {', '.join(damaged)}")
-                return damaged
+            corrupt = [file.name for file in self.manifest.files if not self._verify(file)]
+            if corrupt:
+                self._corruptions += 1
+                if self._corruptions == _CORRUPTIONS_MAX:
+                    raise SnapshotCorrupted(
+                        f"files arrived damaged {_CORRUPTIONS_MAX} times: {', '.join(corrupt)}"
+                    )
+                return corrupt
             for directory in (self.files_path, self.path, self._incoming_path, self._incoming_path.parent):
                 sync_directory(directory)
         try:
@@ -237,7 +239,7 @@ class IncomingSnapshot:
                 applied = applied_of(database.get(APPLIED_KEY))
                 self.cluster_version = database.get(CLUSTER_VERSION_ROW)
         except StorageFailure as failure:
-            refusal = SnapshotDamaged if is_data_lost(failure) else SnapshotRefused
+            refusal = SnapshotCorrupted if is_data_lost(failure) else SnapshotRefused
             raise refusal(str(failure)) from failure
         manifest = self.manifest
         found = (applied.index, applied.term, applied.log_time_ms, applied.membership)

@@ -68,7 +68,7 @@ def read_pointer(data_dir: Path) -> StatePointer:
     try:
         return decode_fields(read_file(file), _pointer_of) if file_exists(file) else StatePointer()
     except ValueError as error:
-        raise DataDirRefused(data_dir, f"its STATE file is damaged: {error}", is_damage=True) from error
+        raise DataDirRefused(data_dir, f"its STATE file is damaged: {error}", is_data_loss=True) from error
 
 
 def _pointer_of(fields: dict[str, Any]) -> StatePointer:
@@ -117,7 +117,7 @@ def unfinished_install(data_dir: Path, pointer: StatePointer) -> Path | None:
             data_dir,
             f"it contains {max(newer, key=state_number)}/, which is newer than {pointer.directory}/, but no"
             f" STATE file that names it; put that file back",
-            is_damage=True,
+            is_data_loss=True,
         )
     return emptied[0]
 

@@ -76,7 +76,7 @@ def make_snapshot(kv_store: KvStore, snapshots_path: Path) -> Snapshot:
     """Like `make_checkpoint`, then verify all files and compute their digests. An entry must be applied.
 
     The receiver verifies the files too. But it may have to delete its own data before it can receive them,
-    and relies on this check then. Raises StateDamaged if the files are damaged.
+    and relies on this check then. Raises StateCorrupted if the files are damaged.
     """
     path = make_checkpoint(kv_store, snapshots_path)
     try:

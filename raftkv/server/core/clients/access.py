@@ -120,7 +120,7 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
         return not (runs_without_users(spec) or "slot_map" in spec.traits)
     if "admin" in spec.flags or "lists_keys" in spec.traits:
         is_unverified = with_passwords(node, session.user).is_nopass and not is_local(session)
-        return is_unverified or node.is_damaged
+        return is_unverified or node.is_corrupt
     return "pubsub" in spec.acl_categories
 
 

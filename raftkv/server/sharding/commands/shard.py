@@ -23,7 +23,7 @@ from typing import Final
 from msgspec import json
 
 from raftkv.engine.status import ErrorCode
-from raftkv.server.core.checks import NOT_SHARDED, TABLE_DAMAGED, refusal_of_all
+from raftkv.server.core.checks import NOT_SHARDED, TABLE_CORRUPT, refusal_of_all
 from raftkv.server.core.clients.tasks import wait_for_callback
 from raftkv.server.core.command_table import Needs, integer_of
 from raftkv.server.core.commands.data.scan import read_slot
@@ -159,8 +159,8 @@ def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
 
     It is separate from RAFT SHARD, so that ACL rules can allow reading without allowing changes.
     """
-    if session.node.is_damaged:
-        return TABLE_DAMAGED
+    if session.node.is_corrupt:
+        return TABLE_CORRUPT
     if shards.map.own_table is None:
         if (refusal := refusal_of_all(session.node.keyspace.ownership)) is None:
             return NOT_SHARDED

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.server.core.checks import TABLE_DAMAGED
+from raftkv.server.core.checks import TABLE_CORRUPT
 from raftkv.server.core.config.settings import SHARD_NUMBER_MAX
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.core.resp.replies import (
@@ -44,8 +44,8 @@ def known_shards(shards: Shards, session: Session) -> list[KnownShard]:
 
     Raises CommandError if this node's state is damaged, or it has not received the members yet.
     """
-    if session.node.is_damaged:
-        raise CommandError(TABLE_DAMAGED)
+    if session.node.is_corrupt:
+        raise CommandError(TABLE_CORRUPT)
     status = session.node.status()
     if not status.membership.voters:
         raise CommandError(_NO_MEMBERS)

@@ -105,7 +105,7 @@ def report_of(status: NodeStatus) -> ShardReport:
             member.is_voter,
             member.is_ready,
             offset,
-            member.has_failed or member.is_damaged,
+            member.has_failed or member.is_corrupt,
             member.memory,
         )
 

@@ -15,7 +15,7 @@ from raftkv.migrate.batches import Step, StreamParser, arguments_of, batches, sn
 from raftkv.server.core.resp.replies import OK, Error
 from raftkv.server.rdb import file_reader
 from raftkv.server.rdb.encoding import checksum_of
-from raftkv.server.rdb.file_reader import DamagedFile, Limits, RdbReader
+from raftkv.server.rdb.file_reader import CorruptFile, Limits, RdbReader
 from tests.integration.cli.migrate.samples import EXPIRING_FIELDS, LATE_MS, LIBRARY, write
 from tests.support.contents import content
 from tests.support.driven.cluster import single_node
@@ -112,18 +112,18 @@ def test_the_standard_output_of_redis_cli_is_read_but_no_append_only_file(tmp_pa
         write(port, ["SET a text"])
         data = subprocess.check_output(["redis-cli", "-p", str(port), "--rdb", "-"])
     assert [step.command for step in steps_of(data)] == [[b"SET", b"a", b"text"], []]
-    with pytest.raises(DamagedFile, match="the checksum is wrong"):
+    with pytest.raises(CorruptFile, match="the checksum is wrong"):
         steps_of(data.replace(b"text", b"test"))
     commands = packed([("SET", "b", b"\xff" + b"0" * 48)])
     for rest in (commands, commands[:40], commands[:-2]):
-        with pytest.raises(DamagedFile, match="as in an append-only file"):
+        with pytest.raises(CorruptFile, match="as in an append-only file"):
             steps_of(file_of() + rest)
 
 
 def test_hostile_lengths_allocate_nothing() -> None:
     endless = b"\x81" + b"\xff" * 8
     for value in (b"\0\1k" + endless, b"\2\1k" + endless, b"\x15\1k" + endless, b"\0\1k" + bomb(1000, 10)):
-        with pytest.raises(DamagedFile, match=r"at offset \d+, in the key 'k'"):
+        with pytest.raises(CorruptFile, match=r"at offset \d+, in the key 'k'"):
             steps_of(file_of(value))
     obstacles: list[str] = []
     steps_of(file_of(b"\0\1k" + bomb(1, 1 << 31)), obstacles=obstacles)
@@ -161,7 +161,7 @@ def test_every_truncation_and_every_changed_byte_is_found(saved: bytes) -> None:
     with_key_count = 0
     for offset in range(len(saved)):
         for data in (saved[:offset], saved[:offset] + bytes([saved[offset] ^ 4]) + saved[offset + 1 :]):
-            with pytest.raises(DamagedFile, match=r"dump\.rdb can't be read at offset \d+") as failure:
+            with pytest.raises(CorruptFile, match=r"dump\.rdb can't be read at offset \d+") as failure:
                 steps_of(data)
             with_key_count += " the key " in str(failure.value)
     assert with_key_count > 1.5 * len(saved)  # the others are before the first key
@@ -187,13 +187,13 @@ def test_a_hostile_file_is_refused_or_gives_valid_rows(
             body[pos : pos + random.choice((0, 1, 1, 1, 8))] = [byte] * random.choice((0, 1, 1, 1, 8))
         try:
             steps = steps_of(file_of(bytes(body), header=saved[:9]))
-        except DamagedFile as failure:
+        except CorruptFile as failure:
             assert re.search(r"at offset \d+", str(failure))  # noqa: PT017 - most files don't raise
-            outcomes.add("damaged")
+            outcomes.add("corrupt")
             continue
         for batch in batches(steps):
             reply = replica.write(*apply_command(batch, number))
             assert reply == OK or (isinstance(reply, Error) and "internal error" not in reply.text)
             outcomes.add("imported" if reply == OK else "refused")
         check_rows(replica)
-    assert outcomes == {"damaged", "imported", "refused"}
+    assert outcomes == {"corrupt", "imported", "refused"}

@@ -10,7 +10,7 @@ import pytest
 from pyrage import x25519
 
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.errors import ArchiveDamaged, ObjectMissing
+from raftkv.backup.archive.errors import ArchiveCorrupted, ObjectMissing
 from raftkv.backup.archive.history import Position, Target, checksum_of
 from raftkv.backup.archive.pruning import Pruned, prune
 from raftkv.backup.archive.stores import Store
@@ -117,7 +117,7 @@ def check_contract(store: Store) -> None:
     assert sorted(store.names("a")) == ["b/c/d", "e"]
     assert list(store.names("a", after="c")) == ["e"]
     assert store.get("a/e", 3) == b"new"
-    with pytest.raises(ArchiveDamaged, match="a/e is damaged: it has 3 bytes, expected at most 2"):
+    with pytest.raises(ArchiveCorrupted, match="a/e is damaged: it has 3 bytes, expected at most 2"):
         store.get("a/e", 2)
     store.delete([])
     store.delete(["a/missing", "a/b/c/d"])

@@ -17,7 +17,7 @@ from raftkv.backup.archive import objects
 from raftkv.backup.archive.archive import LEASE_MS, Archive
 from raftkv.backup.archive.cluster import PART_BYTES
 from raftkv.backup.archive.errors import (
-    ArchiveDamaged,
+    ArchiveCorrupted,
     ArchiveError,
     ArchiveInUse,
     HistoryMismatch,
@@ -28,7 +28,7 @@ from raftkv.backup.archive.history import Target, format_time, parse_target, rev
 from raftkv.backup.archive.listing import list_archive
 from raftkv.backup.archive.segments import FULL_SEGMENT_BYTES
 from raftkv.backup.archive.stores import Directory
-from raftkv.engine.storage.errors import SnapshotDamaged
+from raftkv.engine.storage.errors import SnapshotCorrupted
 from raftkv.raft.types import EMPTY, Entry
 from tests.support.waiting import SECONDS_MAX
 from tests.unit.backup.archive.sample import (
@@ -207,7 +207,7 @@ def test_any_damage_to_any_object_is_refused(sample: Sample) -> None:
         flipped = [good[:pos] + bytes([good[pos] ^ 1]) + good[pos + 1 :] for pos in (0, 4, 5, len(good) - 1)]
         for bad in (b"", good[:-1], good + b"\0", other, *flipped):
             path.write_bytes(bad)
-            with pytest.raises(ArchiveDamaged, match=f"{path} is damaged"):
+            with pytest.raises(ArchiveCorrupted, match=f"{path} is damaged"):
                 sample.restore()
             assert set(sample.cluster.faults()) == {f"{path} is damaged: its checksum is wrong"}
         path.unlink()
@@ -227,7 +227,7 @@ def test_damaged_table_of_a_node_is_not_stored(sample: Sample, tmp_path: Path, i
     if is_in_digest:
         table = replace(table, digest=digest_of(path.read_bytes()))
     manifest = replace(snapshot.manifest, files=(table, *others))
-    with pytest.raises(SnapshotDamaged, match="checksum mismatch" if is_in_digest else "wrong digest"):
+    with pytest.raises(SnapshotCorrupted, match="checksum mismatch" if is_in_digest else "wrong digest"):
         sample.cluster.add_snapshot(sample.history, manifest, snapshot.read, node_id=1)
     assert (sample.cluster.histories(), sample.cluster.stored_parts()) == ([], set())
 
@@ -283,7 +283,7 @@ def test_group_is_never_overlooked_because_of_its_info(sample: Sample) -> None:
     (sample.path / "INFO").unlink()
     assert [each.info for each in sample.archive.clusters()] == [sample.cluster.info]
     (sample.path / "INFO.copy").write_bytes(b"damage")
-    with pytest.raises(ArchiveDamaged, match="INFO is missing"):
+    with pytest.raises(ArchiveCorrupted, match="INFO is missing"):
         sample.archive.clusters()
     assert sample.archive.register(CLUSTER_ID).info == sample.archive.clusters()[0].info
 
@@ -361,7 +361,7 @@ def test_an_incomplete_snapshot_is_skipped_if_an_older_one_leads_to_the_entry(sa
     sample.fill(10, 20).part_with(b"state 20").unlink()
     assert sample.restore() == state(10, 30)
     sample.object_at("log", 11).unlink()
-    with pytest.raises(ArchiveDamaged, match=r"files/.* is missing"):
+    with pytest.raises(ArchiveCorrupted, match=r"files/.* is missing"):
         sample.restore()
 
 
@@ -372,7 +372,7 @@ def test_the_check_covers_only_the_latest_restore_point(sample: Sample) -> None:
     sample.part_with(b"state 10").unlink()
     assert [sample.cluster.check_complete(sample.history, 30, first) for first in (0, 21)] == [21, 21]
     sample.object_at("log", 21).unlink()
-    with pytest.raises(ArchiveDamaged, match="entry 26 is missing"):
+    with pytest.raises(ArchiveCorrupted, match="entry 26 is missing"):
         sample.cluster.check_complete(sample.history, 30, 21)
 
 

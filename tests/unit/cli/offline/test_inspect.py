@@ -106,7 +106,7 @@ def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json:
     assert run_log(copy, output, is_json=is_json) == 1
     last = output.getvalue().splitlines()[-1]
     reason = f"{copy} was synced up to write 9, but ends at 3"
-    assert last == (json.dumps({"damaged": reason}) if is_json else f"DAMAGED: {reason}")
+    assert last == (json.dumps({"corrupt": reason}) if is_json else f"DAMAGED: {reason}")
 
 
 @pytest.mark.slow

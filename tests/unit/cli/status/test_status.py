@@ -120,8 +120,8 @@ def test_disks_that_hang_or_fill_up_are_lines() -> None:
 
 def test_damage_and_a_removal_are_lines() -> None:
     well = cluster(node(1), leader=None)
-    damaged = cluster(replace(node(1), damage="bad block"), leader=None)
-    assert (changes(well, damaged), changes(damaged, damaged)) == (["node 1 is damaged: bad block"], [])
+    corrupt = cluster(replace(node(1), corruption="bad block"), leader=None)
+    assert (changes(well, corrupt), changes(corrupt, corrupt)) == (["node 1 is damaged: bad block"], [])
     removed = cluster(replace(node(1), suffrage="removed"), leader=None)
     assert changes(well, removed) == ["node 1 was removed from the cluster"]
     assert changes(None, removed) == ["node 1 answers at h:1 as removed node, term 3"]

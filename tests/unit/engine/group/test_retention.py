@@ -40,7 +40,7 @@ class Group:
 
     log_store = kv_store = space = data_dir = property(lambda self: self)
     applied = AppliedState()
-    damage = ""
+    corruption = ""
     role = FOLLOWER
 
     def __init__(self, entries_count: int = 0) -> None:

@@ -10,7 +10,7 @@ import pytest
 from raftkv.engine import digests
 from raftkv.engine.digests import Comparison
 from raftkv.engine.health import corruption_check
-from raftkv.engine.storage.errors import StateDamaged
+from raftkv.engine.storage.errors import StateCorrupted
 from raftkv.engine.storage.space import Room
 from raftkv.raft.types import EntryId
 from tests.support.comparison import FIRST_ROW, LAST_ROW, shorten_comparison
@@ -32,7 +32,7 @@ def state(cluster: Cluster) -> Comparison:
 
 
 def next_pass(cluster: Cluster, ms_max: int = 20_000) -> Comparison:
-    """Run until a pass has ended. Raises StateDamaged if it has a node repaired."""
+    """Run until a pass has ended. Raises StateCorrupted if it has a node repaired."""
     before_ms = state(cluster).last_pass_ms
     cluster.run_until(lambda: state(cluster).last_pass_ms != before_ms, ms_max)
     assert not state(cluster).corrupt
@@ -59,7 +59,7 @@ def test_any_wrong_row_is_found(cluster: Cluster, fault: str, position: int) -> 
     key = [key for key, _ in node.rows.scan(b"\x01", None)][position]
     key = {"before": key[:-1], "after": key + b"\0"}.get(fault, key)
     node.rows.write({key: None if fault == "missing" else b"wrong"}, (), node.rows.applied)
-    with pytest.raises(StateDamaged, match="differ from those of the majority"):
+    with pytest.raises(StateCorrupted, match="differ from those of the majority"):
         cluster.run(10_000)
     assert [each for each in cluster.nodes.values() if each.rows.recorder.found] == [node]
 
@@ -218,6 +218,6 @@ def test_an_idle_cluster_rests_until_something_is_written(
 def test_the_default_settings_repair_a_node_within_two_minutes() -> None:
     cluster = three_nodes()
     put(cluster, 3, LAST_ROW)
-    with pytest.raises(StateDamaged):
+    with pytest.raises(StateCorrupted):
         cluster.run(120_000)
     assert cluster[3].rows.recorder.found

@@ -136,13 +136,13 @@ class Incoming:
     def finish(self) -> list[str]:
         assert self.missing_bytes == 0
         self.finishes += 1
-        damaged = [name for name, (_, digest) in self.wanted.items() if digest_of(self.data[name]) != digest]
-        for name in damaged:
+        corrupt = [name for name, (_, digest) in self.wanted.items() if digest_of(self.data[name]) != digest]
+        for name in corrupt:
             self.data[name] = bytearray()
-        if damaged and self.finishes == 3:
+        if corrupt and self.finishes == 3:
             raise SnapshotRefused("damaged again and again")
-        self.is_complete = not damaged
-        return damaged
+        self.is_complete = not corrupt
+        return corrupt
 
     @property
     def files(self) -> Files:

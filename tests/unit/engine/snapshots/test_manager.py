@@ -20,12 +20,12 @@ from raftkv.engine.storage.errors import (
     RestartNeeded,
     SnapshotErrorCode,
     SnapshotRefused,
-    StateDamaged,
+    StateCorrupted,
 )
 from raftkv.engine.storage.log.store import LogStore
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.state import snapshots
-from raftkv.engine.storage.state.damage import read_damage
+from raftkv.engine.storage.state.corruption import read_corruption
 from raftkv.engine.storage.state.manifest import Manifest
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.raft.driver import Driver
@@ -209,7 +209,7 @@ def test_follower_without_room_is_offered_current_snapshots_ever_more_rarely(
         pauses.append(pause)
     assert pauses == [1, 2, 4, 8, 8]
     assert leader.sent_to == [(2, 0)] * 5
-    assert not read_damage(follower.data_dir.state_path), "that would not have made enough room"
+    assert not read_corruption(follower.data_dir.state_path), "that would not have made enough room"
     follower.space.floor_bytes = 0
     fill(leader.kv_store, 21, term=TERM)
     leader.manager.send_to(2)
@@ -256,7 +256,7 @@ def test_follower_drops_its_data_only_if_it_lacks_a_committed_entry(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     with pytest.raises(RestartNeeded) if is_dropped else nullcontext():
         exchange_all(leader, follower)
-    assert read_damage(follower.data_dir.state_path) == (DROPPED_TEXT if is_dropped else "")
+    assert read_corruption(follower.data_dir.state_path) == (DROPPED_TEXT if is_dropped else "")
     assert (follower.log.hard_state, follower.log.last_index) == (HardState(TERM, 1), last_index)
 
 
@@ -398,7 +398,7 @@ def test_a_damaged_state_is_not_offered(sides: tuple[Side, Side]) -> None:
     leader, _ = sides
     flip_bit(largest_table(leader.data_dir.state_path))
     leader.manager.send_to(2)
-    with pytest.raises(StateDamaged, match="checksum mismatch"):
+    with pytest.raises(StateCorrupted, match="checksum mismatch"):
         leader.jobs.run()
     assert leader.sent == []
 

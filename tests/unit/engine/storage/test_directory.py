@@ -118,21 +118,21 @@ def test_a_damaged_format_file_is_told_from_that_of_a_newer_release(tmp_path: Pa
     (tmp_path / "log").mkdir()
     (tmp_path / "IDENTITY").touch()
 
-    def is_damage() -> bool:
+    def is_data_loss() -> bool:
         with pytest.raises(DataDirRefused) as refused:
             DataDir.open(tmp_path, 1)
-        return refused.value.is_damage
+        return refused.value.is_data_loss
 
-    assert is_damage()
+    assert is_data_loss()
     newer = files.encode_fields({"format": 13, "level": 1, "needs": "9.9.9"})
     (tmp_path / "FORMAT").write_bytes(newer)
     assert refusal_of(tmp_path) == f"raftkv {__version__} does not support its format 13; use raftkv 9.9.9"
-    assert not is_damage()
+    assert not is_data_loss()
     for content in (b"", b"\xff\xfe", newer[:20], newer.replace(b"13", b"14")):
         (tmp_path / "FORMAT").write_bytes(content)
-        assert is_damage()
+        assert is_data_loss()
     (tmp_path / "IDENTITY").unlink()
-    assert not is_damage(), "the directory may belong to another program"
+    assert not is_data_loss(), "the directory may belong to another program"
 
 
 def test_a_directory_of_something_else_is_refused(tmp_path: Path) -> None:

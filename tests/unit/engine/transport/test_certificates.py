@@ -36,7 +36,7 @@ def test_expiry_is_known_by_file_and_is_no_error(tmp_path: Path, year: int) -> N
         ("tls_cert_file", "pipe", "pipe: is not a regular file"),
         ("tls_cert_file", "large", "large: is larger than"),
         ("tls_cert_file", "node.key", "node.key: has no certificate"),
-        ("tls_cert_file", "damaged", "damaged: has a damaged certificate"),
+        ("tls_cert_file", "corrupt", "damaged: has a damaged certificate"),
         ("tls_key_file", "other/node.key", "other/node.key: is not the key of .*node.crt"),
         ("tls_key_file", "node.crt", "node.crt: is not a private key"),
         ("tls_key_file", "public", "public: can be read by all users"),
@@ -51,7 +51,7 @@ def test_wrong_files_are_named(
     Authority(tmp_path / "other").issue()
     os.mkfifo("pipe")
     Path("large").write_bytes(bytes(2 << 20))
-    Path("damaged").write_text("-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n")
+    Path("corrupt").write_text("-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n")
     Path("public").touch()
     Path("public").chmod(0o644)
     with pytest.raises(ConfigError, match=reason):

@@ -17,7 +17,7 @@ from tests.unit.server.core.executor.large_collections import filled
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "fault",
-    ["", "is missing", "damaged", "out of order", "another number", "order differ", "pages and nodes"],
+    ["", "is missing", "corrupt", "out of order", "another number", "order differ", "pages and nodes"],
 )
 def test_each_kind_of_damage_is_found(tmp_path: Path, fault: str) -> None:
     """The pages of the deleted hash are not cleared yet, which is no damage."""
@@ -30,7 +30,7 @@ def test_each_kind_of_damage_is_found(tmp_path: Path, fault: str) -> None:
     )
     changes = {
         "is missing": {row_key: None},
-        "damaged": {row_key: b"\xc1"},
+        "corrupt": {row_key: b"\xc1"},
         "out of order": {row_key: pack(page | {b"stranger": 1.0})},
         "another number": {row_key: pack({b"name 7": 7.0})},
         "order differ": {row_key: pack(page | {b"name 7": 8.0})},

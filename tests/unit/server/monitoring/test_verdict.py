@@ -17,8 +17,8 @@ from raftkv.server.monitoring.verdict import GroupStatus, judge
 from tests.support.driven.cluster import Cluster, three_nodes
 
 SERVES = "serves: 3 of 3 voters answer"
-DAMAGED = {"damage": "bad block", "is_current": False}
-IS_DAMAGED = "is damaged, and serves nothing until a sound leader has healed it"
+CORRUPT = {"corruption": "bad block", "is_current": False}
+IS_CORRUPT = "is damaged, and serves nothing until a sound leader has healed it"
 
 
 def reports_of(cluster: Cluster) -> list[NodeReport]:
@@ -99,7 +99,7 @@ def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_repor
 @pytest.mark.parametrize(
     ("changes", "survivable", "mark", "problem"),
     [
-        (DAMAGED, 1, "DAMAGED", f"{IS_DAMAGED}: bad block"),
+        (CORRUPT, 1, "CORRUPT", f"{IS_CORRUPT}: bad block"),
         ({"disk": "slow"}, 1, "disk slow", "has a far slower disk than the others"),
         ({"disk": "stalled"}, 0, "disk stalled", "has a disk that does not respond"),
         ({"disk": "short", "is_refusing_writes": True}, 0, "disk short", "is short of disk space"),
@@ -119,8 +119,8 @@ def test_a_fault_of_one_follower_degrades_the_cluster(
     ("changes", "reason"),
     [
         ({1: {"is_commit_stalled": True}}, "the leader, node 1, commits nothing"),
-        ({1: DAMAGED}, "the leader, node 1, is not ready"),
-        ({1: DAMAGED, 2: DAMAGED, 3: DAMAGED}, "no voter with a sound state answers"),
+        ({1: CORRUPT}, "the leader, node 1, is not ready"),
+        ({1: CORRUPT, 2: CORRUPT, 3: CORRUPT}, "no voter with a sound state answers"),
         ({3: {"term": 9, "role": "candidate", "leader_id": None}}, "no leader is elected"),
         ({1: {"role": "follower", "leader_id": None}}, "no leader is elected"),
     ],
@@ -145,7 +145,7 @@ def test_a_silent_leader_does_not_serve(healthy: list[NodeReport]) -> None:
 def test_the_leader_names_faults_that_the_nodes_do_not_report(healthy: list[NodeReport]) -> None:
     """A damaged node has no users, so it can't check a login."""
     leader = with_member(healthy[0], 2, has_other_data=True, clock_error_ms=-5000)
-    leader = with_member(leader, 3, is_damaged=True, snapshot_percent=37)
+    leader = with_member(leader, 3, is_corrupt=True, snapshot_percent=37)
     status = judge([leader, healthy[1]], {judge(healthy, {}).nodes[2].address: "loading"})
     states = ["leader", "follower, DATA DIFFER, clock -5 s", "DAMAGED, loading, snapshot 37 %"]
     assert [node.state for node in status.nodes] == states
@@ -182,7 +182,7 @@ def test_different_timing_is_only_a_note(healthy: list[NodeReport]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("quorums", "down", "damaged", "survivable"),
+    ("quorums", "down", "corrupt", "survivable"),
     [
         ([(1,)], (), (), 0),
         ([(1, 2)], (), (), 0),
@@ -202,7 +202,7 @@ def test_survivable_failures_need_each_majority_and_a_sound_voter(
     healthy: list[NodeReport],
     quorums: list[tuple[int, ...]],
     down: tuple[int, ...],
-    damaged: tuple[int, ...],
+    corrupt: tuple[int, ...],
     survivable: int | None,
 ) -> None:
     """Of five members, those in no quorum are learners. None stands for a group that does not serve."""
@@ -219,7 +219,7 @@ def test_survivable_failures_need_each_majority_and_a_sound_voter(
         for each in range(1, 6)
         if each not in down
     ]
-    status = judge(changed(reports, dict.fromkeys(damaged, DAMAGED)), {})
+    status = judge(changed(reports, dict.fromkeys(corrupt, CORRUPT)), {})
     assert (status.survivable_failures if status.is_serving else None) == survivable
 
 

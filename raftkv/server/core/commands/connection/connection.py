@@ -123,7 +123,7 @@ def on_auth(session: Session, args: list[bytes]) -> Reply:
     if _is_open_sentinel(session):
         return OK
     if len(args) == 2 and with_passwords(session.node, default_user(session.node)).is_nopass:
-        may_lack_password = session.node.lacks_users or session.node.is_damaged
+        may_lack_password = session.node.lacks_users or session.node.is_corrupt
         return _unknown_users(session) if may_lack_password else _NO_PASSWORD_SET
     user = DEFAULT_USER.name if len(args) == 2 else args[1]
     return OK if _authenticate(session, user, args[-1]) else _WRONG_PASSWORD
@@ -151,7 +151,7 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
     user = find_user(session.node, name)
     if user is None or not accepts(session, user, password):
         node = session.node
-        if node.lacks_users or node.is_damaged or (name != DEFAULT_USER.name and not node.has_caught_up):
+        if node.lacks_users or node.is_corrupt or (name != DEFAULT_USER.name and not node.has_caught_up):
             raise CommandError(_unknown_users(session))
         note_denial(session, Denial("auth", b"AUTH"), name)
         session.node.note_failed_login(session.connection.address, user)

@@ -109,7 +109,7 @@ def test_compaction_beyond_the_end_and_reset_below_the_boundary_are_bugs(tmp_pat
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("damage", "index"),
+    ("corruption", "index"),
     [
         ("boundary gone", 1),
         ("boundary damaged", None),
@@ -120,7 +120,7 @@ def test_compaction_beyond_the_end_and_reset_below_the_boundary_are_bugs(tmp_pat
     ],
 )
 def test_front_that_disagrees_with_the_boundary_is_refused(
-    tmp_path: Path, damage: str, index: int | None
+    tmp_path: Path, corruption: str, index: int | None
 ) -> None:
     """A node with a damaged log refuses to vote and says why."""
     compacted_log(tmp_path / "log", count=10, to_index=6)
@@ -134,7 +134,7 @@ def test_front_that_disagrees_with_the_boundary_is_refused(
         "dropped entry back": {entry_key(6): old_row},
         "term below the boundary's": {entry_key(7): low_row},
     }
-    change_rows(tmp_path / "log", changes[damage])
+    change_rows(tmp_path / "log", changes[corruption])
     store = LogStore(tmp_path / "log", create=False)
     with pytest.raises(LogCorrupted, match="must not vote") as corrupted:
         store.log()

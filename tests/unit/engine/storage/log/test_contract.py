@@ -204,7 +204,7 @@ def filled_sqlite_log(path: Path) -> BufferedLog:
 
 
 @pytest.mark.parametrize(
-    "damage",
+    "corruption",
     [
         "DELETE FROM entries WHERE id = 1",
         "DELETE FROM entries WHERE id = 3",
@@ -214,10 +214,10 @@ def filled_sqlite_log(path: Path) -> BufferedLog:
         "DROP TABLE entries",
     ],
 )
-def test_sqlite_refuses_damaged_rows(damage: str, tmp_path: Path) -> None:
+def test_sqlite_refuses_damaged_rows(corruption: str, tmp_path: Path) -> None:
     filled_sqlite_log(tmp_path / "log").close()
     with closing(sqlite3.connect(tmp_path / "log", isolation_level=None)) as database:
-        database.execute(damage)
+        database.execute(corruption)
     with pytest.raises(LogCorrupted):
         BufferedLog(SqliteLog(tmp_path / "log", create=False))
 

@@ -20,9 +20,9 @@ from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
 from raftkv.engine.storage.log.integrity import check_integrity
 from raftkv.engine.storage.log.rows import count_row
 from raftkv.engine.storage.log.store import LogStore, log_options
-from raftkv.engine.storage.state.damage import SUSPECT_FILE, write_mark
+from raftkv.engine.storage.state.corruption import SUSPECT_FILE, write_mark
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
-from tests.support.file_damage import KINDS, damage_file
+from tests.support.file_corruption import KINDS, corrupt_file
 from tests.unit.engine.storage.log.killed_logs import (
     ENTRY_COUNT,
     HARD_STATE,
@@ -103,13 +103,13 @@ def test_flipped_byte_in_what_was_synced_is_refused_and_left_as_it_is(
     size = records_of(wal_of(killed_log))[-1]
     rng = random.Random(1)
     for number, pos in enumerate([size // 2, *(rng.randrange(size) for _ in range(25))]):
-        damaged = Path(shutil.copytree(killed_log, tmp_path / str(number)))
-        flip(wal_of(damaged), pos)
-        before = wal_of(damaged).read_bytes()
+        corrupt = Path(shutil.copytree(killed_log, tmp_path / str(number)))
+        flip(wal_of(corrupt), pos)
+        before = wal_of(corrupt).read_bytes()
         for _ in range(2):
             with pytest.raises(LogCorrupted, match="must not vote"):
-                entries_of(damaged)
-        assert wal_of(damaged).read_bytes() == before, f"byte {pos}"
+                entries_of(corrupt)
+        assert wal_of(corrupt).read_bytes() == before, f"byte {pos}"
 
 
 @pytest.mark.parametrize("mask", [0x80, 0xFF, 0x40])
@@ -331,14 +331,14 @@ def test_damage_to_any_file_is_refused_or_loses_nothing(tmp_path: Path, kind: st
         store.log().append(None, expected(1010)[1000:])
         crashed = crash(store, path)
     for name in sorted(os.listdir(crashed)):
-        damaged = Path(shutil.copytree(crashed, tmp_path / f"damaged-{name}"))
-        damage_file(damaged / name, kind, random.Random(1))
+        corrupt = Path(shutil.copytree(crashed, tmp_path / f"damaged-{name}"))
+        corrupt_file(corrupt / name, kind, random.Random(1))
         if name.endswith((".log", ".sst")) or name.startswith(("CURRENT", "MANIFEST", "SYNCED")):
             with pytest.raises(LogCorrupted):
-                check_integrity(damaged, log_options())
-            assert_refused(damaged)
+                check_integrity(corrupt, log_options())
+            assert_refused(corrupt)
         else:
-            assert entries_of(damaged) == expected(1010), name
+            assert entries_of(corrupt) == expected(1010), name
 
 
 @pytest.mark.parametrize("finder", ["read", "compaction"])
@@ -424,14 +424,14 @@ def test_old_tables_are_read_at_a_start_only_after_a_failed_read(long_log: Path)
         LogStore(long_log, create=False).close()
 
 
-@pytest.mark.parametrize("damage", ["tail", "new table", "short old table", "missing old table"])
-def test_a_long_log_is_still_checked_for_lost_writes(long_log: Path, damage: str) -> None:
+@pytest.mark.parametrize("corruption", ["tail", "new table", "short old table", "missing old table"])
+def test_a_long_log_is_still_checked_for_lost_writes(long_log: Path, corruption: str) -> None:
     old, new = sorted(long_log.glob("*.sst"))
-    if damage == "new table":
+    if corruption == "new table":
         flip(new, new.stat().st_size // 2)
-    elif damage == "missing old table":
+    elif corruption == "missing old table":
         old.unlink()
     else:
-        os.truncate(wal_of(long_log) if damage == "tail" else old, 100)
+        os.truncate(wal_of(long_log) if corruption == "tail" else old, 100)
     with pytest.raises(LogCorrupted):
         LogStore(long_log, create=False).close()

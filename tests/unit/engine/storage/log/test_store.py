@@ -105,7 +105,7 @@ def test_entries_that_do_not_fit_are_a_bug(tmp_path: Path, entries: list[Entry],
 # -- damage that RocksDB can't see ---------------------------------------------------------------------
 
 
-def damaged_rows(path: Path) -> dict[str, tuple[dict[bytes, bytes | None], int | None]]:
+def corrupt_rows(path: Path) -> dict[str, tuple[dict[bytes, bytes | None], int | None]]:
     """Return kinds of damaged rows, with the index that the error must name."""
     row = row_of(path, entry_key(5))
     other = row_of(path, entry_key(6))
@@ -141,7 +141,7 @@ def test_damaged_row_is_refused_by_its_index(tmp_path: Path, name: str) -> None:
     """A node with a damaged log refuses to vote and says why."""
     path = tmp_path / "log"
     write_log(path, [entry(index) for index in range(1, 11)])
-    changes, index = damaged_rows(path)[name]
+    changes, index = corrupt_rows(path)[name]
     change_rows(path, changes)
     store = LogStore(path, create=False)
     with pytest.raises(LogCorrupted, match="must not vote") as corrupted:
@@ -164,11 +164,11 @@ def test_term_that_falls_is_refused(tmp_path: Path) -> None:
     store.close()
 
 
-def long_log(path: Path, damage: dict[bytes, bytes | None]) -> LogStore:
+def long_log(path: Path, corruption: dict[bytes, bytes | None]) -> LogStore:
     """Make a log that is only partly read when it is opened. Open it after changing some rows."""
     entries = [entry(index, term=1 + index // 4000) for index in range(1, 2 * VERIFIED_ENTRIES_MAX + 1)]
     write_log(path, entries)
-    change_rows(path, damage)
+    change_rows(path, corruption)
     return LogStore(path, create=False)
 
 

@@ -28,11 +28,11 @@ from pathlib import Path
 from raftkv.engine.offline.check import check_fully
 from raftkv.engine.offline.findings import Finding
 from raftkv.server.check.rows import check_rows
-from tests.robustness.damage.clients import Clients
+from tests.robustness.corruption.clients import Clients
 from tests.robustness.options import Options, say
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
-from tests.support.file_damage import KINDS, damage_file
+from tests.support.file_corruption import KINDS, corrupt_file
 from tests.support.waiting import wait_until
 
 SCENARIOS = ("running", "stopped", "majority")
@@ -106,11 +106,11 @@ class Round:
             if not self._pattern.startswith("log/"):  # a newer state would give a shortened log away
                 self._victim.ask("SAVE")
             if scenario == "majority":
-                self._damage_half_of_majority()
+                self._corrupt_half_of_majority()
             else:
-                self._damage_source_of_copies(scenario)
+                self._corrupt_source_of_copies(scenario)
             self._wait_for(self._is_whole, "the cluster recovers")
-            self._flush_out_damage()
+            self._expose_corruption()
         for node in self._cluster.nodes:
             self._wait_for(partial(clients.maybe_check_all, node), "all keys are read")
         self._victim.expect_no_end()
@@ -130,14 +130,14 @@ class Round:
         (root / "REPAIRS").unlink()  # each round stands for another day
         return "replaced"
 
-    def _damage_source_of_copies(self, scenario: str) -> None:
+    def _corrupt_source_of_copies(self, scenario: str) -> None:
         for node in (self._victim, self._partner):
             node.ask("RAFT", "COMPACT")
         self._wait_for_writes()
         if scenario == "stopped":
             self._stop(self._victim)
         self._victim.expect_end()
-        self._damage(scenario)
+        self._corruption(scenario)
         if scenario == "stopped":
             self._start_victim()
             self._wait_for(
@@ -147,13 +147,13 @@ class Round:
         for step in self._source.sample([self._back_up, self._absent.start], 2):
             step()
 
-    def _damage_half_of_majority(self) -> None:
+    def _corrupt_half_of_majority(self) -> None:
         self._wait_for_writes()
         self._partner.kill()
         time.sleep(_LAG_SECONDS)
         self._victim.ask("PING")  # its event loop has run since, even on a busy machine
         self._victim.kill()
-        self._damage("majority")
+        self._corruption("majority")
         self._start_victim()
         self._absent.start()
         deadline = time.monotonic() + _ELECTION_SECONDS
@@ -163,13 +163,13 @@ class Round:
             if has_leader and self._clients.maybe_check_all(self._absent):
                 return True
             # A victim with a damaged state can't help if the absent node needs a snapshot.
-            is_damaged = self._has_logged("state_damaged")
-            return (is_damaged and time.monotonic() > deadline) or self._has_logged("repair")
+            is_corrupt = self._has_logged("state_damaged")
+            return (is_corrupt and time.monotonic() > deadline) or self._has_logged("repair")
 
         self._cluster.wait_for(is_decided, "the two nodes serve, or the victim asks for a new id")
         self._partner.start()
 
-    def _damage(self, scenario: str) -> None:
+    def _corruption(self, scenario: str) -> None:
         root = self._victim.data_dir
         while not self._file:
             with suppress(FileNotFoundError):  # a running node deletes files
@@ -178,12 +178,12 @@ class Round:
                 # Large tables are hit more often, as on a real disk.
                 weights = [path.stat().st_size + 1 for path in files] if "*.sst" in self._pattern else None
                 (file,) = self._source.choices(files, weights if matches else None)
-                text = damage_file(file, self._kind, self._source)
+                text = corrupt_file(file, self._kind, self._source)
                 self._file = str(file.relative_to(root))
         victim = f"{self._role} {self._victim.directory.name}"
         say(f"{time.strftime('%X')} round {self._number}, {scenario}, {victim}: {self._file} {text}")
 
-    def _flush_out_damage(self) -> None:
+    def _expose_corruption(self) -> None:
         """Restart the victim until its directory is sound, so that no damage is left for the next round."""
         if self._has_logged("repair"):
             return
@@ -313,7 +313,7 @@ def run(options: Options, directory: Path) -> bool:
         for number in itertools.count(1):
             source = random.Random(f"{options.seed} {number}")
             pattern = source.choice(options.files or FILES)
-            kind = options.damage or source.choice(KINDS)
+            kind = options.corruption or source.choice(KINDS)
             this_round = Round(number, cluster, spare, clients, source, pattern=pattern, kind=kind)
             outcome = this_round.run(scenarios[number % len(scenarios)])
             say(f"  {outcome}")

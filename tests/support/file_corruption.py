@@ -10,7 +10,7 @@ KINDS = ("flip", "zero", "truncate", "delete")
 _PAGE_BYTES = 4096
 
 
-def damage_file(path: Path, kind: str, source: random.Random) -> str:
+def corrupt_file(path: Path, kind: str, source: random.Random) -> str:
     """Flip a bit, zero a page, truncate or delete the file, and return a description. Raises OSError.
 
     The file is changed in place, so open descriptors and hard links see the damage. An empty one is deleted.

@@ -17,14 +17,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from raftkv.engine.storage.errors import StateDamaged, StorageFailure, disk_failures, failure_of
+from raftkv.engine.storage.errors import StateCorrupted, StorageFailure, disk_failures, failure_of
 from raftkv.engine.storage.files import file_exists, make_directory, read_file, replace_file
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.system import real_paths
 
 log = logging.getLogger(__name__)
 
-DAMAGED_FILE: Final = "DAMAGED"
+CORRUPT_FILE: Final = "CORRUPT"
 SUSPECT_FILE: Final = "SUSPECT"
 VERIFIED_FILE: Final = "VERIFIED"
 
@@ -43,9 +43,9 @@ def write_mark(file: Path, reason: str) -> None:
         replace_file(file, f"{reason}\n".encode())
 
 
-def read_damage(state_path: Path) -> str:
+def read_corruption(state_path: Path) -> str:
     """Return why the state in this directory must not be used, or "". Raises StorageFailure."""
-    return read_mark(state_path / DAMAGED_FILE) or read_mark(state_path / SUSPECT_FILE)
+    return read_mark(state_path / CORRUPT_FILE) or read_mark(state_path / SUSPECT_FILE)
 
 
 def mark_verified(path: Path) -> None:
@@ -55,26 +55,26 @@ def mark_verified(path: Path) -> None:
     log.info("the files in %s are readable and intact", real_paths(path), extra={"event": "verified"})
 
 
-class DamageRecorder:
+class CorruptionRecorder:
     """Sees every failure of one state, and marks the state if data may be lost. Thread-safe."""
 
     def __init__(self, state_path: Path) -> None:
         self._state_path = state_path
         self._lock = threading.Lock()
         #: The first damage that was found. The next tick raises it, because a thread may only have logged it.
-        self.found: StateDamaged | None = None
+        self.found: StateCorrupted | None = None
 
-    def mark(self, reason: str, name: str = DAMAGED_FILE) -> StateDamaged:
+    def mark(self, reason: str, name: str = CORRUPT_FILE) -> StateCorrupted:
         """Durably write the marker `name`, and return the exception to raise. Raises StorageFailure."""
         with self._lock, disk_failures(f"recording damage ({reason})"):
-            if self.found is None or name == DAMAGED_FILE:
+            if self.found is None or name == CORRUPT_FILE:
                 make_directory(self._state_path)
                 write_mark(self._state_path / name, reason)
-                self.found = StateDamaged(reason)
+                self.found = StateCorrupted(reason)
             return self.found
 
     def on_error(self, action: str, error: Exception) -> Exception:
-        """Return the exception to raise for an error: StateDamaged, or else what `failure_of` returns."""
+        """Return the exception to raise for an error: StateCorrupted, or else what `failure_of` returns."""
         failure = error if isinstance(error, StorageFailure) else failure_of(action, error)
         return self.mark(str(failure), SUSPECT_FILE) if is_data_lost(failure) else failure
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.storage.errors import ReadFailed, StateDamaged, StorageFailure
+from raftkv.engine.storage.errors import ReadFailed, StateCorrupted, StorageFailure
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.damage import SUSPECT_FILE, read_mark
+from raftkv.engine.storage.state.corruption import SUSPECT_FILE, read_mark
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.storage.state.verify import verify_table
 from raftkv.engine.storage.threads import catching
@@ -71,7 +71,7 @@ READS: dict[str, Callable[[KvStore], object]] = {
 @pytest.mark.parametrize("name", READS)
 def test_any_read_that_finds_damage_marks_the_state(store: KvStore, tmp_path: Path, name: str) -> None:
     flip_bit(largest_table(tmp_path / "state"))
-    with pytest.raises(StateDamaged, match="checksum mismatch"):
+    with pytest.raises(StateCorrupted, match="checksum mismatch"):
         READS[name](store)
     assert "checksum mismatch" in read_mark(tmp_path / "state" / SUSPECT_FILE)
 
@@ -81,7 +81,7 @@ def test_damage_is_found_in_deleted_rows(store: KvStore, tmp_path: Path) -> None
     flip_bit(largest_table(tmp_path / "state"))
     store.write({}, [(b"\x01", b"\x02")], AppliedState(2, 2))
     assert list(store.scan(b"", None)) == []
-    with pytest.raises(StateDamaged):
+    with pytest.raises(StateCorrupted):
         check_files(store)
 
 
@@ -95,7 +95,7 @@ def test_a_file_that_is_cut_or_deleted_is_found_while_the_store_is_open(
         file.unlink()
     else:
         os.truncate(file, max(5, file.stat().st_size - 100))
-    with pytest.raises(StateDamaged):
+    with pytest.raises(StateCorrupted):
         check_files(store)
 
 
