@@ -56,7 +56,7 @@ _WORKLOADS: Final = {
         is_isolated=True,
     ),
     "corruption": Workload(
-        "file corruption stays on its node", "damage.rounds", ("seconds", "rounds", "files", "corruption")
+        "file corruption stays on its node", "corruption.rounds", ("seconds", "rounds", "files", "corruption")
     ),
     "archive": Workload(
         "point-in-time recovery is exact", "archive.scenarios", ("seconds", "shards", "moments")
@@ -129,9 +129,9 @@ def _parser() -> argparse.ArgumentParser:
     add("--minority-only", action="store_true", help="with namespaces: no fault affects a majority")
     add("--history", type=Path, help="consistency: only check and draw this recorded history")
     add = parser.add_argument_group("other workloads").add_argument
-    add("--rounds", type=int, help="damage: rounds, instead of --seconds; full-disks: runs of each case")
-    add("--files", action="append", help="damage: the pattern of the files to corrupt; repeatable")
-    add("--damage", choices=file_corruption.KINDS, help="damage: use only this kind of corruption")
+    add("--rounds", type=int, help="corruption: rounds, instead of --seconds; full-disks: runs of each case")
+    add("--files", action="append", help="corruption: the pattern of the files to corrupt; repeatable")
+    add("--corruption", choices=file_corruption.KINDS, help="corruption: use only this kind of corruption")
     add("--moments", type=int, help="archive: restores per scenario (default 50)")
     add("--disk-mb", type=int, help="full-disks: the size of each disk (default 512)")
     add("--storage", choices=("rocksdb", "sqlite"), help="library (default rocksdb)")

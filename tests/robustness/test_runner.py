@@ -21,7 +21,7 @@ def test_a_short_run_passes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
-        ("damage --hosts namespaces", "damage does not take --hosts"),
+        ("corruption --hosts namespaces", "corruption does not take --hosts"),
         ("all --only kill", "all does not take --only"),
         ("power --shards 3", "--shards needs --hosts local, not loop-disks"),
         ("consistency --minority-only", "--minority-only needs --hosts namespaces, not local"),

@@ -101,7 +101,7 @@ class Round:
         with clients.running(self._source):
             self._stop(self._absent)
             findings = _findings_in(self._absent)
-            assert not findings, f"a second node is damaged: {self._absent.directory}: {findings}"
+            assert not findings, f"a second node is corrupt: {self._absent.directory}: {findings}"
             self._wait_for_writes()
             if not self._pattern.startswith("log/"):  # a newer state would give a shortened log away
                 self._victim.ask("SAVE")
@@ -253,7 +253,7 @@ class Round:
     def _check_others(self) -> None:
         for node in (self._absent, self._partner):
             alarm = _ALARM.search(_output_of(node, self._logged[node]))
-            assert not alarm, f"a second node is damaged: {node.directory}: {alarm[0]}"
+            assert not alarm, f"a second node is corrupt: {node.directory}: {alarm[0]}"
             assert not node.has_died(), f"a second node has stopped: {node.directory}"
 
     def _supervise_victim(self) -> None:
