@@ -474,7 +474,7 @@ def _last_change_ms(entries: Sequence[Entry]) -> int:
     for entry in reversed(entries):
         if entry.kind is COMMAND:
             payload = decode_payload(entry.payload)
-            if payload.changes.puts or payload.changes.ranges or payload.changes.splices:
+            if payload.changes.puts or payload.changes.ranges or payload.changes.deltas:
                 return payload.time_ms
     return 0
 

@@ -17,11 +17,11 @@ from raftkv.backup.archive.history import Position
 from raftkv.engine.digests import COMPARISON_ROW
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
 from raftkv.engine.offline.restore import flush_rows, store_rows
+from raftkv.engine.storage.deltas import WrongBase
 from raftkv.engine.storage.errors import disk_failures
 from raftkv.engine.storage.files import sync_directory
 from raftkv.engine.storage.overlay import ROW_BYTES, Overlay
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW, AppliedState
-from raftkv.engine.storage.splices import WrongBase
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.version import UnknownClusterVersion, decode_cluster_version
 from raftkv.raft.types import CLUSTER_VERSION, COMMAND, DIGEST
@@ -83,7 +83,7 @@ def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
             try:
                 payload = decode_payload(entry.payload)
                 changes = payload.changes
-                layer = overlay.layer_from(changes.ranges, changes.puts, changes.splices)
+                layer = overlay.layer_from(changes.ranges, changes.puts, changes.deltas)
             except CorruptEntry as fault:
                 raise ArchiveCorrupted(
                     f"{moment.cluster.url}: entry {entry.index} is damaged: {fault}"

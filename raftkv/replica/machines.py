@@ -212,7 +212,7 @@ class RowMachine(LibraryMachine):
         overlay = self._overlay
         layer = overlay.layer_of(entry_id.term, entry_id.index)
         if layer is None:
-            layer = overlay.layer_from(changes.ranges, changes.puts, changes.splices)
+            layer = overlay.layer_from(changes.ranges, changes.puts, changes.deltas)
         overlay.unstored.add(layer.puts, layer.ranges)
 
     def apply_digest(self, entry_id: EntryId, payload: bytes) -> None:

@@ -327,7 +327,7 @@ def play(seed: int, monkeypatch: pytest.MonkeyPatch, kind: type[Scenario] = Scen
     """
     if seed % 2:
         cut_entries(monkeypatch, 900)
-    monkeypatch.setattr(overlay, "SPLICED_BYTES_MIN", 32)
+    monkeypatch.setattr(overlay, "DELTA_BYTES_MIN", 32)
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 1)
     monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", (1, 4, 64)[seed % 3])
     scenario = kind(seed)

@@ -217,7 +217,7 @@ def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, 
         elif entry.kind is COMMAND:
             payload = decode_payload(entry.payload)
             changes = payload.changes
-            rows_count = len(changes.puts) + len(changes.splices)
+            rows_count = len(changes.puts) + len(changes.deltas)
             text = (
                 f"{time_text(payload.time_ms)} {payload.commands_count} commands, {rows_count} rows,"
                 f" {len(entry.payload)} bytes"

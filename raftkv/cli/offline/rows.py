@@ -60,12 +60,12 @@ def changes_as_json(changes: Changes) -> list[Description]:
     for row_key, row in changes.puts.items():
         description = {"change": "delete" if row is None else "put", **_describe_row_key(row_key)}
         described.append(description if row is None else description | _describe_row(row_key, row))
-    for splice in changes.splices:
-        description = {"change": "edit", **_describe_row_key(splice.row_key)}
-        if splice.row_key[0] == layout.KEYS:
-            description |= _describe_head(splice.head)
-        replaced = {"offset": splice.first, "removed": splice.end - splice.first}
-        described.append(description | replaced | {"inserted": _plain(splice.middle)})
+    for delta in changes.deltas:
+        description = {"change": "edit", **_describe_row_key(delta.row_key)}
+        if delta.row_key[0] == layout.KEYS:
+            description |= _describe_head(delta.head)
+        replaced = {"offset": delta.first, "removed": delta.end - delta.first}
+        described.append(description | replaced | {"inserted": _plain(delta.middle)})
     for command in changes.commands:
         described.append({"change": "apply", "table": "state machine", "command": _plain(command)})
     return described

@@ -156,8 +156,8 @@ def _load_users_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     _after(monkeypatch, Executor, "end_entry", lambda self, _: self.users.load_all(self._newest))
 
 
-def _splice_onto_the_previous_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    edit, splice_of, bases = WriteBatch.edit, overlay.splice_of, {}
+def _delta_onto_the_previous_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    edit, delta_of, bases = WriteBatch.edit, overlay.delta_of, {}
 
     def note_base(self: WriteBatch, row_key: bytes, row: bytes | None, is_page: bool = False) -> None:
         bases[row_key] = self.get(row_key)
@@ -165,7 +165,7 @@ def _splice_onto_the_previous_version(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(WriteBatch, "edit", note_base)
     monkeypatch.setattr(
-        overlay, "splice_of", lambda row_key, _, *rest: splice_of(row_key, bases[row_key], *rest)
+        overlay, "delta_of", lambda row_key, _, *rest: delta_of(row_key, bases[row_key], *rest)
     )
 
 
@@ -323,7 +323,7 @@ MUTANTS = (
     _mutant("users_are_loaded_before_the_commit", _load_users_at_once, "test_a_lost_user_never_logs_in"),
     Mutant(
         "splice_is_based_on_a_row_of_the_same_entry",
-        _splice_onto_the_previous_version,
+        _delta_onto_the_previous_version,
         killed_by=f"{_TESTS}::test_a_row_can_be_edited_twice_in_an_entry",
         failure=": WrongBase: ",
     ),

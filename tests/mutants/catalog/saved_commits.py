@@ -73,7 +73,7 @@ MUTANTS = (
     ),
     Mutant(
         "splice_counts_as_no_change",
-        edited(Executor.maybe_discard_entry, " or changes.splices", ""),
+        edited(Executor.maybe_discard_entry, " or changes.deltas", ""),
         killed_by=f"{_TESTS}::test_a_change_that_is_logged_only_as_a_splice_gets_its_entry",
     ),
     Mutant(

@@ -238,7 +238,7 @@ MUTANTS = (
     ),
     _mutant(
         "pieces_omit_splices",
-        edited(pieces._changed_keys, "in changes.splices", "in ()"),
+        edited(pieces._changed_keys, "in changes.deltas", "in ()"),
         "test_edits_of_long_rows_follow_the_copied_rows",
     ),
     _mutant(

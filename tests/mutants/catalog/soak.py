@@ -183,7 +183,7 @@ MUTANTS = [
     *_with_soak_tests(
         Mutant(
             "restore_omits_splices",
-            edited(replay._replay, "changes.puts, changes.splices", "changes.puts, ()"),
+            edited(replay._replay, "changes.puts, changes.deltas", "changes.puts, ()"),
             killed_by="simulation/nodes/test_backups.py::test_every_point_is_restored_exactly_after_faults",
         ),
         archive=(f"{_RESTORES}[gap]", _WRONG_STATE),

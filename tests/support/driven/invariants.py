@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.engine.group.batch import decode_payload
-from raftkv.engine.storage.splices import resolve
+from raftkv.engine.storage.deltas import resolve
 from raftkv.raft.types import COMMAND
 from raftkv.server.core.keyspace import layout
 from tests.support.driven.cluster import Node
@@ -17,10 +17,10 @@ def check_newest_state(node: Node) -> None:
     for entry in node.disk.entries:
         if entry.kind is COMMAND and entry.index > node.rows.applied.index:
             changes = decode_payload(entry.payload).changes
-            spliced = {each.row_key: resolve(each, expected.get(each.row_key)) for each in changes.splices}
+            as_delta = {each.row_key: resolve(each, expected.get(each.row_key)) for each in changes.deltas}
             for first, end in changes.ranges:
                 expected = {key: row for key, row in expected.items() if not first <= key < end}
-            expected |= changes.puts | spliced
+            expected |= changes.puts | as_delta
     if node.disk.last_index == node.core.last_index:  # otherwise it appends more in its next turn
         newest = dict(node.executor._overlay.pending.scan(b"", None))
         assert newest == {key: row for key, row in expected.items() if row is not None}, "the newest state"

@@ -7,7 +7,7 @@ import pytest
 from raftkv.engine.group import batching, proposer
 from raftkv.engine.group.removal import DUE_COUNT_MAX
 from raftkv.engine.storage import overlay
-from raftkv.engine.storage.splices import WrongBase
+from raftkv.engine.storage.deltas import WrongBase
 from raftkv.raft.types import LEADER
 from raftkv.server.core.executor import runner
 from raftkv.server.core.keyspace import layout

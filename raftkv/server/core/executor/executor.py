@@ -347,7 +347,7 @@ class Executor:
         deleting it, and the key would come back under a next leader whose time is behind.
         """
         keyspace = self._open_newest()
-        has_rows = changes.puts or changes.splices or changes.ranges
+        has_rows = changes.puts or changes.deltas or changes.ranges
         has_notifications = changes.events or changes.set_and_removed or changes.has_cleared
         is_required = keyspace.history.required_version == keyspace.version
         if has_rows or has_notifications or is_required or self.has_due(keyspace.now_ms):
@@ -383,7 +383,7 @@ class Executor:
         layer = self._overlay.layer_of(entry_id.term, entry_id.index)
         if layer is None:
             self._drop_newest()
-            layer = self._overlay.layer_from(changes.ranges, changes.puts, changes.splices)
+            layer = self._overlay.layer_from(changes.ranges, changes.puts, changes.deltas)
         self._advance(entry_id, payload.time_ms, self.applied.membership)
         self._overlay.unstored.add(layer.puts, layer.ranges)
         self._unstored.append((layer, changes))

@@ -19,10 +19,10 @@ from random import Random
 from typing import Final
 
 from raftkv.engine.group.batch import SubBatch, decode_payload
+from raftkv.engine.storage.deltas import DELTA_PAGE_BYTES_MIN
 from raftkv.engine.storage.loader import Loader, Search
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.engine.storage.row_store import LimitExceeded, RowStore
-from raftkv.engine.storage.splices import SPLICED_PAGE_BYTES_MIN
 from raftkv.server.core.command_table import READ, WRAPPED_AT, WRITE, CommandSpec, keys_of
 from raftkv.server.core.executor.calls import run_call
 from raftkv.server.core.executor.executor import Executor
@@ -141,9 +141,9 @@ class Prefetcher:
         an iterator of its own.
         """
         for payload in payloads:
-            for splice in decode_payload(payload).changes.splices:
-                if not self._store.is_in_memory(splice.row_key):
-                    yield iter((splice.row_key,))
+            for delta in decode_payload(payload).changes.deltas:
+                if not self._store.is_in_memory(delta.row_key):
+                    yield iter((delta.row_key,))
 
     def _for_command(self, db: int, args: list[bytes]) -> Iterator[Search]:
         spec = self._executor.commands.find(args)
@@ -172,7 +172,7 @@ class Prefetcher:
             return
         physical_db = stored.database_map.of(db)
         record = stored.cache.of(physical_db).get(key)
-        if record is not None and not (is_write and len(record.value) >= SPLICED_PAGE_BYTES_MIN):
+        if record is not None and not (is_write and len(record.value) >= DELTA_PAGE_BYTES_MIN):
             is_large = has_pages(record.kind, record.value)
         else:
             row_key = layout.key_row(physical_db, key)

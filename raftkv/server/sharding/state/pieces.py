@@ -198,7 +198,7 @@ def _changed_keys(
                 raise _Flushed
             short_keys = (
                 _without_db(key)
-                for key in (*changes.puts, *(splice.row_key for splice in changes.splices))
+                for key in (*changes.puts, *(delta.row_key for delta in changes.deltas))
                 if key[0] in _TABLES and key[1] == physical_db and is_moving[key[2] << 8 | key[3]]
             )
             yield from sorted(key for key in short_keys if sent_key < key < position.cursor)

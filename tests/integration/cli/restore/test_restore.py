@@ -127,7 +127,7 @@ def test_each_entry_is_restored_exactly(
         changes.append(decode_payload(group.replica.last_entry).changes)
         if group.position.index == 3:
             group.add_snapshot()
-    assert any(each.splices for each in changes)
+    assert any(each.deltas for each in changes)
     assert any(each.ranges for each in changes)
     for index, rows in expected.items():
         assert rows_at(group.folder.locate(Target(index=index))) == rows

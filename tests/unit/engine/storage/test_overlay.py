@@ -91,7 +91,7 @@ class Model:
         own = self.leader.layer_of(self.term, self.applied_index)
         assert own is not None
         self.leader.unstored.add(own.puts, own.ranges)
-        foreign = self.follower.layer_from(changes.ranges, changes.puts, changes.splices)
+        foreign = self.follower.layer_from(changes.ranges, changes.puts, changes.deltas)
         self.follower.unstored.add(foreign.puts, foreign.ranges)
 
     def write(self) -> None:
@@ -183,8 +183,8 @@ def test_a_splice_is_based_on_the_row_before_its_entry() -> None:
     leader = Overlay(store)
     leader.pending.edit(b"k", base + b"1")
     leader.pending.edit(b"k", base + b"12")
-    _, puts, (splice,) = leader.seal(1, 1)
-    assert (puts, splice.middle) == ({}, b"12")
+    _, puts, (delta,) = leader.seal(1, 1)
+    assert (puts, delta.middle) == ({}, b"12")
 
 
 @pytest.mark.parametrize(("count", "ranges_count"), [(POINT_DELETES_MAX, 0), (POINT_DELETES_MAX + 1, 1)])

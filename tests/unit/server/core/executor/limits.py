@@ -30,5 +30,5 @@ def words(line: str) -> list[bytes]:
 
 def assert_nothing_was_done(replica: Replica) -> None:
     changes = decode_payload(replica.last_entry).changes
-    assert [*changes.puts, *changes.splices, *changes.ranges, *changes.set_and_removed] == []
+    assert [*changes.puts, *changes.deltas, *changes.ranges, *changes.set_and_removed] == []
     check_cache(replica)

@@ -23,9 +23,9 @@ from raftkv.engine.group.batch import (
     encode_batch,
     encode_payload,
 )
+from raftkv.engine.storage.deltas import WrongBase
 from raftkv.engine.storage.errors import StorageFailure, WriteStalled
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.splices import WrongBase
 from raftkv.raft.types import EntryId
 from raftkv.server.core.command_table import CommandSpec, CommandTable, KeySpec
 from raftkv.server.core.executor.answers import pack_replies
@@ -259,7 +259,7 @@ def test_command_that_fails_midway_leaves_nothing_behind(
         replica.commit()
     assert replica.apply([b"broken", b"secret"], time_ms=60) == [INTERNAL_ERROR]
     changes = decode_payload(replica.last_entry).changes
-    assert [*changes.puts, *changes.splices, *changes.ranges, *changes.set_and_removed] == []
+    assert [*changes.puts, *changes.deltas, *changes.ranges, *changes.set_and_removed] == []
     check_cache(replica)
     assert "a bug in a handler" in caplog.text
     assert "secret" not in caplog.text

@@ -19,12 +19,12 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from raftkv.engine.storage.row_store import RowStoreFailure, Splice
+from raftkv.engine.storage.row_store import Delta, RowStoreFailure
 
 #: Shorter rows are logged whole. A splice costs every node a read, which takes as long as logging so much.
-SPLICED_BYTES_MIN: Final = 512
+DELTA_BYTES_MIN: Final = 512
 #: The same for pages. A change edits several tree nodes of about 450 bytes.
-SPLICED_PAGE_BYTES_MIN: Final = 256
+DELTA_PAGE_BYTES_MIN: Final = 256
 _HEAD_BYTES: Final = 24
 _PAGE_HEAD_BYTES: Final = 3
 #: Up to this length, XOR finds a difference sooner than a binary search.
@@ -43,7 +43,7 @@ class WrongBase(RowStoreFailure):
         )
 
 
-def splice_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) -> Splice | None:
+def delta_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) -> Delta | None:
     """Return the splice that turns `base` into `row`. None if it would save too little."""
     shorter_bytes = min(len(base), len(row))
     head_bytes = _PAGE_HEAD_BYTES if is_page else _HEAD_BYTES
@@ -81,36 +81,36 @@ def splice_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) ->
     middle = row[first : len(row) - kept]
     if 2 * len(middle) > len(row):
         return None
-    splice = Splice(row_key, row[:head_bytes], first, middle, len(base) - kept, crc32(row))
-    assert _joined(splice, base) == row, "the splice would stop every follower"
-    return splice
+    delta = Delta(row_key, row[:head_bytes], first, middle, len(base) - kept, crc32(row))
+    assert _joined(delta, base) == row, "the splice would stop every follower"
+    return delta
 
 
-def resolve(splice: Splice, base: bytes | None) -> bytes:
+def resolve(delta: Delta, base: bytes | None) -> bytes:
     """Return the new row. Raises WrongBase."""
-    if base is None or crc32(row := _joined(splice, base)) != splice.checksum:
-        raise WrongBase(splice.row_key)
+    if base is None or crc32(row := _joined(delta, base)) != delta.checksum:
+        raise WrongBase(delta.row_key)
     return row
 
 
-def with_short_keys(splices: Sequence[Splice]) -> list[Splice]:
+def with_short_keys(deltas: Sequence[Delta]) -> list[Delta]:
     """Return the splices as they are logged. Whole keys make an insertion into a tree a fifth longer."""
-    logged = list(splices[:1])
-    for before, splice in pairwise(splices):
-        shared = splice.row_key[:-_NUMBER_BYTES]
+    logged = list(deltas[:1])
+    for before, delta in pairwise(deltas):
+        shared = delta.row_key[:-_NUMBER_BYTES]
         if before.row_key.startswith(shared):
-            logged.append(replace(splice, row_key=splice.row_key[len(shared) :], shared_bytes=len(shared)))
+            logged.append(replace(delta, row_key=delta.row_key[len(shared) :], shared_bytes=len(shared)))
         else:
-            logged.append(splice)
+            logged.append(delta)
     return logged
 
 
-def restore_keys(splices: Sequence[Splice]) -> None:
+def restore_keys(deltas: Sequence[Delta]) -> None:
     """Undo `with_short_keys`, in place."""
-    for before, splice in pairwise(splices):
-        splice.row_key = before.row_key[: splice.shared_bytes] + splice.row_key
-        splice.shared_bytes = 0
+    for before, delta in pairwise(deltas):
+        delta.row_key = before.row_key[: delta.shared_bytes] + delta.row_key
+        delta.shared_bytes = 0
 
 
-def _joined(splice: Splice, base: bytes) -> bytes:
-    return b"".join((splice.head, base[len(splice.head) : splice.first], splice.middle, base[splice.end :]))
+def _joined(delta: Delta, base: bytes) -> bytes:
+    return b"".join((delta.head, base[len(delta.head) : delta.first], delta.middle, base[delta.end :]))

@@ -1,4 +1,4 @@
-"""Splices describe a row by its difference from the row before (`raftkv.engine.storage.splices`)."""
+"""Splices describe a row by its difference from the row before (`raftkv.engine.storage.deltas`)."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.engine.group.batch import Changes, Payload, decode_payload, encode_payload
-from raftkv.engine.storage.row_store import Splice
-from raftkv.engine.storage.splices import WrongBase, resolve, splice_of
+from raftkv.engine.storage.deltas import WrongBase, delta_of, resolve
+from raftkv.engine.storage.row_store import Delta
 
 #: With few different bytes, the common beginning and the common end often overlap.
 TEXTS = st.text("ab", max_size=80).map(str.encode) | st.binary(max_size=80)
@@ -22,8 +22,8 @@ def test_a_splice_turns_its_base_into_the_row(
 ) -> None:
     base, row = bytes(len(head)) + left + old + right, head + left + new + right
     for is_page in False, True:
-        if (splice := splice_of(b"k", base, row, is_page)) is not None:
-            assert resolve(splice, base) == row
+        if (delta := delta_of(b"k", base, row, is_page)) is not None:
+            assert resolve(delta, base) == row
 
 
 @given(
@@ -33,27 +33,27 @@ def test_a_splice_carries_no_more_than_the_head_and_the_new_bytes(
     pos: int, removed_bytes: int, new: bytes, head: bytes
 ) -> None:
     base = Random(pos).randbytes(5000)
-    splice = splice_of(b"k", base, head + base[24:pos] + new + base[pos + removed_bytes :])
-    assert splice is not None
-    assert len(splice.middle) <= len(new)
+    delta = delta_of(b"k", base, head + base[24:pos] + new + base[pos + removed_bytes :])
+    assert delta is not None
+    assert len(delta.middle) <= len(new)
 
 
 @given(st.integers(24, 999), st.integers(1, 255))
 def test_a_base_that_differs_in_a_kept_byte_is_refused(pos: int, flipped: int) -> None:
     base = Random(0).randbytes(1000)
-    splice = splice_of(b"k", base, base[:500] + b"new" + base[500:])
-    assert splice is not None
+    delta = delta_of(b"k", base, base[:500] + b"new" + base[500:])
+    assert delta is not None
     with pytest.raises(WrongBase):
-        resolve(splice, base[:pos] + bytes([base[pos] ^ flipped]) + base[pos + 1 :])
+        resolve(delta, base[:pos] + bytes([base[pos] ^ flipped]) + base[pos + 1 :])
 
 
 def test_a_splice_is_refused_without_a_base_and_a_second_time() -> None:
     base = Random(0).randbytes(1000)
-    splice = splice_of(b"\x01k", base, row := base[:500] + b"new" + base[500:])
-    assert splice is not None
+    delta = delta_of(b"\x01k", base, row := base[:500] + b"new" + base[500:])
+    assert delta is not None
     for wrong in None, b"", base[:-1], row:
         with pytest.raises(WrongBase, match="the row 016b differs"):
-            resolve(splice, wrong)
+            resolve(delta, wrong)
 
 
 def test_long_runs_of_equal_bytes_do_not_mislead_the_search() -> None:
@@ -65,21 +65,21 @@ def test_long_runs_of_equal_bytes_do_not_mislead_the_search() -> None:
         )
         base = bytes(30) + left + old + right
         row = bytes(30) + left + new + right
-        if (splice := splice_of(b"k", base, row)) is None:
+        if (delta := delta_of(b"k", base, row)) is None:
             assert 2 * len(new) > len(row)
         else:
-            assert resolve(splice, base) == row
-            assert len(splice.middle) <= len(new)
+            assert resolve(delta, base) == row
+            assert len(delta.middle) <= len(new)
 
 
 def test_a_row_that_is_mostly_new_gets_no_splice() -> None:
     base = Random(0).randbytes(1000)
-    assert splice_of(b"k", base, base[:400] + bytes(600)) is None
+    assert delta_of(b"k", base, base[:400] + bytes(600)) is None
 
 
 @given(st.lists(st.text("ab", min_size=1, max_size=7).map(str.encode)))
 def test_the_keys_of_splices_survive_the_log(row_keys: list[bytes]) -> None:
-    splices = [Splice(row_key, b"head", 4, b"middle", 5, 6) for row_key in row_keys]
-    payload = decode_payload(encode_payload(Payload(1, 1, Changes(splices=splices))))
-    assert list(payload.changes.splices) == splices
-    assert [splice.row_key for splice in splices] == row_keys
+    deltas = [Delta(row_key, b"head", 4, b"middle", 5, 6) for row_key in row_keys]
+    payload = decode_payload(encode_payload(Payload(1, 1, Changes(deltas=deltas))))
+    assert list(payload.changes.deltas) == deltas
+    assert [delta.row_key for delta in deltas] == row_keys
