@@ -174,7 +174,7 @@ class Entry(NamedTuple):
 Log = tuple[Entry, ...]
 
 
-class Piece(NamedTuple):
+class Chunk(NamedTuple):
     move: Move
     start: Position | None
     #: None tells the target to drop the import.
@@ -283,9 +283,9 @@ def initial(groups: int, slots: int, budget: Budget) -> World:
 # -- the protocol: pure functions that the product can follow --------------------------------------
 
 
-def make_piece(
+def make_chunk(
     log: Log, position: Position | None, upto: int, bug: str, is_trimmed: bool = False
-) -> Piece | None:
+) -> Chunk | None:
     """Return the piece for a position, with the changes of log[index:upto]. None if no piece is due."""
     rows = log[-1].rows
     assert rows.outgoing is not None
@@ -299,7 +299,7 @@ def make_piece(
     entries = () if is_trimmed else log[index:upto]
     has_flush = any(entry.is_flush for entry in entries) and bug != "flush_not_sent"
     if has_flush or (is_trimmed and bug != "trimmed_log_ignored"):
-        return Piece(move, position, None, (), False, rows.number)
+        return Chunk(move, position, None, (), False, rows.number)
     sent = {key for entry in entries for key in entry.changed if key in keys[:cursor]}
     if bug == "deletions_not_sent":
         sent = {key for key in sent if rows.data[key]}
@@ -308,14 +308,14 @@ def make_piece(
     has_all = upto >= last_index or bug == "last_piece_too_early"
     is_last = rows.outgoing.is_released and cursor == len(keys) and has_all
     puts = tuple((key, rows.data[key]) for key in sorted(sent))
-    return Piece(move, position, (cursor, upto), puts, is_last, rows.number)
+    return Chunk(move, position, (cursor, upto), puts, is_last, rows.number)
 
 
 def is_done(rows: Rows, move: Move) -> bool:
     return any(rows.epochs[slot] >= move.epoch for slot in move.slots)
 
 
-def take_piece(rows: Rows, piece: Piece, bug: str) -> Entry | None:
+def take_chunk(rows: Rows, piece: Chunk, bug: str) -> Entry | None:
     """Return the target's entry for a piece. None if the piece changes nothing."""
     move = piece.move
     if is_done(rows, move) and bug != "no_epoch_check":
@@ -699,8 +699,8 @@ def senders(group: Group, accepted: int, bug: str) -> Iterator[Log]:
 def deliver(world: World, own: int, bug: str) -> Choices:
     target = world.groups[own]
     rows = target.newest
-    entries: dict[Entry, tuple[Piece, bool]] = {}
-    # `take_piece` refuses all other positions, unless it is broken.
+    entries: dict[Entry, tuple[Chunk, bool]] = {}
+    # `take_chunk` refuses all other positions, unless it is broken.
     positions = [rows.incoming.position if rows.incoming else None]
     if bug == "no_position_check":
         positions += [None, *(entry.rows.incoming.position for entry in target.log if entry.rows.incoming)]
@@ -714,8 +714,8 @@ def deliver(world: World, own: int, bug: str) -> Choices:
                 if position and position[1] < (export.release_index or len(log)):
                     choices += [(position[1] + 1, False)] + [(len(log), True)] * bool(world.budget.drop)
                 for upto, is_trimmed in choices:
-                    piece = make_piece(log, position, upto, bug, is_trimmed)
-                    if piece and (entry := take_piece(rows, piece, bug)) and entry.rows != rows:
+                    piece = make_chunk(log, position, upto, bug, is_trimmed)
+                    if piece and (entry := take_chunk(rows, piece, bug)) and entry.rows != rows:
                         entries.setdefault(entry, (piece, is_trimmed))
     for entry, (piece, is_trimmed) in entries.items():
         is_idle = (
@@ -898,8 +898,8 @@ def check_progress(world: World, bug: str) -> World:
                     if theirs.incoming and theirs.incoming.move == export.move
                     else None
                 )
-                piece = make_piece(source.log, position, len(source.log), bug)
-                if piece and (taken := take_piece(theirs, piece, bug)):
+                piece = make_chunk(source.log, position, len(source.log), bug)
+                if piece and (taken := take_chunk(theirs, piece, bug)):
                     run(export.target, [taken])
                 elif piece is None and world.has_mistake:  # the copy is ahead of the source, and times out
                     run(export.target, [Entry(theirs._replace(incoming=None))])

@@ -59,9 +59,9 @@ def _fetch_snapshot(moment: Moment, path: Path, reporter: Reporter) -> None:
         path.mkdir()
         for file in moment.manifest.files:
             with open(path / file.name, "wb") as copy:
-                for piece in moment.pieces(file):
-                    copy.write(piece)
-                    done_bytes += len(piece)
+                for chunk in moment.chunks(file):
+                    copy.write(chunk)
+                    done_bytes += len(chunk)
                     reporter.progress("fetching the snapshot", done_bytes, total_bytes, unit=BYTES)
                 copy.flush()
                 os.fsync(copy.fileno())

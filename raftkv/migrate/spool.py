@@ -110,13 +110,13 @@ class Spool:
     def read(self, offset: int) -> bytes:
         """Return the stream from this offset on, about as much as a batch takes."""
         data = bytearray()
-        for end, piece in self._database.execute(
+        for end, chunk in self._database.execute(
             "SELECT * FROM stream WHERE end > ? ORDER BY end", (offset,)
         ):
-            first = offset + len(data) - (end - len(piece))
+            first = offset + len(data) - (end - len(chunk))
             if first < 0 or len(data) >= BATCH_BYTES:
                 break
-            data += piece[first:]
+            data += chunk[first:]
         return bytes(data)
 
     def drop_before(self, offset: int) -> None:

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from raftkv.server.core.keyspace.slots import slot_of
-from raftkv.server.sharding.state import pieces
+from raftkv.server.sharding.state import chunks
 from tests.support.driven.shards import Shards, texts
 from tests.support.effort import seeds
 
@@ -16,7 +16,7 @@ from tests.support.effort import seeds
 def test_counters_are_exact_while_slots_move_and_leaders_are_cut_off(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 300)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 300)
     random = Random(seed)
     shards = Shards(3, seed=seed, move_share_percent=50)
     nodes = [node for cluster in shards.clusters for node in cluster.nodes.values()]

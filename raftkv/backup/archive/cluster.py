@@ -213,13 +213,13 @@ class ClusterArchive:
             )
         return content
 
-    def pieces(self, file: SnapshotFile, key_tag: str) -> Iterator[bytes]:
+    def chunks(self, file: SnapshotFile, key_tag: str) -> Iterator[bytes]:
         """Yield the content of a file. Its digest is checked after the last piece."""
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         for name in _parts_of(file, key_tag).values():
-            piece = self._keys.decrypt(self._read(name, PART_BYTES), key_tag, self.url)
-            digest.update(piece)
-            yield piece
+            chunk = self._keys.decrypt(self._read(name, PART_BYTES), key_tag, self.url)
+            digest.update(chunk)
+            yield chunk
         if digest.digest() != file.digest:
             raise ArchiveCorrupted(f"{self.url}/files/{file.digest.hex()}-* is damaged: its digest is wrong")
 
@@ -474,9 +474,9 @@ class Moment:
         text = f"{self.cluster.info.cluster_id} {at.index} {at.term} {at.time_ms}"
         return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
 
-    def pieces(self, file: SnapshotFile) -> Iterator[bytes]:
+    def chunks(self, file: SnapshotFile) -> Iterator[bytes]:
         """Yield the content of a file of the snapshot. Raises ArchiveError, even after the last piece."""
-        return self.cluster.pieces(file, self.key_tag)
+        return self.cluster.chunks(file, self.key_tag)
 
     def entries(self) -> Iterator[Entry]:
         """Yield the entries after the snapshot, up to `position`. Raises ArchiveError."""

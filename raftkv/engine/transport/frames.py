@@ -97,15 +97,15 @@ class FrameReader:
         self._wanted = len(PREAMBLE)
         self.has_preamble = False
         #: The received pieces of an incomplete body. Empty between bodies.
-        self._pieces = bytearray()
-        self._pieces_kind = 0
+        self._chunks = bytearray()
+        self._chunks_kind = 0
         #: Number of complete pieces received.
-        self.pieces_count = 0
+        self.chunks_count = 0
 
     @property
     def held_bytes(self) -> int:
         """Bytes stored until more arrive."""
-        return len(self._held) + len(self._pieces)
+        return len(self._held) + len(self._chunks)
 
     def feed(self, data: Buffer) -> Iterator[Frame]:
         """Yield the frames that `data` completes. Exhaust the iterator before the next call.
@@ -139,12 +139,12 @@ class FrameReader:
             if crc32(body, crc32(_LEAD.pack(length, kind))) != checksum:
                 raise ProtocolError("wrong checksum")
             pos = end
-            self.pieces_count += 1
-            if len(self._pieces) + length > self.frame_bytes_max:
+            self.chunks_count += 1
+            if len(self._chunks) + length > self.frame_bytes_max:
                 raise ProtocolError(f"frame longer than the maximum of {self.frame_bytes_max} bytes")
-            if not (kind & MORE or self._pieces):
+            if not (kind & MORE or self._chunks):
                 yield Frame(kind, body)
-            elif (frame := self._on_piece(kind, body)) is not None:
+            elif (frame := self._on_chunk(kind, body)) is not None:
                 yield frame
         else:
             self._wanted = HEADER_BYTES if self.has_preamble else len(PREAMBLE)
@@ -180,14 +180,14 @@ class FrameReader:
         self.has_preamble = True
         return len(PREAMBLE)
 
-    def _on_piece(self, kind: int, body: memoryview) -> Frame | None:
+    def _on_chunk(self, kind: int, body: memoryview) -> Frame | None:
         """Store a piece of a large body. Return the frame if it was the last piece."""
-        if self._pieces and kind & ~MORE != self._pieces_kind:
+        if self._chunks and kind & ~MORE != self._chunks_kind:
             raise ProtocolError("a frame begins before the previous one is complete")
-        self._pieces += body
-        self._pieces_kind = kind & ~MORE
+        self._chunks += body
+        self._chunks_kind = kind & ~MORE
         if kind & MORE:
             return None
-        whole = self._pieces
-        self._pieces = bytearray()
-        return Frame(self._pieces_kind, memoryview(whole))
+        whole = self._chunks
+        self._chunks = bytearray()
+        return Frame(self._chunks_kind, memoryview(whole))

@@ -311,10 +311,10 @@ class IncomingConnection(asyncio.Protocol):
         self._authenticator = Authenticator(listener.context.keyring, self._challenge, is_dialer=False)
         self._reader = FrameReader(frame_bytes_max=listener.limits.handshake_bytes_max)
         self._transport: asyncio.Transport | None = None
-        #: For how long the reader has waited for the rest of the piece that follows `_pieces_count` others.
+        #: For how long the reader has waited for the rest of the piece that follows `_chunks_count` others.
         self._held_s = 0.0
         self._received_s = 0.0
-        self._pieces_count = 0
+        self._chunks_count = 0
 
     @property
     def is_authenticated(self) -> bool:
@@ -419,9 +419,9 @@ class IncomingConnection(asyncio.Protocol):
         reader = self._reader
         before_s = self._received_s
         self._received_s = asyncio.get_running_loop().time()
-        if reader.pieces_count != self._pieces_count:
+        if reader.chunks_count != self._chunks_count:
             self._held_s = 0
-            self._pieces_count = reader.pieces_count
+            self._chunks_count = reader.chunks_count
             return
         limit_s = self._listener.limits.frame_ms_max / 1000
         self._held_s += min(self._received_s - before_s, limit_s / 4)  # either node may have been busy

@@ -171,13 +171,13 @@ class _End:
         if self.hosts in self._network._cuts or not (stream.is_reading() or stream.is_closing()):
             return
         # Writes that have arrived by now are read at once, as from a socket.
-        pieces = [self._incoming.popleft()[1]]
+        chunks = [self._incoming.popleft()[1]]
         while self._incoming and self._incoming[0][0] <= self._loop.time():
-            pieces.append(self._incoming.popleft()[1])
-        if data := b"".join(pieces):
+            chunks.append(self._incoming.popleft()[1])
+        if data := b"".join(chunks):
             self._incoming_bytes -= len(data)
             stream.receive(data)
-        if not pieces[-1]:
+        if not chunks[-1]:
             stream.end()
         self.other._on_change()
         self.schedule()

@@ -106,7 +106,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         if self._has_input_ended or (self._raw.is_closing() and not is_reset):
             return
         data = self._unread + data
-        pieces: list[bytes] = []
+        chunks: list[bytes] = []
         pos = 0
         size = len(data)
         empty_count = 0
@@ -117,7 +117,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                 return
             if (end := body + data[pos + 3] * 256 + data[pos + 4]) > size:
                 break
-            if len(pieces) == records_max:
+            if len(chunks) == records_max:
                 self._is_behind = True
                 self._raw.pause_reading()
                 asyncio.get_running_loop().call_soon(self._catch_up)
@@ -125,7 +125,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
             self._incoming.write(data[pos:end])
             pos = end
             try:
-                piece = self._tls.read(_RECORD_BYTES)
+                chunk = self._tls.read(_RECORD_BYTES)
             except ssl.SSLWantReadError:
                 empty_count += 1
                 if empty_count <= _EMPTY_RECORDS_MAX and self._outgoing.pending <= _ANSWER_BYTES_MAX:
@@ -135,13 +135,13 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
             except ssl.SSLError:
                 self._raw.abort()  # forged or damaged bytes
                 return
-            if not piece:
+            if not chunk:
                 has_ended = True
                 break
-            pieces.append(piece)
+            chunks.append(chunk)
         self._unread = data[pos:]
-        if pieces:
-            self._protocol.data_received(b"".join(pieces))
+        if chunks:
+            self._protocol.data_received(b"".join(chunks))
         if has_ended and not self._raw.is_closing():
             self.eof_received()
 

@@ -409,14 +409,14 @@ async def _stream_json(
     """
     shard = {"shard": caller.shard} if caller.shard else {}
     opening = msgspec.json.encode({**shard, **fields, name: None}).removesuffix(b"null}")
-    pieces = chain([opening], _json_pieces(reply), [b"}\n"])
-    return await _stream(request, caller.http, {"Content-Type": "application/json"}, pieces)
+    chunks = chain([opening], _json_chunks(reply), [b"}\n"])
+    return await _stream(request, caller.http, {"Content-Type": "application/json"}, chunks)
 
 
 async def _stream(
-    request: web.BaseRequest, http: HttpConnection, headers: dict[str, str], pieces: Iterable[bytes]
+    request: web.BaseRequest, http: HttpConnection, headers: dict[str, str], chunks: Iterable[bytes]
 ) -> web.StreamResponse:
-    """Send `pieces` as the body of a response, and let other work run in between.
+    """Send `chunks` as the body of a response, and let other work run in between.
 
     A plain `web.Response` would keep its whole body in memory until the connection's next request.
     """
@@ -425,8 +425,8 @@ async def _stream(
         response.force_close()  # without chunks, only that ends the body
     await response.prepare(request)
     data = bytearray()
-    for count, piece in enumerate(pieces, 1):
-        data += piece
+    for count, chunk in enumerate(chunks, 1):
+        data += chunk
         if len(data) >= _STEP_BYTES or not count % _STEP_COUNT:
             await response.write(bytes(data))
             http.count_handled(len(data))
@@ -440,13 +440,13 @@ def _slices(value: bytes, size_bytes: int = _STEP_BYTES) -> Iterator[bytes]:
     return (value[first : first + size_bytes] for first in range(0, len(value), size_bytes))
 
 
-def _json_pieces(reply: Any) -> Iterator[bytes]:
+def _json_chunks(reply: Any) -> Iterator[bytes]:
     if isinstance(reply, list):
         yield b"["
         for position, item in enumerate(reply):
             if position:
                 yield b","
-            yield from _json_pieces(item)
+            yield from _json_chunks(item)
         yield b"]"
     elif isinstance(reply, Exception):  # an error inside an array
         yield msgspec.json.encode({"error": str(reply)})

@@ -87,7 +87,7 @@ _SCORE_TEXT_MAX: Final = 127
 #: The cost that is added to `Keyspace.work` for finding the pending entries of a group or consumer.
 _OWNER_WORK: Final = 1024
 #: A long string is written in pieces of this size.
-_PIECE_BYTES: Final = 256 << 10
+_CHUNK_BYTES: Final = 256 << 10
 _TIME: Final = struct.Struct("<q")
 
 
@@ -119,8 +119,8 @@ def dump_value(
         text = StringValue(keyspace, key)
         out.begin_value(RdbType.STRING)
         out.lengths(text.length)
-        for first in range(0, text.length, _PIECE_BYTES):
-            out.put(text.read(first, first + _PIECE_BYTES))
+        for first in range(0, text.length, _CHUNK_BYTES):
+            out.put(text.read(first, first + _CHUNK_BYTES))
             yield
     elif kind == layout.STREAM:
         return (yield from _dump_stream(keyspace, out, Stream(keyspace, key)))

@@ -419,9 +419,9 @@ class RdbReader(RdbDecoder):
         counters = self._lengths(3 if code == RdbType.STREAM_6 else 8)
         groups_first = self._pos
         groups = bytearray()
-        for piece in self._bare_groups(code):
+        for chunk in self._bare_groups(code):
             if len(groups) <= _GROUPS_BYTES_MAX:
-                groups += piece
+                groups += chunk
         end = self._pos
         if len(groups) > _GROUPS_BYTES_MAX:
             self.obstacle = f"its groups and consumers have more than {_GROUPS_BYTES_MAX} bytes"
@@ -460,12 +460,12 @@ class RdbReader(RdbDecoder):
         """
         first = self._pos
         groups_count = self.length()
-        yield self._piece(first)
+        yield self._chunk(first)
         for _ in range(groups_count):
             first = self._pos
             self._skip_string()
             self._lengths(2 if code == RdbType.STREAM_6 else 3)
-            yield self._piece(first)
+            yield self._chunk(first)
             if code == RdbType.STREAM_6:
                 yield b"\x81" + _UNKNOWN_COUNT.to_bytes(8)  # the number of entries that it has read
             for _ in range(self.length()):
@@ -473,12 +473,12 @@ class RdbReader(RdbDecoder):
                 self.length()
             first = self._pos
             consumers_count = self.length()
-            yield b"\0" + self._piece(first)
+            yield b"\0" + self._chunk(first)
             for _ in range(consumers_count):
                 first = self._pos
                 self._skip_string()
                 self.take(16 if code >= RdbType.STREAM_7_2 else 8)
-                yield self._piece(first) + b"\0"
+                yield self._chunk(first) + b"\0"
                 self._skip_ids()
             if code >= RdbType.STREAM_8_8:
                 self._skip_ids()
@@ -492,9 +492,9 @@ class RdbReader(RdbDecoder):
                     self._skip_string()
                     self._lengths(2)
             self._lengths(2)
-            yield self._piece(first)
+            yield self._chunk(first)
 
-    def _piece(self, first: int) -> bytes:
+    def _chunk(self, first: int) -> bytes:
         """Return the file's bytes from the offset `first` to the current position.
 
         To bound memory, at most `_GROUPS_BYTES_MAX` + 1 bytes are returned. The extra byte tells the caller

@@ -8,9 +8,9 @@ from typing import Final, Protocol
 from msgspec import DecodeError, Struct, msgpack
 
 from raftkv.engine.transport.handshake import Address, RefusalCode
+from raftkv.server.sharding.state.chunks import Chunk
 from raftkv.server.sharding.state.handover import Receipt
 from raftkv.server.sharding.state.map import ShardReport
-from raftkv.server.sharding.state.pieces import Piece
 from raftkv.server.sharding.state.shared import ChangeOutcome, SharedCopy
 from raftkv.server.sharding.state.table import ListedShard, SharedVersion, SlotTable
 
@@ -79,7 +79,7 @@ class Transfer(Struct, array_like=True, tag=True):
     cluster_version: int
     #: True if the source has stopped serving the slots. The target must not refuse the piece then.
     is_released: bool
-    piece: Piece
+    chunk: Chunk
     #: The source's version of the users and cluster settings. The target must not lag behind it.
     shared: SharedVersion | None
 

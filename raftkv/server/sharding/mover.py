@@ -20,9 +20,9 @@ from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.resp.replies import Error, Reply
 from raftkv.server.sharding.messages import Answer, Links, RequestFailed, RequestRefused, Taken, Transfer
+from raftkv.server.sharding.state.chunks import LOG_BYTES, SCANNED, Chunk, is_complete, is_full, make_chunk
 from raftkv.server.sharding.state.handover import Cancel, Finish, Relayed, Release
 from raftkv.server.sharding.state.map import ShardReport, SlotMap
-from raftkv.server.sharding.state.pieces import LOG_BYTES, SCANNED, Piece, is_complete, is_full, make_piece
 from raftkv.server.sharding.state.storage import StoredShard
 from raftkv.server.sharding.state.table import CopyPosition, Move, Outgoing, slots_text
 from raftkv.server.sharding.writer import StepWriter
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 #: Once all rows are copied, the source sends this many full pieces of later changes. Then it stops serving
 #: the slots, even if more changes remain.
-_CATCH_UP_PIECES_MAX: Final = 10
+_CATCH_UP_CHUNKS_MAX: Final = 10
 #: While the source still serves the slots, it cancels a move whose copy restarts more often than this, or
 #: whose target accepts nothing for `_SILENCE_NS_MAX`.
 _RESTARTS_MAX: Final = 3
@@ -78,7 +78,7 @@ class MoveProgress:
 class _Sent:
     """A batch of rows that a slot move has sent, with its destination and the move's state at that time."""
 
-    piece: Piece
+    chunk: Chunk
     outgoing: Outgoing
     address: Address
     target_cluster_id: bytes
@@ -143,23 +143,23 @@ class Mover:
         # The pieces must gain on the log. Reading the new entries costs far less than writing them did.
         log_bytes_max = LOG_BYTES + 2 * grown_bytes
         stored = self._executor.keyspace
-        piece = make_piece(stored, outgoing, progress.position, group.core.applied_entries, log_bytes_max)
-        if piece is None:  # a newer leader has sent pieces
+        chunk = make_chunk(stored, outgoing, progress.position, group.core.applied_entries, log_bytes_max)
+        if chunk is None:  # a newer leader has sent pieces
             return
         sent = _Sent(
-            piece,
+            chunk,
             outgoing,
             _address_in(target, progress),
             target_id,
-            is_complete=piece.end is not None and is_complete(piece.end, stored, outgoing),
-            is_behind=piece.end is not None and piece.end.index < stored.index,
+            is_complete=chunk.end is not None and is_complete(chunk.end, stored, outgoing),
+            is_behind=chunk.end is not None and chunk.end.index < stored.index,
             began_ns=began_ns,
             began_ms=group.now_ms(),
         )
         version = self._executor.cluster_version
         shared = self._shard.shared_version
-        request = Transfer(table.cluster_id, target_id, version, outgoing.is_released, piece, shared)
-        timeout_ms = _ANSWER_MS + sum(len(row or b"") for row in piece.rows.values()) // _BYTES_PER_MS
+        request = Transfer(table.cluster_id, target_id, version, outgoing.is_released, chunk, shared)
+        timeout_ms = _ANSWER_MS + sum(len(row or b"") for row in chunk.rows.values()) // _BYTES_PER_MS
         self._is_waiting = True
         self._links.ask("move", sent.address, request, timeout_ms, partial(self._on_answer, progress, sent))
 
@@ -209,7 +209,7 @@ class Mover:
         progress.obstacle = ""
         progress.resume_ns = now_ns + _RETRY_NS
         if receipt.state == "done":
-            self.sent_rows_count += len(sent.piece.rows)
+            self.sent_rows_count += len(sent.chunk.rows)
             if receipt.time_ms - self._group.now_ms() > _RAISE_MS_MAX:
                 return Finish(move)
             self._group.log_clock.raise_to(receipt.time_ms + 1)
@@ -228,24 +228,24 @@ class Mover:
             return Cancel(move, f"{clocks}, so keys would expire early or late; correct them, or ignore that")
 
         progress.position = receipt.position
-        if receipt.position != sent.piece.start:
+        if receipt.position != sent.chunk.start:
             progress.resume_ns = 0
-        if receipt.position is None and sent.piece.start is not None:
+        if receipt.position is None and sent.chunk.start is not None:
             progress.restarts_count += 1
             progress.catch_up_count = 0
             reason = (
                 "the copy had to begin again too often, because of FLUSHALL or because the log was trimmed"
             )
             return Cancel(move, reason) if progress.restarts_count > _RESTARTS_MAX else None
-        if receipt.position is None or receipt.position != sent.piece.end:
+        if receipt.position is None or receipt.position != sent.chunk.end:
             return None
 
-        progress.rows_count += len(sent.piece.rows)
-        self.sent_rows_count += len(sent.piece.rows)
+        progress.rows_count += len(sent.chunk.rows)
+        self.sent_rows_count += len(sent.chunk.rows)
         if sent.outgoing.is_released:
             return None
-        progress.catch_up_count += receipt.position.cursor == SCANNED and is_full(sent.piece)
-        if sent.is_complete or progress.catch_up_count > _CATCH_UP_PIECES_MAX:
+        progress.catch_up_count += receipt.position.cursor == SCANNED and is_full(sent.chunk)
+        if sent.is_complete or progress.catch_up_count > _CATCH_UP_CHUNKS_MAX:
             progress.resume_ns = 0
             return Release(move)
         if not sent.is_behind:

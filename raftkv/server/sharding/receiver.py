@@ -9,9 +9,9 @@ from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.resp.replies import Error, Reply
 from raftkv.server.sharding.messages import OnAnswer, RequestFailed, RequestRefused, Taken, Transfer
+from raftkv.server.sharding.state.chunks import growth_bytes
 from raftkv.server.sharding.state.handover import Drop, Relayed, decode_receipt
 from raftkv.server.sharding.state.map import SlotMap
-from raftkv.server.sharding.state.pieces import growth_bytes
 from raftkv.server.sharding.state.shared import includes
 from raftkv.server.sharding.state.storage import StoredShard
 from raftkv.server.sharding.state.table import Move
@@ -43,14 +43,14 @@ class Receiver:
 
     def on_transfer(self, transfer: Transfer, answer: OnAnswer) -> None:
         group = self._group
-        piece = transfer.piece
+        chunk = transfer.chunk
         if (refusal := self._refusal(transfer)) is not None:
             answer(refusal)
             return
-        if self._shard.table and piece.move == self._shard.table.incoming:
+        if self._shard.table and chunk.move == self._shard.table.incoming:
             self._active_ns = group.deadline_clock.now_ns
-        if piece.is_last:
-            group.log_clock.raise_to(piece.time_ms + 1)
+        if chunk.is_last:
+            group.log_clock.raise_to(chunk.time_ms + 1)
 
         def on_reply(reply: Reply) -> None:
             if isinstance(reply, bytes):
@@ -58,11 +58,11 @@ class Receiver:
             else:
                 answer(RequestFailed(reply.text if isinstance(reply, Error) else "its reply is invalid"))
 
-        self._writer.submit(Relayed(piece.move.source, transfer.source_cluster_id, piece), on_reply)
+        self._writer.submit(Relayed(chunk.move.source, transfer.source_cluster_id, chunk), on_reply)
 
     def _refusal(self, transfer: Transfer) -> RequestRefused | RequestFailed | None:
         table = self._shard.table
-        move = transfer.piece.move
+        move = transfer.chunk.move
         if table is None or not self._group.is_serving:
             return RequestFailed("the node does not lead it")
         if (table.shard, table.cluster_id) != (move.target, transfer.target_cluster_id):
@@ -83,7 +83,7 @@ class Receiver:
         if self._group.writes.disk_pressure:
             return RequestRefused("it is short of disk space")
         if self._settings.config.maxmemory:
-            size_bytes = growth_bytes(self._executor.keyspace, transfer.piece)
+            size_bytes = growth_bytes(self._executor.keyspace, transfer.chunk)
             if not self._executor.has_room_for(size_bytes):
                 return RequestRefused("its data would exceed maxmemory")
         return None

@@ -106,7 +106,7 @@ def case_of(text: str) -> Case:
     requests: list[Request] = []
     is_inline = False
 
-    def end_piece() -> None:
+    def end_chunk() -> None:
         if requests:
             steps.append(Step(tuple(requests), client, is_inline))
             requests.clear()
@@ -114,16 +114,16 @@ def case_of(text: str) -> Case:
     for line in [*text.strip().split("\n"), ""]:
         line = line.strip()
         if line.startswith("#"):
-            end_piece()
+            end_chunk()
             client = int(line[1:])
         elif line.startswith("!"):
-            end_piece()
+            end_chunk()
             steps.append(Step(client=client, raw=b"".join(_words(line[1:]))))
         elif line:
             is_inline = line.startswith("~")
             requests.append(tuple(_words(line.removeprefix("~"))))
         else:
-            end_piece()
+            end_chunk()
     return Case(tuple(steps))
 
 

@@ -14,7 +14,7 @@ _REQUESTS = (
     b"*3\r\n$4\r\nMGET\r\n$1\r\nk\r\n$1\r\nk\r\n",
     b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n",
 )
-_PIECES = (
+_CHUNKS = (
     b"*0\r\n", b"*-1\r\n", b"*-10\r\n", b"*\r\n", b"*a\r\n", b"* 1\r\n", b"*+1\r\n", b"*01\r\n", b"*1 \r\n",
     b"*1\n", b"*1\r", b"*1048577\r\n", b"*2147483648\r\n", b"*99999999999999999999\r\n", b"*1\r\n$-1\r\n",
     b"*1\r\n$-5\r\n", b"*1\r\n$\r\n", b"*1\r\n$abc\r\n", b"*1\r\n$04\r\nPING\r\n", b"*1\r\n$+4\r\nPING\r\n",
@@ -44,7 +44,7 @@ def malformed(values: Values) -> bytes:
     data = b"".join(random.choice(_REQUESTS) for _ in range(random.randrange(3)))
     if values.chance(3):
         return data + _corrupt(values, random.choice(_REQUESTS) + random.choice(_REQUESTS))
-    data += random.choice(_LONG if values.chance(12) else _PIECES)
+    data += random.choice(_LONG if values.chance(12) else _CHUNKS)
     # A line beyond 64 KB must not end: both servers accept it if its end happens to come in the same read.
     return data + (random.choice(_REQUESTS) if values.chance(2) and len(data) < 70_000 else b"")
 

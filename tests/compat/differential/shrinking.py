@@ -35,7 +35,7 @@ def shrunk(runner: Runner, mismatch: Mismatch) -> Mismatch:
     while shorter and runs_left:
         steps = found.case.steps[: found.place + 1]
         before = steps
-        for candidates in (_with_fewer, _with_smaller_pieces, _with_shorter_arguments):
+        for candidates in (_with_fewer, _with_smaller_chunks, _with_shorter_arguments):
             steps = _smallest(
                 steps, candidates, lambda each: fails(replace(mismatch.case, steps=tuple(each)))
             )
@@ -68,7 +68,7 @@ def _with_fewer(steps: Sequence[_Item]) -> Iterator[Sequence[_Item]]:
         size //= 2
 
 
-def _with_smaller_pieces(steps: Sequence[Step]) -> Iterator[Sequence[Step]]:
+def _with_smaller_chunks(steps: Sequence[Step]) -> Iterator[Sequence[Step]]:
     for place, step in enumerate(steps):
         for requests in _with_fewer(step.requests):
             yield [*steps[:place], replace(step, requests=tuple(requests)), *steps[place + 1 :]]

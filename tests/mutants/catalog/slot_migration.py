@@ -26,8 +26,8 @@ from raftkv.server.sharding.examiner import Examiner
 from raftkv.server.sharding.messages import OnAnswer, Taken, Transfer
 from raftkv.server.sharding.mover import Mover
 from raftkv.server.sharding.receiver import Receiver
-from raftkv.server.sharding.state import handover, pieces, purge
-from raftkv.server.sharding.state.pieces import Piece
+from raftkv.server.sharding.state import chunks, handover, purge
+from raftkv.server.sharding.state.chunks import Chunk
 from raftkv.server.sharding.state.table import read_table
 from tests.mutants.mutant import Mutant, Patch, combined, edited, replaced, returning, wrapped
 
@@ -75,7 +75,7 @@ def _confirm_before_storing(
     on_transfer: Callable[..., None], target: Receiver, transfer: Transfer, answer: OnAnswer
 ) -> None:
     on_transfer(target, transfer, answer)
-    if transfer.piece.is_last:
+    if transfer.chunk.is_last:
         answer(Taken(handover.Receipt("done"), target._group.now_ms()))
 
 
@@ -84,14 +84,14 @@ def _serve_after_release(release: Callable[..., None], keyspace: Keyspace, *args
     keyspace.ownership = Ownership(ALL_SLOTS, 0)
 
 
-def _omit_deletions(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
-    piece = make_piece(*args)
-    return piece and replace(piece, rows={key: row for key, row in piece.rows.items() if row})
+def _omit_deletions(make_chunk: Callable[..., Chunk | None], *args: object) -> Chunk | None:
+    chunk = make_chunk(*args)
+    return chunk and replace(chunk, rows={key: row for key, row in chunk.rows.items() if row})
 
 
-def _omit_time(make_piece: Callable[..., Piece | None], *args: object) -> Piece | None:
-    piece = make_piece(*args)
-    return piece and replace(piece, time_ms=0)
+def _omit_time(make_chunk: Callable[..., Chunk | None], *args: object) -> Chunk | None:
+    chunk = make_chunk(*args)
+    return chunk and replace(chunk, time_ms=0)
 
 
 MUTANTS = (
@@ -208,22 +208,22 @@ MUTANTS = (
     ),
     _mutant(
         "piece_is_accepted_at_any_position",
-        edited(handover.take_piece, "piece.start != position", "False"),
+        edited(handover.take_chunk, "chunk.start != position", "False"),
         "test_a_repeated_piece_does_not_bring_old_rows_back",
     ),
     _mutant(
         "lagging_node_makes_a_piece",
-        edited(pieces.make_piece, "> stored.index:", "< 0:"),
+        edited(chunks.make_chunk, "> stored.index:", "< 0:"),
         "test_a_node_that_lags_behind_the_position_makes_no_piece",
     ),
     _mutant(
         "pieces_omit_deletions",
-        wrapped(mover, "make_piece", _omit_deletions),
+        wrapped(mover, "make_chunk", _omit_deletions),
         "test_deletions_follow_the_copied_rows",
     ),
     _mutant(
         "copy_ends_with_the_scan",
-        replaced(pieces, "is_complete", lambda position, *_: position.cursor == pieces.SCANNED),
+        replaced(chunks, "is_complete", lambda position, *_: position.cursor == chunks.SCANNED),
         "test_all_changes_arrive_before_the_target_serves",
     ),
     _mutant(
@@ -233,22 +233,22 @@ MUTANTS = (
     ),
     _mutant(
         "copy_follows_the_log_past_the_release",
-        replaced(pieces, "_last_index", lambda stored, _outgoing: stored.index),
+        replaced(chunks, "_last_index", lambda stored, _outgoing: stored.index),
         "test_a_released_move_needs_no_later_entry",
     ),
     _mutant(
         "pieces_omit_splices",
-        edited(pieces._changed_keys, "in changes.deltas", "in ()"),
+        edited(chunks._changed_keys, "in changes.deltas", "in ()"),
         "test_edits_of_long_rows_follow_the_copied_rows",
     ),
     _mutant(
         "trimmed_entries_are_skipped",
-        edited(pieces.make_piece, "return Piece(move, start, None)", "index = stored.index"),
+        edited(chunks.make_chunk, "return Chunk(move, start, None)", "index = stored.index"),
         "test_the_copy_begins_again_if_the_log_was_trimmed",
     ),
     _mutant(
         "flush_at_the_source_is_not_copied",
-        edited(pieces._changed_keys, "changes.has_cleared", "False"),
+        edited(chunks._changed_keys, "changes.has_cleared", "False"),
         "test_flushall_at_the_source_reaches_the_copy",
     ),
     _mutant(
@@ -280,7 +280,7 @@ MUTANTS = (
     ),
     _mutant(
         "pieces_omit_the_log_time",
-        wrapped(mover, "make_piece", _omit_time),
+        wrapped(mover, "make_chunk", _omit_time),
         "test_an_expired_key_does_not_come_back_at_a_target_with_a_late_clock",
     ),
     _mutant(

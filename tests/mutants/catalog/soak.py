@@ -19,7 +19,7 @@ from raftkv.raft import election, read_index
 from raftkv.raft.state import RaftState
 from raftkv.server.core.clients import context
 from raftkv.server.core.keyspace.keyspace import Keyspace
-from raftkv.server.sharding.state import pieces
+from raftkv.server.sharding.state import chunks
 from raftkv.server.sharding.state.table import CopyPosition, Outgoing
 from tests.mutants.mutant import Mutant, combined, edited, replaced, returning, wrapped
 
@@ -95,7 +95,7 @@ MUTANTS = [
     *_with_soak_tests(
         Mutant(
             "move_omits_later_changes",
-            replaced(pieces, "_changed_keys", _no_changed_keys),
+            replaced(chunks, "_changed_keys", _no_changed_keys),
             killed_by="robustness/test_moving_slots.py::test_counters_are_exact_while_slots_move_and_leaders_are_cut_off",
         ),
         consistency=(f"{_MOVES}[consistency]", r"violation-1\.svg|the balances add up to"),

@@ -223,13 +223,13 @@ class _Socket:
         if not (stream.is_reading() or stream.is_closing()):
             self._has_unread = True
             return
-        pieces = []
+        chunks = []
         while self._incoming and self._incoming[0][0] <= self._kernel.now:
-            pieces.append(self._incoming.popleft()[1])
-        if data := b"".join(pieces):
+            chunks.append(self._incoming.popleft()[1])
+        if data := b"".join(chunks):
             if self._incoming_bytes == _WINDOW_BYTES:
                 self.peer.call_soon(self.peer._on_change)
             self._incoming_bytes -= len(data)
             stream.receive(data)
-        if pieces and not pieces[-1]:
+        if chunks and not chunks[-1]:
             stream.end()

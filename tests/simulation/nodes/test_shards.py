@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv.server.core.keyspace.slots import slot_of
-from raftkv.server.sharding.state import pieces
+from raftkv.server.sharding.state import chunks
 from tests.simulation.nodes.machine import CLUSTER_PORT, Machine
 from tests.simulation.nodes.shards import (
     Command,
@@ -59,7 +59,7 @@ async def check_replicas(world: World, *groups: list[Machine]) -> None:
 async def test_counters_are_exact_while_slots_move_and_leaders_crash(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 4000)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 4000)
     first, second = await world.form_shards("abc", "def")
     tags = [f"{{{number}}}" for number in range(800) if slot_of(b"%d" % number) < 1024]
     ballast = {f"{tag}ballast": b"x" * 2000 for tag in tags}

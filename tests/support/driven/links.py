@@ -162,7 +162,7 @@ class ShardLinks:
         assert name not in self._asked, f"the link {name} waits for an answer"
         self.open_names.discard(name)
 
-    def held_piece(self) -> Transfer:
+    def held_chunk(self) -> Transfer:
         """Return the piece that waits for its answer."""
         _, request = decode_request(self._asked["move"].data)
         assert isinstance(request, Transfer)

@@ -36,7 +36,7 @@ class Gate:
     def _holds(self, request: Request) -> bool:
         if not isinstance(request, Transfer):
             return False
-        if self._credit_count <= 0 or (self._holds_last and request.piece.is_last):
+        if self._credit_count <= 0 or (self._holds_last and request.chunk.is_last):
             return True
         self._credit_count -= 1
         self.passed.append(request)
@@ -168,9 +168,9 @@ class Shards:
     def replay(self, *transfers: Transfer) -> None:
         """Deliver pieces again, all at once."""
         for transfer in transfers:
-            on_request = self.leader(transfer.piece.move.target).shard_links.on_request
+            on_request = self.leader(transfer.chunk.move.target).shard_links.on_request
             assert on_request is not None
-            on_request(self[transfer.piece.move.source][1].shard_links.sender, transfer, lambda _answer: None)
+            on_request(self[transfer.chunk.move.source][1].shard_links.sender, transfer, lambda _answer: None)
         self.settle()
 
     def owns(self, number: int, tag: str) -> bool:

@@ -61,41 +61,41 @@ def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
         raise CommandError(Error(f"ERR the pattern is longer than {GLOB_BYTES_MAX} bytes"))
     if len(pattern) > 1 and not pattern.strip(b"*"):
         return b".+"  # in Redis, several stars need at least one byte, unlike a single star
-    expression, *others = _pieces_of(pattern)
-    for piece in others[:-1]:
-        text = b"".join(piece)
-        if piece[0].startswith((b".", b"[", b"(")):
+    expression, *others = _chunks_of(pattern)
+    for chunk in others[:-1]:
+        text = b"".join(chunk)
+        if chunk[0].startswith((b".", b"[", b"(")):
             expression.append(b"(?>.*?%b)" % text)
         else:  # skipping to the piece's first byte is faster than trying each position
-            expression.append(b"[^%b%b]*+" % (piece[0], stop))
-            expression.append(text if len(piece) == 1 else b"(?>.*?%b)" % text)
+            expression.append(b"[^%b%b]*+" % (chunk[0], stop))
+            expression.append(text if len(chunk) == 1 else b"(?>.*?%b)" % text)
     if others:  # the last piece is compared only once, with the end of the name
         tail = others[-1]
         expression.append(b".{%d,}+(?<=%b)" % (len(tail), b"".join(tail)) if tail else b".*+")
     return b"".join(expression)
 
 
-def _pieces_of(pattern: bytes) -> list[list[bytes]]:
+def _chunks_of(pattern: bytes) -> list[list[bytes]]:
     """Split a glob pattern at each `*` into lists of regular expressions, each of which matches one byte."""
-    pieces: list[list[bytes]] = [[]]
+    chunks: list[list[bytes]] = [[]]
     position = 0
     while position < len(pattern):
         byte = pattern[position : position + 1]
         position += 1
         if byte == b"*":
-            if len(pieces) == 1 or pieces[-1]:
-                pieces.append([])
+            if len(chunks) == 1 or chunks[-1]:
+                chunks.append([])
         elif byte == b"?":
-            pieces[-1].append(b".")
+            chunks[-1].append(b".")
         elif byte == b"[":
             expression, position = _class_at(pattern, position)
-            pieces[-1].append(expression)
+            chunks[-1].append(expression)
         else:
             if byte == b"\\" and position < len(pattern):
                 byte = pattern[position : position + 1]
                 position += 1
-            pieces[-1].append(re.escape(byte))
-    return pieces
+            chunks[-1].append(re.escape(byte))
+    return chunks
 
 
 def _class_at(pattern: bytes, position: int) -> tuple[bytes, int]:

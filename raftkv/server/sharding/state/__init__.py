@@ -1,6 +1,6 @@
 """Decides which shard owns a slot, and hands slots over. It does no I/O; `server.sharding` drives it.
 
-Start with `table`, which is what a shard stores. `handover` has the steps that change it, and `pieces` copies
+Start with `table`, which is what a shard stores. `handover` has the steps that change it, and `chunks` copies
 the rows. `purge` deletes the rows of slots that have left. `map` combines the tables of all shards for
 clients. Requests for slots that a shard does not serve are refused by `core.checks`.
 

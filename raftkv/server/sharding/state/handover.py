@@ -34,7 +34,7 @@ from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRa
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.core.resp.replies import OK, CommandError, Error, Reply, try_again
 from raftkv.server.sharding.state import removal
-from raftkv.server.sharding.state.pieces import Piece, row_ranges, with_db
+from raftkv.server.sharding.state.chunks import Chunk, row_ranges, with_db
 from raftkv.server.sharding.state.proofs import NEW_MS, find_proof
 from raftkv.server.sharding.state.relocation import begin_relocation, read_relocation, relocate
 from raftkv.server.sharding.state.shared import has_own_rows
@@ -171,7 +171,7 @@ class Relayed(Struct, array_like=True, tag=True):
 
     sender: int
     cluster_id: bytes
-    step: Piece | Finish
+    step: Chunk | Finish
 
 
 Step = (
@@ -187,7 +187,7 @@ Step = (
     | Cancel
     | Finish
     | Drop
-    | Piece
+    | Chunk
     | Relayed
 )
 
@@ -213,7 +213,7 @@ decode_receipt: Final = msgpack.Decoder(Receipt).decode
 def command_of(step: Step) -> list[bytes]:
     """Encode `step` as an internal write command.
 
-    The command's reply is an error, OK, the move's epoch for `Start`, or an encoded `Receipt` for a `Piece`.
+    The command's reply is an error, OK, the move's epoch for `Start`, or an encoded `Receipt` for a `Chunk`.
     """
     return [STEP_COMMAND.name, msgpack.encode(step)]
 
@@ -256,8 +256,8 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
             return finish(keyspace, table, move, time_ms)
         case Drop(move) if move == table.incoming:
             write_table(keyspace, replace(table, incoming=None))
-        case Piece():
-            return msgpack.encode(take_piece(keyspace, table, step))
+        case Chunk():
+            return msgpack.encode(take_chunk(keyspace, table, step))
     return OK
 
 
@@ -418,40 +418,40 @@ def _ended(table: SlotTable, ended: Ended) -> SlotTable:
 # -- the target ---------------------------------------------------------------------------------
 
 
-def take_piece(keyspace: Keyspace, table: SlotTable, piece: Piece) -> Receipt:
-    """At the target shard of a slot move, store the batch of rows `piece`. Return the copy's progress.
+def take_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
+    """At the target shard of a slot move, store the batch of rows `chunk`. Return the copy's progress.
 
     A batch is ignored unless it begins where the previous one ended. With the last batch, the shard begins to
     serve the slots. That batch is only accepted once this shard's time has passed the source's, so that no
     expired key comes back.
     """
-    move = piece.move
+    move = chunk.move
     if is_done(table, move):
         return Receipt("done", time_ms=keyspace.now_ms)
     if table.incoming != move and _is_busy(keyspace, table, move):
         return Receipt("busy")
     position = read_position(keyspace)
-    is_too_early = piece.is_last and keyspace.now_ms <= piece.time_ms  # an expired key would come back
-    if piece.start != position or is_too_early:
+    is_too_early = chunk.is_last and keyspace.now_ms <= chunk.time_ms  # an expired key would come back
+    if chunk.start != position or is_too_early:
         return Receipt("copying", position)
-    if piece.end is None:
+    if chunk.end is None:
         write_table(keyspace, replace(table, incoming=None))
         return Receipt("copying")
 
     # The size of a piece is bounded. A limit that refused one would leave released slots without an owner.
     keyspace.rows.size_bytes_max = sys.maxsize
     physical_db = keyspace.database_map.of(0)
-    for short_key, row in piece.rows.items():
+    for short_key, row in chunk.rows.items():
         keyspace.put_row(with_db(short_key, physical_db), row)
-    if piece.is_last:
-        keyspace.continue_after(piece.version)
+    if chunk.is_last:
+        keyspace.continue_after(chunk.version)
         table = replace(table.with_claim(move, table.shard), incoming=None)
         write_table(keyspace, table, union(owned_slots(keyspace), move.slots))
         return Receipt("done", time_ms=keyspace.now_ms)
     if table.incoming is None:
         write_table(keyspace, replace(table, incoming=move))
-    keyspace.rows.put(layout.POSITION_ROW, msgpack.encode(piece.end))
-    return Receipt("copying", piece.end)
+    keyspace.rows.put(layout.POSITION_ROW, msgpack.encode(chunk.end))
+    return Receipt("copying", chunk.end)
 
 
 def is_done(table: SlotTable, move: Move) -> bool:

@@ -7,7 +7,7 @@ from typing import Final
 from raftkv.engine.storage.overlay import Range
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, Ownership, SlotRanges, minus
-from raftkv.server.sharding.state.pieces import row_ranges
+from raftkv.server.sharding.state.chunks import row_ranges
 from raftkv.server.sharding.state.table import SlotTable, owned_slots, read_table
 
 #: One call reads no further row once it has read this much.

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.server.core.keyspace import watch
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of, tag_of
-from raftkv.server.sharding.state import pieces
+from raftkv.server.sharding.state import chunks
 from tests.support.driven.shards import Gate, Shards, texts
 
 SLOT = slot_of(b"t")
@@ -101,7 +101,7 @@ def test_caches_lose_only_the_moved_keys_and_work_again_when_the_slot_is_back(mo
 
 
 def test_hidden_rows_wake_nobody_even_if_they_expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1)
     shards.move("other", 1, 2)
     fields = "HSET {t}h a 1 b 1", "HPEXPIRE {t}h 1000 FIELDS 1 a"
@@ -192,7 +192,7 @@ def test_only_the_owner_shows_the_keys_of_a_moving_slot(monkeypatch: pytest.Monk
         counting = f"CLUSTER COUNTKEYSINSLOT {SLOT}", f"CLUSTER GETKEYSINSLOT {SLOT} 9"
         return shards.ask(number, "SCAN 0", "KEYS *", "RANDOMKEY", *counting, "DBSIZE")
 
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     visible = [[b"0", [b"t"]], [b"t"], b"t", 1, [b"t"], 1]
     hidden = [[b"0", []], [], None, 0, [], 1]
     shards = Shards(nodes_count=1)

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.server.core.checks import ONLY_CLUSTER_PORT
 from raftkv.server.core.keyspace.slots import slot_of
-from raftkv.server.sharding.state import pieces
+from raftkv.server.sharding.state import chunks
 from tests.support.driven.cluster import single_node
 from tests.support.driven.shards import Gate, Shards, texts
 
@@ -98,7 +98,7 @@ def test_keys_of_other_databases_are_evicted_in_any_slot() -> None:
 
 
 def test_a_move_disturbs_no_client_of_another_database(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1)
     shards.ask(1, "MSET {t}a 1 {t}b 1 {t}c 1")
     popper, watcher = (shards[1][1].connect_standalone() for _ in range(2))
@@ -110,7 +110,7 @@ def test_a_move_disturbs_no_client_of_another_database(monkeypatch: pytest.Monke
     ask_in(shards, 2, "MSET " + " ".join(f"{number} 1" for number in range(2000)), "FLUSHDB")
     gate.let_pass()
     assert shards.end_move(1) == ""
-    assert all(transfer.piece.end for transfer in gate.passed), "the copy has begun again"
+    assert all(transfer.chunk.end for transfer in gate.passed), "the copy has begun again"
     assert watcher.ask("MULTI", "RPUSH t a", "EXEC")[-1] == [1]
     assert popper.replies() == [[b"t", b"a"]]
 

@@ -9,7 +9,7 @@ import pytest
 from raftkv.engine.storage.space import Room
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.sharding import mover, receiver
-from raftkv.server.sharding.state import pieces
+from raftkv.server.sharding.state import chunks
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.shards import Gate, Shards, texts
 
@@ -65,7 +65,7 @@ def reads_of(tag: str) -> list[str]:
 def test_values_of_every_type_that_change_during_a_move_equal_twins_that_stay(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 12_000)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 12_000)
     shards = Shards(nodes_count=1)
     gate = Gate(shards, 1)
     owner = 1
@@ -110,7 +110,7 @@ def restart_all(_shards: Shards, cluster: Cluster) -> None:
 def test_a_move_goes_on_from_the_stored_rows(
     fault: Callable[[Shards, Cluster], None], number: int, is_released: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 350)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 350)
     shards = Shards(log_cache_bytes_max=0)
     shards.ask(1, *(f"SET {key} old EX 1000" for key in KEYS))
     shards[number].isolate(3)
@@ -147,8 +147,8 @@ def test_a_move_keeps_up_with_heavy_writes_to_other_slots() -> None:
 def test_slots_are_not_released_while_the_copy_is_far_behind_in_the_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(mover, "_CATCH_UP_PIECES_MAX", 1)
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    monkeypatch.setattr(mover, "_CATCH_UP_CHUNKS_MAX", 1)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1)
     shards.ask(1, "MSET {t}0 1 {t}1 1")
     gate = Gate(shards, 1)
@@ -164,7 +164,7 @@ def test_slots_are_not_released_while_the_copy_is_far_behind_in_the_log(
 
 
 def test_a_growing_log_ends_the_pause_between_two_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1, move_share_percent=1)
     shards.ask(1, *(f"SET {key} 1" for key in KEYS))
     gate = Gate(shards, 1)
@@ -206,7 +206,7 @@ def test_a_source_with_a_full_disk_does_not_keep_other_moves_from_its_target(
 def test_a_full_cache_takes_slots_if_it_can_evict_keys_for_them(
     policy: str, size_bytes: int, is_taken: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1)
     shards.move("u", 1, 2)
     shards.ask(1, *(f"SET {key} {'x' * size_bytes}" for key in KEYS))
@@ -223,7 +223,7 @@ def test_a_target_evicts_nothing_for_a_collection_that_it_has_no_room_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The row of its key is short and arrives first, but counts with all its pages."""
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1)
     shards.move("u", 1, 2)
     shards.ask(1, "SETRANGE t 0 " + "x" * 100_000)
@@ -247,7 +247,7 @@ def test_long_values_beyond_maxmemory_are_refused_before_they_are_sent() -> None
 
 
 def test_a_collection_that_just_fits_below_maxmemory_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 30_000)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 30_000)
     shards = Shards(nodes_count=1)
     shards.ask(1, "SETRANGE t 0 " + "x" * 100_000)
     shards[2][1].set(maxmemory=shards[1][1].server.keyspace.counts().size_bytes)

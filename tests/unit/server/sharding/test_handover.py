@@ -10,7 +10,7 @@ from raftkv.server.core.executor.transactions import Call, Transaction
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.keyspace.watch import guard_of
 from raftkv.server.core.resp.replies import NULL_ARRAY
-from raftkv.server.sharding.state import pieces, purge
+from raftkv.server.sharding.state import chunks, purge
 from raftkv.server.sharding.state.handover import Drop, Finish, Release, Step
 from raftkv.server.sharding.state.table import Move, read_position
 from tests.support.driven.shards import Gate, Shards, texts
@@ -22,9 +22,9 @@ LARGE_HASH = "HSET {t}h" + "".join(f" field{number} old" for number in range(100
 
 
 @pytest.fixture(autouse=True)
-def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """A piece has about four short keys."""
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 350)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 350)
 
 
 def set_all(value: str) -> str:
@@ -37,13 +37,13 @@ def values_at(shards: Shards, number: int) -> Any:
     return set(reply) if isinstance(reply, list) else reply
 
 
-def moving(*, pieces_count: int = 0, nodes_count: int = 1, **settings: Any) -> tuple[Shards, Gate]:
+def moving(*, chunks_count: int = 0, nodes_count: int = 1, **settings: Any) -> tuple[Shards, Gate]:
     """Return two shards. The slot of `KEYS` is on its way to the second, which has so many pieces."""
     shards = Shards(nodes_count=nodes_count, **settings)
     shards.ask(1, set_all("old"))
     gate = Gate(shards, 1)
     shards.start_move("t", 1, 2)
-    gate.let_pass(pieces_count)
+    gate.let_pass(chunks_count)
     return shards, gate
 
 
@@ -246,7 +246,7 @@ def test_a_released_move_can_not_be_cancelled() -> None:
 
 
 def test_the_pieces_of_a_finished_move_are_ignored() -> None:
-    shards, gate = moving(pieces_count=100)
+    shards, gate = moving(chunks_count=100)
     shards.move("t", 2, 1)
     shards.run(100)
     shards.replay(*gate.passed)
@@ -254,7 +254,7 @@ def test_the_pieces_of_a_finished_move_are_ignored() -> None:
 
 
 def test_a_move_after_a_cancelled_one_has_a_higher_epoch() -> None:
-    shards, _ = moving(pieces_count=2)
+    shards, _ = moving(chunks_count=2)
     first = outgoing(shards)
     shards.ask(1, "RAFT SHARD CANCEL")
     shards.start_move("t", 1, 2)
@@ -263,8 +263,8 @@ def test_a_move_after_a_cancelled_one_has_a_higher_epoch() -> None:
 
 
 def test_the_end_of_an_earlier_move_does_not_end_this_one() -> None:
-    shards, gate = moving(pieces_count=100)
-    earlier = gate.passed[0].piece.move
+    shards, gate = moving(chunks_count=100)
+    earlier = gate.passed[0].chunk.move
     shards.move("t", 2, 1)
     gate.let_pass(holds_last=True)
     shards.start_move("t", 1, 2)
@@ -285,7 +285,7 @@ def test_an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch(
     released_move = shards.table(1).outgoing
     assert released_move is not None
     position = read_position(shards.leader(2).server.keyspace)
-    last = pieces.make_piece(stored, released_move, position, shards.leader(1).core.applied_entries)
+    last = chunks.make_chunk(stored, released_move, position, shards.leader(1).core.applied_entries)
     assert last is not None
     submit(shards, 2, last)  # its receipt is lost
     shards.run(10)
@@ -298,7 +298,7 @@ def test_an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch(
 
 
 def test_a_repeated_piece_does_not_bring_old_rows_back() -> None:
-    shards, gate = moving(pieces_count=2)
+    shards, gate = moving(chunks_count=2)
     shards.ask(1, set_all("new"))
     gate.let_pass(holds_last=True)
     shards.replay(gate.passed[0])
@@ -314,20 +314,20 @@ def test_a_node_that_lags_behind_the_position_makes_no_piece() -> None:
     gate.let_pass(3)
     position = read_position(shards.leader(2).server.keyspace)
     sent = lagging.server.shards.stored.table.outgoing
-    assert pieces.make_piece(lagging.server.keyspace, sent, position, lagging.core.applied_entries) is None
+    assert chunks.make_chunk(lagging.server.keyspace, sent, position, lagging.core.applied_entries) is None
 
 
 # -- the copy is complete ---------------------------------------------------------------------------
 
 
 def test_deletions_follow_the_copied_rows() -> None:
-    shards, _ = moving(pieces_count=2)
+    shards, _ = moving(chunks_count=2)
     shards.ask(1, "DEL " + " ".join(KEYS))
     assert_arrives(shards, None)
 
 
 def test_all_changes_arrive_before_the_target_serves() -> None:
-    shards, _ = moving(pieces_count=4)
+    shards, _ = moving(chunks_count=4)
     shards.ask(1, set_all("new"))
     submit(shards, 1, Release(outgoing(shards)))
     shards.run(10)
@@ -335,7 +335,7 @@ def test_all_changes_arrive_before_the_target_serves() -> None:
 
 
 def test_writes_in_the_entry_of_the_release_arrive() -> None:
-    shards, _ = moving(pieces_count=4)
+    shards, _ = moving(chunks_count=4)
     source = shards.leader(1)
     index = source.server.keyspace.index
     source.server.shards._writer.submit_command(set_all("new").encode().split(), 0, lambda _reply: None)
@@ -346,7 +346,7 @@ def test_writes_in_the_entry_of_the_release_arrive() -> None:
 
 
 def test_a_released_move_needs_no_later_entry() -> None:
-    shards, gate = moving(pieces_count=4)
+    shards, gate = moving(chunks_count=4)
     shards.ask(1, set_all("new"))
     submit(shards, 1, Release(outgoing(shards)))
     shards.run(10)
@@ -372,7 +372,7 @@ def test_edits_of_long_rows_follow_the_copied_rows() -> None:
 
 
 def test_the_copy_begins_again_if_the_log_was_trimmed() -> None:
-    shards, _ = moving(pieces_count=2)
+    shards, _ = moving(chunks_count=2)
     shards.leader(1).core._state.log._cache_bytes_max = 0
     shards.ask(1, set_all("new"), "SET other 1")
     source = shards.leader(1)
@@ -383,14 +383,14 @@ def test_the_copy_begins_again_if_the_log_was_trimmed() -> None:
 
 
 def test_flushall_at_the_source_reaches_the_copy() -> None:
-    shards, _ = moving(pieces_count=2)
+    shards, _ = moving(chunks_count=2)
     shards.ask(1, "MSET " + " ".join(f"{{other}}{number} 1" for number in range(300)))  # enough for a range
     shards.ask(1, "FLUSHALL")
     assert_arrives(shards, None)
 
 
 def test_flushall_at_the_target_makes_the_copy_begin_again() -> None:
-    shards, _ = moving(pieces_count=2)
+    shards, _ = moving(chunks_count=2)
     assert shards.ask(2, "FLUSHALL") == [b"OK"]
     assert_arrives(shards, b"old")
 
@@ -402,7 +402,7 @@ def test_flushall_spares_released_slots() -> None:
 
 
 def test_a_copy_does_not_begin_on_the_rows_of_an_earlier_one() -> None:
-    shards, gate = moving(pieces_count=2)
+    shards, gate = moving(chunks_count=2)
     shards.ask(1, "DEL " + " ".join(KEYS))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(purge.Purge, "find_work", lambda *_: False)  # as with millions of rows

@@ -13,7 +13,7 @@ from raftkv.server.core.checks import needs_repair
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.sharding.commands.shard import cluster_view
 from raftkv.server.sharding.messages import AskReport
-from raftkv.server.sharding.state import pieces, proofs, repair
+from raftkv.server.sharding.state import chunks, proofs, repair
 from raftkv.server.sharding.state.handover import Examine
 from raftkv.server.sharding.state.repair import RepairRefused
 from raftkv.server.sharding.state.table import Move, SlotTable
@@ -40,8 +40,8 @@ Volumes = dict[int, tuple[Any, ...]]
 
 
 @pytest.fixture(autouse=True)
-def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 350)
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 350)
 
 
 def copy_volumes(shards: Shards, number: int) -> Volumes:

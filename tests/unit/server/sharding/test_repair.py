@@ -8,7 +8,7 @@ from msgspec import json, structs
 from raftkv.admin.shards.repair import effects_of
 from raftkv.server.core.checks import needs_repair
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
-from raftkv.server.sharding.state import pieces, repair
+from raftkv.server.sharding.state import chunks, repair
 from raftkv.server.sharding.state.handover import CopyList, Finish, Relayed
 from raftkv.server.sharding.state.repair import RepairRefused, Survey
 from raftkv.server.sharding.state.table import RESTORED
@@ -34,8 +34,8 @@ NEEDS_REPAIR = needs_repair(RESTORED)
 
 
 @pytest.fixture(autouse=True)
-def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 350)
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 350)
 
 
 def test_a_restored_shard_never_serves_a_slot_that_it_has_given_away() -> None:
@@ -131,7 +131,7 @@ def test_a_move_of_which_one_slot_was_passed_on_does_not_begin_again() -> None:
     gate = Gate(shards, 1)
     shards.ask(1, f"RAFT SHARD MOVE 2 {SLOT} {SLOT + 1}")
     gate.let_pass(holds_last=True)
-    held = shards.leader(1).shard_links.held_piece()
+    held = shards.leader(1).shard_links.held_chunk()
     shards.replay(held)  # the source does not hear the answer
     shards.move("t", 2, 3)
     restore(shards, 2, backup)
@@ -148,10 +148,10 @@ def test_the_old_group_can_not_give_a_slot() -> None:
     gate = Gate(shards, 1)
     shards.start_move("t", 1, 2)
     gate.let_pass(holds_last=True)
-    held = shards.leader(1).shard_links.held_piece()
+    held = shards.leader(1).shard_links.held_chunk()
     restore(shards, 1, backup)
     take_steps(shards)
-    whole = structs.replace(held.piece, start=None)
+    whole = structs.replace(held.chunk, start=None)
     submit(shards, 2, Relayed(1, held.source_cluster_id, whole))
     assert owners(shards) == [1]
 
@@ -162,10 +162,10 @@ def test_the_old_group_can_not_take_a_slot() -> None:
     gate = Gate(shards, 1)
     shards.start_move("t", 1, 2)
     gate.let_pass(holds_last=True)
-    held = shards.leader(1).shard_links.held_piece()
+    held = shards.leader(1).shard_links.held_chunk()
     restore(shards, 2, backup)
     take_steps(shards)
-    submit(shards, 1, Relayed(2, held.target_cluster_id, Finish(held.piece.move)))
+    submit(shards, 1, Relayed(2, held.target_cluster_id, Finish(held.chunk.move)))
     end_of_moves(shards)
     assert owners(shards) == [2]
 

@@ -13,7 +13,7 @@ from raftkv.server.core.checks import NO_TABLE, ONLY_FIRST_SHARD
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import Reply
 from raftkv.server.core.session.session import Session
-from raftkv.server.sharding.state import pieces
+from raftkv.server.sharding.state import chunks
 from raftkv.server.sharding.writer import StepWriter
 from tests.support.driven.cluster import Cluster, single_node
 from tests.support.driven.shards import Gate, Shards, texts
@@ -24,7 +24,7 @@ MOVED_TO_2 = f"MOVED {SLOT} 127.0.0.1:7201"
 
 @pytest.mark.slow
 def test_every_type_moves_with_its_expiries_and_groups(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 20_000)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 20_000)
     shards = Shards(nodes_count=1)
     many = [f"element{number}" for number in range(1500)]
     replies = shards.ask(
@@ -180,7 +180,7 @@ def test_a_wrong_clock_can_be_ignored() -> None:
 
 
 def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1)
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1, move_share_percent=20)
     shards.ask(1, "MSET {t}a 1 {t}b 1 {t}c 1")
     gate = Gate(shards, 1)

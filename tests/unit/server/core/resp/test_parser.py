@@ -294,7 +294,7 @@ def test_buffered_bytes_count_what_is_held() -> None:
 #: Quotes and unusual spaces are tested in `test_inline`.
 _bytes = st.binary(max_size=12).map(lambda text: text.translate(None, b"\"'\v\f"))
 _args = st.lists(_bytes | st.sampled_from([b"*9999\r\n", b"\r\n", b"+"]), max_size=4)
-_pieces = st.one_of(
+_chunks = st.one_of(
     _args.map(lambda args: request(*args)),
     st.sampled_from(
         b"*1\r\n|*2\r\n|*0\r\n|*-1\r\n|$1\r\na\r\n|$0\r\n\r\n|*1|\r|\n|\r\n|PING\r\n|:1\r\n|$-1\r\n|_\r\n|*3\r\n"
@@ -303,7 +303,7 @@ _pieces = st.one_of(
 )
 
 
-@given(st.lists(_pieces, max_size=12).map(b"".join), st.lists(st.integers(0, 300), max_size=5))
+@given(st.lists(_chunks, max_size=12).map(b"".join), st.lists(st.integers(0, 300), max_size=5))
 @example(b"*1\r\n$1\r\nX\nY*1\r\n$1\r\nb\r\n", [])
 @example(b"*2\r\n$1\r\na\r\n", [])
 def test_any_bytes_in_any_pieces_are_read_as_the_obvious_parser_does(data: bytes, cuts: list[int]) -> None:

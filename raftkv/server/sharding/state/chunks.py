@@ -24,7 +24,7 @@ from raftkv.server.core.keyspace.sizes import size_of
 from raftkv.server.sharding.state.table import CopyPosition, Move, Outgoing
 
 #: A piece takes no further row once it has this size.
-PIECE_BYTES: Final = 256 << 10
+CHUNK_BYTES: Final = 256 << 10
 #: Overhead that is added to the size of each row. It bounds the target's work for a piece of short rows.
 _ROW_BYTES: Final = 64
 #: Size of the log entries that are searched for changed rows per piece. The mover adds to it while the log
@@ -42,7 +42,7 @@ SCANNED: Final = b"\xff"
 ReadLog = Callable[[int, int], list[Entry]]
 
 
-class Piece(Struct, array_like=True, tag=True):
+class Chunk(Struct, array_like=True, tag=True):
     """One batch of rows that the source of a slot move sends to the target."""
 
     move: Move
@@ -81,13 +81,13 @@ def _without_db(row_key: bytes) -> bytes:
     return bytes((_SENT_LONG if row_key[0] == layout.LONG else row_key[0],)) + row_key[2:]
 
 
-def make_piece(
+def make_chunk(
     stored: Keyspace,
     outgoing: Outgoing,
     start: CopyPosition | None,
     read_log: ReadLog,
     log_bytes_max: int = LOG_BYTES,
-) -> Piece | None:
+) -> Chunk | None:
     """Return the next batch of rows of the move `outgoing`, for a target whose copy is at `start`.
 
     The batch has the copied rows that have changed since, and then rows that were not copied yet. About
@@ -102,7 +102,7 @@ def make_piece(
     rows: dict[bytes, bytes | None] = {}
 
     # Changes leave room for the scan. Otherwise a busy slot would never be scanned to its end.
-    room_bytes = PIECE_BYTES if position.cursor == SCANNED else PIECE_BYTES // 2
+    room_bytes = CHUNK_BYTES if position.cursor == SCANNED else CHUNK_BYTES // 2
     index = position.index
     logged_key = position.logged_key
     size_bytes = 0
@@ -119,11 +119,11 @@ def make_piece(
                     row = rows[short_key] = stored.rows.get(with_db(short_key, physical_db))
                     size_bytes += len(short_key) + len(row or b"") + _ROW_BYTES
     except (Compacted, _Flushed):
-        return Piece(move, start, None)
+        return Chunk(move, start, None)
 
     cursor = SCANNED
     for row_key, row in _rows_from(stored, move, position.cursor):
-        if size_bytes >= PIECE_BYTES:
+        if size_bytes >= CHUNK_BYTES:
             cursor = _without_db(row_key)
             break
         rows[_without_db(row_key)] = row
@@ -131,7 +131,7 @@ def make_piece(
 
     end = CopyPosition(cursor, index, logged_key)
     is_last = outgoing.is_released and is_complete(end, stored, outgoing)
-    return Piece(move, start, end, rows, is_last, stored.now_ms, stored.version)
+    return Chunk(move, start, end, rows, is_last, stored.now_ms, stored.version)
 
 
 def is_complete(position: CopyPosition, stored: Keyspace, outgoing: Outgoing) -> bool:
@@ -147,19 +147,19 @@ def _last_index(stored: Keyspace, outgoing: Outgoing) -> int:
     return outgoing.release_index or stored.index
 
 
-def is_full(piece: Piece) -> bool:
-    """True if the rows in `piece` have reached the size limit for one batch of a slot move."""
-    return sum(len(key) + len(row or b"") + _ROW_BYTES for key, row in piece.rows.items()) >= PIECE_BYTES
+def is_full(chunk: Chunk) -> bool:
+    """True if the rows in `chunk` have reached the size limit for one batch of a slot move."""
+    return sum(len(key) + len(row or b"") + _ROW_BYTES for key, row in chunk.rows.items()) >= CHUNK_BYTES
 
 
-def growth_bytes(stored: Keyspace, piece: Piece) -> int:
+def growth_bytes(stored: Keyspace, chunk: Chunk) -> int:
     """Return by how much a batch of moved rows would raise the target's data size, for `maxmemory`.
 
     A collection counts in full with the row of its key, even if its elements arrive later.
     """
     physical_db = stored.database_map.of(0)
     grown_bytes = 0
-    for short_key, row in piece.rows.items():
+    for short_key, row in chunk.rows.items():
         if short_key[0] == layout.KEYS:
             row_key = with_db(short_key, physical_db)
             grown_bytes += _size_of(row_key, row) - _size_of(row_key, stored.rows.get(row_key))
