@@ -20,7 +20,7 @@ def describe_setup(directory: Path | None) -> str:
     """
     disk = f" and one disk ({_filesystem_of(directory.resolve())})" if directory else ""
     commit = _output("git", "-C", str(CHECKOUT), "rev-parse", "--short=8", "HEAD").strip() or "unknown"
-    cores = f"{len(os.sched_getaffinity(0))} cores ({_processor_name()})"
+    cores = f"{len(os.sched_getaffinity(0))} cores ({_cpu_name()})"
     kind = "an optimized" if is_python_optimized() else "an unoptimized"
     return (
         f"Measured at commit {commit} with {kind} Python {platform.python_version()}. "
@@ -42,7 +42,7 @@ def version_of(program: str) -> str:
     return found[0] if found else ""
 
 
-def _processor_name() -> str:
+def _cpu_name() -> str:
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
             return line.partition(":")[2].strip()

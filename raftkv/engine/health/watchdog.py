@@ -209,8 +209,8 @@ class Stall:
         """Return the name of the time limit that the loop has exceeded, or an empty string."""
         if not config.loop_stall_ms:
             return ""
-        processor_ns = self._last.run_ns - self._first.run_ns
-        if max(processor_ns, self._working_ns // _SLOW_WORK_FACTOR) >= config.busy_ms_max * 1_000_000:
+        cpu_ns = self._last.run_ns - self._first.run_ns
+        if max(cpu_ns, self._working_ns // _SLOW_WORK_FACTOR) >= config.busy_ms_max * 1_000_000:
             return "busy_ms_max"
         is_hanging = self._waiting_ns >= max(config.loop_stall_ms, _LOOP_STALL_MS_MIN) * 1_000_000
         return "loop_stall_ms" if is_hanging else ""

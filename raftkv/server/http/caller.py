@@ -14,7 +14,7 @@ import hiredis
 
 from raftkv.server.core.budget import Usage
 from raftkv.server.core.clients import errors
-from raftkv.server.core.clients.access import check_rights, is_too_early
+from raftkv.server.core.clients.access import check_permissions, is_too_early
 from raftkv.server.core.clients.requests import first_slot_of
 from raftkv.server.core.commands.data.once import OTHER_COMMAND
 from raftkv.server.core.resp.replies import NO_SPACE, RESP2, CommandError, encode
@@ -124,7 +124,7 @@ class Caller(asyncio.Transport):
     def check(self, *args: bytes) -> None:
         """Raise HttpRefusal unless the user may run this command. A denial appears in ACL LOG."""
         try:
-            check_rights(self.session, self.server.commands.resolve([*args]), [*args])
+            check_permissions(self.session, self.server.commands.resolve([*args]), [*args])
         except CommandError as refused:
             raise HttpRefusal(refused.reply.text) from None
 

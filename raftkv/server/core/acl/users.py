@@ -33,7 +33,7 @@ from raftkv.server.core.resp.replies import OK, CommandError, Error, Reply, try_
 SET_USER: Final = b"\x00set-user"
 DELETE_USERS: Final = b"\x00delete-users"
 
-RIGHTS_CHANGED: Final = try_again("the rights of the user have just changed, nothing was done")
+PERMISSIONS_CHANGED: Final = try_again("the rights of the user have just changed, nothing was done")
 
 #: Size of all users' rows, which nodes load without a pause. A row counts at least `_ROW_BYTES_MIN`.
 _USERS_BYTES_MAX: Final = 1 << 20
@@ -193,8 +193,8 @@ def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
     keyspace.check_time()
     if old is None and new is None:
         return False
-    has_same_rights = old and new and old.selectors == new.selectors
-    if new and not has_same_rights:
+    has_same_permissions = old and new and old.selectors == new.selectors
+    if new and not has_same_permissions:
         new.acl_version = summary.last_acl_version = _next_acl_version(keyspace)
     old_bytes, new_bytes = (
         max(len(msgpack.encode(each)), _ROW_BYTES_MIN) if each else 0 for each in (old, new)
@@ -202,7 +202,7 @@ def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
     summary.size_bytes += new_bytes - old_bytes
     if summary.size_bytes > _USERS_BYTES_MAX:
         raise CommandError(Error("ERR there are too many users and rules, nothing was done"))
-    if old and not has_same_rights:
+    if old and not has_same_permissions:
         rows.put(_acl_version_row(old.acl_version), None)
     if new:
         rows.put(_acl_version_row(new.acl_version), name)

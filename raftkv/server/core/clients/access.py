@@ -38,7 +38,7 @@ _FAILING: Final = command(
 )
 
 
-def check_rights(session: Session, spec: CommandSpec, args: list[bytes]) -> None:
+def check_permissions(session: Session, spec: CommandSpec, args: list[bytes]) -> None:
     """Raise CommandError unless the client's user may run the request."""
     if denial := session.user.denial(spec, args):
         # Backups, imports and exports ask this first. Their users need the right only if there are shards.

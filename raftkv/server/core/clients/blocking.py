@@ -7,7 +7,7 @@ from functools import partial
 from itertools import filterfalse
 from typing import Any, Final
 
-from raftkv.server.core.acl.users import RIGHTS_CHANGED
+from raftkv.server.core.acl.users import PERMISSIONS_CHANGED
 from raftkv.server.core.clients import errors
 from raftkv.server.core.clients.blocked_keys import BlockedClient, Wanted
 from raftkv.server.core.clients.tasks import Task, Work
@@ -29,7 +29,7 @@ from raftkv.server.core.resp.replies import NULL_ARRAY, WRONG_TYPE, Encoded, Err
 
 NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
 #: Errors after which a blocked client keeps waiting and tries again, instead of getting the error.
-_TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, RIGHTS_CHANGED)
+_TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, PERMISSIONS_CHANGED)
 
 
 async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:

@@ -37,7 +37,7 @@ from typing import Any, Final
 from raftkv.engine.group.batch import memory_of
 from raftkv.server.core.checks import unserved_slot
 from raftkv.server.core.clients import errors
-from raftkv.server.core.clients.access import check_rights, is_too_early
+from raftkv.server.core.clients.access import check_permissions, is_too_early
 from raftkv.server.core.clients.compound import CompoundCommands
 from raftkv.server.core.clients.context import ServerContext
 from raftkv.server.core.clients.lookup import Lookup
@@ -724,7 +724,7 @@ class Client:
 
     async def _run_caught_up(self, spec: CommandSpec, args: list[bytes]) -> Any:
         await self._catch_up()
-        check_rights(self.session, spec, args)
+        check_permissions(self.session, spec, args)
         reply = self._context.run_local(spec, self.session, args)
         self.adopt_user()
         return reply

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from raftkv.server.core.acl.permissions import User
 from raftkv.server.core.checks import ONLY_FIRST_SHARD
 from raftkv.server.core.clients import errors
-from raftkv.server.core.clients.access import check_rights, runs_without_users
+from raftkv.server.core.clients.access import check_permissions, runs_without_users
 from raftkv.server.core.clients.other_shards import OtherShards
 from raftkv.server.core.clients.requests import common_command
 from raftkv.server.core.command_table import LOCAL, CommandSpec, CommandTable
@@ -126,7 +126,7 @@ class Lookup:
         spec = self._table.resolve(args)
         user = self._session.user
         if not (spec.name in user.open_commands or user.allows(spec, args)):
-            check_rights(self._session, spec, args)
+            check_permissions(self._session, spec, args)
         return spec
 
     def _resolve_subscribed(self, args: list[bytes]) -> CommandSpec:
@@ -179,7 +179,7 @@ class Lookup:
         if not must_authenticate(self._session):  # there is no password any more
             self._session.admit()
             self.update()
-            check_rights(self._session, spec, args)
+            check_permissions(self._session, spec, args)
         elif "no_auth" not in spec.flags:
             raise CommandError(errors.NOT_AUTHENTICATED)
         return self._unless_loading(spec)

@@ -19,15 +19,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftkv.server.core.acl.users import RIGHTS_CHANGED
+from raftkv.server.core.acl.users import PERMISSIONS_CHANGED
 from raftkv.server.core.resp.replies import OK, Error, Reply, encode, encode_many
 from raftkv.server.core.session.session import ReplyMode, Session
 
 #: A sequence number that no connection reaches.
 _NEVER: Final = 1 << 62
-#: Replaces RIGHTS_CHANGED on the standalone port, whose clients don't know TRYAGAIN. Closing the connection
+#: Replaces PERMISSIONS_CHANGED on the standalone port, whose clients don't know TRYAGAIN. Closing the connection
 #: instead would hide that this write has failed, while later ones may have succeeded.
-_PLAIN_RIGHTS_CHANGED: Final = Error(RIGHTS_CHANGED.text.replace("TRYAGAIN", "ERR"))
+_PLAIN_PERMISSIONS_CHANGED: Final = Error(PERMISSIONS_CHANGED.text.replace("TRYAGAIN", "ERR"))
 
 
 class ReplyQueue:
@@ -157,7 +157,7 @@ class ReplyQueue:
 
     def _on_error(self, error: Error) -> None:
         self._count_error(error)
-        if self._session.hides_outages and (error.is_outage or error is RIGHTS_CHANGED):
+        if self._session.hides_outages and (error.is_outage or error is PERMISSIONS_CHANGED):
             self._must_hide = True
 
     def _hide_errors(self, first_seq: int, replies: Sequence[Reply], datas: list[bytes]) -> None:
@@ -168,8 +168,8 @@ class ReplyQueue:
         """
         self._must_hide = False
         for position, reply in enumerate(replies):
-            if reply is RIGHTS_CHANGED:
-                datas[position] = encode(_PLAIN_RIGHTS_CHANGED, self._session.protocol)
+            if reply is PERMISSIONS_CHANGED:
+                datas[position] = encode(_PLAIN_PERMISSIONS_CHANGED, self._session.protocol)
             elif type(reply) is Error and reply.is_outage:
                 self.cut_at(first_seq + position)
 

@@ -30,9 +30,9 @@ from typing import Any, Final, TypeVar
 from raftkv.engine.group.batch import write_size_of
 from raftkv.engine.group.pending import NoSpace
 from raftkv.raft.types import ProposalDropped
-from raftkv.server.core.acl.users import RIGHTS_CHANGED
+from raftkv.server.core.acl.users import PERMISSIONS_CHANGED
 from raftkv.server.core.clients import errors
-from raftkv.server.core.clients.access import check_rights
+from raftkv.server.core.clients.access import check_permissions
 from raftkv.server.core.clients.context import ServerContext
 from raftkv.server.core.clients.request_queue import RequestQueue
 from raftkv.server.core.clients.requests import size_of
@@ -191,13 +191,13 @@ class Task:
         self._on_step = lambda _wait: None
         self._is_confirmed = lambda: False
 
-    def _check_rights(self) -> None:
+    def _check_permissions(self) -> None:
         """Raise CommandError if the user has lost a right that the task needs."""
         if self._acl_version != self.session.user.acl_version:
             for position, (spec, args) in enumerate(self.requests):
                 if position and self.context.is_overdue():  # all checks together can exceed `busy_ms_max`
-                    raise CommandError(RIGHTS_CHANGED)
-                check_rights(self.session, spec, args)
+                    raise CommandError(PERMISSIONS_CHANGED)
+                check_permissions(self.session, spec, args)
                 if refusal := self.session.user.sort_refusal(spec, args):
                     raise CommandError(refusal)
 
@@ -225,7 +225,7 @@ class Task:
         self.context.group.submit_read(waiting, self._is_confirmed() and not is_fresh)
         if type(result := await FOR_TASK_READ) is Error:
             raise CommandError(result)
-        self._check_rights()
+        self._check_permissions()
         return result
 
     async def write(self, command: list[bytes]) -> Reply:
@@ -260,7 +260,7 @@ class Task:
             await self.wait_for_tick()
             if self.is_popping and self.session.connection.has_ended:  # the element would be lost
                 return errors.NOT_TAKEN
-        self._check_rights()
+        self._check_permissions()
         if not context.takes_writes(forwards=True):
             return context.refusal()
         try:
@@ -328,7 +328,7 @@ class Task:
                 return result
             self._timer.start()
             await self.wait_for_tick()
-            self._check_rights()
+            self._check_permissions()
 
     async def finish(self, handler: Suspended, *, may_block: bool = True) -> Reply:
         """Run the rest of an `async` handler. Return its reply, or the reply of its CommandError."""

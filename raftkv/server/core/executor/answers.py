@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from msgspec.msgpack import Ext
 
-from raftkv.server.core.acl.users import RIGHTS_CHANGED
+from raftkv.server.core.acl.users import PERMISSIONS_CHANGED
 from raftkv.server.core.command_table import decode_text
 from raftkv.server.core.executor.transactions import MAY_HAVE_CHANGED, TOO_LATE
 from raftkv.server.core.resp.replies import NULL_ARRAY, OK, WRONG_TYPE, Encoded, Error, Reply, encode
@@ -25,7 +25,7 @@ UNCOUNTED: Final = Encoded(b":0\r\n")
 
 #: Constant replies that are logged as their position in this tuple, so only add at the end. They are compared
 #: by identity, because a script can return any text.
-_KNOWN: Final = (NULL_ARRAY, WRONG_TYPE, RIGHTS_CHANGED, TOO_LATE, MAY_HAVE_CHANGED, UNCOUNTED)
+_KNOWN: Final = (NULL_ARRAY, WRONG_TYPE, PERMISSIONS_CHANGED, TOO_LATE, MAY_HAVE_CHANGED, UNCOUNTED)
 _KNOWN_CODES: Final = {id(reply): code for code, reply in enumerate(_KNOWN)}
 _RESP_CODE: Final = 127
 _INT_END: Final = 1 << 63

@@ -62,7 +62,7 @@ class Tracker:
     #: Empty unless the mode is BCAST.
     prefixes: tuple[bytes, ...] = ()
     #: True after a change of rights. The client may have cached keys that broadcasts now hide from it.
-    has_new_rights: bool = False
+    has_new_permissions: bool = False
     #: True while CLIENT CACHING applies: up to the request with the sequence number `caching_seq`.
     has_caching: bool = False
     caching_seq: int = 0
@@ -92,9 +92,9 @@ class Tracker:
             self.has_caching = False
         self.caching_seq = seq + is_of_client
 
-    def change_user(self, user: User, *, has_new_rights: bool) -> None:
+    def change_user(self, user: User, *, has_new_permissions: bool) -> None:
         self.user = user
-        self.has_new_rights |= has_new_rights
+        self.has_new_permissions |= has_new_permissions
 
     def on_redirect_broken(self) -> None:
         self.is_redirect_broken = True
@@ -327,8 +327,8 @@ class TrackedKeys:
                     )
                 array = arrays.get(acl_version)
                 room_bytes -= len(array.data) if array else 0
-                if room_bytes <= 0 or (acl_version and tracker.has_new_rights):
-                    tracker.has_new_rights = False
+                if room_bytes <= 0 or (acl_version and tracker.has_new_permissions):
+                    tracker.has_new_permissions = False
                     self._send(tracker, None)
                 elif array:
                     self._send(tracker, array)

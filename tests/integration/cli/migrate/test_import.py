@@ -236,8 +236,8 @@ def test_a_server_with_tls_and_users_is_imported(node: NodeProcess, tmp_path: Pa
     options = ("--tls-port", str(tls_port), "--tls-auth-clients", "no", "--repl-diskless-sync", "no")
     keys = ("--tls-cert-file", files["tls_cert_file"], "--tls-key-file", files["tls_key_file"])
     with running_redis(tmp_path, *options, *keys, program="valkey-server") as source:
-        rights = "+psync +replconf +info +acl|list"
-        users = [f"ACL SETUSER mover on >secret {rights}", "ACL SETUSER one on nopass db=1 ~* +@all"]
+        permissions = "+psync +replconf +info +acl|list"
+        users = [f"ACL SETUSER mover on >secret {permissions}", "ACL SETUSER one on nopass db=1 ~* +@all"]
         users += ["ACL SETUSER app on >word ~app:* +@read (~log +xadd)", "ACL SETUSER default off"]
         write(source, ["SET app:a 1", *users])
         url = f"rediss://mover:secret@127.0.0.1:{tls_port}?cacert={authority.path}"

@@ -33,13 +33,13 @@ main()
 """
 
 
-def _processor_seconds(cluster: Cluster) -> float:
+def _cpu_seconds(cluster: Cluster) -> float:
     infos = [node.fields("INFO", "cpu") for node in cluster.nodes]
     return sum(float(info.get(name, "nan")) for info in infos for name in ("used_cpu_user", "used_cpu_sys"))
 
 
 def _measure(cluster: Cluster, directory: Path, title: str, count: int, *arguments: str) -> None:
-    used_seconds = _processor_seconds(cluster)
+    used_seconds = _cpu_seconds(cluster)
     began_s = time.monotonic()
     command = [sys.executable, "-c", _MEASURED, *arguments]
     done = subprocess.run(
@@ -51,7 +51,7 @@ def _measure(cluster: Cluster, directory: Path, title: str, count: int, *argumen
     sys.stdout.write(
         f"{title}: {seconds:.1f} s, {count / seconds:,.0f} per second, {peak_bytes / 1e6:.0f} MB,"
         f" processor time: tool {float(done.stdout.split()[-1]):.1f} s,"
-        f" nodes {_processor_seconds(cluster) - used_seconds:.1f} s\n"
+        f" nodes {_cpu_seconds(cluster) - used_seconds:.1f} s\n"
     )
     assert peak_bytes < _MEMORY_BYTES_MAX
 

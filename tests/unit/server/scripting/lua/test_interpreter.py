@@ -102,7 +102,7 @@ def test_long_command_is_stopped_by_check_time() -> None:
 
 
 @pytest.mark.parametrize(
-    ("limit_ms", "processor_ms", "real_ms", "error"),
+    ("limit_ms", "cpu_ms", "real_ms", "error"),
     [
         (0, 59_000, 59_000, ""),
         (5000, 4990, 59_000, ""),
@@ -111,14 +111,14 @@ def test_long_command_is_stopped_by_check_time() -> None:
     ],
 )
 def test_the_default_limit_counts_real_time_and_a_lower_one_processor_time(
-    monkeypatch: pytest.MonkeyPatch, limit_ms: int, processor_ms: int, real_ms: int, error: str
+    monkeypatch: pytest.MonkeyPatch, limit_ms: int, cpu_ms: int, real_ms: int, error: str
 ) -> None:
     config, calls = ServerConfig(script_ms_max=limit_ms), []
     engine = LuaEngine(lambda: config)
     script = engine.compile(b"redis.call('slow') redis.call('ping')")
     start_ns = time.monotonic_ns() + 1_000_000_000
     monkeypatch.setattr(timer, "monotonic_ns", lambda: start_ns + bool(calls) * real_ms * 1_000_000)
-    monkeypatch.setattr(timer, "thread_time_ns", lambda: bool(calls) * processor_ms * 1_000_000)
+    monkeypatch.setattr(timer, "thread_time_ns", lambda: bool(calls) * cpu_ms * 1_000_000)
     with pytest.raises(ScriptAborted, match=re.escape(error)) if error else nullcontext():
         engine.run(script, [], [], calls.append)
 
