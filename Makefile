@@ -141,9 +141,9 @@ test-release: test-mutants test-interpreted test-compiled test-pythons test-lowe
 test-mutants: $(VENV)/.installed-ops
 	EFFORT=ci $(BIN)/python -m tests.mutants --workers $(WORKERS) $(foreach each,$(MUTANTS),'$(each)')
 ifndef MUTANTS
-	$(BIN)/python docs/internals/handover_model.py exhaustive --small
-	$(BIN)/python docs/internals/handover_model.py random --runs 40
-	$(BIN)/python docs/internals/handover_model.py broken
+	$(BIN)/python docs/internals/migration_model.py exhaustive --small
+	$(BIN)/python docs/internals/migration_model.py random --runs 40
+	$(BIN)/python docs/internals/migration_model.py broken
 endif
 
 check-mutants: $(VENV)/.installed-ops

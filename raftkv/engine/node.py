@@ -28,7 +28,7 @@ from raftkv.engine.group.ticker import NEVER_NS, TICK_NS, Interval, Ticker
 from raftkv.engine.health.verification import GRACE_NS, HEAD_START_NS, RELAPSE_SECONDS, retry_pause_ns
 from raftkv.engine.membership.bootstrap import become_member, open_identity
 from raftkv.engine.membership.join import WaitLog
-from raftkv.engine.membership.repair import Rejoining, may_repair, repairs_after
+from raftkv.engine.membership.rejoin import Rejoining, may_repair, repairs_after
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.directory import DataDir, Identity, lock_for_writing, read_salvage
@@ -41,7 +41,7 @@ from raftkv.engine.storage.errors import (
     disk_failures,
 )
 from raftkv.engine.storage.handle import DirectoryHandle, check_volume
-from raftkv.engine.storage.healing import open_state
+from raftkv.engine.storage.resync import open_state
 from raftkv.engine.storage.rocks import is_data_loss, is_read_error
 from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_node
 from raftkv.engine.storage.state.corruption import (

@@ -1,4 +1,4 @@
-"""`raftkv recover` at a terminal. `tests/simulation/nodes/test_repair.py` has the other cases."""
+"""`raftkv recover` at a terminal. `tests/simulation/nodes/test_replacement.py` has the other cases."""
 
 from __future__ import annotations
 

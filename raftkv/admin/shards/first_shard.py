@@ -18,7 +18,7 @@ from raftkv.admin.shards.moves import client_of, init
 from raftkv.engine.config.addresses import name_nodes
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
-from raftkv.server.sharding.state.handover import INIT_IN_IMPORT, INIT_OF_REPLACEMENT
+from raftkv.server.sharding.state.migration import INIT_IN_IMPORT, INIT_OF_REPLACEMENT
 from raftkv.server.sharding.state.views import InitState
 
 _ANSWER_SECONDS: Final = 2.0

@@ -17,7 +17,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.resp.replies import Error, Reply
-from raftkv.server.sharding.state.handover import Examine
+from raftkv.server.sharding.state.migration import Examine
 from raftkv.server.sharding.state.storage import StoredShard
 from raftkv.server.sharding.state.table import SlotTable
 from raftkv.server.sharding.writer import StepWriter

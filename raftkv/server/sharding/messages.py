@@ -9,8 +9,8 @@ from msgspec import DecodeError, Struct, msgpack
 
 from raftkv.engine.transport.handshake import Address, RefusalCode
 from raftkv.server.sharding.state.chunks import Chunk
-from raftkv.server.sharding.state.handover import Receipt
 from raftkv.server.sharding.state.map import ShardReport
+from raftkv.server.sharding.state.migration import Receipt
 from raftkv.server.sharding.state.shared import ChangeOutcome, SharedCopy
 from raftkv.server.sharding.state.table import ListedShard, SharedVersion, SlotTable
 

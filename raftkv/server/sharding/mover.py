@@ -21,8 +21,8 @@ from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.resp.replies import Error, Reply
 from raftkv.server.sharding.messages import Answer, Links, RequestFailed, RequestRefused, Taken, Transfer
 from raftkv.server.sharding.state.chunks import LOG_BYTES, SCANNED, Chunk, is_complete, is_full, make_chunk
-from raftkv.server.sharding.state.handover import Cancel, Finish, Relayed, Release
 from raftkv.server.sharding.state.map import ShardReport, SlotMap
+from raftkv.server.sharding.state.migration import Cancel, Finish, Relayed, Release
 from raftkv.server.sharding.state.storage import StoredShard
 from raftkv.server.sharding.state.table import CopyPosition, Move, Outgoing, slots_text
 from raftkv.server.sharding.writer import StepWriter

@@ -10,8 +10,8 @@ from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.resp.replies import Error, Reply
 from raftkv.server.sharding.messages import OnAnswer, RequestFailed, RequestRefused, Taken, Transfer
 from raftkv.server.sharding.state.chunks import growth_bytes
-from raftkv.server.sharding.state.handover import Drop, Relayed, decode_receipt
 from raftkv.server.sharding.state.map import SlotMap
+from raftkv.server.sharding.state.migration import Drop, Relayed, decode_receipt
 from raftkv.server.sharding.state.shared import includes
 from raftkv.server.sharding.state.storage import StoredShard
 from raftkv.server.sharding.state.table import Move

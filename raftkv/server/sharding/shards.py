@@ -50,8 +50,8 @@ from raftkv.server.sharding.receiver import Receiver
 from raftkv.server.sharding.redirects import Redirects
 from raftkv.server.sharding.reports import ReportExchange
 from raftkv.server.sharding.settings_sync import SettingsSync
-from raftkv.server.sharding.state.handover import CopyList, Create, FinishRemoval, Register, Relocate, Step
 from raftkv.server.sharding.state.map import ShardReport, SlotMap, report_of
+from raftkv.server.sharding.state.migration import CopyList, Create, FinishRemoval, Register, Relocate, Step
 from raftkv.server.sharding.state.relocation import read_relocation
 from raftkv.server.sharding.state.removal import claims_without, removed_text
 from raftkv.server.sharding.state.repair import RepairStep, repair_command

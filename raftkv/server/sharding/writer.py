@@ -13,7 +13,7 @@ from raftkv.engine.storage.threads import Loop
 from raftkv.raft.types import ProposalDropped
 from raftkv.server.core.resp.replies import NO_SPACE, Reply, try_again, unknown_outcome
 from raftkv.server.core.session.session import Session
-from raftkv.server.sharding.state.handover import Step, command_of
+from raftkv.server.sharding.state.migration import Step, command_of
 
 NOT_TAKEN: Final = try_again("the shard has no leader, or its leader is overloaded; nothing was done")
 _UNKNOWN: Final = unknown_outcome("the step was proposed, but its outcome could not be learned in time")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftkv.server.sharding.reports import ReportExchange
-from raftkv.server.sharding.state import handover, proofs, repair
+from raftkv.server.sharding.state import migration, proofs, repair
 from tests.mutants.mutant import Mutant, Patch, edited, replaced, returning, wrapped
 
 _TESTS = "unit/server/sharding/test_proofs.py"
@@ -26,7 +26,7 @@ MUTANTS = (
     _mutant(
         "stopped_shard_keeps_its_id",
         wrapped(
-            handover,
+            migration,
             "examine",
             lambda real, keyspace, table, step: real(keyspace, table, replace(step, id_suffix=b"")),
         ),
@@ -73,12 +73,12 @@ MUTANTS = (
         "test_the_old_nodes_of_a_restored_shard_stop",
     ),
     _mutant(
-        "duplicate_first_shard_keeps_serving", replaced(handover, "NEW_MS", 0), "test_a_second_shard_1_stops"
+        "duplicate_first_shard_keeps_serving", replaced(migration, "NEW_MS", 0), "test_a_second_shard_1_stops"
     ),
     _mutant(
         "leader_does_not_verify_the_proof",
         edited(
-            handover.examine, "step.proof_in(keyspace, table, keyspace.now_ms)", "Proof('outdated', 'lags')"
+            migration.examine, "step.proof_in(keyspace, table, keyspace.now_ms)", "Proof('outdated', 'lags')"
         ),
         "test_a_lagging_follower_stops_nothing",
     ),
@@ -94,7 +94,7 @@ MUTANTS = (
     ),
     _mutant(
         "first_shard_stays_new_after_a_registration",
-        edited(handover._register, ", new_until_ms=0", ""),
+        edited(migration._register, ", new_until_ms=0", ""),
         "test_a_copy_and_its_original_do_not_stop_each_other",
     ),
     _mutant(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.server.core.keyspace.keyspace import Keyspace
-from raftkv.server.sharding.state import handover, relocation
+from raftkv.server.sharding.state import migration, relocation
 from raftkv.server.sharding.state.storage import StoredShard
 from tests.mutants.mutant import Mutant, edited, returning
 
@@ -18,12 +18,12 @@ MUTANTS = (
     ),
     Mutant(
         "relocation_never_begins",
-        returning(handover, "begin_relocation", None),
+        returning(migration, "begin_relocation", None),
         killed_by=f"{_TESTS}::test_the_pages_follow_a_key_that_leaves_first",
     ),
     Mutant(
         "move_begins_during_the_relocation",
-        returning(handover, "read_relocation", None),
+        returning(migration, "read_relocation", None),
         killed_by=f"{_TESTS}::test_no_move_begins_before_the_end",
     ),
     Mutant(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.sharding.shards import Shards as NodeShards
-from raftkv.server.sharding.state import handover, repair
+from raftkv.server.sharding.state import migration, repair
 from raftkv.server.sharding.state.map import SlotMap
 from raftkv.server.sharding.state.table import SlotTable, newest_claims
 from tests.mutants.catalog.slot_migration import NEVER_STOPS
@@ -12,7 +12,7 @@ from tests.mutants.mutant import Mutant, Patch, combined, edited, replaced, retu
 
 _TESTS = "unit/server/sharding/test_repair.py"
 
-_RELAYS_ALL = edited(handover._on_step, "sender.cluster_id != step.cluster_id", "False")
+_RELAYS_ALL = edited(migration._on_step, "sender.cluster_id != step.cluster_id", "False")
 
 
 def _mutant(name: str, patch: Patch, test: str) -> Mutant:
@@ -65,12 +65,12 @@ MUTANTS = (
     _mutant("receipt_of_a_replaced_group_is_accepted", _RELAYS_ALL, "test_the_old_group_can_not_take_a_slot"),
     _mutant(
         "copy_from_a_replaced_group_is_kept",
-        edited(handover.with_list, "table.incoming is not None", "False"),
+        edited(migration.with_list, "table.incoming is not None", "False"),
         "test_a_copy_from_the_old_group_is_dropped",
     ),
     _mutant(
         "any_list_with_a_higher_revision_is_adopted",
-        replaced(handover, "is_successor", lambda new, old: new.revision > old.revision),
+        replaced(migration, "is_successor", lambda new, old: new.revision > old.revision),
         "test_the_old_shard_1_does_not_get_back_into_the_map",
     ),
     _mutant(

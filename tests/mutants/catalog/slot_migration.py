@@ -26,12 +26,12 @@ from raftkv.server.sharding.examiner import Examiner
 from raftkv.server.sharding.messages import OnAnswer, Taken, Transfer
 from raftkv.server.sharding.mover import Mover
 from raftkv.server.sharding.receiver import Receiver
-from raftkv.server.sharding.state import chunks, handover, purge
+from raftkv.server.sharding.state import chunks, migration, purge
 from raftkv.server.sharding.state.chunks import Chunk
 from raftkv.server.sharding.state.table import read_table
 from tests.mutants.mutant import Mutant, Patch, combined, edited, replaced, returning, wrapped
 
-_TESTS = "unit/server/sharding/test_handover.py"
+_TESTS = "unit/server/sharding/test_migration_steps.py"
 
 #: Some mutants make a shard stop itself, which would hide what they do to the data.
 NEVER_STOPS = returning(Examiner, "_contradicts", False)
@@ -76,7 +76,7 @@ def _confirm_before_storing(
 ) -> None:
     on_transfer(target, transfer, answer)
     if transfer.chunk.is_last:
-        answer(Taken(handover.Receipt("done"), target._group.now_ms()))
+        answer(Taken(migration.Receipt("done"), target._group.now_ms()))
 
 
 def _serve_after_release(release: Callable[..., None], keyspace: Keyspace, *args: object) -> None:
@@ -112,7 +112,7 @@ MUTANTS = (
     ),
     _mutant(
         "source_serves_after_the_release",
-        wrapped(handover, "release", _serve_after_release),
+        wrapped(migration, "release", _serve_after_release),
         "test_a_write_behind_the_release_is_redirected",
     ),
     _mutant(
@@ -174,33 +174,33 @@ MUTANTS = (
     ),
     _mutant(
         "released_move_is_canceled",
-        edited(handover.cancel, "if table.outgoing.is_released", "if False"),
+        edited(migration.cancel, "if table.outgoing.is_released", "if False"),
         "test_a_released_move_can_not_be_cancelled",
     ),
     _mutant(
         "finished_move_accepts_pieces",
-        returning(handover, "is_done", False),
+        returning(migration, "is_done", False),
         "test_the_pieces_of_a_finished_move_are_ignored",
     ),
     _mutant(
         "finish_forgets_the_epoch",
-        edited(handover.finish, "with_claim(move,", "with_claim(replace(move, epoch=0),"),
+        edited(migration.finish, "with_claim(move,", "with_claim(replace(move, epoch=0),"),
         "test_the_pieces_of_a_finished_move_are_ignored",
     ),
     _mutant(
         "start_does_not_store_the_epoch",
-        edited(handover.start, "table.with_claim(move, table.shard)", "table"),
+        edited(migration.start, "table.with_claim(move, table.shard)", "table"),
         "test_a_move_after_a_cancelled_one_has_a_higher_epoch",
     ),
     _mutant(
         "finish_ends_any_move",
-        edited(handover.finish, "table.outgoing.move == move", "True"),
+        edited(migration.finish, "table.outgoing.move == move", "True"),
         "test_the_end_of_an_earlier_move_does_not_end_this_one",
     ),
     _mutant(
         "slot_returns_during_its_outgoing_move",
         wrapped(
-            handover,
+            migration,
             "_is_busy",
             lambda real, keyspace, table, move: real(keyspace, replace(table, outgoing=None), move),
         ),
@@ -208,7 +208,7 @@ MUTANTS = (
     ),
     _mutant(
         "piece_is_accepted_at_any_position",
-        edited(handover.take_chunk, "chunk.start != position", "False"),
+        edited(migration.take_chunk, "chunk.start != position", "False"),
         "test_a_repeated_piece_does_not_bring_old_rows_back",
     ),
     _mutant(
@@ -228,7 +228,7 @@ MUTANTS = (
     ),
     _mutant(
         "entry_of_the_release_is_not_copied",
-        edited(handover.release, "keyspace.index", "keyspace.index - 1"),
+        edited(migration.release, "keyspace.index", "keyspace.index - 1"),
         "test_writes_in_the_entry_of_the_release_arrive",
     ),
     _mutant(
@@ -253,17 +253,17 @@ MUTANTS = (
     ),
     _mutant(
         "flush_at_the_target_keeps_the_position",
-        edited(handover.flush_shard, "table.incoming is not None", "False"),
+        edited(migration.flush_shard, "table.incoming is not None", "False"),
         "test_flushall_at_the_target_makes_the_copy_begin_again",
     ),
     _mutant(
         "flush_deletes_released_slots",
-        edited(handover.flush_shard, "table.outgoing.is_released", "False"),
+        edited(migration.flush_shard, "table.outgoing.is_released", "False"),
         "test_flushall_spares_released_slots",
     ),
     _mutant(
         "copy_begins_on_leftover_rows",
-        returning(handover, "has_rows", False),
+        returning(migration, "has_rows", False),
         "test_a_copy_does_not_begin_on_the_rows_of_an_earlier_one",
     ),
     _mutant(
@@ -290,7 +290,7 @@ MUTANTS = (
     ),
     _mutant(
         "finish_ignores_the_arrival_time",
-        edited(handover.finish, "keyspace.now_ms <= arrived_ms", "False"),
+        edited(migration.finish, "keyspace.now_ms <= arrived_ms", "False"),
         "test_a_leader_that_has_not_raised_its_time_does_not_finish",
     ),
     _mutant(

@@ -7,7 +7,7 @@ from raftkv.engine.engine import Engine
 from raftkv.engine.environment import GuardedLoop
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.retention import LogRetention
-from raftkv.engine.membership.repair import Rejoining
+from raftkv.engine.membership.rejoin import Rejoining
 from raftkv.engine.node import Node
 from raftkv.engine.storage import files
 from raftkv.engine.storage.log.store import LogStore
@@ -56,7 +56,7 @@ MUTANTS = [
     Mutant(
         "repair_does_not_report_the_last_committed_entry",
         edited(Rejoining.__init__, "committed=salvage.committed,", ""),
-        killed_by="simulation/test_repair.py::test_the_only_copy_of_a_write_is_kept",
+        killed_by="simulation/test_replacement.py::test_the_only_copy_of_a_write_is_kept",
     ),
     Mutant(
         "transport_does_not_get_the_cluster_secret",
@@ -67,7 +67,7 @@ MUTANTS = [
     Mutant(
         "replaced_files_are_deleted_before_the_node_has_caught_up",
         edited(node._has_final_role, " and membership.staging_of(node_id) is None", ""),
-        killed_by="simulation/test_repair.py::test_old_files_are_kept_while_the_new_id_is_a_learner",
+        killed_by="simulation/test_replacement.py::test_old_files_are_kept_while_the_new_id_is_a_learner",
     ),
     # Corruption of the last acknowledged entries passes for a torn write.
     Mutant(
@@ -89,7 +89,7 @@ MUTANTS = [
     Mutant(
         "scrubber_never_runs",
         edited(Engine.on_tick, "self._scrubber.on_tick()", "pass"),
-        killed_by="simulation/test_healing.py::test_damage_that_no_read_meets_is_found",
+        killed_by="simulation/test_resync.py::test_damage_that_no_read_meets_is_found",
         failure=r"timeouts\.py: TimeoutError",
     ),
     # Writes forwarded after a restart are mistaken for those from before it.

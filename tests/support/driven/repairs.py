@@ -11,7 +11,7 @@ from raftkv.engine.storage.row_store import AppliedState
 from raftkv.raft.types import NOBODY, EntryId, HardState
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.sharding.state import repair
-from raftkv.server.sharding.state.handover import Step
+from raftkv.server.sharding.state.migration import Step
 from raftkv.server.sharding.state.repair import Fence, Settle, Survey
 from raftkv.server.sharding.state.shared import SharedCopy
 from tests.support.driven.cluster import Cluster, Node

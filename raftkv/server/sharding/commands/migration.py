@@ -37,7 +37,7 @@ from raftkv.server.core.session.session import Session
 from raftkv.server.sharding.commands.shard import CANCELLED, read_ranges, submit_step
 from raftkv.server.sharding.commands.topology import known_shards, member_named
 from raftkv.server.sharding.shards import Shards
-from raftkv.server.sharding.state.handover import Cancel, Start
+from raftkv.server.sharding.state.migration import Cancel, Start
 from raftkv.server.sharding.state.table import Move, SlotTable
 
 #: SETSLOT MIGRATING replies after this time, even if the move has not ended.

@@ -33,7 +33,7 @@ from raftkv.server.core.membership import check_leader
 from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Error, Reply, unknown_outcome
 from raftkv.server.core.session.session import NodeView, Session
 from raftkv.server.sharding.shards import Shards
-from raftkv.server.sharding.state.handover import (
+from raftkv.server.sharding.state.migration import (
     INIT_OF_REPLACEMENT,
     BeginRemoval,
     Cancel,

@@ -15,7 +15,7 @@ A repair has four steps:
 4. `Settle`: each restored shard stores the slot owners computed from the surveys, and serves its slots.
 
 `next_steps` plans from the surveys alone. So a repair can be interrupted anywhere, and any step may be
-repeated or arrive late. `docs/internals/handover_model.py` has a model of this protocol.
+repeated or arrive late. `docs/internals/migration_model.py` has a model of this protocol.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges, minus, union
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.core.resp.replies import CommandError, Error, Reply, try_again
-from raftkv.server.sharding.state.handover import has_rows, with_list
+from raftkv.server.sharding.state.migration import has_rows, with_list
 from raftkv.server.sharding.state.relocation import begin_relocation, read_relocation
 from raftkv.server.sharding.state.removal import removed_text
 from raftkv.server.sharding.state.shared import SharedCopy, has_functions, make_copy, replace_shared_rows

@@ -9,7 +9,7 @@ from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.cluster_settings import load_events
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.replies import Reply
-from raftkv.server.sharding.state.handover import STEP_COMMAND, flush_shard
+from raftkv.server.sharding.state.migration import STEP_COMMAND, flush_shard
 from raftkv.server.sharding.state.purge import Purge
 from raftkv.server.sharding.state.relocation import note_renamed
 from raftkv.server.sharding.state.repair import REPAIR_COMMAND

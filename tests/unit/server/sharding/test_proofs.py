@@ -14,7 +14,7 @@ from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.sharding.commands.shard import cluster_view
 from raftkv.server.sharding.messages import AskReport
 from raftkv.server.sharding.state import chunks, proofs, repair
-from raftkv.server.sharding.state.handover import Examine
+from raftkv.server.sharding.state.migration import Examine
 from raftkv.server.sharding.state.repair import RepairRefused
 from raftkv.server.sharding.state.table import Move, SlotTable
 from tests.support.driven.cluster import Cluster

@@ -11,7 +11,7 @@ from raftkv.engine.storage.space import Room
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.server.check.rows import check_rows
 from raftkv.server.core.keyspace import layout
-from raftkv.server.sharding.state import handover, relocation
+from raftkv.server.sharding.state import migration, relocation
 from raftkv.server.sharding.state.relocation import Relocation, read_relocation
 from tests.support.driven.cluster import Cluster, single_node
 from tests.support.driven.shards import Shards, texts
@@ -203,7 +203,7 @@ def test_check_accepts_a_relocation_under_way_and_finds_forgotten_strays(tmp_pat
 def test_a_cluster_does_not_become_a_shard_during_an_import() -> None:
     shards = Shards(1, nodes_count=1, is_initialized=False)
     assert not isinstance(shards.ask(1, "RAFT IMPORT BEGIN id source")[0], str)
-    assert shards.ask(1, "RAFT SHARD INIT") == [handover.INIT_IN_IMPORT.text]
+    assert shards.ask(1, "RAFT SHARD INIT") == [migration.INIT_IN_IMPORT.text]
 
 
 def test_only_shard_1_can_begin_with_keys() -> None:
@@ -212,7 +212,7 @@ def test_only_shard_1_can_begin_with_keys() -> None:
     cluster[1].ask("SET a 1")
     shards = cluster[1].server.shards
     replies: list[object] = []
-    shards.submit(handover.Create(shards.listed_as(2)), replies.append)
+    shards.submit(migration.Create(shards.listed_as(2)), replies.append)
     cluster.run(20)
     assert "only shard 1 can begin with keys" in str(replies)
     assert texts(cluster[1].ask("GET a")) == [b"1"]

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.sharding.messages import AskReport
-from raftkv.server.sharding.state import handover
+from raftkv.server.sharding.state import migration
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.shards import Gate, Shards
 
@@ -99,7 +99,7 @@ def test_an_impossible_removal_is_refused(number: int, request_text: str, reason
 def test_the_list_takes_no_shard_beyond_the_limit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(handover, "SHARDS_MAX", 2)
+    monkeypatch.setattr(migration, "SHARDS_MAX", 2)
     shards = Shards(nodes_count=1)
     third = Cluster(1, group=3, shard=300, first_shard="127.0.0.1:7101")
     third.neighbours = shards.clusters

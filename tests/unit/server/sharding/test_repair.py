@@ -9,7 +9,7 @@ from raftkv.admin.shards.repair import effects_of
 from raftkv.server.core.checks import needs_repair
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.sharding.state import chunks, repair
-from raftkv.server.sharding.state.handover import CopyList, Finish, Relayed
+from raftkv.server.sharding.state.migration import CopyList, Finish, Relayed
 from raftkv.server.sharding.state.repair import RepairRefused, Survey
 from raftkv.server.sharding.state.table import RESTORED
 from tests.support.driven.repairs import (

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.membership import repair
+from raftkv.engine.membership import rejoin
 from raftkv.engine.snapshots import manager
 from raftkv.engine.storage import directory
 from raftkv.engine.storage.errors import LogCorrupted, NoRoomForSnapshot
@@ -401,7 +401,7 @@ async def test_a_repair_does_not_bring_back_a_removed_replica(simulation: Simula
 async def test_a_removed_replica_waits_outside_and_is_added_again_any_number_of_times(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(repair, "_REPAIRS_MAX", 0)
+    monkeypatch.setattr(rejoin, "_REPAIRS_MAX", 0)
     cluster, (leader, victim, _) = await started(simulation)
     await cluster[victim].remove(victim)
     await until(lambda: cluster[victim].id is None)
@@ -426,7 +426,7 @@ async def test_a_fourth_repair_in_a_day_is_refused(simulation: Simulation) -> No
     path = path_of(cluster, victim)
     salvage = directory.read_salvage(path)
     next_day_ms = salvage.repairs_ms[0] + 24 * 3600 * 1000
-    assert repair.repairs_after("", path, salvage, next_day_ms) == [*salvage.repairs_ms[1:], next_day_ms]
+    assert rejoin.repairs_after("", path, salvage, next_day_ms) == [*salvage.repairs_ms[1:], next_day_ms]
     (path / "REPAIRS").unlink()
 
 

@@ -11,7 +11,7 @@ from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.keyspace.watch import guard_of
 from raftkv.server.core.resp.replies import NULL_ARRAY
 from raftkv.server.sharding.state import chunks, purge
-from raftkv.server.sharding.state.handover import Drop, Finish, Release, Step
+from raftkv.server.sharding.state.migration import Drop, Finish, Release, Step
 from raftkv.server.sharding.state.table import Move, read_position
 from tests.support.driven.shards import Gate, Shards, texts
 

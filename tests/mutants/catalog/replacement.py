@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftkv.engine import node
-from raftkv.engine.membership import repair
+from raftkv.engine.membership import rejoin
 from raftkv.engine.membership.admission import Admission
 from raftkv.engine.storage import replacement
 from raftkv.engine.storage.files import remove_tree
@@ -21,7 +21,7 @@ async def _empty_the_directory(self: node.Node, _on_waiting: object) -> None:
     self._try_to_open()
 
 
-_TESTS = "simulation/test_repair.py"
+_TESTS = "simulation/test_replacement.py"
 _NEW_NONCE = "random.randbytes(NONCE_BYTES)"
 
 MUTANTS = (
@@ -39,19 +39,19 @@ MUTANTS = (
     ),
     Mutant(
         "old_nonce_is_reused",
-        edited(repair.Rejoining.__init__, _NEW_NONCE, "salvage.identity.nonce"),
+        edited(rejoin.Rejoining.__init__, _NEW_NONCE, "salvage.identity.nonce"),
         killed_by=f"{_TESTS}::test_a_repaired_replica_gets_a_new_id",
         failure="AssertionError: the old id votes with an empty log",
     ),
     Mutant(
         "new_nonce_is_derived_from_the_old_one",
-        edited(repair.Rejoining.__init__, _NEW_NONCE, "salvage.identity.nonce[::-1]"),
+        edited(rejoin.Rejoining.__init__, _NEW_NONCE, "salvage.identity.nonce[::-1]"),
         killed_by=f"{_TESTS}::test_a_copy_taken_during_a_repair_gets_another_id",
         failure="AssertionError: an id that has voted starts again with an empty log",
     ),
     Mutant(
         "any_cluster_is_joined",
-        edited(repair.Rejoining.run, "self._cluster_id", 'b""'),
+        edited(rejoin.Rejoining.run, "self._cluster_id", 'b""'),
         killed_by=f"{_TESTS}::test_a_damaged_replica_joins_no_other_cluster",
         failure="AssertionError: it has joined another cluster",
     ),
@@ -81,7 +81,7 @@ MUTANTS = (
     ),
     Mutant(
         "divergence_is_not_saved",
-        returning(repair, "save_divergence", None),
+        returning(rejoin, "save_divergence", None),
         killed_by=f"{_TESTS}::test_a_divergence_is_remembered_when_no_leader_can_detect_it",
         failure="AssertionError: the only copy of a write is given up",
     ),
@@ -93,13 +93,13 @@ MUTANTS = (
     ),
     Mutant(
         "removed_replica_rejoins",
-        edited(repair.Rejoining.__init__, "was_member=True", "was_member=False"),
+        edited(rejoin.Rejoining.__init__, "was_member=True", "was_member=False"),
         killed_by=f"{_TESTS}::test_a_repair_does_not_bring_back_a_removed_replica",
         failure="AssertionError: a removed replica is back",
     ),
     Mutant(
         "fourth_repair_in_a_day_is_allowed",
-        replaced(repair, "_REPAIRS_MAX", 4),
+        replaced(rejoin, "_REPAIRS_MAX", 4),
         killed_by=f"{_TESTS}::test_a_fourth_repair_in_a_day_is_refused",
         failure="AssertionError: repairs never end",
     ),

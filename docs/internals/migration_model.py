@@ -1,8 +1,8 @@
 """An executable specification of slot migration between Raft groups. `sharding.state.handover` follows it.
 
-    python docs/internals/handover_model.py exhaustive      all states within small bounds
-    python docs/internals/handover_model.py random          random runs, each with a check of progress
-    python docs/internals/handover_model.py broken          every broken variant must be caught
+    python docs/internals/migration_model.py exhaustive      all states within small bounds
+    python docs/internals/migration_model.py random          random runs, each with a check of progress
+    python docs/internals/migration_model.py broken          every broken variant must be caught
 
 Raft is assumed to be correct. A group is its committed log, plus the overlay of its leader. An election
 commits any prefix of the overlay, and loses the rest. The deposed leader keeps its overlay, and goes on

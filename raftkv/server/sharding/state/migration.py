@@ -11,7 +11,7 @@
 
 The source alone decides: it may `Cancel` until it has released, and never afterwards. The target may `Drop`
 its copy at any time, because the source keeps its rows until it has heard "done". Any step may be repeated or
-arrive late. `docs/internals/handover_model.py` is a model of this protocol.
+arrive late. `docs/internals/migration_model.py` is a model of this protocol.
 
 The steps that create a table and change its list of shards are here too: `Create`, `Register`, `CopyList`,
 `BeginRemoval` and `FinishRemoval`. So is `Examine`, with which an outdated shard stops.

@@ -28,7 +28,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.watch import Watch
 from tests.mutants.mutant import Mutant, Patch, edited, replaced, returning
 
-_TESTS = "unit/server/test_newest_state.py"
+_TESTS = "unit/server/test_uncommitted_state.py"
 _FIELDS = "unit/server/test_expiring_fields.py"
 
 
