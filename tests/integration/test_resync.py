@@ -44,4 +44,4 @@ def test_http_reports_the_damage_and_reveals_no_requests(tmp_path: Path) -> None
         # It can't tell who may read the requests of the other nodes' clients.
         console = fetch(node.http_port, "GET", "/v1/console").json
         assert console.keys() & {"user", "slow", "events"} == {"user"}
-        assert b"\nraftkv_state_damaged 1\n" in fetch(node.http_port, "GET", "/metrics").body
+        assert b"\nraftkv_state_corrupt 1\n" in fetch(node.http_port, "GET", "/metrics").body

@@ -184,8 +184,8 @@ async def test_a_follower_drops_its_outdated_state_for_a_snapshot(world: World, 
             lambda: follower.server and follower.engine.disks.kv_store.corruption, "it has restarted"
         )
         page = outside(render_metrics, follower.server.probe, await world.status(leader))
-        assert b"\nraftkv_state_damaged 0\n" in page
-        assert b'\nraftkv_member_damaged{member="%d"} 0\n' % follower.id in page
+        assert b"\nraftkv_state_corrupt 0\n" in page
+        assert b'\nraftkv_member_corrupt{member="%d"} 0\n' % follower.id in page
     await world.event("snapshot_installed", on=follower)
     follower.disk.heal()  # it has no room for a compaction, so two nodes would refuse writes
     await check_recovery(world, group, count)
