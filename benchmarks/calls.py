@@ -58,7 +58,7 @@ _SYNC_SECONDS = 250e-6
 _SILENCE_SECONDS = 0.02
 #: These columns count the calls of one function each.
 _COLUMNS = {
-    "turns": "Group._turn",
+    "iterations": "Group._iterate",
     "messages": "SendQueue.add",
     "syncs": "LogWrites.sync",
     "row reads": "KvStore.get",

@@ -99,7 +99,7 @@ def measure(directory: Path, results: Results, *, keys: Keys, rounds: int, secon
             clusters.append(cluster)
         pids = [node.pid for cluster in clusters for node in cluster.nodes]
 
-        def take_turns(*, is_limited: bool) -> None:
+        def measure_interleaved(*, is_limited: bool) -> None:
             for round_number in range(1, rounds + 1):
                 for workload in WORKLOADS:
                     for cluster in clusters if round_number % 2 else reversed(clusters):
@@ -110,10 +110,10 @@ def measure(directory: Path, results: Results, *, keys: Keys, rounds: int, secon
                         figures = f"{run.shards_count} shards {run.outcome.per_second:9,.0f} per second"
                         print(f"round {round_number}: {what:32} {figures}", flush=True)
 
-        take_turns(is_limited=False)
+        measure_interleaved(is_limited=False)
         try:
             with cpu_quota.limited(pids, CORE_PERCENT):
-                take_turns(is_limited=True)
+                measure_interleaved(is_limited=True)
         except Unsupported as reason:
             results.gaps.append(Gap(system="raftkv", workload=SECTION, reason=str(reason)))
 

@@ -80,11 +80,11 @@ class Session:
                 end = (start + 1) * plan.rounds // plan.starts
                 with self._running(factories, usual) as started:
                     for workload in usual:
-                        self._take_turns(started, workload, rounds[first:end])
+                        self._measure_interleaved(started, workload, rounds[first:end])
         if uncached := [workload for workload in workloads if workload.has_small_cache]:
             with self._running(factories, uncached, plan.keys.small_cache_bytes) as started:
                 for workload in uncached:
-                    self._take_turns(started, workload, rounds)
+                    self._measure_interleaved(started, workload, rounds)
 
     def measure_takeovers(self, factories: Mapping[str, Factory], *, times: int) -> None:
         """Measure failovers of the systems that have them. Raises NotDurable."""
@@ -125,7 +125,7 @@ class Session:
                 started.append(_Started(system))
             yield started
 
-    def _take_turns(self, started: list[_Started], workload: Workload, rounds: range) -> None:
+    def _measure_interleaved(self, started: list[_Started], workload: Workload, rounds: range) -> None:
         """Measure a workload once per round on each system. The order of the systems rotates."""
         systems = self._prepare(started, workload)
         if not systems:

@@ -64,7 +64,7 @@ log = logging.getLogger(__name__)
 #: Seconds between two regular ticks.
 TICK_SECONDS: Final = TICK_NS / 1e9
 #: Maximum seconds to wait for a new leader when a leader stops.
-_HANDOVER_SECONDS: Final = 2.0
+_TRANSFER_SECONDS: Final = 2.0
 #: Maximum seconds to wait for pending writes when a node stops.
 _DRAIN_SECONDS: Final = 1.0
 #: Seconds between two checks that `data_dir` still leads to the locked directory.
@@ -174,16 +174,16 @@ class Node:
 
     async def prepare_to_stop(self) -> None:
         """Wait up to 2 s for a leadership transfer, then up to 1 s for pending writes."""
-        await self.hand_over()
+        await self.transfer_to_successor()
         await _until(lambda: not self.engine.group.has_pending, _DRAIN_SECONDS)
 
-    async def hand_over(self) -> None:
+    async def transfer_to_successor(self) -> None:
         """Announce that this node stops, and wait up to 2 s for a leadership transfer."""
         group = self.engine.group
         self.engine.health.on_stopping()
-        if successor := self.engine.leadership.hand_over():
+        if successor := self.engine.leadership.transfer_to_successor():
             log.info("stopping, transferring leadership to node %s", successor)
-            await _until(lambda: not group.is_leader, _HANDOVER_SECONDS)
+            await _until(lambda: not group.is_leader, _TRANSFER_SECONDS)
 
     # -- startup ----------------------------------------------------------------------------
 

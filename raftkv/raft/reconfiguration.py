@@ -149,7 +149,7 @@ def on_committed(state: RaftState) -> None:
     if state.memberships[-1].index > state.log.commit_index:
         return
     if state.node_id not in state.membership.voters:
-        _hand_over(state, leader)
+        _transfer_to_successor(state, leader)
     elif state.membership.is_joint:
         _append(state, leader, leave_joint(state.membership))
 
@@ -163,12 +163,12 @@ def on_leader_tick(state: RaftState) -> None:
     if state.memberships[-1].index > state.log.commit_index:
         return
     if state.node_id not in state.membership.voters:
-        _hand_over(state, leader)
+        _transfer_to_successor(state, leader)
     elif state.membership.staged:
         _maybe_promote(state, leader)
 
 
-def _hand_over(state: RaftState, leader: LeaderState) -> None:
+def _transfer_to_successor(state: RaftState, leader: LeaderState) -> None:
     """Transfer leadership to a remaining voter. Clients are served in the pause between two attempts."""
     is_due = leader.transfer is None and state.now_ns >= leader.next_successor_ns
     if is_due and (successor := choose_successor(state, state.membership.voters)):

@@ -18,7 +18,7 @@ from raftkv.engine.storage.state.store import KvStore, state_options
 from raftkv.engine.transport.network import Network
 
 #: What one turn of the event loop takes. Without it, a task that never waits would stop the time.
-_TURN_SECONDS: Final = 50e-6
+_ITERATION_SECONDS: Final = 50e-6
 #: A simulation begins at 2030-01-01 00:00 UTC.
 _EPOCH_US: Final = 1_893_456_000_000_000
 #: The range of the time that a sync or a flush takes.
@@ -31,7 +31,7 @@ class _SkippingSelector(selectors.SelectSelector):
     seconds = 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        self.seconds += max(timeout or 0, _TURN_SECONDS)
+        self.seconds += max(timeout or 0, _ITERATION_SECONDS)
         return []
 
 

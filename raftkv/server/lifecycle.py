@@ -99,7 +99,7 @@ class RunningNode:
             if await self._unless_stopped(self._start(node, serve_http)):
                 await self._stop.wait()
                 self._server.is_stopping = True
-                await node.hand_over()
+                await node.transfer_to_successor()
                 self.server = self.reports = None
                 await self._server.clients.drain()
         log.info("stopped", extra={"event": "stop"})

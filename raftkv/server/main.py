@@ -163,7 +163,7 @@ class _NodeProcess(RunningNode):
 
     def _before_tick(self) -> None:
         now_ns = self._server.clock.now_ns()
-        interval_ns = _IDLE_SETUP_NS if self._server.engine.group.ticker.rested_ns else _SETUP_NS
+        interval_ns = _IDLE_SETUP_NS if self._server.engine.group.ticker.idle_ns else _SETUP_NS
         if now_ns - self._setup_ns >= interval_ns:
             self._setup_ns = now_ns
             self._update_watchdog()

@@ -39,10 +39,10 @@ def test_random_scripts_get_the_replies_of_redis(
     scripts = RandomScripts(random, size)
     replica = Replica()
     redis.call("FLUSHALL")
-    for turn in range(1, 41):
-        calls = scripts.reads() if turn % 10 == 0 else scripts.draw(60)
+    for iteration in range(1, 41):
+        calls = scripts.reads() if iteration % 10 == 0 else scripts.draw(60)
         calls = [call for call in calls if call[0] != b"OBJECT"]
-        request = request_of(calls, "error('boom')" if turn % 7 == 0 else "")
+        request = request_of(calls, "error('boom')" if iteration % 7 == 0 else "")
         (ours,) = replies_in(encode(replica.write(*request, time_ms=1000), RESP2))
         (theirs,) = replies_in(redis.raw_reply(request))
         assert comparable(calls, ours) == comparable(calls, theirs)

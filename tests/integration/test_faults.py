@@ -21,11 +21,11 @@ _DEFINITE = {"CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING"}
 def test_redis_cluster_finds_the_new_leader_by_itself(mended: Cluster) -> None:
     """One client with default arguments works through three changes of the leader."""
     with redis.RedisCluster(host="127.0.0.1", port=mended.node(1).port) as client:
-        for turn in range(3):
+        for iteration in range(3):
             leader = mended.wait_until_whole()
             leader.kill()
-            wait_until(lambda: _is_set(client, f"turn {turn}"), "the client writes again")  # noqa: B023
-            assert client.get("followed") == f"turn {turn}".encode()
+            wait_until(lambda: _is_set(client, f"turn {iteration}"), "the client writes again")  # noqa: B023
+            assert client.get("followed") == f"turn {iteration}".encode()
             leader.start()
 
 
@@ -37,7 +37,7 @@ def _is_set(client: redis.RedisCluster, value: str) -> bool:
         return False
 
 
-def test_sigterm_hands_leadership_over(cluster: Cluster) -> None:
+def test_sigterm_transfers_leadership(cluster: Cluster) -> None:
     """The successor leads before the process ends, without an election timeout."""
     leader = cluster.wait_until_whole()
     put(leader, 10)

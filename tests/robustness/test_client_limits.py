@@ -109,7 +109,7 @@ def test_a_long_pipeline_of_confirmed_reads_does_not_hold_up_the_node() -> None:
     cluster.run(20)
     client.send("READONLY", *["GET a"] * 300)
     assert client.replies() == [b"OK"]
-    follower.clients.context._turn_end_ns = 0
+    follower.clients.context._slice_end_ns = 0
     before_count = client.socket.writes_count
     cluster.settle()
     assert follower.clients.context.is_deferred(client.connection.client_id)
@@ -136,7 +136,7 @@ def test_clients_with_long_pipelines_take_turns() -> None:
     assert not node.clients.context._deferred
 
 
-def test_reads_of_a_turn_are_answered_at_its_end_and_what_follows_them_in_order() -> None:
+def test_reads_of_an_iteration_are_answered_at_its_end_and_what_follows_them_in_order() -> None:
     """The commands of one connection take effect in order, however they are divided into chunks."""
     node = single_node()
     node.ask("SET a 1", "SET b x", "GET a")  # the node remembers the spelling of a command
@@ -509,7 +509,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
             elif socket.is_reading() and may_end:
                 client.end()
             if source.random() < 0.5:
-                cluster.turn()
+                cluster.iterate()
             socket.read_some(source.randint(0, taken_max))
         return socket.is_lost
 

@@ -214,7 +214,7 @@ class Scenario:
     def transfer(self) -> None:
         leader = self.cluster.leader
         if leader is not None and len(self.cluster.nodes) > 1:
-            leader.engine.leadership.hand_over()
+            leader.engine.leadership.transfer_to_successor()
 
     def restart(self) -> None:
         node = self._any_node()
@@ -245,7 +245,7 @@ class Scenario:
     def let_happen(self) -> None:
         cluster = self.cluster
         how: Callable[[], object] = self.random.choice(
-            (cluster.turn, cluster.deliver, cluster.sync, cluster.settle, cluster.settle)
+            (cluster.iterate, cluster.deliver, cluster.sync, cluster.settle, cluster.settle)
         )
         how()
 

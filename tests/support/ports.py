@@ -42,7 +42,7 @@ def _share_of(ports: Sequence[int]) -> Sequence[int]:
 
 
 @functools.cache
-def _ports_in_turn() -> Iterator[int]:
+def _ports_round_robin() -> Iterator[int]:
     """Return an endless iterator over the ports of this process, in random order.
 
     None is repeated before all others were used, because a test may need more ports before it listens on the
@@ -56,7 +56,7 @@ def free_ports(count: int) -> list[int]:
     """Return different ports that are free now."""
     ports: list[int] = []
     while len(ports) < count:
-        port = next(_ports_in_turn())
+        port = next(_ports_round_robin())
         with contextlib.suppress(OSError), socket.socket() as probe:
             probe.bind(("127.0.0.1", port))
             ports.append(port)

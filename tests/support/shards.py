@@ -16,7 +16,7 @@ from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import NoAnswer
 
 #: A leader that has rows to purge makes an entry at each tick. So none are left after this time without one.
-_REST_SECONDS = 1.0
+_IDLE_SECONDS = 1.0
 
 
 class ShardedCluster(Cluster):
@@ -110,12 +110,12 @@ class ShardedCluster(Cluster):
     def wait_for_equal_digests(self) -> bytes:
         """Wait until the logs rest. The replicas of each shard must be equal. Return the shards' digests."""
 
-        def have_rested() -> bool:
+        def have_settled() -> bool:
             before = [node.raft().get("raft_current_index") for node in self.nodes]
-            time.sleep(_REST_SECONDS)
+            time.sleep(_IDLE_SECONDS)
             return all(before) and before == [node.raft().get("raft_current_index") for node in self.nodes]
 
-        self.wait_for(have_rested, "the end of all purges")
+        self.wait_for(have_settled, "the end of all purges")
         return b" ".join(shard.wait_for_equal_digests() for shard in self.shards)
 
     def start_and_spread(self) -> None:

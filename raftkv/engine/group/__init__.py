@@ -1,6 +1,6 @@
 """Runs one Raft group on this node: proposes clients' commands, applies committed entries, sends replies.
 
-Start with `Group._turn` in `group`, which drives everything else. A write is queued in `writes`, and
+Start with `Group._iterate` in `group`, which drives everything else. A write is queued in `writes`, and
 becomes an entry in `proposer`; a follower's `forwarder` sends it there. `applier` applies committed entries,
 stores their rows, and only then acknowledges the writes. `reads` holds reads back until the state is recent
 enough. `state_machine` defines what the application has to provide, and `batch` the format of an entry.

@@ -47,7 +47,7 @@ from raftkv.engine.group.pending import (
 from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.ticker import NEVER_NS
-from raftkv.engine.group.turns import LONG_PIPELINE_COUNT, LongPipelines, ShortTurn
+from raftkv.engine.group.time_slices import LONG_PIPELINE_COUNT, LongPipelines, TimeSlice
 from raftkv.raft.core import RaftCore
 from raftkv.raft.types import EntryId, Forward
 
@@ -101,7 +101,7 @@ class Proposer:
         #: The newest entry that `request_expiry` has caused.
         self._expiry = EntryId(0, 0)
         #: Time for which commands have run in this turn.
-        self._turn_ns = 0
+        self._iteration_ns = 0
         #: The end of the pause that was requested, and of the one in effect, which a quarantine extends.
         self._requested_pause_ns = 0
         self._paused_until_ns = 0
@@ -136,10 +136,10 @@ class Proposer:
 
     # -- events -----------------------------------------------------------------------------
 
-    def begin_turn(self) -> bool:
+    def begin_iteration(self) -> bool:
         """Handle the beginning of a turn. Return True if the last entry has left commands in the queue."""
-        self._batcher.begin_turn()
-        self._turn_ns = 0
+        self._batcher.begin_iteration()
+        self._iteration_ns = 0
         if self._is_expiry_wanted:
             self._expire()
         return self._queue.served is not None
@@ -191,7 +191,7 @@ class Proposer:
         batcher = self._batcher
         term = self._core.current_term
         while (first := queue.first(term)) and self.may_make_entry():
-            if self._turn_ns >= FULL_ENTRY_NS:  # messages and reads come first
+            if self._iteration_ns >= FULL_ENTRY_NS:  # messages and reads come first
                 self._wake()
                 return
             if self._removal.comes_first:
@@ -231,7 +231,7 @@ class Proposer:
         if (
             self._wake_blocked is None
             or queue.has_any
-            or self._turn_ns >= FULL_ENTRY_NS
+            or self._iteration_ns >= FULL_ENTRY_NS
             or self._is_stalled()
         ):
             return
@@ -285,15 +285,15 @@ class Proposer:
         forwarded: list[Answer] = []
         commands_count = 0
         forwarded_count = 0
-        short_turn: ShortTurn | None = None
+        time_slice: TimeSlice | None = None
         batch = first
         while batch is not None:
             if batch.count > LONG_PIPELINE_COUNT or self._pipelines.by_client:
-                its_turn = self._pipelines.begin_batch(batch, self._clock.now_ns())
-                short_turn = short_turn or its_turn
+                batch_slice = self._pipelines.begin_batch(batch, self._clock.now_ns())
+                time_slice = time_slice or batch_slice
             if batch.count >= SORTED_COUNT_MIN and batch.origin is None and batch.is_whole:
                 batch.sort(self._callbacks.sort_keys)
-            answer = self._run_batch(batch, short_turn)
+            answer = self._run_batch(batch, time_slice)
             count = len(answer.replies)
             commands_count += count
             if count >= batch.count:
@@ -309,15 +309,17 @@ class Proposer:
                     answer.waiters = done.waiters
                 forwarded.append(answer)
                 forwarded_count += count
-            if short_turn and self._clock.now_ns() > short_turn.end_ns:
-                self._turn_ns = FULL_ENTRY_NS  # the event loop reads the others' writes before the next entry
+            if time_slice and self._clock.now_ns() > time_slice.end_ns:
+                self._iteration_ns = (
+                    FULL_ENTRY_NS  # the event loop reads the others' writes before the next entry
+                )
                 break
             batch = queue.first(entry_id.term)
             if batch is not None and (machine.is_entry_full or self._maybe_wait_for_rows(batch)):
                 break
         has_backlog = queue.has_any
         if has_backlog and commands_count:
-            queue.end_turn(done)
+            queue.end_time_slice(done)
         if not own and first is not None:  # an empty batch, to measure the entry
             own.append((PendingBatch(queue.deadline_ns()), Answer(None)))
         changes, size_bytes = machine.end_entry(entry_id, has_backlog=has_backlog)
@@ -340,7 +342,7 @@ class Proposer:
             done.on_proposed(entry_id, end_ns, forwarded_count=forwarded_count, is_slow=is_slow)
             forwarded_count = 0  # only the first batch reports them
         self._batcher.on_made(entry_id.index, size_bytes, took_ns)
-        self._turn_ns += took_ns
+        self._iteration_ns += took_ns
         if due_count:
             self._removal.on_removed(due_count, len(changes.puts), took_ns, has_more=machine.has_due(time_ms))
         else:
@@ -364,7 +366,7 @@ class Proposer:
             return False
         # End this turn's proposals. There is no entry for `_propose_unblocked` to examine, and other clients
         # come before the next writes of the answered ones.
-        self._turn_ns = FULL_ENTRY_NS
+        self._iteration_ns = FULL_ENTRY_NS
         results = []
         for batch, answer in own:
             batch.on_unlogged(now_ns)
@@ -372,7 +374,7 @@ class Proposer:
         self._callbacks.resolve(results, None)
         return True
 
-    def _run_batch(self, batch: PendingBatch, short_turn: ShortTurn | None) -> Answer:
+    def _run_batch(self, batch: PendingBatch, time_slice: TimeSlice | None) -> Answer:
         """Run commands from the start of a batch until the entry is full; see `StateMachine.execute`.
 
         In a short turn, run them in small steps, and also stop when the turn ends.
@@ -387,11 +389,11 @@ class Proposer:
             while (done_count := len(answer.replies)) < end:
                 if done_count and machine.is_entry_full:
                     return answer
-                if short_turn:
-                    if done_count and self._clock.now_ns() > short_turn.end_ns:
+                if time_slice:
+                    if done_count and self._clock.now_ns() > time_slice.end_ns:
                         return answer
                     pos = done_count - first
-                    step = sub_batch.commands[pos : pos + short_turn.step_commands]
+                    step = sub_batch.commands[pos : pos + time_slice.step_commands]
                     rest = SubBatch(sub_batch.context, step)
                 elif done_count > first:
                     rest = SubBatch(sub_batch.context, sub_batch.commands[done_count - first :])

@@ -27,7 +27,7 @@ from raftkv.engine.group.clock import Clock
 #: Time between two regular ticks.
 TICK_NS: Final = 10_000_000
 #: The longest rest. Periodic checks name no deadline, so they are at most this late.
-REST_NS_MAX: Final = 250_000_000
+IDLE_NS_MAX: Final = 250_000_000
 #: The deadline of a component that needs regular ticks, and that of one that needs none.
 NOW_NS: Final = 0
 NEVER_NS: Final = 1 << 62
@@ -47,9 +47,9 @@ class Ticker:
         self._has_input = False
         #: When the last tick ended, and when the next one is due.
         self._ended_ns = self._due_ns = clock.now_ns()
-        self.is_resting = False
+        self.is_idle = False
         #: During a tick: how long the node has rested before it. That time is no delay of the event loop.
-        self.rested_ns = 0
+        self.idle_ns = 0
 
     def start(
         self,
@@ -77,12 +77,12 @@ class Ticker:
     def on_input(self) -> None:
         """Call this before handling a request. It ends a rest with a tick, and keeps ticks regular."""
         self._has_input = True
-        if self.is_resting:
+        if self.is_idle:
             self.tick()
 
     def tick_by(self, due_ns: int) -> None:
         """Have a rest end by this time. Unlike `on_input`, it runs nothing, so any code may call it."""
-        if self.is_resting and due_ns + _ROUNDING_NS < self._due_ns:
+        if self.is_idle and due_ns + _ROUNDING_NS < self._due_ns:
             now_ns = self._clock.now_ns()
             self._due_ns = max(due_ns, now_ns)
             self._set_timer(self._due_ns - now_ns)
@@ -92,18 +92,18 @@ class Ticker:
         self._run(self._tick)
 
     def _tick(self) -> None:
-        if self.is_resting:
-            self.is_resting = False
-            self.rested_ns = max(0, min(self._clock.now_ns(), self._due_ns) - self._ended_ns)
+        if self.is_idle:
+            self.is_idle = False
+            self.idle_ns = max(0, min(self._clock.now_ns(), self._due_ns) - self._ended_ns)
         had_input = self._has_input
         self._has_input = False
         self._on_tick()
-        self.rested_ns = 0
+        self.idle_ns = 0
 
         due_ns = NOW_NS if had_input or self._has_input else self._next_due_ns()
         now_ns = self._ended_ns = self._clock.now_ns()
-        self.is_resting = due_ns > now_ns + TICK_NS
-        wait_ns = min(due_ns + _ROUNDING_NS - now_ns, REST_NS_MAX) if self.is_resting else TICK_NS
+        self.is_idle = due_ns > now_ns + TICK_NS
+        wait_ns = min(due_ns + _ROUNDING_NS - now_ns, IDLE_NS_MAX) if self.is_idle else TICK_NS
         self._due_ns = now_ns + wait_ns
         self._set_timer(wait_ns)
         for listener in self._listeners:

@@ -38,7 +38,7 @@ _BYTES_PER_CHECK: Final = 32 << 20
 #: How long the last report of a silent follower stays valid.
 _REPORT_MS: Final = 5000
 #: Writes are refused if a hand-over takes longer.
-_HAND_OVER_NS: Final = 2_000_000_000
+_TRANSFER_WAIT_NS: Final = 2_000_000_000
 #: Regular checks for which a follower must be FULL before it is offered a snapshot. It may free space itself.
 _CHECKS_BEFORE_SNAPSHOT: Final = 4
 
@@ -185,7 +185,7 @@ class DiskSpaceMonitor:
     def _leader_pressure(self, peers: list[PeerStatus], now_ns: int) -> DiskPressure:
         """Return this leader's own pressure. It causes no new refusals while a transfer is expected."""
         own = self.space.disk_pressure
-        if not own or now_ns >= self._changed_ns + CONFIRMATION_NS[PRIORITIES[own]] + _HAND_OVER_NS:
+        if not own or now_ns >= self._changed_ns + CONFIRMATION_NS[PRIORITIES[own]] + _TRANSFER_WAIT_NS:
             return own
         if any(
             peer.is_voter and peer.state != "snapshot" and peer.priority > PRIORITIES[own] for peer in peers

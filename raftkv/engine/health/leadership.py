@@ -74,7 +74,7 @@ class Leadership:
         self.step_downs_count = 0
         self._stepped_down_until_ns = 0
 
-    def hand_over(self, candidates: Container[int] | None = None) -> int:
+    def transfer_to_successor(self, candidates: Container[int] | None = None) -> int:
         """Start a transfer to the best of these followers, by default of all, and return its id.
 
         Return NOBODY if none of them can take over, or if this node does not lead.
@@ -104,7 +104,11 @@ class Leadership:
                 self.evidence[key] = previous.get(key) or _Evidence(now_ns, core.last_index)
                 if self._observe(fault, peer, now_ns) and peer.keeps_up:
                     confirmed.append(peer.node_id)
-            if confirmed and self._may_transfer(fault, now_ns) and (successor := self.hand_over(confirmed)):
+            if (
+                confirmed
+                and self._may_transfer(fault, now_ns)
+                and (successor := self.transfer_to_successor(confirmed))
+            ):
                 log.warning(
                     "transferring leadership to node %d, which does not share this node's fault: %s",
                     successor,

@@ -126,7 +126,7 @@ class StarvationDetector:
         group = self._group
         used_ns = group.clock.cpu_ns()
         gap_ns = now_ns - self._ticked_ns
-        awake_ns = gap_ns - group.ticker.rested_ns
+        awake_ns = gap_ns - group.ticker.idle_ns
         if stalled_ns_of(awake_ns) and used_ns - self._used_ns < awake_ns // (10 if group.is_leader else 4):
             added_ns = min(awake_ns, _STARVED_NS) if group.is_leader else _STARVED_NS
             self._delay_ns = min(self._delay_ns + added_ns, 2 * _STARVED_NS)

@@ -36,7 +36,7 @@ from typing import Final, NoReturn
 
 from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.group.ticker import REST_NS_MAX
+from raftkv.engine.group.ticker import IDLE_NS_MAX
 from raftkv.engine.health.busy import BusySender, WatchdogSetup
 from raftkv.engine.storage.threads import log_before_exit
 from raftkv.engine.system import MEMORY_DIRECTORY, ThreadUsage, open_descriptors
@@ -273,7 +273,7 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
             stall = None
             overdue_in_ns = due_ns + interval_ns // 2 - Clock.now_ns()
             if overdue_in_ns > 0:
-                sleep_ns = min(overdue_in_ns, REST_NS_MAX + interval_ns)  # the clock may have gone back
+                sleep_ns = min(overdue_in_ns, IDLE_NS_MAX + interval_ns)  # the clock may have gone back
                 continue
         try:
             usage = ThreadUsage.of_main_thread(parent_id)

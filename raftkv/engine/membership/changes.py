@@ -119,7 +119,7 @@ def transfer_leadership(group: Group, leadership: Leadership, own_id: int, node_
             return lambda: _LEAD_WAS_LOST
         elif group.core.membership.voter_ids == {own_id}:
             raise ValueError("there is no other voter to transfer leadership to")
-        elif leadership.hand_over() == NOBODY:
+        elif leadership.transfer_to_successor() == NOBODY:
             return lambda: Failed("no other voter is ready to take over", is_temporary=True)
     except ValueError as refusal:
         failed = Failed(str(refusal))

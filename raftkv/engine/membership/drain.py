@@ -137,7 +137,7 @@ class Drain:
             reason = "no leader is known" if core.leader_id == NOBODY else attempt.answer.obstacle
             return DrainState(may_stop=False, reason=reason)
 
-        self._hand_over(now_ns)
+        self._transfer_leadership(now_ns)
         if core.leader_id in (NOBODY, self._node_id) and now_ns < self._transfer_end_ns:
             return DrainState(may_stop=False, reason="leadership is being handed over")
         attempt.is_complete = True
@@ -175,11 +175,11 @@ class Drain:
         membership = self._group.core.membership
         return membership.voter_ids | {each.node_id for each in membership.staged}
 
-    def _hand_over(self, now_ns: int) -> None:
+    def _transfer_leadership(self, now_ns: int) -> None:
         """If this node leads, transfer leadership to a voter that stays, if one can take it."""
         core = self._group.core
         staying = core.peers - core.membership.granted_ids
-        if now_ns >= self._transfer_end_ns and self._leadership.hand_over(staying):
+        if now_ns >= self._transfer_end_ns and self._leadership.transfer_to_successor(staying):
             self._transfer_end_ns = now_ns + 2 * core.election_timeout_ns
 
     def _ask_leader(self, old_token: int, new_token: int) -> None:

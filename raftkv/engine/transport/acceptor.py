@@ -26,8 +26,8 @@ from raftkv.engine.transport.tls import TLS_FIRST_BYTE, TlsLayer
 log = logging.getLogger(__name__)
 
 #: Per turn of the event loop. A step of a handshake takes 1 or 2 ms, and must not delay heartbeats.
-_ACCEPTS_PER_TURN: Final = 16
-_HANDSHAKES_PER_TURN: Final = 4
+_ACCEPTS_PER_ITERATION: Final = 16
+_HANDSHAKES_PER_ITERATION: Final = 4
 #: The pause after a failed accept (such as EMFILE), and the pause while `opening_max` is reached.
 _FAILURE_PAUSE_S: Final = 0.1
 _FULL_PAUSE_S: Final = 0.01
@@ -125,7 +125,7 @@ class Acceptor:
         #: socket -> its host, and when it was accepted. Oldest first.
         self._opening: dict[socket.socket, tuple[str, float]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._turns = asyncio.Semaphore(_HANDSHAKES_PER_TURN)
+        self._time_slices = asyncio.Semaphore(_HANDSHAKES_PER_ITERATION)
         self._paused: asyncio.TimerHandle | None = None
         bound.setblocking(False)
         bound.listen(limits.backlog)
@@ -154,7 +154,7 @@ class Acceptor:
         if len(self._opening) >= self._limits.opening_max and not self._maybe_make_room():
             self._pause(_FULL_PAUSE_S)
             return
-        for _ in range(min(_ACCEPTS_PER_TURN, self._limits.opening_max - len(self._opening))):
+        for _ in range(min(_ACCEPTS_PER_ITERATION, self._limits.opening_max - len(self._opening))):
             try:
                 sock, address = self._bound.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -212,7 +212,7 @@ class Acceptor:
             if await self._first_byte(sock) != TLS_FIRST_BYTE and self._takes_plain_too():
                 return None
             layer = TlsLayer(context)
-            await layer.handshake(sock, self._wait_for_turn)
+            await layer.handshake(sock, self._wait_for_time_slice)
             return layer
 
     async def _first_byte(self, sock: socket.socket) -> bytes:
@@ -228,8 +228,8 @@ class Acceptor:
                 return first
         raise EOFError
 
-    async def _wait_for_turn(self) -> None:
-        async with self._turns:
+    async def _wait_for_time_slice(self) -> None:
+        async with self._time_slices:
             await asyncio.sleep(0)
 
     def _log_problem(self, what: str, host: str = "") -> None:

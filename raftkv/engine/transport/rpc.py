@@ -99,16 +99,16 @@ class _Calling(OutgoingConnection):
     def __init__(self, protocol: asyncio.Protocol, context: Context) -> None:
         super().__init__(Question(CALL, b"", bytes(RUN_ID_BYTES)), context)
         self._protocol = protocol
-        self._is_handed_over = False
+        self._is_detached = False
 
     def data_received(self, data: bytes) -> None:
         try:
-            while data and not self._is_handed_over and self._transport is not None:
+            while data and not self._is_detached and self._transport is not None:
                 frame, data = self._reader.feed_one(data)
                 if frame is not None:
                     self._on_frame(frame.kind, frame.body)
                     if self.answer.done() and self._transport is not None:
-                        self._is_handed_over = True
+                        self._is_detached = True
                         self._protocol.connection_made(self._transport)
             if data and self._transport is not None and not self._transport.is_closing():
                 self._protocol.data_received(data)
@@ -123,5 +123,5 @@ class _Calling(OutgoingConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if self._is_handed_over:
+        if self._is_detached:
             self._protocol.connection_lost(exc)

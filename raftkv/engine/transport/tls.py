@@ -26,7 +26,7 @@ _HEADER_BYTES: Final = 5
 #: Alerts and application data. Any other type would begin a renegotiation: TLS 1.3 hides the real type.
 _RECORD_TYPES: Final = (21, 23)
 #: Per read from the socket, which can hold 11000 records. Further ones wait for the next turn of the loop.
-_RECORDS_PER_TURN: Final = 128
+_RECORDS_PER_ITERATION: Final = 128
 #: After a reset there is no next turn, so further records are dropped.
 _RECORDS_AFTER_RESET: Final = 2048
 #: Per read: records without plain text, such as key updates. One more closes the connection.
@@ -55,11 +55,13 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         #: The two reasons not to read from the socket: the application's wish, and a pending `_catch_up`.
         self._is_paused = self._is_behind = False
 
-    async def handshake(self, sock: socket.socket, wait_for_turn: Callable[[], Awaitable[None]]) -> None:
-        """Do the handshake. Each computation first awaits `wait_for_turn`. Raises OSError."""
+    async def handshake(
+        self, sock: socket.socket, wait_for_time_slice: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Do the handshake. Each computation first awaits `wait_for_time_slice`. Raises OSError."""
         loop = asyncio.get_running_loop()
         while data := await loop.sock_recv(sock, _RECORD_BYTES):
-            await wait_for_turn()
+            await wait_for_time_slice()
             self._incoming.write(data)
             try:
                 self._tls.do_handshake()
@@ -96,7 +98,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self.data_received(b"", records_max=len(self._unread))
 
     def data_received(
-        self, data: bytes, records_max: int = _RECORDS_PER_TURN, is_reset: bool = False
+        self, data: bytes, records_max: int = _RECORDS_PER_ITERATION, is_reset: bool = False
     ) -> None:
         """Decrypt the complete records, and pass their plain text to the application in one call.
 

@@ -38,7 +38,7 @@ from raftkv.server.sharding.state.relocation import Relocation, decode_relocatio
 from raftkv.server.sharding.state.table import decode_position, decode_table, slots_text
 
 #: After so many rows, the rows that must belong to them are looked up in one call.
-_LOOKUPS_PER_TURN: Final = 1000
+_LOOKUPS_PER_ITERATION: Final = 1000
 _KEYS_VALUE_BYTES: Final = layout.VALUE_OFFSET
 _EXPIRES_KEY_BYTES_MIN: Final = 16
 _TIME_MS_MAX: Final = (1 << 63) - 1
@@ -148,7 +148,7 @@ class _StateCheck:
                 if fault:
                     self._has_corrupt_key |= row_key[:1] == layout.KEYS_FIRST
                     self._add(f"the row {_shown(row_key)}: {fault}")
-            if count % _LOOKUPS_PER_TURN == 0:
+            if count % _LOOKUPS_PER_ITERATION == 0:
                 self._look_up()
                 on_progress(count)
         self._look_up()

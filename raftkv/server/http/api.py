@@ -241,7 +241,7 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
     words = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _Command)
     args: list[bytes] = []
     for first in range(0, len(words), _STEP_COUNT):
-        await caller.http.take_turn()
+        await caller.http.wait_for_time_slice()
         args += [_argument_of(bytes(word)) for word in words[first : first + _STEP_COUNT]]
     del words
     call = caller.call
@@ -430,7 +430,7 @@ async def _stream(
         if len(data) >= _STEP_BYTES or not count % _STEP_COUNT:
             await response.write(bytes(data))
             http.count_handled(len(data))
-            await http.take_turn()
+            await http.wait_for_time_slice()
             data.clear()
     await response.write_eof(bytes(data))
     return response

@@ -204,11 +204,11 @@ class Caller(asyncio.Transport):
         specs = [self.server.commands.find([*args]) for args in commands]
         self._is_reading = all(spec is not None and "readonly" in spec.flags for spec in specs)
         self._check_slot(commands[0])
-        await self.http.take_turn()
+        await self.http.wait_for_time_slice()
         data = b"".join([encode([*args], RESP2) for args in commands])
         for first in range(0, len(data), _STEP_BYTES):
             if first:
-                await self.http.take_turn()
+                await self.http.wait_for_time_slice()
             if self._end is not None or self.session.is_closing:
                 raise HttpRefusal(_NOT_STARTED)
             self._connection.data_received(data[first : first + _STEP_BYTES])
@@ -271,7 +271,7 @@ class Caller(asyncio.Transport):
                 self.http.count_handled(min(len(data), _STEP_BYTES))
                 if rest := data[_STEP_BYTES:]:
                     self._unparsed.appendleft(rest)
-                await self.http.take_turn()
+                await self.http.wait_for_time_slice()
             elif self._end is not None:
                 raise HttpRefusal(self._end)
             else:

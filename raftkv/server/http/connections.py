@@ -40,7 +40,7 @@ REQUEST_SECONDS: Final = 60
 DISCARD_SECONDS: Final = 10
 
 #: Time budget for HTTP work in one turn of the event loop. Later steps wait for the next turn.
-_TURN_NS: Final = 5_000_000
+_TIME_SLICE_NS: Final = 5_000_000
 #: Bytes of a header or of a chunked body that aiohttp gets in one step.
 _PARSED_BYTES: Final = 4 << 10
 #: Bytes of a body with a Content-Length that aiohttp gets in one step.
@@ -62,37 +62,37 @@ class HttpConnections:
         self.busy: set[HttpConnection] = set()
         #: When the time budget for HTTP ends in this turn of the event loop. None before the turn's first
         #: step.
-        self._turn_end_ns: int | None = None
+        self._slice_end_ns: int | None = None
         #: One event for each step that waits for a turn, the oldest first.
         self._waiting: dict[asyncio.Event, None] = {}
 
-    async def take_turn(self) -> None:
+    async def wait_for_time_slice(self) -> None:
         """Wait until the caller may do its next short step of HTTP work.
 
         All connections share a time budget in each turn of the event loop. Callers are served in order.
         """
         if not self._waiting and self._maybe_begin_step():
             return
-        next_turn = asyncio.Event()
-        self._waiting[next_turn] = None
+        next_slice = asyncio.Event()
+        self._waiting[next_slice] = None
         try:
             self._maybe_begin_step()  # there has to be a turn whose end wakes this step
-            while await next_turn.wait() and not self._maybe_begin_step():
-                next_turn.clear()
+            while await next_slice.wait() and not self._maybe_begin_step():
+                next_slice.clear()
         finally:
-            del self._waiting[next_turn]
+            del self._waiting[next_slice]
 
     def _maybe_begin_step(self) -> bool:
-        if self._turn_end_ns is not None:
-            return Clock.now_ns() < self._turn_end_ns
-        self._turn_end_ns = Clock.now_ns() + _TURN_NS
-        asyncio.get_running_loop().call_soon(self._end_turn)
+        if self._slice_end_ns is not None:
+            return Clock.now_ns() < self._slice_end_ns
+        self._slice_end_ns = Clock.now_ns() + _TIME_SLICE_NS
+        asyncio.get_running_loop().call_soon(self._end_time_slice)
         return True
 
-    def _end_turn(self) -> None:
-        self._turn_end_ns = None
-        for next_turn in self._waiting:
-            next_turn.set()
+    def _end_time_slice(self) -> None:
+        self._slice_end_ns = None
+        for next_slice in self._waiting:
+            next_slice.set()
 
     def maybe_admit(self, connection: HttpConnection) -> bool:
         """Count the request of `connection` as running. Return False instead if there are too many."""
@@ -135,7 +135,7 @@ class HttpConnection(asyncio.Protocol):
         self.is_discarding = False
         #: Total bytes of bodies and replies that were received, parsed or sent.
         self._handled_bytes = 0
-        self.take_turn = connections.take_turn
+        self.wait_for_time_slice = connections.wait_for_time_slice
 
     def maybe_admit(self) -> bool:
         """Count the request as running until it ends. Return False instead if there are too many."""
@@ -204,7 +204,7 @@ class HttpConnection(asyncio.Protocol):
         Waits until there is input, and until the event loop has time for HTTP work.
         """
         await self._has_input.wait()
-        await self.take_turn()
+        await self.wait_for_time_slice()
         data = bytes(self._unfed[:bytes_max])
         before = self._last_fed[-3:]
         if stops_at_empty_line and (pos := (before + data).find(_EMPTY_LINE)) >= 0:

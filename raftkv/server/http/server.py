@@ -136,7 +136,7 @@ class _Site:
         connection = _connection_of(request)
         connection.allow(REQUEST_SECONDS)
         try:
-            await connection.take_turn()
+            await connection.wait_for_time_slice()
             try:
                 response = await self._route(request)
             except HttpRefusal as refusal:
@@ -218,7 +218,7 @@ class _Site:
         verdict = None
         if server.engine.group.is_leader:
             verdict = await self._collector.group_status(server.probe)
-            await _connection_of(request).take_turn()
+            await _connection_of(request).wait_for_time_slice()
         return web.Response(
             body=render_metrics(self._server().probe, verdict), headers={"Content-Type": _METRICS_TYPE}
         )
@@ -266,7 +266,7 @@ class _Site:
             if may_see_requests and caller.may(b"slowlog", b"get"):  # both show others' keys or addresses
                 status["slow"] = {each.node_id: each.slow for each in activities}
                 status["events"] = self._collector.events()
-        await caller.http.take_turn()  # many requests may have waited for the same reports
+        await caller.http.wait_for_time_slice()  # many requests may have waited for the same reports
         return json_response(status)
 
 

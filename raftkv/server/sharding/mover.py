@@ -278,6 +278,6 @@ def _address_in(target: ShardReport, progress: MoveProgress) -> Address:
     """
     if progress.address is not None:
         return progress.address
-    turn, is_guess = divmod(progress.failures_count, 2)
-    node = (target.members[turn % len(target.members)] if is_guess else target.master).node
+    attempt, is_guess = divmod(progress.failures_count, 2)
+    node = (target.members[attempt % len(target.members)] if is_guess else target.master).node
     return node.peer_host, node.peer_port

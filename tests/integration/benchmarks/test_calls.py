@@ -13,7 +13,7 @@ def test_a_lone_set_is_counted_at_each_node_and_the_same_again() -> None:
     lines = subprocess.check_output(command, cwd=SOURCE, text=True).splitlines()
     assert len(lines) == 8
     for line, again in zip(lines[1:4], lines[5:], strict=True):
-        calls, bytecodes, turns, messages, syncs, _ = map(float, line.split()[1:])
-        assert bytecodes > calls > turns >= 1
+        calls, bytecodes, iterations, messages, syncs, _ = map(float, line.split()[1:])
+        assert bytecodes > calls > iterations >= 1
         assert messages >= syncs == 1
         assert line == again

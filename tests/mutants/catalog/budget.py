@@ -26,7 +26,7 @@ MUTANTS = (
     Mutant(
         "long_reads_ignore_the_budget",
         edited(LongReads._maybe_step, "held_bytes > max(read.held_bytes, SMALL_BYTES_MAX)", "False"),
-        killed_by=f"{_TESTS}::test_long_reads_wait_for_their_turn_however_much_is_written",
+        killed_by=f"{_TESTS}::test_long_reads_wait_for_their_time_slice_however_much_is_written",
     ),
     Mutant(
         "memory_of_a_resumed_read_is_granted_again",

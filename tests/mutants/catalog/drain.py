@@ -67,7 +67,7 @@ MUTANTS = (
     ),
     Mutant(
         "draining_leader_keeps_leading",
-        returning(Drain, "_hand_over", None),
+        returning(Drain, "_transfer_leadership", None),
         killed_by=f"{_TESTS}::test_a_draining_leader_transfers_its_leadership",
         failure=_FAILURE,
     ),

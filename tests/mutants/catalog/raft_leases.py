@@ -25,9 +25,9 @@ def _sample_the_clock_first(process: Process) -> Iterator[StopPoint]:
     inputs = process.inbox
     process.inbox = []
     yield "inputs read"
-    process.take_turn(inputs, now_ns)
+    process.begin_iteration(inputs, now_ns)
     yield "core stepped"
-    yield from process.finish_turn()
+    yield from process.finish_iteration()
 
 
 def _acknowledge_the_round(state: RaftState, msg: Busy) -> None:
@@ -154,13 +154,13 @@ MUTANTS = (
     # The time is read after the received bytes, because the process can be stopped in between.
     Mutant(
         "clock_is_sampled_before_a_request_is_read",
-        replaced(Process, "turn", _sample_the_clock_first),
+        replaced(Process, "iterate", _sample_the_clock_first),
         killed_by=scenario("leases", "test_a_read_that_arrives_during_a_pause_is_not_stale"),
         failure=violation("LinearizableReads"),
     ),
     Mutant(
         "clock_is_sampled_before_a_heartbeat_is_read",
-        replaced(Process, "turn", _sample_the_clock_first),
+        replaced(Process, "iterate", _sample_the_clock_first),
         killed_by=scenario("leases", "test_a_pause_does_not_shorten_the_promise_of_a_follower"),
         failure=violation("LinearizableReads"),
     ),

@@ -243,13 +243,13 @@ MUTANTS = (
     # A leader that is not a new voter transfers its leadership. Otherwise the change never ends.
     Mutant(
         "outgoing_leader_keeps_leading",
-        returning(reconfiguration, "_hand_over", None),
+        returning(reconfiguration, "_transfer_to_successor", None),
         killed_by=scenario("members", "test_a_leader_can_remove_itself"),
         failure=violation("liveness"),
     ),
     Mutant(
         "outgoing_leader_keeps_leading_in_random_runs",
-        returning(reconfiguration, "_hand_over", None),
+        returning(reconfiguration, "_transfer_to_successor", None),
         killed_by=CHURN_RUNS,
         failure=violation("liveness"),
     ),

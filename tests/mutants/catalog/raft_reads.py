@@ -18,8 +18,8 @@ from tests.simulation.raft.process import Process
 _PIPELINES = "unit/server/core/clients/test_pipelined_reads.py"
 
 
-def _refuse_pending_writes(take_turn: Callable[..., None], process: Process, *args: object) -> None:
-    take_turn(process, *args)
+def _refuse_pending_writes(begin_iteration: Callable[..., None], process: Process, *args: object) -> None:
+    begin_iteration(process, *args)
     if process.core.role is not LEADER:
         for writes in process._pending_writes.values():
             for _, operation in writes:
@@ -50,7 +50,7 @@ MUTANTS = (
     # Another leader may still commit a proposed write, so a deposed leader must not refuse it.
     Mutant(
         "deposed_leader_refuses_pending_writes",
-        wrapped(Process, "take_turn", _refuse_pending_writes),
+        wrapped(Process, "begin_iteration", _refuse_pending_writes),
         killed_by=ROUGH_RUNS,
         failure=violation("RefusedWrites"),
     ),

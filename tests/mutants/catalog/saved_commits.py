@@ -38,12 +38,12 @@ MUTANTS = (
     ),
     Mutant(
         "early_pop_overtakes_an_older_client",
-        edited(BlockedKeys._serve_newest, "(keyspace, key))", "(keyspace, key) + queue.turns_count)"),
+        edited(BlockedKeys._serve_newest, "(keyspace, key))", "(keyspace, key) + queue.attempts_count)"),
         killed_by=f"{_TESTS}::test_a_client_whose_pop_has_found_nothing_is_not_overtaken",
     ),
     Mutant(
         "early_pop_follows_a_long_command",
-        edited(Proposer._propose_unblocked, "self._turn_ns >= FULL_ENTRY_NS", "False"),
+        edited(Proposer._propose_unblocked, "self._iteration_ns >= FULL_ENTRY_NS", "False"),
         killed_by=f"{_TESTS}::test_nothing_is_popped_for_a_client_that_has_left_during_a_long_push",
     ),
     Mutant(

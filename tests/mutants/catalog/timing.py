@@ -59,13 +59,13 @@ MUTANTS = (
     Mutant(
         "idle_node_misses_a_blocking_timeout",
         replaced(BlockingCommands, "tick_due_ns", NEVER_NS),
-        killed_by=f"{_TICKER}::test_a_resting_node_ends_a_blocking_command_on_time",
+        killed_by=f"{_TICKER}::test_an_idle_node_ends_a_blocking_command_on_time",
         failure="AssertionError: late",
     ),
     Mutant(
         "idle_node_misses_an_expiry",
-        replaced(group, "REST_NS_MAX", 0),
-        killed_by=f"{_TICKER}::test_a_resting_node_expires_a_key_on_time",
+        replaced(group, "IDLE_NS_MAX", 0),
+        killed_by=f"{_TICKER}::test_an_idle_node_expires_a_key_on_time",
         failure="AssertionError: late",
     ),
     Mutant(
@@ -77,13 +77,13 @@ MUTANTS = (
                 state.leader.heartbeat_sent_ns + state.heartbeat_interval_ns if state.leader else NEVER_NS
             ),
         ),
-        killed_by=f"{_TICKER}::test_a_resting_follower_campaigns_on_time",
+        killed_by=f"{_TICKER}::test_an_idle_follower_campaigns_on_time",
         failure="AssertionError: late",
     ),
     Mutant(
         "input_does_not_wake_an_idle_node",
         returning(Ticker, "on_input", None),
-        killed_by=f"{_TICKER}::test_a_jump_during_a_rest_voids_the_lease_before_the_next_read[-90-2]",
+        killed_by=f"{_TICKER}::test_a_jump_while_idle_voids_the_lease_before_the_next_read[-90-2]",
         failure="AssertionError: assert False",
     ),
     Mutant(

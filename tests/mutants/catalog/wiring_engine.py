@@ -110,8 +110,8 @@ MUTANTS = [
     ),
     Mutant(
         "lease_is_used_before_an_idle_leader_checks_its_clock",
-        edited(Group.has_lease, " or self.ticker.is_resting", ""),
-        killed_by="unit/engine/group/test_ticker.py::test_a_resting_leader_does_not_use_its_lease",
+        edited(Group.has_lease, " or self.ticker.is_idle", ""),
+        killed_by="unit/engine/group/test_ticker.py::test_an_idle_leader_does_not_use_its_lease",
     ),
     Mutant(
         "file_is_synced_before_its_buffer_is_flushed",

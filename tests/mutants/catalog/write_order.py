@@ -11,7 +11,7 @@ from raftkv.engine.group.forwarding import CANCELLATION, ForwardOutbox
 from raftkv.engine.group.pending import PendingBatch, WriteQueue
 from tests.mutants.mutant import Mutant, replaced
 
-_TURNS = "unit/engine/group/test_turns.py"
+_TIME_SLICES = "unit/engine/group/test_time_slices.py"
 _SORTING = "unit/engine/group/test_sorted_batches.py"
 _OUTAGES = "unit/server/core/clients/test_outages.py"
 
@@ -78,19 +78,19 @@ MUTANTS = (
     Mutant(
         "shared_batches_are_not_split",
         _leave_shared_batches_alone,
-        killed_by=f"{_TURNS}::test_the_writes_of_each_client_run_once_and_in_order",
+        killed_by=f"{_TIME_SLICES}::test_the_writes_of_each_client_run_once_and_in_order",
         failure="AssertionError: order",
     ),
     Mutant(
         "only_the_first_batch_of_a_client_is_dropped",
         _drop_only_the_first_batch,
-        killed_by=f"{_TURNS}::test_the_writes_of_each_client_run_once_and_in_order",
+        killed_by=f"{_TIME_SLICES}::test_the_writes_of_each_client_run_once_and_in_order",
         failure="AssertionError: order",
     ),
     Mutant(
         "leader_forgets_that_it_has_dropped_writes",
         replaced(forwarding._Sender, "drop_parked", lambda sender: sender.parked.clear()),
-        killed_by=f"{_TURNS}::test_no_write_follows_a_dropped_one",
+        killed_by=f"{_TIME_SLICES}::test_no_write_follows_a_dropped_one",
         failure="AssertionError: order",
     ),
     Mutant(

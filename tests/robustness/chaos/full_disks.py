@@ -51,7 +51,7 @@ class Bench:
         """Write until the nodes refuse, even after they have given back the space of their logs."""
 
         def stays_refused() -> bool:
-            is_answered = all(map(_is_at_rest, self.cluster.nodes))
+            is_answered = all(map(_is_settled, self.cluster.nodes))
             if not self.ballast.write([self.ballast.count]):
                 return is_answered
             self.ballast.write_until_refused()
@@ -115,7 +115,7 @@ def _mb_in(node: NodeProcess, pattern: str) -> int:
     return size_bytes // _MB
 
 
-def _is_at_rest(node: NodeProcess) -> bool:
+def _is_settled(node: NodeProcess) -> bool:
     """True if a node has seen the present free space, and has dropped its log if that space is short."""
     fields = node.fields("INFO", "persistence")
     if fields.get("disk_short_of_space") == "1" and _mb_in(node, "log") >= 4:

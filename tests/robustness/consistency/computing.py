@@ -29,31 +29,31 @@ _INCR = (
     + b"redis.call('SET', KEYS[1], value) return value"
 )
 #: About 30 ms. The fastest trial counts. It is slower on a busy machine, where scripts then get fewer turns.
-_TRIAL_TURNS = 500_000
+_TRIAL_ITERATIONS = 500_000
 _TRIALS_COUNT = 10
 
 
-def turns_per_second(node: NodeProcess) -> float:
+def iterations_per_second(node: NodeProcess) -> float:
     """Measure the speed of the scripts' loop, because scripts have no clock. Blocks. Raises NoAnswer."""
     seconds = []
     with Wire(node.port, host=node.host.address, tls=node.tls) as wire:
         for _ in range(_TRIALS_COUNT):
             begin = time.monotonic()
-            reply = wire.call("EVAL_RO", _COMPUTE + b"return 1", 0, _TRIAL_TURNS)
+            reply = wire.call("EVAL_RO", _COMPUTE + b"return 1", 0, _TRIAL_ITERATIONS)
             seconds.append(time.monotonic() - begin)
             if reply != 1:
                 raise NoAnswer(f"a short script was answered {reply!r}")
-    return _TRIAL_TURNS / min(seconds)
+    return _TRIAL_ITERATIONS / min(seconds)
 
 
 class Computation(Client):
     """Sends one long script. A read-only one runs on this node, a writing one on the leader."""
 
     def __init__(
-        self, node: NodeProcess, source: random.Random, recorder: Recorder, *, turns: int, writes: bool
+        self, node: NodeProcess, source: random.Random, recorder: Recorder, *, iterations: int, writes: bool
     ) -> None:
         super().__init__("script", SCRIPTS, [node], source, recorder, patience_seconds=(ANSWER_SECONDS_MAX,))
-        self._turns = turns
+        self._iterations = iterations
         self._writes = writes
 
     async def run_once(self) -> None:
@@ -69,7 +69,7 @@ class Computation(Client):
 
     def _request_of(self, command: tuple[bytes, ...]) -> tuple[bytes, ...]:
         call = (b"EVAL", _INCR) if self._writes else (b"EVAL_RO", _GET)
-        return (*call, b"1", command[1], b"%d" % self._turns)
+        return (*call, b"1", command[1], b"%d" % self._iterations)
 
     def _is_refusal(self, error: hiredis.ReplyError) -> bool:
         """Scripts can reach their time limits if the machine has become slower."""
@@ -77,8 +77,8 @@ class Computation(Client):
 
 
 async def compute(
-    nodes: Sequence[NodeProcess], source: random.Random, recorder: Recorder, *, turns: int, writes: bool
+    nodes: Sequence[NodeProcess], source: random.Random, recorder: Recorder, *, iterations: int, writes: bool
 ) -> None:
     """Send a script to each node at the same time, and wait for all outcomes."""
-    scripts = [Computation(node, source, recorder, turns=turns, writes=writes) for node in nodes]
+    scripts = [Computation(node, source, recorder, iterations=iterations, writes=writes) for node in nodes]
     await asyncio.gather(*(script.run_once() for script in scripts))

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
-from tests.robustness.consistency.computing import compute, turns_per_second
+from tests.robustness.consistency.computing import compute, iterations_per_second
 from tests.robustness.consistency.history import Fault
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.ways import Network, Way, both_ways
@@ -28,7 +28,7 @@ COMPUTE_SECONDS = (1.0, 4.0)
 #: Probability that a fault of another kind begins during a computation.
 _DURING_COMPUTATION_PART = 0.25
 #: Seconds between two faults.
-_REST_SECONDS = (0.0, 0.4)
+_IDLE_SECONDS = (0.0, 0.4)
 _ASK_SECONDS = 1.0
 #: Probability that the next fault waits for a write after the last one.
 _RECOVERED_PART = 0.85
@@ -71,7 +71,7 @@ class Faults:
             "kill": self._kill,
             "kill two": self._kill_two,
             "kill all": self._kill_all,
-            "kill in turn": self._kill_in_turn,
+            "kill in turn": self._kill_one_at_a_time,
             "stop": self._stop,
             "stop each": self._stop_each,
             "pause": self._pause,
@@ -91,7 +91,7 @@ class Faults:
         self._leader_part = leader_part
         self._compute_seconds = compute_seconds
         #: The speed of the long scripts. `run` measures it if they are used.
-        self._turns_per_second = 0.0
+        self._iterations_per_second = 0.0
         #: The victim and its role, drawn before a computation. A busy node does not tell its role.
         self._next_victim: tuple[NodeProcess, str] | None = None
         #: True if every kind was used at least once.
@@ -111,12 +111,12 @@ class Faults:
         computations = [kind for kind in self.kinds if kind.startswith("compute")]
         if computations:
             measure = partial(self._cluster.wait_for, self._script_speed, "a node runs short scripts")
-            self._turns_per_second = await asyncio.to_thread(measure)
+            self._iterations_per_second = await asyncio.to_thread(measure)
         while not stop.is_set():
             left = [kind for kind in left if kind in self.kinds]
             if not left:
                 left = self._source.sample(self.kinds, len(self.kinds))
-            await asyncio.sleep(self._source.uniform(*_REST_SECONDS))
+            await asyncio.sleep(self._source.uniform(*_IDLE_SECONDS))
             if self._source.random() < _RECOVERED_PART:
                 await self._wait_until(lambda: stop.is_set() or self._recorder.figures.is_recovered)
             if not stop.is_set():
@@ -146,7 +146,7 @@ class Faults:
     async def _kill_all(self) -> None:
         await self._kill_and_restart("kill all", self._cluster.nodes)
 
-    async def _kill_in_turn(self) -> None:
+    async def _kill_one_at_a_time(self) -> None:
         """Kill the followers first, then the leader. The followers must continue without it."""
         leader = await self._leader() or self._cluster.nodes[0]
         followers = [node for node in self._cluster.nodes if node is not leader]
@@ -236,8 +236,8 @@ class Faults:
         """Keep nodes busy with a script."""
         nodes, name = await self._nodes_for_script(writes=writes)
         self._begin(f"compute {name}", nodes)
-        turns = int(self._turns_per_second * self._source.uniform(*self._compute_seconds))
-        await compute(nodes, self._source, self._recorder, turns=turns, writes=writes)
+        iterations = int(self._iterations_per_second * self._source.uniform(*self._compute_seconds))
+        await compute(nodes, self._source, self._recorder, iterations=iterations, writes=writes)
         self._recorder.end_fault()
 
     async def _during_computation(self, fault: Callable[[], Awaitable[None]], *, writes: bool) -> None:
@@ -245,10 +245,10 @@ class Faults:
         self._next_victim = await self._victim()
         nodes, _ = await self._nodes_for_script(writes=writes)
         seconds = self._source.uniform(*self._compute_seconds)
-        turns = int(self._turns_per_second * seconds)
+        iterations = int(self._iterations_per_second * seconds)
         begin_ns = time.monotonic_ns()
         computing = asyncio.create_task(
-            compute(nodes, self._source, self._recorder, turns=turns, writes=writes)
+            compute(nodes, self._source, self._recorder, iterations=iterations, writes=writes)
         )
         await asyncio.sleep(self._source.uniform(0.0, seconds / 2))
         try:
@@ -278,7 +278,7 @@ class Faults:
     def _script_speed(self) -> float | None:
         """Return the turns per second of a script's loop, None if the leader has changed meanwhile."""
         try:
-            return turns_per_second(self._cluster.wait_for_leader())
+            return iterations_per_second(self._cluster.wait_for_leader())
         except NoAnswer:
             return None
 

@@ -67,13 +67,13 @@ class LastLook:
     async def _read(self, keys: Sequence[bytes]) -> list[Operation]:
         left, reads = list(keys), list[Operation]()
         deadline = time.monotonic() + _SECONDS_MAX
-        turn = 0
+        iteration = 0
         named = None
         while left:
             if time.monotonic() > deadline:
                 self._recorder.complaints.append(f"no node answered GET {left[0]!r} for {_SECONDS_MAX:g} s")
                 break
-            node = named or self._nodes[turn % len(self._nodes)]
+            node = named or self._nodes[iteration % len(self._nodes)]
             done, refusal = await self._read_part(node, left[:_PIPELINE_MAX])
             named = named_node(refusal, self._nodes) or (node if done else None)
             reads += done
@@ -81,7 +81,7 @@ class LastLook:
             if done:
                 deadline = time.monotonic() + _SECONDS_MAX
             else:
-                turn += 1
+                iteration += 1
                 await asyncio.sleep(_PAUSE_SECONDS if named is None else _PAUSE_SECONDS / 10)
         return reads
 

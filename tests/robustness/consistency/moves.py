@@ -59,7 +59,7 @@ _LOOK_SECONDS = 0.1
 _ASK_SECONDS = 1.0
 #: A fault is not aimed by an older look.
 _LOOK_AGE_SECONDS_MAX = 0.1
-_REST_SECONDS = (0.0, 0.8)
+_IDLE_SECONDS = (0.0, 0.8)
 #: Probability that the next fault waits until another move has finished.
 _FINISHED_PART = 0.6
 #: A majority recovers soon after every fault, so a move that takes longer is stuck. The same goes for aiming.
@@ -212,7 +212,7 @@ class MoveFaults(LocalFaults):
         try:
             while not stop.is_set() and not operating.done():
                 left = left or self._source.sample(self.kinds, len(self.kinds))
-                await self._rest(stop)
+                await self._idle(stop)
                 if left[-1] in _BLIND_FAULTS:
                     self._cluster = self._source.choice(self._sharded.shards)
                     await self._kinds[left.pop()]()
@@ -225,14 +225,14 @@ class MoveFaults(LocalFaults):
                 await operating
         self._report()
 
-    async def _rest(self, stop: asyncio.Event) -> None:
+    async def _idle(self, stop: asyncio.Event) -> None:
         """Wait for a write, and sometimes until a move has finished. So some moves have several faults."""
         figures = self._recorder.figures
         moves_count = figures.moves_count + (self._source.random() < _FINISHED_PART)
         await self._wait_until(
             lambda: stop.is_set() or (figures.is_recovered and figures.moves_count >= moves_count)
         )
-        await asyncio.sleep(self._source.uniform(*_REST_SECONDS))
+        await asyncio.sleep(self._source.uniform(*_IDLE_SECONDS))
 
     async def _aim(self, left: list[str], stop: asyncio.Event) -> None:
         """Wait until a move is at a step that one of the next faults needs. Inject that, and remove it."""

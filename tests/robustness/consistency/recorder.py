@@ -24,7 +24,7 @@ _STALL = "stall of the clients"
 
 
 @dataclass(slots=True)
-class _Turn:
+class _Generation:
     """The operations on the keys of one turn."""
 
     operations: list[Operation] = field(default_factory=list)
@@ -47,8 +47,8 @@ class Recorder:
         #: While it is cleared, clients must send nothing.
         self.may_send = asyncio.Event()
         self.may_send.set()
-        self._turn_number = 0
-        self._turns: dict[int, _Turn] = {0: _Turn()}
+        self._generation_number = 0
+        self._generations: dict[int, _Generation] = {0: _Generation()}
         #: A dict instead of a set, to keep the order.
         self._used_keys: dict[bytes, None] = {}
         self._faults: list[Fault] = []
@@ -65,7 +65,11 @@ class Recorder:
 
     def key(self, name: bytes) -> bytes:
         """Return the name of a key in this turn."""
-        return b"%d%s:%s" % (self._turn_number, self.tags[self._turn_number % len(self.tags)], name)
+        return b"%d%s:%s" % (
+            self._generation_number,
+            self.tags[self._generation_number % len(self.tags)],
+            name,
+        )
 
     @property
     def used_keys(self) -> Collection[bytes]:
@@ -77,28 +81,28 @@ class Recorder:
         self._used_keys[key] = None
         return key
 
-    def turn(self) -> None:
+    def generation(self) -> None:
         """Start a turn with new keys."""
-        self._turn_number += 1
+        self._generation_number += 1
         self._used_keys = {}
-        self._turns[self._turn_number] = _Turn()
+        self._generations[self._generation_number] = _Generation()
 
     def take_closed(self) -> list[History]:
         """Remove and return the histories of all completed turns, each with the faults of its time."""
         closed = [
             number
-            for number, turn in self._turns.items()
-            if number != self._turn_number and not turn.open_count
+            for number, generation in self._generations.items()
+            if number != self._generation_number and not generation.open_count
         ]
-        return [self._with_faults(self._turns.pop(number)) for number in closed]
+        return [self._with_faults(self._generations.pop(number)) for number in closed]
 
     def take_rest(self) -> History:
         """Return the histories of all other turns, completed or not."""
-        rest = _Turn()
-        for turn in self._turns.values():
-            rest.operations += turn.operations
-            rest.refused += turn.refused
-        self._turns = {self._turn_number: _Turn()}
+        rest = _Generation()
+        for generation in self._generations.values():
+            rest.operations += generation.operations
+            rest.refused += generation.refused
+        self._generations = {self._generation_number: _Generation()}
         return self._with_faults(rest)
 
     def next_connection(self) -> int:
@@ -113,11 +117,11 @@ class Recorder:
 
     def begin(self, operation: Operation) -> None:
         """Record an operation before it is sent, in the order of its connection."""
-        turn = self._turn_of(operation)
-        turn.open_count += 1
-        turn.operations.append(operation)
+        generation = self._generation_of(operation)
+        generation.open_count += 1
+        generation.operations.append(operation)
         if operation.command[0] == b"PEXPIRE":  # from now on the key may expire once
-            turn.operations.append(
+            generation.operations.append(
                 Operation(
                     EXPIRY,
                     self.next_connection(),
@@ -150,9 +154,9 @@ class Recorder:
 
     def refuse(self, operation: Operation) -> None:
         """Record that the operation was refused, so it was not done and never will be."""
-        turn = self._turn_of(operation)
-        turn.operations.remove(operation)
-        turn.refused.append(operation)
+        generation = self._generation_of(operation)
+        generation.operations.remove(operation)
+        generation.refused.append(operation)
         self._end(operation, REFUSED)
 
     def on_hang(self, operation: Operation) -> None:
@@ -192,23 +196,29 @@ class Recorder:
         return [fault for fault in self._faults if fault.end_ns >= begin_ns] + running
 
     def _end(self, operation: Operation, outcome: str) -> None:
-        self._turn_of(operation).open_count -= 1
+        self._generation_of(operation).open_count -= 1
         self.figures.count(operation.face, outcome)
 
-    def _turn_of(self, operation: Operation) -> _Turn:
-        return self._turns[int(operation.key.partition(b":")[0].partition(b"{")[0])]
+    def _generation_of(self, operation: Operation) -> _Generation:
+        return self._generations[int(operation.key.partition(b":")[0].partition(b"{")[0])]
 
-    def _with_faults(self, turn: _Turn) -> History:
+    def _with_faults(self, generation: _Generation) -> History:
         """Add the faults to a history. Those before the oldest remaining turn are deleted."""
         faults = list(self._faults)
         if self._running is not None:
             fault = self._running
             faults.append(Fault(fault.kind, fault.nodes, fault.begin_ns, time.monotonic_ns()))
-        begin_ns = min((each.invoked_ns for each in turn.operations), default=0)
-        left = [turn.operations[0].invoked_ns for turn in self._turns.values() if turn.operations]
+        begin_ns = min((each.invoked_ns for each in generation.operations), default=0)
+        left = [
+            generation.operations[0].invoked_ns
+            for generation in self._generations.values()
+            if generation.operations
+        ]
         oldest_ns = min([begin_ns, *left])
         self._faults = [fault for fault in self._faults if fault.end_ns >= oldest_ns]
-        return History(turn.operations, [each for each in faults if each.end_ns >= begin_ns], turn.refused)
+        return History(
+            generation.operations, [each for each in faults if each.end_ns >= begin_ns], generation.refused
+        )
 
 
 def _excuses(fault: Fault, node: int) -> bool:

@@ -29,7 +29,7 @@ from tests.robustness.options import Options, say
 from tests.support.cluster import Cluster
 
 #: Seconds after which clients use new keys, and the old ones are checked.
-_TURN_SECONDS = 2.0
+_GENERATION_SECONDS = 2.0
 #: Maximum number of turns that wait for the checker. Then clients wait, too.
 _BACKLOG_MAX = 20
 #: Number of histories that were too hard to check and are kept for analysis.
@@ -160,7 +160,7 @@ class Run:
             await asyncio.wait(using)
             measuring.cancel()
             if not self._is_found:
-                self._turn()
+                self._rotate_keys()
                 await self._backlog.join()
                 await self._end(cluster, last_look)
             judging.cancel()
@@ -178,9 +178,9 @@ class Run:
         while not self._is_found and not (faults.is_complete and time.monotonic() - begin >= self._seconds):
             await asyncio.sleep(_STALL_LOOK_SECONDS)
             now = time.monotonic()
-            if now - turned >= _TURN_SECONDS:
+            if now - turned >= _GENERATION_SECONDS:
                 turned = now
-                self._turn()
+                self._rotate_keys()
                 await self._hold_clients()
             if figures.silence_seconds(time.monotonic_ns()) > _SILENCE_SECONDS_MAX:
                 states = ", ".join(f"node {node.node_id} {node.process_state()}" for node in cluster.nodes)
@@ -197,8 +197,8 @@ class Run:
                 say(f"{now - begin:.0f} s: {figures}")
         self._stop.set()
 
-    def _turn(self) -> None:
-        self._recorder.turn()
+    def _rotate_keys(self) -> None:
+        self._recorder.rotate_keys()
         for history in self._recorder.take_closed():
             self._backlog.put_nowait(history)
 

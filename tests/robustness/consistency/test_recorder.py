@@ -18,12 +18,12 @@ def _begun(recorder: Recorder, node: int = 1) -> Operation:
     return operation
 
 
-def test_turn_is_whole_once_nobody_waits_for_an_answer_about_its_keys() -> None:
+def test_generation_is_whole_once_nobody_waits_for_an_answer_about_its_keys() -> None:
     """A late reply belongs to the turn in which the operation was sent."""
     recorder = Recorder()
     answered, lost = _begun(recorder), _begun(recorder)
     recorder.answer(answered, b"OK")
-    recorder.turn()
+    recorder.rotate_keys()
     newer = _begun(recorder)
     assert recorder.take_closed() == []
     recorder.lose(lost)
@@ -40,7 +40,7 @@ def test_what_was_refused_is_no_part_of_the_history() -> None:
     refused, answered = _begun(recorder), _begun(recorder)
     recorder.refuse(refused)
     recorder.answer(answered, b"OK")
-    recorder.turn()
+    recorder.rotate_keys()
     (history,) = recorder.take_closed()
     assert history.operations == [answered]
 
@@ -72,7 +72,7 @@ def test_history_has_the_faults_of_its_time_the_running_one_included() -> None:
     operation = _begun(recorder)
     recorder.begin_fault("pause", (2,))
     recorder.answer(operation, b"OK")
-    recorder.turn()
+    recorder.rotate_keys()
     (history,) = recorder.take_closed()
     assert [fault.kind for fault in history.faults] == ["pause"]
 

@@ -35,7 +35,7 @@ def _used(
                 await asyncio.sleep(0)
             stop.set()
             await using
-        recorder.turn()
+        recorder.rotate_keys()
         (history,) = recorder.take_closed()
         return recorder, history
 

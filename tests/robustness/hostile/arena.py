@@ -147,7 +147,7 @@ def arena(directory: Path, *, seed: int) -> Iterator[Arena]:
             cluster.wait_for_equal_digests()
 
 
-def in_turn(source: random.Random, count: int, ports: list[int]) -> list[int]:
+def round_robin(source: random.Random, count: int, ports: list[int]) -> list[int]:
     """Return `count` of these ports in random order, all about equally often."""
     chosen = [ports[place % len(ports)] for place in range(count)]
     source.shuffle(chosen)

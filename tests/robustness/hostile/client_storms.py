@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 
-from tests.robustness.hostile.arena import Arena, in_turn, served
+from tests.robustness.hostile.arena import Arena, round_robin, served
 from tests.robustness.hostile.bare import Bare
 from tests.robustness.hostile.mutations import GOOD, good, mutated, noise, with_length
 from tests.support.waiting import wait_until
@@ -27,19 +27,19 @@ def _say_and_end(port: int, data: bytes) -> list[object]:
 
 def random_bytes(arena: Arena, source: random.Random) -> None:
     """Random bytes are refused, and the node closes the connection when the client does."""
-    for port in in_turn(source, 60, arena.client_ports()):
+    for port in round_robin(source, 60, arena.client_ports()):
         _say_and_end(port, noise(source))
 
 
 def mutated_requests(arena: Arena, source: random.Random) -> None:
     """Requests with flipped, missing, additional and repeated bytes, and nested headers."""
-    for port in in_turn(source, 120, arena.client_ports()):
+    for port in round_robin(source, 120, arena.client_ports()):
         _say_and_end(port, mutated(source))
 
 
 def wrong_lengths(arena: Arena, source: random.Random) -> None:
     """Headers with huge, negative and invalid numbers. The node allocates nothing for them."""
-    for port in in_turn(source, 120, arena.client_ports()):
+    for port in round_robin(source, 120, arena.client_ports()):
         _say_and_end(port, with_length(source))
 
 
@@ -49,7 +49,7 @@ def cut_requests(arena: Arena, source: random.Random) -> None:
     whole = request_bytes((b"PING",))
     data = request_bytes(args)
     places = range(1, len(data)) if len(data) < 60 else sorted(source.sample(range(1, len(data)), 60))
-    for port, place in zip(in_turn(source, len(places), arena.client_ports()), places, strict=True):
+    for port, place in zip(round_robin(source, len(places), arena.client_ports()), places, strict=True):
         replies = _say_and_end(port, whole + data[:place])
         assert replies[0] == b"PONG", replies
         assert len(replies) == 1, f"{data[:place]!r} was answered {replies[1:]!r}"
@@ -57,7 +57,7 @@ def cut_requests(arena: Arena, source: random.Random) -> None:
 
 def leaving_midway(arena: Arena, source: random.Random) -> None:
     """Clients reset their connection in the middle of a write, or with pending writes."""
-    for port in in_turn(source, 60, arena.client_ports()):
+    for port in round_robin(source, 60, arena.client_ports()):
         bare = Bare(port)
         writes = b"".join(
             request_bytes((b"SET", b"{h}left", b"x" * source.randrange(3000)))
@@ -90,7 +90,7 @@ def half_closed(arena: Arena, source: random.Random) -> None:
 
 def connect_and_reset(arena: Arena, source: random.Random) -> None:
     """A thousand connections that are closed at once."""
-    for port in in_turn(source, 1000, arena.client_ports()):
+    for port in round_robin(source, 1000, arena.client_ports()):
         bare = Bare(port)
         if source.random() < 0.3:
             bare.say(good(source, 2)[: source.randint(1, 40)])
@@ -106,7 +106,7 @@ def more_than_maxclients(arena: Arena, source: random.Random) -> None:
     refusal = b"-ERR max number of clients reached\r\n"
     with node.connect() as wire:
         assert wire.call("RAFT", "CONFIG", "LOCAL", "maxclients", 30) == b"OK"
-        crowd = [Bare(port) for port in in_turn(source, 200, [node.port, node.standalone_port])]
+        crowd = [Bare(port) for port in round_robin(source, 200, [node.port, node.standalone_port])]
         refused: set[Bare] = set()
 
         def refused_count() -> int:
@@ -153,7 +153,7 @@ def _is_served_meanwhile(arena: Arena) -> None:
 def slow_senders(arena: Arena, source: random.Random) -> None:
     """Requests that arrive byte by byte on many connections are all answered."""
     data = request_bytes((b"ECHO", b"slow"))
-    crowd = [Bare(port) for port in in_turn(source, 60, arena.client_ports())]
+    crowd = [Bare(port) for port in round_robin(source, 60, arena.client_ports())]
     for place in range(len(data)):
         for bare in crowd:
             bare.say(data[place : place + 1])
@@ -200,7 +200,7 @@ def idle_clients(arena: Arena, source: random.Random) -> None:
     node = source.choice(arena.nodes)
     with node.connect() as wire:
         assert wire.call("RAFT", "CONFIG", "LOCAL", "timeout", 1) == b"OK"
-        crowd = [Bare(port) for port in in_turn(source, 40, [node.port, node.standalone_port])]
+        crowd = [Bare(port) for port in round_robin(source, 40, [node.port, node.standalone_port])]
         for bare in crowd:
             bare.say(good(source, 1)[: source.randrange(4)])
         for bare in crowd:
@@ -216,7 +216,7 @@ def strangers(arena: Arena, source: random.Random) -> None:
     with node.connect() as wire:
         assert wire.call("CONFIG", "SET", "requirepass", "secret") == b"OK"
         try:
-            for port in in_turn(source, 40, [node.port, node.standalone_port]):
+            for port in round_robin(source, 40, [node.port, node.standalone_port]):
                 replies = _say_and_end(port, mutated(source))
                 assert all(isinstance(reply, Exception) for reply in replies), replies
             for data, word in ((b"*11\r\n", "multibulk"), (b"*1\r\n$16385\r\n", "bulk")):
@@ -231,7 +231,7 @@ def strangers(arena: Arena, source: random.Random) -> None:
 def strangers_at_sentinel(arena: Arena, source: random.Random) -> None:
     """The Sentinel port needs no login. Garbage, costly patterns and unread replies do no harm there."""
     ports = [node.sentinel_port for node in arena.nodes]
-    for port in in_turn(source, 90, ports):
+    for port in round_robin(source, 90, ports):
         _say_and_end(port, source.choice((noise, mutated, with_length))(source))
     for port in ports:
         requests: list[tuple[bytes, ...]] = []

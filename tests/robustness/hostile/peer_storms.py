@@ -37,7 +37,7 @@ from raftkv.engine.transport.handshake import (
     decode_hello,
     encode_struct,
 )
-from tests.robustness.hostile.arena import Arena, in_turn
+from tests.robustness.hostile.arena import Arena, round_robin
 from tests.robustness.hostile.bare import Bare
 from tests.robustness.hostile.taps import Recording, flipped
 from tests.support.waiting import wait_until
@@ -88,14 +88,14 @@ def _signed(kind: int, said: object) -> bytes:
 
 def peer_noise(arena: Arena, source: random.Random) -> None:
     """Random bytes, with and without a valid beginning."""
-    for port in in_turn(source, 60, list(arena.peer_ports.values())):
+    for port in round_robin(source, 60, list(arena.peer_ports.values())):
         beginning = source.choice((b"", PREAMBLE, PREAMBLE[: source.randrange(8)], b"raftkv\x00\x09"))
         _say(port, beginning + source.randbytes(source.choice((1, 12, 200, 70_000))))
 
 
 def oversized_frames(arena: Arena, source: random.Random) -> None:
     """Frames that are too long, before and after the HELLO, and one without end."""
-    for port in in_turn(source, 30, list(arena.peer_ports.values())):
+    for port in round_robin(source, 30, list(arena.peer_ports.values())):
         length = source.choice((1 << 31, (1 << 32) - 1, (256 << 10) + 1, 17 << 10))
         kind = source.choice((HELLO, MESSAGE, QUESTION, MESSAGE | MORE))
         header = struct.pack(">IBI", length, kind, 0)
@@ -120,7 +120,7 @@ def cut_handshakes(arena: Arena, source: random.Random) -> None:
 
 def silent_crowd(arena: Arena, source: random.Random) -> None:
     """Too many silent connections. The oldest are closed first, the others after the time limit."""
-    crowd = [Bare(port) for port in in_turn(source, 400, list(arena.peer_ports.values()))]
+    crowd = [Bare(port) for port in round_robin(source, 400, list(arena.peer_ports.values()))]
     for bare in crowd:
         bare.hear_to_the_end()
         bare.close()
@@ -128,7 +128,7 @@ def silent_crowd(arena: Arena, source: random.Random) -> None:
 
 def peer_resets(arena: Arena, source: random.Random) -> None:
     """A thousand connections that are closed at once."""
-    for port in in_turn(source, 1000, list(arena.peer_ports.values())):
+    for port in round_robin(source, 1000, list(arena.peer_ports.values())):
         bare = Bare(port)
         if source.random() < 0.3:
             bare.say(PREAMBLE)
@@ -156,7 +156,7 @@ def impostors(arena: Arena, source: random.Random) -> None:
 
 def bootstrap_questions(arena: Arena, source: random.Random) -> None:
     """Questions that nodes ask before they have a cluster, valid or not, change nothing."""
-    for port in in_turn(source, 40, list(arena.peer_ports.values())):
+    for port in round_robin(source, 40, list(arena.peer_ports.values())):
         kind = source.choice((BOOTSTRAP, source.randrange(256)))
         body = source.randbytes(source.choice((0, 1, 40, 120, 3000)))
         question = _signed(QUESTION, Question(kind, body, source.randbytes(8)))

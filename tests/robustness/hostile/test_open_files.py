@@ -24,8 +24,8 @@ def test_connections_do_not_take_the_files_that_the_databases_need(tmp_path: Pat
         with node.connect() as wire:
             assert wire.call("CONFIG", "GET", "maxclients") == [b"maxclients", b"37"]
             crowd = [stack.enter_context(Bare(node.port)) for _ in range(_FILES_MAX + 20)]
-            for turn in range(5):
-                wire.send(*[("SET", f"{turn}:{place}", "x" * 1000) for place in range(200)])
+            for iteration in range(5):
+                wire.send(*[("SET", f"{iteration}:{place}", "x" * 1000) for place in range(200)])
                 assert [wire.receive() for _ in range(200)] == [b"OK"] * 200
             assert b"max number of clients reached" in crowd[-1].hear_to_the_end()
 

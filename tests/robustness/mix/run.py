@@ -28,7 +28,7 @@ _DOCUMENTED_CLIENTS: Final = 2
 _LOOK_SECONDS: Final = 1.0
 _PROGRESS_SECONDS: Final = 30.0
 #: Maximum seconds until the nodes have applied the last requests, which may be gigabytes.
-_REST_SECONDS_MAX: Final = 600.0
+_SETTLE_SECONDS_MAX: Final = 600.0
 _BAD_WORDS: Final = ("Traceback", "internal error")
 
 
@@ -94,7 +94,7 @@ class Mix:
     def _end(self) -> list[str]:
         """Wait until everything is applied, and compare the nodes. Return bad words in their logs."""
         wait_until(
-            self._is_at_rest, "all nodes serve and have applied the same", seconds_max=_REST_SECONDS_MAX
+            self._is_settled, "all nodes serve and have applied the same", seconds_max=_SETTLE_SECONDS_MAX
         )
         self._cluster.wait_for_equal_digests()
         for node in self._cluster.nodes:
@@ -107,7 +107,7 @@ class Mix:
             if word in node.log_text()
         ]
 
-    def _is_at_rest(self) -> bool:
+    def _is_settled(self) -> bool:
         try:
             found = self._cluster.digests()
         except NoAnswer:

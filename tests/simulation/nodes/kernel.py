@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tests.simulation.nodes.network import Network
 
 #: The duration of one turn of an event loop. Without it, a task that never waits would stop the time.
-_TURN_SECONDS: Final = 50e-6
+_ITERATION_SECONDS: Final = 50e-6
 #: A simulation begins at 2030-01-01 00:00 UTC.
 _EPOCH_SECONDS: Final = 1_893_456_000
 
@@ -137,7 +137,7 @@ class Process:
         #: Open files, databases and sockets, each with the function that releases it when the process dies.
         self.resources: dict[object, Callable[[], object]] = {}
         self.on_exit: Callable[[], object] = lambda: None
-        self.on_turn: Callable[[], object] = lambda: None
+        self.on_iteration: Callable[[], object] = lambda: None
         self.loops: list[EventLoop] = []
         self.threads: list[Thread] = []
         self.pauses_count = 0
@@ -314,11 +314,11 @@ class EventLoop(asyncio.BaseEventLoop):
 
     def select(self, seconds: float | None) -> None:
         try:
-            self.process.on_turn()
+            self.process.on_iteration()
         except Exception as error:  # noqa: BLE001 - the process must not see a failed check
             self.call_exception_handler({"exception": error})
         self._is_idle = True
-        self._thread.block(None if seconds is None else max(seconds, _TURN_SECONDS))
+        self._thread.block(None if seconds is None else max(seconds, _ITERATION_SECONDS))
         self._is_idle = False
 
     def _process_events(self, _events: None) -> None:
@@ -327,7 +327,7 @@ class EventLoop(asyncio.BaseEventLoop):
     def _write_to_self(self) -> None:
         if self._is_idle:
             self._is_idle = False
-            self._thread.wake(_TURN_SECONDS)
+            self._thread.wake(_ITERATION_SECONDS)
 
     def _asyncgen_firstiter_hook(self, _generator: object) -> None:
         """Track no generators: all loops share this hook, so one would close the generators of another."""

@@ -64,7 +64,7 @@ class Machine(Host):
         #: False from a stop or a crash until `start`.
         self.should_run = False
         #: Called after each turn of the node's event loop.
-        self.on_turn: Callable[[Machine], None] = lambda _machine: None
+        self.on_iteration: Callable[[Machine], None] = lambda _machine: None
         self._world = world
         self._paused: Process | None = None
         self._starver: Process | None = None
@@ -132,7 +132,7 @@ class Machine(Host):
             config = config_from(table, {}, {})
             self.process = Process(self, lambda: asyncio.run(self._serve(config)))
             self.process.on_exit = self._on_exit
-            self.process.on_turn = lambda: self.on_turn(self)
+            self.process.on_iteration = lambda: self.on_iteration(self)
 
     def terminate(self) -> None:
         """Begin a graceful shutdown."""

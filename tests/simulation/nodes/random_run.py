@@ -130,7 +130,7 @@ class FaultInjector:
         #: The tables that were corrupted. A node may not notice that for long.
         self._corrupted: list[tuple[Machine, Path]] = []
         for machine in group:
-            machine.on_turn = self._invariants.check
+            machine.on_iteration = self._invariants.check
 
     async def play_episode(self) -> None:
         episodes = {
@@ -297,7 +297,7 @@ class FaultInjector:
         spare = None
         if words[0] == "member":
             spare = world.add(f"spare{len(world.machines)}", **node.settings)
-            spare.on_turn = self._invariants.check
+            spare.on_iteration = self._invariants.check
             spare.start()
             words += [*addresses, spare.address]
         self._note(" ".join(words), [node])

@@ -108,7 +108,9 @@ def corrupt_value(node: Machine) -> None:
 async def test_an_outvoted_leader_neither_serves_nor_spreads_its_value(world: World) -> None:
     leader, other, _ = await with_good_value(world)
     corrupt_value(leader)
-    with patch.object(leader.engine.leadership, "hand_over", return_value=NOBODY):  # a slow transfer
+    with patch.object(
+        leader.engine.leadership, "transfer_to_successor", return_value=NOBODY
+    ):  # a slow transfer
         await world.until(lambda: state(leader).suspects)
         append = asyncio.create_task(other.call("APPEND", "k", "!"))
         assert await rejects_reads(leader)

@@ -104,7 +104,7 @@ def test_drift_beyond_the_documented_bound_breaks_an_invariant() -> None:
         leader, *others = group = await world.form()
         invariants = Invariants(leader.identity.cluster_id)
         for machine in group:
-            machine.on_turn = invariants.check
+            machine.on_iteration = invariants.check
         leader.clock.drift(-90)
         world.isolate(leader)
         await world.write(await world.leader(others))

@@ -54,7 +54,7 @@ class Workload:
 
     def change_keys(self) -> None:
         """Use new keys for the single commands, which keeps their histories short enough to check."""
-        self._recorder.turn()
+        self._recorder.rotate_keys()
 
     async def finish(self) -> int:
         """Stop the clients, and check their history. Return the number of answered operations."""

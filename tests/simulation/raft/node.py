@@ -71,7 +71,7 @@ class Node:
         self.is_paused = False
         self._pause_count = 0
         #: The interrupted turn, if the process was stopped in the middle of one.
-        self._turn: Iterator[StopPoint] | None = None
+        self._iteration: Iterator[StopPoint] | None = None
         self._is_waking = False
         self._stop_point: StopPoint | None = None
         self._stop_action: Callable[[], None] = lambda: None
@@ -93,9 +93,9 @@ class Node:
         return core is not None and self.node_id in core.committed_membership.learners
 
     @property
-    def is_mid_turn(self) -> bool:
+    def is_mid_iteration(self) -> bool:
         """True if a turn is interrupted. The log may then be behind the core."""
-        return self._turn is not None
+        return self._iteration is not None
 
     # -- life and death ----------------------------------------------------------------------------
 
@@ -137,7 +137,7 @@ class Node:
         assert self.process is not None, f"node {self.node_id} doesn't run"
         self.process.writer.close()
         self.process = None
-        self._turn = None
+        self._iteration = None
         self._stop_point = None
         self.is_paused = False
         self.log.lose_unsynced(self._draw_kept_count() if kept_count is None else kept_count)
@@ -194,10 +194,10 @@ class Node:
         self.is_paused = False
         self._observer.on_event(self.node_id, "goes on")
         self.process.writer.go_on()
-        if self._turn is not None:
-            self._continue_turn()
+        if self._iteration is not None:
+            self._continue_iteration()
         else:
-            self._run_turn()
+            self._run_iteration()
 
     def at_stop_point(self, point: StopPoint, action: Callable[[], None]) -> None:
         """Call `action` (a pause or a crash) the next time that a turn reaches `point`."""
@@ -220,23 +220,23 @@ class Node:
                 self._is_waking = True
                 self._timeline.after(self._rng.randint(0, self._profile.wait_ns_max_max), self._on_woken)
         else:
-            self._run_turn()
+            self._run_iteration()
 
     def _on_woken(self) -> None:
         self._is_waking = False
-        self._run_turn()
+        self._run_iteration()
 
-    def _run_turn(self) -> None:
+    def _run_iteration(self) -> None:
         process = self.process
-        if process is None or self.is_paused or self._turn is not None:
+        if process is None or self.is_paused or self._iteration is not None:
             return
         if process.inbox or process.is_tick_due:
-            self._turn = process.turn()
-            self._continue_turn()
+            self._iteration = process.iterate()
+            self._continue_iteration()
 
-    def _continue_turn(self) -> None:
-        assert self._turn is not None, "there is a turn to continue"
-        for point in self._turn:
+    def _continue_iteration(self) -> None:
+        assert self._iteration is not None, "there is a turn to continue"
+        for point in self._iteration:
             if point == self._stop_point:
                 self._stop_point = None
                 self._observer.on_event(self.node_id, f"is interrupted: {point}")
@@ -246,7 +246,7 @@ class Node:
                 if self.is_paused:
                     self._observer.on_stepped(self)
                     return
-        self._turn = None
+        self._iteration = None
         self._observer.on_stepped(self)
 
     def _schedule_tick(self, incarnation: int) -> None:
@@ -257,7 +257,7 @@ class Node:
         if self.process is None or incarnation != self.incarnation:
             return
         self.process.is_tick_due = True
-        self._run_turn()
+        self._run_iteration()
         if self.process is not None and incarnation == self.incarnation:
             self._schedule_tick(incarnation)
 

@@ -173,18 +173,18 @@ class Process:
 
     # -- a turn ------------------------------------------------------------------------------------
 
-    def turn(self) -> Iterator[StopPoint]:
+    def iterate(self) -> Iterator[StopPoint]:
         """Run one turn of the event loop. Yields wherever it can be interrupted."""
         inputs = self.inbox
         self.inbox = []
         yield "inputs read"
         now_ns = self.read_clock()
         yield "clock sampled"
-        self.take_turn(inputs, now_ns)
+        self.begin_iteration(inputs, now_ns)
         yield "core stepped"
-        yield from self.finish_turn()
+        yield from self.finish_iteration()
 
-    def take_turn(self, inputs: list[Input], now_ns: int) -> None:
+    def begin_iteration(self, inputs: list[Input], now_ns: int) -> None:
         """Pass all inputs to the core, with the tick first or last, like the timers of a real loop."""
         is_tick_first = self._rng.random() < 0.5
         if is_tick_first:
@@ -227,7 +227,7 @@ class Process:
         else:
             self.core.step(one, now_ns)
 
-    def finish_turn(self) -> Iterator[StopPoint]:
+    def finish_iteration(self) -> Iterator[StopPoint]:
         """Carry out the Readys of the core, then answer reads."""
         if not self.is_restoring:
             self._apply()

@@ -34,7 +34,7 @@ def require_recovery(cluster: Cluster) -> int:
     for node_id in sorted(cluster.ledger.membership.member_ids):
         _require_served(cluster, INDEX_READ, node_id, deadline_ns)
     is_caught_up = cluster.run_until(
-        lambda: _is_at_rest(cluster), within_ms=(deadline_ns - cluster.timeline.ns) // MILLISECOND
+        lambda: _is_settled(cluster), within_ms=(deadline_ns - cluster.timeline.ns) // MILLISECOND
     )
     if not is_caught_up:
         membership = cluster.ledger.membership
@@ -71,7 +71,7 @@ def _require_changed(cluster: Cluster, change: MembershipChange, is_made: Callab
         leader = cluster.leader()
         if leader is not None:
             leader.receive(Change(change))
-        if cluster.run_until(lambda: is_made() and _is_at_rest(cluster), within_ms=_patience_ms(cluster)):
+        if cluster.run_until(lambda: is_made() and _is_settled(cluster), within_ms=_patience_ms(cluster)):
             return
     raise Violation(None, f"{change} was not completed, members are {cluster.ledger.membership}")
 
@@ -87,7 +87,7 @@ def _patience_ms(cluster: Cluster) -> int:
     return _PATIENCE_MS + 4 * cluster.profile.fsync_base_ns_max // MILLISECOND
 
 
-def _is_at_rest(cluster: Cluster) -> bool:
+def _is_settled(cluster: Cluster) -> bool:
     """True if all members have applied all entries, and no membership change is in progress."""
     ledger = cluster.ledger
     membership = ledger.membership

@@ -57,7 +57,7 @@ def run(spec: RunSpec, *, trace_lines_max: int | None = None) -> RunResult:
     cluster = Cluster(spec.node_count, rng, PROFILES[spec.profile](rng), trace_lines_max=trace_lines_max)
     result = RunResult(spec, cluster.tally, [])
     try:
-        result.recovery_ms = _run_to_rest(cluster, rng, spec.steps)
+        result.recovery_ms = _run_until_settled(cluster, rng, spec.steps)
     except Violation as violation:
         result.failure = str(violation)
     except Exception:  # noqa: BLE001 - a core that raises anything at all has failed this seed
@@ -66,7 +66,7 @@ def run(spec: RunSpec, *, trace_lines_max: int | None = None) -> RunResult:
     return result
 
 
-def _run_to_rest(cluster: Cluster, rng: random.Random, steps: int) -> int:
+def _run_until_settled(cluster: Cluster, rng: random.Random, steps: int) -> int:
     faults = Faults(cluster, rng)
     faults.begin()
     cluster.start_clients()

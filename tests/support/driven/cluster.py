@@ -247,7 +247,7 @@ class Node:
 
     def tick_if_due(self) -> None:
         """Run a tick, unless the node rests. Call it every 10 ms; the timer is rounded to that."""
-        if not self.group.ticker.is_resting or self.clock.ns + TICK_NS // 2 >= self._timer_ns:
+        if not self.group.ticker.is_idle or self.clock.ns + TICK_NS // 2 >= self._timer_ns:
             self.tick()
 
     def _on_tick(self) -> None:
@@ -470,7 +470,7 @@ class Cluster:
         has_carried = sum(node.shard_links.deliver() for node in self.nodes.values()) > 0
         return bool(underway or published or has_carried)
 
-    def turn(self) -> bool:
+    def iterate(self) -> bool:
         """Run one turn of every node's event loop. Return True if there was anything to do."""
         return sum(node.loop.run_once() for node in self.nodes.values() if not node.is_stopped) > 0
 
@@ -487,7 +487,7 @@ class Cluster:
     def settle(self) -> None:
         """Run everything that can happen without the clocks advancing."""
         for _ in range(10_000):
-            is_busy = self.turn() | self.sync() | self.load()
+            is_busy = self.iterate() | self.sync() | self.load()
             if not self.is_held:
                 is_busy |= self.deliver()
             if not is_busy:

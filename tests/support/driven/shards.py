@@ -113,7 +113,7 @@ class Shards:
 
     def settle(self) -> None:
         for _ in range(10_000):
-            if not sum(each.turn() | each.sync() | each.load() | each.deliver() for each in self.clusters):
+            if not sum(each.iterate() | each.sync() | each.load() | each.deliver() for each in self.clusters):
                 return
         raise AssertionError("the shards never come to rest")
 

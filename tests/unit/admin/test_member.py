@@ -326,7 +326,7 @@ def test_another_member_is_asked_when_one_goes_away() -> None:
         asyncio.run(client_of(gone).members())
 
 
-def test_leadership_is_handed_over() -> None:
+def test_leadership_is_transferred() -> None:
     """RAFT TRANSFER returns the new leader."""
     member = FakeMember(free_port_run(1))
     member.replies = [2, 3]

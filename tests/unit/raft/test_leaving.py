@@ -30,7 +30,7 @@ from tests.unit.raft.nodes import (
 )
 
 
-def test_a_leader_that_is_removed_hands_over_to_the_new_voter_with_most_entries() -> None:
+def test_a_leader_that_is_removed_transfers_leadership_to_the_new_voter_with_most_entries() -> None:
     """Thesis §4.2.2 and §3.10: the next leader, which stays a member, completes the change."""
     node = leader()
     node.change(RemoveMember(1))
@@ -44,7 +44,7 @@ def test_a_leader_that_is_removed_hands_over_to_the_new_voter_with_most_entries(
     assert node.core.last_index == 3, "no leader but a member appends the new membership"
 
 
-def test_a_leader_that_is_to_go_hands_over_to_nobody_who_fell_silent() -> None:
+def test_a_leader_that_is_to_go_transfers_leadership_to_nobody_who_fell_silent() -> None:
     """Thesis §3.10: node 3 has more entries, but has not replied for an election timeout."""
     node = leader()
     node.change(RemoveMember(1))
@@ -59,7 +59,7 @@ def test_a_leader_that_is_to_go_hands_over_to_nobody_who_fell_silent() -> None:
     assert TimeoutNow(1, 1, 3) not in sent
 
 
-def test_a_leader_that_is_to_go_hands_over_until_somebody_takes_it() -> None:
+def test_a_leader_that_is_to_go_transfers_leadership_until_somebody_takes_it() -> None:
     """Thesis §3.10: after a failed transfer the next node is tried: the first may be unable to lead."""
     node = leader()
     node.change(RemoveMember(1))

@@ -139,7 +139,7 @@ Thesis §4.2.1: new servers catch up first
 Thesis §4.2.2: the leader may be removed
     test_paper_thesis.test_a_leader_replicates_to_a_group_that_it_is_to_leave
     test_leaving.test_a_leader_that_is_to_go_counts_no_vote_of_its_own_half
-    test_leaving.test_a_leader_that_is_removed_hands_over_to_the_new_voter_with_most_entries
+    test_leaving.test_a_leader_that_is_removed_transfers_leadership_to_the_new_voter_with_most_entries
 Thesis §4.2.3: disruptive servers
     test_paper_thesis.test_a_removed_server_cannot_disturb_a_group_with_a_leader
     test_election.test_who_heard_a_leader_ignores_a_candidate
@@ -161,7 +161,7 @@ Thesis §6.4: read-only queries
     test_paper_thesis.test_a_read_takes_its_steps_in_order
     test_read_index.test_a_read_before_the_terms_first_commit_waits_for_that_entry
     test_read_index.test_a_read_waits_for_a_majority_to_acknowledge_a_round_begun_after_it
-    test_read_index.test_reads_of_one_turn_share_a_round
+    test_read_index.test_reads_of_one_iteration_share_a_round
     test_read_index.test_a_follower_asks_its_leader
     test_read_index.test_a_partitioned_leader_answers_no_read
 Thesis §6.4.1: leases

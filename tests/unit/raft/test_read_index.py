@@ -71,7 +71,7 @@ def test_a_read_waits_for_a_majority_to_acknowledge_a_round_begun_after_it() -> 
     assert node.take() == Ready(read_states=[ReadState(77, 1)])
 
 
-def test_reads_of_one_turn_share_a_round() -> None:
+def test_reads_of_one_iteration_share_a_round() -> None:
     """Thesis §6.4: "one round of messages for any number of read-only requests"."""
     node = leader()
     node.read(1)

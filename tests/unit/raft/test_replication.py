@@ -222,7 +222,7 @@ def test_a_proposal_is_sent_before_the_leaders_own_disk_has_it() -> None:
     )
 
 
-def test_proposals_of_one_turn_share_a_message() -> None:
+def test_proposals_of_one_iteration_share_a_message() -> None:
     """Thesis §10.2.2, batching."""
     node = leader()
     node.core.propose(b"a")

@@ -34,7 +34,7 @@ def test_a_follower_that_always_stands_still_campaigns_all_the_same() -> None:
     assert follower.core.role is PRE_CANDIDATE
 
 
-def test_a_leader_with_long_turns_sends_heartbeats_in_each_of_them() -> None:
+def test_a_leader_with_long_iterations_sends_heartbeats_in_each_of_them() -> None:
     """It skipped every other tick, so turns of half an election timeout cost it its role."""
     cluster = three_nodes()
     for _ in range(6):
@@ -47,7 +47,7 @@ def test_a_leader_with_long_turns_sends_heartbeats_in_each_of_them() -> None:
     assert cluster.leader is cluster[1]
 
 
-def test_a_leader_waits_some_long_turns_for_the_answers_of_its_peers() -> None:
+def test_a_leader_waits_some_long_iterations_for_the_answers_of_its_peers() -> None:
     """Its event loop got to their sockets only after those of 3000 clients, several turns later."""
     leader, roles = three_nodes()[1], []
     for _ in range(10):
@@ -58,7 +58,7 @@ def test_a_leader_waits_some_long_turns_for_the_answers_of_its_peers() -> None:
     assert roles == [LEADER] * 9 + [FOLLOWER]
 
 
-def test_a_leader_gives_its_followers_time_to_answer_after_a_long_turn() -> None:
+def test_a_leader_gives_its_followers_time_to_answer_after_a_long_iteration() -> None:
     """It sent them nothing meanwhile. It stepped down if no answer came before its next tick."""
     cluster = three_nodes()
     cluster.is_held = True

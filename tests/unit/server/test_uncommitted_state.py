@@ -229,7 +229,7 @@ def test_a_cut_batch_runs_once_through_an_election(monkeypatch: pytest.MonkeyPat
     applied_index = cluster[2].core.last_applied
     client.send(*[f"APPEND k {letter}" for letter in "abcde"])
     while cluster[2].core.last_applied == applied_index:
-        assert cluster.turn() or cluster.deliver() or cluster.sync()
+        assert cluster.iterate() or cluster.deliver() or cluster.sync()
     cluster.isolate(1)
     cluster.run(3000)
     assert client.ask("GET k") == [1, 2, 3, 4, 5, b"abcde"]
@@ -408,7 +408,7 @@ def test_queued_calls_of_an_endless_script_are_refused(node_id: int, ending: str
         client.socket.abort()
     elif ending == "its node restarts" and node_id == 2:
         while not runs:
-            cluster.turn()
+            cluster.iterate()
             cluster.sync()
             cluster.deliver()
         cluster.restart(2)
@@ -490,7 +490,7 @@ def test_a_read_behind_a_redirected_write_is_redirected_although_its_node_become
     cluster[1].group.wake()
     clients = []
     for _ in range(10):
-        for step in (cluster.turn, cluster.sync, cluster.deliver):
+        for step in (cluster.iterate, cluster.sync, cluster.deliver):
             clients.append(cluster[2].connect())
             clients[-1].send("RPUSH list a", "LLEN list")
             step()

@@ -29,7 +29,7 @@ from raftkv.server.core.keyspace.watch import KEY_BYTES
 from raftkv.server.core.session.session import Session
 
 #: Maximum number of clients that one key's queue wakes before the next queue is served.
-_TURNS_MAX: Final = 256
+_ATTEMPTS_MAX: Final = 256
 
 
 class Wanted(Protocol):
@@ -51,13 +51,13 @@ class _Queue:
     #: The blocked clients, in the order of arrival. A client keeps its place until it is answered.
     clients: OrderedDict[BlockedClient, None] = field(default_factory=OrderedDict)
     #: Number of clients that this queue has woken, and whose attempt to pop has not ended.
-    turns_count: int = 0
+    attempts_count: int = 0
 
 
 class BlockedClient:
     """A client that waits in BLPOP or a similar command, and has a place in the queue of each of its keys."""
 
-    __slots__ = ("is_asleep", "names", "size_bytes", "turn", "wake")
+    __slots__ = ("attempt_queue", "is_asleep", "names", "size_bytes", "wake")
 
     def __init__(
         self, db: int, wanted: list[tuple[bytes, Wanted]], rest: list[bytes], wake: Callable[[], None]
@@ -72,7 +72,7 @@ class BlockedClient:
         self.wake = wake
         self.is_asleep = False
         #: The queue that has woken the client, until its attempt to pop has ended. None otherwise.
-        self.turn: _Queue | None = None
+        self.attempt_queue: _Queue | None = None
 
     async def sleep(self) -> None:
         """Suspend the blocking command until the client may try to pop, times out or is unblocked."""
@@ -129,14 +129,14 @@ class BlockedKeys:
             self._queues[name].clients[client] = None
             self._check(name)
 
-    def end_turn(self, client: BlockedClient) -> None:
+    def end_attempt(self, client: BlockedClient) -> None:
         """End a woken client's attempt to pop, so that other clients can be woken.
 
         All its keys are checked again, because it may have popped another key than the one that woke it.
         """
-        if client.turn is not None:
-            client.turn.turns_count -= 1
-            client.turn = None
+        if client.attempt_queue is not None:
+            client.attempt_queue.attempts_count -= 1
+            client.attempt_queue = None
             self.check_keys(client)
 
     def check_keys(self, client: BlockedClient) -> None:
@@ -144,7 +144,7 @@ class BlockedKeys:
             self._check(name)
 
     def remove(self, client: BlockedClient) -> None:
-        self.end_turn(client)
+        self.end_attempt(client)
         self._listeners.count_memory(-client.size_bytes)
         for name in client.names:
             del self._queues[name].clients[client]
@@ -207,7 +207,7 @@ class BlockedKeys:
         self._changed = {}
         for db, key in changed:
             for name, each in self._by_key.get((db, key), {}).items():
-                if len(each.clients) > each.turns_count:  # if all have a turn, `end_turn` checks it
+                if len(each.clients) > each.attempts_count:  # if all have a turn, `end_attempt` checks it
                     self._to_serve[name] = None
         for _ in range(len(self._to_serve)):
             if not self._to_serve:  # clients have left
@@ -240,7 +240,7 @@ class BlockedKeys:
                 if self._is_overdue():
                     return
                 wanted = name[2]
-                if len(queue.clients) == queue.turns_count or isinstance(wanted, EntriesBehind):
+                if len(queue.clients) == queue.attempts_count or isinstance(wanted, EntriesBehind):
                     continue
                 keyspace = self._executor.peek_newest(db)
                 if keyspace.serves(db, key):
@@ -251,13 +251,13 @@ class BlockedKeys:
 
         A pop counts even if it has run already. If it found nothing, its client is still first in line.
         """
-        free_count = min(available_count - queue.turns_count, _TURNS_MAX)
+        free_count = min(available_count - queue.attempts_count, _ATTEMPTS_MAX)
         sleeping = filter(attrgetter("is_asleep"), queue.clients)
         for count, client in enumerate(list(islice(sleeping, max(0, free_count))), 1):
             if client.is_asleep:  # an earlier client's requests may have unblocked it
-                client.turn = queue
-                queue.turns_count += 1
+                client.attempt_queue = queue
+                queue.attempts_count += 1
                 client.wake()
-            if count == _TURNS_MAX or self._is_overdue():
+            if count == _ATTEMPTS_MAX or self._is_overdue():
                 self._check(name)
                 return

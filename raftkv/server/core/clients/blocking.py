@@ -153,7 +153,7 @@ async def _wait(
                 return reply
             if claims or reply is not NULL_ARRAY:  # the leader's clock may be behind this node's
                 await task.wait_for_tick()  # or refusal and retry would alternate without a pause
-            context.blocked_keys.end_turn(client)
+            context.blocked_keys.end_attempt(client)
     finally:
         context.blocked_keys.remove(client)
         context.blocked_keys.redirectable.discard(session.client_id)

@@ -52,7 +52,7 @@ _ERROR_KIND: Final = re.compile(r"[A-Z][A-Z0-9_]{0,31}")
 _ERROR_KINDS_MAX: Final = 128
 
 #: Time since the last tick after which requests pause, so that the next tick can send heartbeats.
-_TURN_NS: Final = 20_000_000
+_TIME_SLICE_NS: Final = 20_000_000
 #: Maximum number of clients in MONITOR. Each one costs a write for every batch of requests.
 _MONITORS_MAX: Final = 16
 
@@ -78,8 +78,8 @@ class ServerContext:
         "_client_ports",
         "_deferred",
         "_served_ns",
+        "_slice_end_ns",
         "_slowlog",
-        "_turn_end_ns",
         "_watched",
         "allocated_bytes",
         "audit",
@@ -144,7 +144,7 @@ class ServerContext:
         self._client_ports = client_ports
         self.pause = Pause()
         self.blocking = BlockingCommands(clock, lambda: group.core.match_indexes)
-        group.add_turn_listener(self.blocking.check_replicas)
+        group.add_iteration_listener(self.blocking.check_replicas)
         self.tracked = TrackedKeys(
             executor.listeners,
             partial(send_invalidation, pubsub.push_buffers),
@@ -182,7 +182,7 @@ class ServerContext:
         #: By client id: the function that resumes it after the next tick. The oldest is called first.
         self._deferred: dict[int, Callable[[], None]] = {}
         #: Time from which the tick is overdue. It is in the far future until the first tick.
-        self._turn_end_ns = NEVER_NS
+        self._slice_end_ns = NEVER_NS
 
     def adopt(self, config: ServerConfig) -> None:
         """Use a new configuration."""
@@ -353,7 +353,7 @@ class ServerContext:
 
     def is_overdue(self) -> bool:
         """True if the node's periodic tick is overdue. Requests must then pause, so that the tick can run."""
-        return self.clock.now_ns() > self._turn_end_ns
+        return self.clock.now_ns() > self._slice_end_ns
 
     def defer(self, client_id: int, resume: Callable[[], None]) -> None:
         """Let a client yield to other work: call `resume` after the node's next periodic tick.
@@ -411,10 +411,10 @@ class ServerContext:
                     resume()
                 else:
                     self.watch(client_id, is_over, resume)
-        self._turn_end_ns = now_ns + _TURN_NS
+        self._slice_end_ns = now_ns + _TIME_SLICE_NS
         for client_id in list(self._deferred):
             if self.is_overdue():
                 break
             if client_id in self._deferred:
                 self._deferred.pop(client_id)()
-        self._turn_end_ns = self.clock.now_ns() + _TURN_NS
+        self._slice_end_ns = self.clock.now_ns() + _TIME_SLICE_NS

@@ -292,7 +292,7 @@ class PubSub:
         self._postponed_bytes = 0
         self._events_bytes = 0
         self._ticks = 0
-        #: Time spent on `_postponed` and `_events` since the start of the last `_turn`.
+        #: Time spent on `_postponed` and `_events` since the start of the last `_iterate`.
         self._used_ns = 0
         #: Number of messages that have left `_deliveries`, and `_postponed`.
         self._delivered_count = 0
@@ -627,9 +627,9 @@ class PubSub:
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._iterate)
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         """Do the queued pub/sub work: publish, exchange broadcasts with peers, and write to subscribers.
 
         Each stage has a time limit. If work is left, another call is scheduled.

@@ -78,6 +78,6 @@ class AcknowledgedWrites(Property):
         end = min(ledger.last_index, log.durable_last_index)
         while agreed < end and log.durable_term_at(agreed + 1) == ledger.entry_at(agreed + 1).term:
             agreed += 1
-        if not node.is_mid_turn:  # otherwise a log that will be reset may still contain the entry
+        if not node.is_mid_iteration:  # otherwise a log that will be reset may still contain the entry
             self._agreed[node.node_id] = agreed
         return agreed >= index

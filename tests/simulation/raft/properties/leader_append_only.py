@@ -30,7 +30,7 @@ class LeaderAppendOnly(Property):
             self._first_written[node_id] = min(first, entries[0].index)
 
     def on_stepped(self, node: Node) -> None:
-        if node.is_mid_turn:
+        if node.is_mid_iteration:
             return
         node_id, core = node.node_id, node.core
         leadership = None

@@ -35,7 +35,7 @@ class LeaderCompleteness(Property):
         core = node.core
         if core is None or core.role is not LEADER or self._committed_index == 0:
             return
-        if node.is_mid_turn:
+        if node.is_mid_iteration:
             self._term_led[node.node_id] = 0  # check again once its log is written
             return
         self._term_led[node.node_id] = core.current_term

@@ -33,7 +33,7 @@ class MembershipInForce(Property):
 
     def on_stepped(self, node: Node) -> None:
         core = node.core
-        if core is None or node.is_mid_turn:
+        if core is None or node.is_mid_iteration:
             return
         node_id = node.node_id
         if self._incarnation.get(node_id) != node.incarnation:

@@ -24,7 +24,7 @@ class StateMachineSafety(Property):
 
     def on_stepped(self, node: Node) -> None:
         core = node.core
-        if core is None or node.is_mid_turn:
+        if core is None or node.is_mid_iteration:
             return
         incarnation, seen = self._seen_commit.get(node.node_id, (0, 0))
         commit_index = core.commit_index

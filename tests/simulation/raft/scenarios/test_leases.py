@@ -203,12 +203,12 @@ def test_an_unnoticed_leadership_transfer_causes_no_stale_read() -> None:
     leader = stage.elect()
     stage.write(leader)
     target, _ = stage.others(leader)
-    has_handed_over: list[Message] = []
+    has_transferred: list[Message] = []
 
     def let_through(message: Message) -> bool:
         if isinstance(message, TimeoutNow):
-            has_handed_over.append(message)
-        return not (has_handed_over and message.to == leader.node_id)
+            has_transferred.append(message)
+        return not (has_transferred and message.to == leader.node_id)
 
     stage.network.lets_through = let_through
     leader.receive(Transfer(target.node_id))

@@ -18,7 +18,7 @@ def _entries_of_one_command(monkeypatch: pytest.MonkeyPatch) -> None:
 def first_replies(cluster: Cluster, client: Client) -> list[int]:
     """Let the nodes work until the client has some replies, and return these."""
     while not (replies := client.replies()):
-        assert cluster.turn() or cluster.deliver() or cluster.sync(), "there is no reply"
+        assert cluster.iterate() or cluster.deliver() or cluster.sync(), "there is no reply"
     return replies
 
 

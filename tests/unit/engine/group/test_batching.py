@@ -33,15 +33,15 @@ def test_nothing_of_an_earlier_term_is_waited_for() -> None:
     assert (batcher.in_flight_count, batcher.wait_ns(2_000, GATHER_NS)) == (0, 0)
 
 
-def test_more_commands_are_expected_until_a_turn_brings_none() -> None:
+def test_more_commands_are_expected_until_an_iteration_brings_none() -> None:
     """Repeated calls within a turn change nothing."""
     batcher = Batcher()
     queue = new_queue()
     for seq in range(3):
-        batcher.begin_turn()
+        batcher.begin_iteration()
         add(queue, Sink(), seq, b"SET")
         assert [batcher.expects_more(queue, 10, GATHER_NS, is_leader=True) for _ in range(3)] == [True] * 3
-    batcher.begin_turn()
+    batcher.begin_iteration()
     assert not batcher.expects_more(queue, 10, GATHER_NS, is_leader=True)
 
 
@@ -63,7 +63,7 @@ def test_the_wait_for_more_commands_ends(
     queue = new_queue()
     for begin_ns in (1, 1_000_000_000):
         for waited_ns in range(0, 3 * GATHER_NS, 500_000):
-            batcher.begin_turn()
+            batcher.begin_iteration()
             add(queue, Sink(), 0, *[b"SET"] * commands_count)
             if not batcher.expects_more(queue, begin_ns + waited_ns, window_ns, is_leader=is_leader):
                 break
@@ -78,7 +78,7 @@ def test_a_lone_client_does_not_wait_until_another_one_writes() -> None:
     for writes_count in [1] * LONE_BATCHES_MIN + [1, 1, 2, 1]:
         for _ in range(writes_count):
             add(queue, Sink(), 0, b"SET")
-        batcher.begin_turn()
+        batcher.begin_iteration()
         waits.append(batcher.expects_more(queue, 10, GATHER_NS, is_leader=True))
         batcher.end_wait(queue.added_count)
     assert waits == [True] * LONE_BATCHES_MIN + [False, False, True, True]

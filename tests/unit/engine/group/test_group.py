@@ -38,7 +38,7 @@ def lose_entries(cluster: Cluster, count: int) -> Node:
 
 
 @pytest.mark.parametrize("sync_order", list(permutations((1, 2, 3))), ids=str)
-def test_a_lone_write_takes_two_turns_at_the_leader_and_one_at_a_follower(
+def test_a_lone_write_takes_two_iterations_at_the_leader_and_one_at_a_follower(
     sync_order: tuple[int, ...],
 ) -> None:
     cluster = three_nodes()
@@ -46,13 +46,13 @@ def test_a_lone_write_takes_two_turns_at_the_leader_and_one_at_a_follower(
     for _ in range(LONE_BATCHES_MIN):
         client.ask("INCR n")
     client.send("INCR n")
-    turns = []
+    iterations = []
     for synced_id in (None, None, *sync_order):
         if synced_id is not None:
             assert cluster[synced_id].writer.finish()
         cluster.deliver()
-        turns += [node.node_id for node in cluster.nodes.values() if node.loop.run_once()]
-    assert turns == [1, 2, 3, 1]
+        iterations += [node.node_id for node in cluster.nodes.values() if node.loop.run_once()]
+    assert iterations == [1, 2, 3, 1]
     assert client.replies() == [LONE_BATCHES_MIN + 1]
 
 
@@ -66,7 +66,7 @@ def test_wait_ends_with_the_last_acknowledgement_without_a_tick() -> None:
     assert client.replies() == [2]
 
 
-def test_commands_of_one_turn_become_one_entry() -> None:
+def test_commands_of_one_iteration_become_one_entry() -> None:
     """One entry has a batch of commands."""
     node = single_node()
     last_index = node.core.last_index
@@ -190,15 +190,15 @@ def test_a_follower_answers_no_copy_of_an_entry_before_its_disk_has_the_first() 
     follower.disk.is_slow = True
     cluster.is_held = True
     cluster[1].connect().send("SET a 1")
-    cluster.turn()
+    cluster.iterate()
     appends = [data for _, to, data in cluster.network if to == 2]
     cluster.network.clear()
     for _ in range(2):
         follower.group.on_messages([decode(data) for data in appends])
-        cluster.turn()
+        cluster.iterate()
     assert not [data for sender, _, data in cluster.network if sender == 2]
     follower.writer.finish()
-    cluster.turn()
+    cluster.iterate()
     assert len([data for sender, _, data in cluster.network if sender == 2]) == 2
 
 
@@ -441,12 +441,12 @@ def test_a_long_read_that_fails_answers_an_error() -> None:
 # -- the end -------------------------------------------------------------------------------
 
 
-def test_leadership_is_handed_over_to_a_node_that_responds() -> None:
+def test_leadership_is_transferred_to_a_node_that_responds() -> None:
     """The other one has the same entries. A transfer to it would fail, and block writes for a while."""
     cluster = three_nodes()
     cluster.isolate(2)
     cluster.run(2 * ELECTION_TIMEOUT_MS)
-    assert cluster[1].engine.leadership.hand_over() == 3
+    assert cluster[1].engine.leadership.transfer_to_successor() == 3
     cluster.run(100)
     assert cluster.leader is cluster[3]
 
@@ -500,4 +500,4 @@ def test_state_is_flushed_after_so_many_deleted_ranges(monkeypatch: pytest.Monke
 def test_leadership_goes_to_the_follower_whose_address_is_oldest(moved: list[int], successor: int) -> None:
     leader = three_nodes()[1]
     leader.links.moved_peers = lambda: moved
-    assert leader.engine.leadership.hand_over() == successor
+    assert leader.engine.leadership.transfer_to_successor() == successor

@@ -16,7 +16,7 @@ def sent_together(node: Node, *requests: tuple[Client, str]) -> list[bytes]:
     return [client.take() for client, _ in requests]
 
 
-def test_readers_of_one_turn_are_told_their_own_keys() -> None:
+def test_readers_of_one_iteration_are_told_their_own_keys() -> None:
     """redis GET: several keys and pipelines, missing keys, and other commands in between."""
     node = single_node()
     node.ask("SET a 1", "SET b 22")
@@ -32,7 +32,7 @@ def test_readers_of_one_turn_are_told_their_own_keys() -> None:
     assert fourth.take() == b"$-1\r\n$1\r\n1\r\n+PONG\r\n$2\r\n22\r\n"
 
 
-def test_readers_of_one_turn_keep_their_protocols_and_databases() -> None:
+def test_readers_of_one_iteration_keep_their_protocols_and_databases() -> None:
     """redis HELLO, SELECT: a missing value is encoded differently in RESP3."""
     node = single_node()
     resp2, resp3, other, resp2_too = (node.connect_standalone() for _ in range(4))
@@ -77,7 +77,7 @@ def test_a_key_that_is_due_keeps_only_its_own_reader_waiting() -> None:
     node.clock.advance(50)
     waits.send("GET a")
     goes_on.send("GET b")
-    node.cluster.turn()
+    node.cluster.iterate()
     assert (waits.take(), goes_on.take()) == (b"", b"$1\r\n2\r\n")
     node.cluster.settle()
     assert waits.take() == b"$-1\r\n"
@@ -108,7 +108,7 @@ def test_garbage_behind_a_read_is_answered_though_the_client_has_ended() -> None
     assert client.is_closed
 
 
-def test_long_replies_of_many_readers_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_replies_of_many_readers_take_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     """A hundred clients that each read 16 MB in one turn kept a leader from sending heartbeats."""
     node = single_node()
     node.ask([b"SET", b"a", bytes(100_000)])
@@ -122,7 +122,7 @@ def test_long_replies_of_many_readers_take_several_turns(monkeypatch: pytest.Mon
     clients = [node.connect() for _ in range(5)]
     for client in clients:
         client.send("GET a")
-    node.group._turn()
+    node.group._iterate()
     assert [bool(client.socket.received) for client in clients] == [True, False, False, False, False]
     node.cluster.settle()
     assert [client.replies() for client in clients] == [[bytes(100_000)]] * 5

@@ -73,7 +73,7 @@ def test_a_sorted_batch_that_is_cut_runs_each_write_once(
     requests = [f"{'RPUSH' if key == 'b' else 'rpush'} {key} {number}" for number, key in enumerate(keys)]
     clients = send_each(cluster[node_id], requests)
     while not any(client.owes_nothing for client in clients):
-        assert cluster.turn() | cluster.sync() | cluster.deliver()
+        assert cluster.iterate() | cluster.sync() | cluster.deliver()
     assert not all(client.owes_nothing for client in clients), "the batch is cut"
     if loses_leader:
         cluster.isolate(1)
@@ -114,7 +114,7 @@ def test_a_write_that_sorts_last_waits_for_one_write_of_each_other_client(
     cluster = three_nodes()
     last, *others = send_each(cluster[node_id], ["RPUSH l last", *["LPUSH l x"] * 10])
     for _ in range(200):
-        cluster.turn()
+        cluster.iterate()
         cluster.sync()
         cluster.deliver()
         for other in others:

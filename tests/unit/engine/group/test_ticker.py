@@ -13,13 +13,13 @@ from tests.support.driven.cluster import ELECTION_TIMEOUT_MS, Cluster, single_no
 from tests.support.effort import seeds
 
 
-def resting_cluster(seed: int = 0) -> Cluster:
+def idle_cluster(seed: int = 0) -> Cluster:
     """Return three nodes that rest, right after a heartbeat."""
     cluster = three_nodes(seed=seed)
     cluster[1].ask("SET a 1")
     cluster.run(100)
     cluster.run_until(lambda: cluster[2].core.leader_message_ns == cluster[2].clock.ns)
-    assert all(node.group.ticker.is_resting for node in cluster.nodes.values())
+    assert all(node.group.ticker.is_idle for node in cluster.nodes.values())
     return cluster
 
 
@@ -32,7 +32,7 @@ def ms_until(cluster: Cluster, is_done: Callable[[], object]) -> int:
 
 def test_an_idle_node_ticks_five_times_a_second() -> None:
     """Also with connected clients, blocked clients, and keys that expire much later."""
-    cluster = resting_cluster()
+    cluster = idle_cluster()
     cluster[1].ask("SET later 1 EX 1000")
     for node in cluster.nodes.values():
         assert node.connect_standalone().ask("BLPOP jobs 100") == []
@@ -43,7 +43,7 @@ def test_an_idle_node_ticks_five_times_a_second() -> None:
     assert [node.ticks_count for node in cluster.nodes.values()] == [count + 5 for count in before]
 
 
-def test_a_rest_is_no_delay_of_the_event_loop() -> None:
+def test_idle_time_is_no_delay_of_the_event_loop() -> None:
     """Otherwise deadlines would almost stand still, and a leader would excuse silent followers."""
     node = single_node()
     before_ns = node.group.deadline_clock.now_ns - node.group._ticked_ns
@@ -54,52 +54,52 @@ def test_a_rest_is_no_delay_of_the_event_loop() -> None:
 # -- deadlines ------------------------------------------------------------------------------------
 
 
-def test_a_resting_node_ends_a_blocking_command_on_time() -> None:
-    cluster = resting_cluster()
+def test_an_idle_node_ends_a_blocking_command_on_time() -> None:
+    cluster = idle_cluster()
     client = cluster[2].connect_standalone()
     client.ask("BLPOP jobs 0.25")
     assert ms_until(cluster, client.take) == 250, "late"
 
 
-def test_a_resting_node_expires_a_key_on_time() -> None:
-    cluster = resting_cluster()
+def test_an_idle_node_expires_a_key_on_time() -> None:
+    cluster = idle_cluster()
     subscriber = cluster[2].connect_standalone()
     cluster[1].ask("CONFIG SET notify-keyspace-events Ex", "SET k 1 PX 550")
     subscriber.ask("SUBSCRIBE __keyevent@0__:expired")
     assert 550 <= ms_until(cluster, subscriber.take) <= 570, "late"  # a tick passes on the commit index
 
 
-def test_a_resting_node_ends_a_client_pause_on_time() -> None:
-    cluster = resting_cluster()
+def test_an_idle_node_ends_a_client_pause_on_time() -> None:
+    cluster = idle_cluster()
     client = cluster[1].connect()
     client.ask("CLIENT PAUSE 250 WRITE", "SET k 1")
     assert ms_until(cluster, client.take) == 250, "late"
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-def test_a_resting_follower_campaigns_on_time(seed: int) -> None:
+def test_an_idle_follower_campaigns_on_time(seed: int) -> None:
     """It campaigns in the tick after its random timer has expired."""
-    cluster = resting_cluster(seed)
+    cluster = idle_cluster(seed)
     cluster[1].is_stopped = cluster[3].is_stopped = True
     core = cluster[2].core
     wait_ms = core._state.election_wait_ns / MILLISECOND
     assert wait_ms <= ms_until(cluster, lambda: core.role is not FOLLOWER) < wait_ms + 10, "late"
 
 
-def test_a_resting_leader_steps_down_on_time() -> None:
-    cluster = resting_cluster()
+def test_an_idle_leader_steps_down_on_time() -> None:
+    cluster = idle_cluster()
     cluster.isolate(1)
     cluster.run(30)
     cluster[1].ask("PING")  # ticks at other times than the heartbeats
     assert 30 + ms_until(cluster, lambda: not cluster[1].group.is_leader) == ELECTION_TIMEOUT_MS, "late"
 
 
-def test_work_that_begins_without_input_ends_the_rest() -> None:
-    cluster = resting_cluster()
+def test_work_that_begins_without_input_ends_the_idle_period() -> None:
+    cluster = idle_cluster()
     cluster.is_held = True
     cluster[1].group.transfer_to(2)
     cluster.run(10)
-    assert not cluster[1].group.ticker.is_resting
+    assert not cluster[1].group.ticker.is_idle
 
 
 # -- the clock ------------------------------------------------------------------------------------
@@ -107,7 +107,7 @@ def test_work_that_begins_without_input_ends_the_rest() -> None:
 
 def is_read_confirmed_after_jump(node_id: int, jump_ms: int) -> bool:
     """Let the leader's clock jump during a rest. True if a read at this node then waits for a majority."""
-    cluster = resting_cluster()
+    cluster = idle_cluster()
     cluster.run(90)
     cluster[1].clock.ns += jump_ms * MILLISECOND
     state = cluster[1].core._state
@@ -118,13 +118,13 @@ def is_read_confirmed_after_jump(node_id: int, jump_ms: int) -> bool:
 
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("jump_ms", [21, -21, -90])
-def test_a_jump_during_a_rest_voids_the_lease_before_the_next_read(node_id: int, jump_ms: int) -> None:
+def test_a_jump_while_idle_voids_the_lease_before_the_next_read(node_id: int, jump_ms: int) -> None:
     """Also the smallest jump that regular ticks find, and one after which no time seems to have passed."""
     assert is_read_confirmed_after_jump(node_id, jump_ms)
 
 
-def test_a_resting_leader_does_not_use_its_lease() -> None:
-    leader = resting_cluster()[1]
+def test_an_idle_leader_does_not_use_its_lease() -> None:
+    leader = idle_cluster()[1]
     assert leader.core.lease_is_valid(leader.clock.ns)
     assert not leader.group.has_lease(leader.clock.ns)
 

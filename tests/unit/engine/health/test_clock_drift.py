@@ -52,15 +52,15 @@ def test_a_jump_is_noticed_at_the_next_look(jump_ms: int) -> None:
 
 
 @pytest.mark.parametrize("drift_percent", [1, 5, 50])
-def test_the_longest_rest_hides_no_jump_and_invents_none(drift_percent: int) -> None:
+def test_the_longest_idle_period_hides_no_jump_and_invents_none(drift_percent: int) -> None:
     """The clock drifts as far as is tolerated, and the reference lags by its whole error."""
     clocks = Guarded(drift_percent)
-    rest_ns = clocks.guard.check_due_ns - clocks.clock.ns
-    clocks.clock.ns += rest_ns
-    clocks.clock.reference_ns += rest_ns - rest_ns * drift_percent // 200 - 15 * MILLISECOND
+    idle_ns = clocks.guard.check_due_ns - clocks.clock.ns
+    clocks.clock.ns += idle_ns
+    clocks.clock.reference_ns += idle_ns - idle_ns * drift_percent // 200 - 15 * MILLISECOND
     assert clocks.guard.check() is None
-    clocks.clock.ns += rest_ns
-    clocks.clock.reference_ns += rest_ns - 20 * MILLISECOND - TICK_NS * drift_percent // 200 - 1
+    clocks.clock.ns += idle_ns
+    clocks.clock.reference_ns += idle_ns - 20 * MILLISECOND - TICK_NS * drift_percent // 200 - 1
     assert clocks.guard.check() is Fault.JUMP
 
 

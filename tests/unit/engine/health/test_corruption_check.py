@@ -201,7 +201,7 @@ def test_a_digest_takes_a_hundredth_of_the_time(cluster: Cluster, monkeypatch: p
     assert 70 < (times_ns[-1] - times_ns[0]) / (1900 * 10_000) < 150
 
 
-def test_an_idle_cluster_rests_until_something_is_written(
+def test_a_cluster_stays_idle_until_something_is_written(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(corruption_check, "_IDLE_PAUSE_NS", 600_000_000_000)

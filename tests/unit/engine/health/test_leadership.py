@@ -109,7 +109,7 @@ def test_leadership_never_goes_to_a_stopping_node(stopping_ids: tuple[int, ...],
     for node_id in stopping_ids:
         cluster[node_id].engine.health.on_stopping()
         cluster.run(500)
-    cluster[1].engine.leadership.hand_over()
+    cluster[1].engine.leadership.transfer_to_successor()
     cluster.settle()
     assert cluster.leader is cluster[leader_id]
 

@@ -177,7 +177,7 @@ def lose_state(node: Node) -> None:
     node.tick()
 
 
-def test_a_leader_without_a_state_hands_over_at_once_to_a_node_that_has_one() -> None:
+def test_a_leader_without_a_state_transfers_leadership_at_once_to_a_node_that_has_one() -> None:
     cluster = three_nodes()
     lose_state(cluster[2])
     cluster.run(200)
@@ -193,7 +193,7 @@ def test_a_transfer_to_a_node_without_a_state_delays_writes_for_one_tick() -> No
     cluster[1].group.transfer_to(2)
     cluster.run(20)
     assert cluster[1].ask("SET a 1") == [b"OK"]
-    assert cluster[1].engine.leadership.hand_over() == 3
+    assert cluster[1].engine.leadership.transfer_to_successor() == 3
 
 
 @pytest.mark.parametrize(("is_alone_with_entry", "term"), [(False, 2), (True, 3)])
@@ -240,7 +240,7 @@ def test_the_floor_can_be_lowered_while_the_node_runs() -> None:
     assert node.ask("SET a 2") == [b"OK"]
 
 
-def test_a_leader_that_is_short_hands_over_to_a_member_with_room() -> None:
+def test_a_leader_that_is_short_transfers_leadership_to_a_member_with_room() -> None:
     """It continues as a follower. No write is refused."""
     cluster = three_nodes()
     fill(cluster[1], cluster[2])
@@ -249,7 +249,7 @@ def test_a_leader_that_is_short_hands_over_to_a_member_with_room() -> None:
     assert info(cluster, 1, "raft")["raft_disk"] == "short"
 
 
-def test_a_leader_that_is_short_hands_over_to_no_member_that_needs_a_snapshot() -> None:
+def test_a_leader_that_is_short_transfers_leadership_to_no_member_that_needs_a_snapshot() -> None:
     """It could not lead, but was asked to every ten seconds."""
     cluster = three_nodes(log_cache_bytes_max=0)
     cluster.isolate(3)

@@ -96,7 +96,9 @@ class SlowCluster(Cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("sync_ms", "node_id"), [(500, 1), (500, 3), (100, 2)])
-def test_a_leader_with_a_slow_disk_hands_over_and_no_write_fails(sync_ms: int, node_id: int) -> None:
+def test_a_leader_with_a_slow_disk_transfers_leadership_and_no_write_fails(
+    sync_ms: int, node_id: int
+) -> None:
     cluster = SlowCluster()
     cluster.sync_ms = {1: sync_ms}
     cluster.count_for(9, node_id)
@@ -267,7 +269,7 @@ def test_late_replies_are_no_clock_skew(caplog: pytest.LogCaptureFixture) -> Non
 
 
 @pytest.mark.parametrize("node_id", [2, 3])
-def test_writes_at_followers_wait_while_a_full_leader_hands_over(node_id: int) -> None:
+def test_writes_at_followers_wait_while_a_full_leader_transfers_leadership(node_id: int) -> None:
     cluster = SlowCluster()
     cluster.delay_ms = 100
     fill(cluster[1], free_mb=10)
@@ -286,7 +288,7 @@ def test_a_write_at_a_full_leader_waits_and_is_redirected() -> None:
     assert [str(reply) for reply in client.replies()] == ["MOVED 15495 127.0.0.1:7002"]
 
 
-def test_a_full_leader_refuses_writes_if_its_hand_over_fails() -> None:
+def test_a_full_leader_refuses_writes_if_its_transfer_fails() -> None:
     cluster = SlowCluster()
     cluster.narrow = {(1, 2)}
     cluster[1].ask(LARGE_WRITE)

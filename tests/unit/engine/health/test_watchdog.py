@@ -92,7 +92,7 @@ def test_a_watchdog_that_died_is_replaced() -> None:
 
 
 @pytest.mark.slow
-def test_a_process_that_hangs_during_a_rest_is_killed() -> None:
+def test_a_process_that_hangs_while_idle_is_killed() -> None:
     done = run(f"dog.on_tick(Clock.now_ns() + 200_000_000, 1, 1)\nselect.select((), (), (), {SECONDS_MAX})")
     assert done.returncode == -9
 

@@ -244,10 +244,10 @@ class Rig:
     def deliver(self, sender: int, to: int, place: int = 0) -> SnapshotMessage:
         """Deliver a frame of a link."""
         message = decode(self.links[sender, to].frames.pop(place))
-        self.hand_over(sender, to, message)
+        self.deliver_message(sender, to, message)
         return message
 
-    def hand_over(self, sender: int, to: int, message: SnapshotMessage) -> None:
+    def deliver_message(self, sender: int, to: int, message: SnapshotMessage) -> None:
         if to in self.receivers and isinstance(message, Offer | Chunk | Refuse):
             self.receivers[to].on_message(sender, message)
         elif to in self.senders and isinstance(message, ChunkRequest | KeepAlive | Decline | Done):

@@ -53,7 +53,7 @@ class Ends:
         end = self.receiver if isinstance(message, Offer | Chunk | Refuse) else self.sender
         end.on_message(sender, message)
 
-    def turn(self) -> bool:
+    def iterate(self) -> bool:
         """Run the disks and advance the time. Return True if the transfer has ended."""
         self.reads.work(4)
         self.disk.work(4)
@@ -79,10 +79,10 @@ def test_a_snapshot_gets_through_although_its_connections_break(loop: str) -> No
         ends = Ends(first, second)
         ends.sender.offer(2, source, term=1)
         for share in (0.2, 0.5, 0.8):
-            await eventually(lambda: ends.turn() or ends.share_done() >= share)  # noqa: B023 - awaited here
+            await eventually(lambda: ends.iterate() or ends.share_done() >= share)  # noqa: B023 - awaited here
             for accepted in list(second.transport._listener._identified.values()):
                 accepted.end()
-        await eventually(ends.turn)
+        await eventually(ends.iterate)
         assert ends.ended == [(2, "", SnapshotErrorCode.OTHER)]
         assert ends.completed == [source.files]
 

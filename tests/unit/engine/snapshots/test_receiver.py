@@ -59,7 +59,7 @@ class Follower:
         return self.disk.incoming[SOURCE.snapshot_id]
 
     def hear(self, message: SnapshotMessage, leader: int = 1) -> None:
-        self.rig.hand_over(leader, 2, message)
+        self.rig.deliver_message(leader, 2, message)
 
     def said(self, to: int = 1) -> list[SnapshotMessage]:
         link = self.rig.links[2, to]

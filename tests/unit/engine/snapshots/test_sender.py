@@ -59,7 +59,7 @@ def test_an_offer_is_repeated_only_after_a_silence() -> None:
     rig.pass_time(1)
     assert kinds(rig) == ["Offer"]
     rig.pass_time(SILENCE_TICKS - 1)
-    rig.hand_over(2, 1, KeepAlive(SOURCE.snapshot_id, 5))
+    rig.deliver_message(2, 1, KeepAlive(SOURCE.snapshot_id, 5))
     rig.pass_time(SILENCE_TICKS - 1)
     assert kinds(rig) == []
     assert rig.senders[1].progress()[2].bytes_done == 5
@@ -79,7 +79,7 @@ def test_an_offer_that_the_link_did_not_take_is_tried_at_every_tick() -> None:
 def test_the_same_offer_again_changes_nothing() -> None:
     """The core requests a snapshot in each Ready."""
     rig = offered()
-    rig.hand_over(2, 1, want(0, done=9))
+    rig.deliver_message(2, 1, want(0, done=9))
     rig.offer(1, 2, SOURCE)
     assert kinds(rig) == ["Offer"]
     assert rig.senders[1].progress()[2].bytes_done == 9
@@ -88,7 +88,7 @@ def test_the_same_offer_again_changes_nothing() -> None:
 def test_a_newer_snapshot_or_term_replaces_the_offer() -> None:
     """Offers are numbered, so late ones are recognized."""
     rig = offered()
-    rig.hand_over(2, 1, want(0))
+    rig.deliver_message(2, 1, want(0))
     rig.offer(1, 2, OTHER)
     rig.offer(1, 2, OTHER, term=2)
     offers = [message for message in sent(rig) if isinstance(message, Offer)]
@@ -99,7 +99,7 @@ def test_a_newer_snapshot_or_term_replaces_the_offer() -> None:
     ]
     rig.reads[1].work()  # the result of the first order
     assert sent(rig) == []
-    rig.hand_over(2, 1, want(64))
+    rig.deliver_message(2, 1, want(64))
     (refusal,) = sent(rig)
     assert isinstance(refusal, Refuse)
 
@@ -109,7 +109,7 @@ def test_a_want_is_answered_by_its_bytes() -> None:
     rig = offered()
     sent(rig)
     for asked in (want(0), want(192, 8), want(0, 64, name="b")):
-        rig.hand_over(2, 1, asked)
+        rig.deliver_message(2, 1, asked)
     rig.reads[1].work(3)
     assert [(each.name, each.offset, bytes(each.data), each.is_intact) for each in sent(rig)] == [  # type: ignore[attr-defined]
         ("a", 0, bytes(range(64)), True),
@@ -124,9 +124,9 @@ def test_a_want_that_came_twice_is_read_once() -> None:
     sent(rig)
     link(rig).is_up = False
     for _ in range(2):
-        rig.hand_over(2, 1, want(0))
+        rig.deliver_message(2, 1, want(0))
     rig.reads[1].work(9)
-    rig.hand_over(2, 1, want(0))
+    rig.deliver_message(2, 1, want(0))
     assert not rig.reads[1].waiting
     link(rig).is_up = True
     rig.pass_time()
@@ -139,7 +139,7 @@ def test_wants_above_the_window_are_left_to_be_asked_again() -> None:
     source = MemorySource({"a": bytes(10_000)})
     rig.offer(1, 2, source)
     for count in range(100):
-        rig.hand_over(2, 1, want(64 * count, of=source))
+        rig.deliver_message(2, 1, want(64 * count, of=source))
         rig.check_bounds()
     assert len(rig.senders[1]._transfers[2].wants) == 4
 
@@ -151,7 +151,7 @@ def test_nothing_is_read_ahead_of_a_link_that_takes_nothing() -> None:
     source = MemorySource({"a": bytes(10_000)})
     rig.offer(1, 2, source)
     for count in range(8):
-        rig.hand_over(2, 1, want(64 * count, of=source))
+        rig.deliver_message(2, 1, want(64 * count, of=source))
     rig.reads[1].work(99)
     rig.pass_time(5)
     assert not rig.reads[1].waiting
@@ -179,21 +179,21 @@ def test_a_want_that_no_follower_has_raises(wrong: ChunkRequest) -> None:
     """The connection is closed. Only files in the snapshot can be read."""
     rig = offered()
     with pytest.raises(ProtocolError, match="node 2 requested"):
-        rig.hand_over(2, 1, wrong)
+        rig.deliver_message(2, 1, wrong)
     assert not rig.reads[1].waiting
 
 
 def test_who_was_offered_nothing_is_refused() -> None:
     """The follower stops its requests, and waits for an offer."""
     rig = offered()
-    rig.hand_over(3, 1, want(0))
+    rig.deliver_message(3, 1, want(0))
     (refusal,) = sent(rig, 3)
     assert refusal == Refuse(SOURCE.snapshot_id, "node 1 has no such snapshot for node 3")
     rig.senders[1].keep_only(set())
-    rig.hand_over(2, 1, want(0))
+    rig.deliver_message(2, 1, want(0))
     assert kinds(rig) == ["Offer", "Refuse"]
     for late in (Done(SOURCE.snapshot_id), KeepAlive(SOURCE.snapshot_id, 1), Decline(SOURCE.snapshot_id, "")):
-        rig.hand_over(2, 1, late)
+        rig.deliver_message(2, 1, late)
     assert sent(rig) == []
     assert rig.ended[1] == []
 
@@ -203,8 +203,8 @@ def test_a_snapshot_that_can_not_be_read_any_more_is_refused_and_ended() -> None
     source = MemorySource({"a": b"abc"})
     rig = Rig(leaders=[1], followers=[2])
     rig.offer(1, 2, source)
-    rig.hand_over(2, 1, want(0, 2, of=source))
-    rig.hand_over(2, 1, want(2, 1, of=source))
+    rig.deliver_message(2, 1, want(0, 2, of=source))
+    rig.deliver_message(2, 1, want(2, 1, of=source))
     source.is_gone = True
     rig.reads[1].work(2)
     assert kinds(rig) == ["Offer", "Refuse"]
@@ -215,9 +215,9 @@ def test_the_end_of_a_transfer_is_told_once() -> None:
     """The owner then removes the snapshot."""
     rig = offered()
     for _ in range(2):
-        rig.hand_over(2, 1, Done(SOURCE.snapshot_id))
+        rig.deliver_message(2, 1, Done(SOURCE.snapshot_id))
     rig.offer(1, 3, SOURCE)
-    rig.hand_over(3, 1, Decline(SOURCE.snapshot_id, "no room", SnapshotErrorCode.NO_SPACE))
+    rig.deliver_message(3, 1, Decline(SOURCE.snapshot_id, "no room", SnapshotErrorCode.NO_SPACE))
     assert rig.ended[1] == [(2, "", SnapshotErrorCode.OTHER), (3, "no room", SnapshotErrorCode.NO_SPACE)]
 
 
@@ -241,7 +241,7 @@ def test_followers_take_turns() -> None:
     rig.senders[1]._bucket.take(1)  # closed for nearly a second
     for follower in (2, 3):
         for place in (0, 64, 128):
-            rig.hand_over(follower, 1, want(place, of=SOURCE if follower == 2 else other))
+            rig.deliver_message(follower, 1, want(place, of=SOURCE if follower == 2 else other))
     rig.senders[1]._bucket = TokenBucket(0)
     link(rig, 2).frames = link(rig, 3).frames = []  # one list, in the order in which they are sent
     rig.pass_time()
@@ -260,7 +260,7 @@ def test_the_rate_bounds_what_all_followers_get() -> None:
     place = chunks = 0
     for _ in range(200):
         while len(rig.senders[1]._transfers[2].wants) < 4:
-            rig.hand_over(2, 1, want(place, of=source))
+            rig.deliver_message(2, 1, want(place, of=source))
             place += 64
         rig.reads[1].work(99)
         chunks += len(sent(rig))
@@ -273,7 +273,7 @@ def test_a_follower_that_waits_for_the_rate_is_neither_given_up_nor_offered_anyt
     rig = offered(rate_bytes=64)
     sent(rig)
     for place in (0, 64, 128, 192):
-        rig.hand_over(2, 1, want(place, min(64, 200 - place)))
+        rig.deliver_message(2, 1, want(place, min(64, 200 - place)))
     rig.reads[1].work()
     ticks = 0
     while len(rig.senders[1]._transfers[2].wants):

@@ -145,12 +145,12 @@ def test_any_order_of_changes_gives_the_rows_of_a_dict(seed: int, monkeypatch: p
     monkeypatch.setattr(overlay, "POINT_DELETES_MAX", 3)
     random = Random(seed)
     model = Model(random)
-    for turn in range(1, 200):
+    for iteration in range(1, 200):
         pending, rows = model.leader.pending, dict(model.newest)
         scan, view = pending.scan(b"\x01", None), pending.view()
         for step in random.choices(STEPS, k=random.randint(1, 6)):
             step(model)
-        if turn % 40 == 0:
+        if iteration % 40 == 0:
             model.lose_term()
         assert list(scan) == sorted(rows.items())
         assert list(map(view, ROW_KEYS)) == list(map(rows.get, ROW_KEYS))
@@ -207,7 +207,7 @@ def test_large_rows_are_not_read_to_learn_how_many_there_are() -> None:
     assert (store.range_deletes_count, store.rows) == (1, {})
 
 
-def test_several_ranges_are_deleted_in_one_turn() -> None:
+def test_several_ranges_are_deleted_in_one_iteration() -> None:
     """Each large range counts once. Rows that were written in between are deleted with the next range."""
     store, pending = pending_over(1000)
     for _ in range(2):

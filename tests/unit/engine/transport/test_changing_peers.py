@@ -107,9 +107,9 @@ def test_a_peer_added_and_removed_many_times_leaves_nothing_behind(with_any_net:
 
     async def body(net: Net) -> None:
         first, second = await net.pair()
-        for turns in range(40):
+        for iterations in range(40):
             first.transport.set_peers({})
-            for _ in range(turns % 7):
+            for _ in range(iterations % 7):
                 await asyncio.sleep(0)
             first.transport.set_peers(others(net, 1))
         await eventually(lambda: first.transport.is_connected(2) and not first.transport._closing)

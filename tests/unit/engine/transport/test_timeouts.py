@@ -9,19 +9,19 @@ import pytest
 from raftkv.engine.transport.sockets import PeerTimer, peer_timeout
 
 
-def test_a_long_turn_of_the_loop_uses_up_one_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def count_long_turns() -> int:
-        loop, turns_count = asyncio.get_running_loop(), 0
-        monkeypatch.setattr(loop, "time", lambda: turns_count * 3600.0)
+def test_a_long_iteration_of_the_loop_uses_up_one_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def count_long_iterations() -> int:
+        loop, iterations_count = asyncio.get_running_loop(), 0
+        monkeypatch.setattr(loop, "time", lambda: iterations_count * 3600.0)
         fired = asyncio.Event()
         PeerTimer(5, fired.set)
         while not fired.is_set():
-            turns_count += 1
+            iterations_count += 1
             await asyncio.sleep(0)
         monkeypatch.undo()
-        return turns_count
+        return iterations_count
 
-    assert asyncio.run(count_long_turns()) >= 10
+    assert asyncio.run(count_long_iterations()) >= 10
 
 
 def test_a_silent_peer_times_out() -> None:

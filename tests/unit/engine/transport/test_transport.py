@@ -98,7 +98,7 @@ def test_a_busy_peer_port_is_named(with_net: WithNet) -> None:
     with_net(body)
 
 
-def test_messages_of_one_turn_and_channel_arrive_in_one_call(with_any_net: WithNet) -> None:
+def test_messages_of_one_iteration_and_channel_arrive_in_one_call(with_any_net: WithNet) -> None:
     """There is one callback per chunk, not per message. The two channels are separate."""
 
     async def body(net: Net) -> None:

@@ -99,7 +99,7 @@ class Actor:
 
     # --- Readys ---------------------------------------------------------------------------------
 
-    def turn(self, lines: list[str]) -> list[Message]:
+    def iterate(self, lines: list[str]) -> list[Message]:
         """Carry out one Ready and describe it. Return the messages to send."""
         ready = self.running.ready()
         lines += self._ready_words(ready)

@@ -176,7 +176,7 @@ class InteractionPlayer:
 
     def _play_ready(self, words: list[str]) -> None:
         for actor in self._named(words):
-            self._turn(actor)
+            self._iterate(actor)
 
     def _play_stabilize(self, words: list[str]) -> None:
         actors = [actor for actor in self._named(words) if actor.core is not None]
@@ -186,7 +186,7 @@ class InteractionPlayer:
             for actor in actors:
                 while actor.running.has_ready():
                     is_moving = True
-                    self._turn(actor)
+                    self._iterate(actor)
             for msg in self._network.take_for(receivers):
                 is_moving = True
                 self._deliver(msg)
@@ -241,8 +241,8 @@ class InteractionPlayer:
             raise ScriptError("no such message is on its way")
         return chosen
 
-    def _turn(self, actor: Actor) -> None:
-        self._send(actor.turn(self._lines))
+    def _iterate(self, actor: Actor) -> None:
+        self._send(actor.iterate(self._lines))
         self._notice()
 
     def _send(self, messages: Iterable[Message]) -> None:
@@ -296,7 +296,7 @@ class InteractionPlayer:
         self._lines.append(f"{to} {verdict} snapshot up to {id_words(state.entry_id)}")
         self._notice()
         if receiver.running.has_ready():
-            self._turn(receiver)
+            self._iterate(receiver)
         if fate != ["untold"]:
             self._core(sender).snapshot_ended(int(to), state.entry_id.index)
 

@@ -220,7 +220,7 @@ def test_a_follower_applies_entries_while_its_budget_is_used_up() -> None:
     assert cluster[2].connect_standalone().ask("STRLEN other") == [len(VALUE)]
 
 
-def test_long_reads_wait_for_their_turn_however_much_is_written() -> None:
+def test_long_reads_wait_for_their_time_slice_however_much_is_written() -> None:
     node = small_node()
     items = [b"%0100d" % number for number in range(5000)]
     node.ask([b"RPUSH", b"list", *items[:2500]], [b"RPUSH", b"list", *items[2500:]])

@@ -51,12 +51,12 @@ async def statuses(port: int, *pieces: bytes, leaves_early: bool = False) -> lis
 
 
 @pytest.mark.slow
-def test_all_connections_share_the_time_of_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_connections_share_the_time_of_an_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without any time, a turn of the event loop has one step, which parses at most 4 KB of chunks."""
-    monkeypatch.setattr("raftkv.server.http.connections._TURN_NS", 0)
+    monkeypatch.setattr("raftkv.server.http.connections._TIME_SLICE_NS", 0)
     data = CHUNKED + b"1\r\nx\r\n" * 10_000 + b"0\r\n\r\n" + LAST
 
-    async def count_turns() -> int:
+    async def count_iterations() -> int:
         async with serving() as port:
             answers, count = asyncio.gather(*(statuses(port, data) for _ in range(8))), 0
             while not answers.done():
@@ -65,7 +65,7 @@ def test_all_connections_share_the_time_of_a_turn(monkeypatch: pytest.MonkeyPatc
             assert answers.result() == [[405, 200]] * 8
             return count
 
-    assert uvloop.run(count_turns()) >= 8 * len(data) // 4096
+    assert uvloop.run(count_iterations()) >= 8 * len(data) // 4096
 
 
 @pytest.mark.parametrize("step", [1, 2, 3, 1000])
@@ -111,7 +111,7 @@ def test_trailer_is_limited_like_a_header() -> None:
 def test_input_is_read_no_faster_than_it_is_used(
     monkeypatch: pytest.MonkeyPatch, head: bytes, size_bytes: int, count: int
 ) -> None:
-    monkeypatch.setattr("raftkv.server.http.connections._TURN_NS", 0)
+    monkeypatch.setattr("raftkv.server.http.connections._TIME_SLICE_NS", 0)
     data = (head + b"Content-Length: %d\r\n\r\n" % size_bytes + bytes(size_bytes)) * count + LAST
 
     async def peak_bytes() -> int:
@@ -146,10 +146,10 @@ def test_request_leaves_no_reference_cycle(data: bytes) -> None:
             gc.set_debug(gc.DEBUG_SAVEALL)
             try:
                 assert await statuses(port, data, leaves_early=True)
-                for turns_count in range(8):  # clients that leave at each stage of their request
+                for iterations_count in range(8):  # clients that leave at each stage of their request
                     with socket.create_connection((LOOPBACK, port)) as sock:
                         sock.sendall(data)
-                        for _ in range(turns_count):
+                        for _ in range(iterations_count):
                             await asyncio.sleep(0)
                 for _ in range(3):  # meanwhile the port notices that the clients have left
                     await statuses(port, LAST)

@@ -40,14 +40,14 @@ def compare_replicas(monkeypatch: pytest.MonkeyPatch, seed: int, size: int) -> N
     leader = Replica(command_bytes_max=4 * MB, cache_bytes_max=random.choice((1, MB)))
     follower = Replica(commands=leader.commands)
     plain = Replica(commands=leader.commands, command_bytes_max=4 * MB)
-    for turn in range(1, 21):
-        planned = scripts.reads() if turn % 10 == 0 else scripts.draw(random.choice((5, 60)))
+    for iteration in range(1, 21):
+        planned = scripts.reads() if iteration % 10 == 0 else scripts.draw(random.choice((5, 60)))
         expiring = [b"PEXPIRE", random.choice(scripts.keys), b"%d" % random.randint(1, 2)]
-        request = request_of(planned, "" if turn % 10 == 0 else random.choice(ENDINGS))
-        reply, _ = leader.apply(request, expiring, time_ms=turn)
+        request = request_of(planned, "" if iteration % 10 == 0 else random.choice(ENDINGS))
+        reply, _ = leader.apply(request, expiring, time_ms=iteration)
         with monkeypatch.context() as patch:
             keep_nothing_open(patch)
-            expected, _ = plain.apply(request, expiring, time_ms=turn)
+            expected, _ = plain.apply(request, expiring, time_ms=iteration)
         assert comparable(planned, reply) == comparable(planned, expected)
         assert "internal error" not in repr(reply)
         follower.follow(leader)

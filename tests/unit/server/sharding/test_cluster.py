@@ -246,7 +246,7 @@ def test_links_that_stand_are_shown_each_way() -> None:
 
 
 @pytest.mark.parametrize("options", [[], ["FORCE"]])
-def test_failover_asks_the_leader_to_hand_over(options: list[str]) -> None:
+def test_failover_asks_the_leader_to_transfer_leadership(options: list[str]) -> None:
     """thesis §3.10, redis CLUSTER FAILOVER. With FORCE, the node also campaigns if the leader is silent."""
     node = node_of_three(2, leader_id=1)
     assert ask(open_session(node), "CLUSTER", "FAILOVER", *options) is OK
@@ -319,7 +319,7 @@ def test_failover_without_a_leader_needs_force() -> None:
         "ERR Master is down or failed, please use CLUSTER FAILOVER FORCE"
     )
     assert ask(session, "CLUSTER", "FAILOVER", "FORCE") is OK
-    node.cluster.turn()
+    node.cluster.iterate()
     assert {to for sender, to, _ in node.cluster.network if sender == 2} == {1, 3}
 
 

@@ -17,32 +17,32 @@ KEYS = [f"{{t}}{number}" for number in range(20)]
 NAMES = ("string", "long", "hash", "list", "set", "zset", "stream", "json", "doomed", "renamed")
 
 
-def writes_of(tag: str, turn: int) -> list[str]:
+def writes_of(tag: str, iteration: int) -> list[str]:
     """Return writes that grow, change and shrink a value of each type."""
-    new = [f"element{turn}-{number}" for number in range(150)]
-    old = f"element{turn - 1}-7"
+    new = [f"element{iteration}-{number}" for number in range(150)]
+    old = f"element{iteration - 1}-7"
     writes = [
-        f"SET @string {turn} PXAT {4_000_000_000_000 + turn}",
+        f"SET @string {iteration} PXAT {4_000_000_000_000 + iteration}",
         f"APPEND @long {'x' * 9000}",
-        f"SETRANGE @long {turn * 1000} {turn}",
+        f"SETRANGE @long {iteration * 1000} {iteration}",
         "HSET @hash " + " ".join(f"{each} 1" for each in new),
-        f"HPEXPIREAT @hash {4_000_000_000_000 - turn} FIELDS 2 {new[7]} {new[8]}",
+        f"HPEXPIREAT @hash {4_000_000_000_000 - iteration} FIELDS 2 {new[7]} {new[8]}",
         f"HDEL @hash {old}",
         "RPUSH @list " + " ".join(new),
         "LPOP @list 50",
         "SADD @set " + " ".join(new),
         f"SREM @set {old}",
-        "ZADD @zset " + " ".join(f"{turn} {each}" for each in new),
+        "ZADD @zset " + " ".join(f"{iteration} {each}" for each in new),
         "ZPOPMIN @zset 50",
-        f"XADD @stream MAXLEN 5 {turn}-1 field {'x' * 3000}",
-        f"XGROUP CREATE @stream group{turn} 0",
-        f"XREADGROUP GROUP group1 reader{turn} STREAMS @stream >",
-        f"XACK @stream group1 {max(0, turn - 2)}-1",
+        f"XADD @stream MAXLEN 5 {iteration}-1 field {'x' * 3000}",
+        f"XGROUP CREATE @stream group{iteration} 0",
+        f"XREADGROUP GROUP group1 reader{iteration} STREAMS @stream >",
+        f"XACK @stream group1 {max(0, iteration - 2)}-1",
         "JSON.SET @json $ [] NX",
-        f'JSON.ARRAPPEND @json $ {{"turn":{turn}}}',
+        f'JSON.ARRAPPEND @json $ {{"turn":{iteration}}}',
         "COPY @set @doomed REPLACE",
-        "RENAME @doomed @renamed" if turn % 2 else "DEL @doomed",
-        f"ONCE @once{turn} 60000 INCR @counter",
+        "RENAME @doomed @renamed" if iteration % 2 else "DEL @doomed",
+        f"ONCE @once{iteration} 60000 INCR @counter",
         "ONCE @once1 60000 INCR @counter",
     ]
     return [write.replace("@", f"{{{tag}}}") for write in writes]
@@ -69,18 +69,18 @@ def test_values_of_every_type_that_change_during_a_move_equal_twins_that_stay(
     shards = Shards(nodes_count=1)
     gate = Gate(shards, 1)
     owner = 1
-    for turn in range(1, 11):
-        if turn == 4:
+    for iteration in range(1, 11):
+        if iteration == 4:
             shards.start_move("t", 1, 2)
-        if turn == 9:
+        if iteration == 9:
             assert shards.owns(1, "t")
             gate.let_pass()
             owner = 2
-        elif 4 <= turn < 9:
+        elif 4 <= iteration < 9:
             gate.let_pass(2)
-        replies = shards.ask(1, *writes_of("u", turn))
+        replies = shards.ask(1, *writes_of("u", iteration))
         assert not any(isinstance(reply, str) for reply in replies)
-        assert repr(shards.ask(owner, *writes_of("t", turn))) == repr(replies).replace("{u}", "{t}")
+        assert repr(shards.ask(owner, *writes_of("t", iteration))) == repr(replies).replace("{u}", "{t}")
     assert shards.ask(2, *reads_of("t")) == shards.ask(1, *reads_of("u"))
     shards.assert_clean()
     assert shards.ask(2, "DBSIZE") == shards.ask(1, "DBSIZE")

@@ -215,7 +215,7 @@ def test_a_new_leader_reads_only_after_it_has_applied_the_release() -> None:
     source.cut |= {(1, 3)}
     submit(shards, 1, Release(outgoing(shards)))
     while source[1].server.keyspace.ownership.has_keys([b"t"]):
-        source.turn()
+        source.iterate()
         source.sync()
         if source[1].server.keyspace.ownership.has_keys([b"t"]):
             source.deliver()
@@ -229,7 +229,7 @@ def test_a_new_leader_reads_only_after_it_has_applied_the_release() -> None:
             node.tick()
         for _ in range(10):
             if not new.group.is_leader:
-                source.turn()
+                source.iterate()
                 source.sync()
                 source.deliver()
     source.isolate(3)

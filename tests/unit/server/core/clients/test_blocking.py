@@ -54,7 +54,7 @@ def test_a_client_that_loses_against_another_node_keeps_its_place() -> None:
     assert (loser.replies(), later.replies()) == ([[b"q", b"b"]], [])
 
 
-def test_a_turn_that_was_used_for_another_key_goes_to_the_next_client() -> None:
+def test_an_attempt_that_was_used_for_another_key_goes_to_the_next_client() -> None:
     node = single_node()
     first, second = blocked(node, "BLPOP p q 0"), blocked(node)
     node.ask("RPUSH q a", "RPUSH p b")

@@ -163,7 +163,7 @@ def test_consumers_with_claim_cost_nothing_until_an_entry_is_idle(monkeypatch: p
     monkeypatch.setattr(EntriesForGroup, "available", lambda *args: checked.append(args) or available(*args))
     node.cluster.run(500)
     assert checked == []
-    assert node.group.ticker.is_resting
+    assert node.group.ticker.is_idle
     node.cluster.run(130)
     assert len(early.replies()) == 1
     node.cluster.run(800)

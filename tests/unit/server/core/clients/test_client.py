@@ -224,8 +224,8 @@ def test_a_read_that_is_refused_again_and_again_is_given_up() -> None:
     state = leader.core._state
     state.config = replace(state.config, pending_reads_max=1)
     cluster.is_held = True
-    leader.engine.leadership.hand_over()
-    cluster.turn()
+    leader.engine.leadership.transfer_to_successor()
+    cluster.iterate()
     cluster.network.clear()  # TimeoutNow is lost: the leader continues, but without a lease
     cluster.heal()
     cluster.run(600)
@@ -247,7 +247,7 @@ def test_a_read_waits_for_what_is_committed_and_not_yet_applied() -> None:
     leader.set(slice_ms=1)
     leader.clock.step_ns = 1_100_000  # a turn applies one entry
     while leader.core.commit_index < leader.core.last_index:
-        assert leader.writer.finish() or cluster.turn()
+        assert leader.writer.finish() or cluster.iterate()
     assert leader.core.commit_index > leader.core.last_applied + 1
     assert leader.ask("GET a") == [b"4"]
 
@@ -421,11 +421,11 @@ def test_what_was_gathered_goes_to_the_next_leader_when_there_is_one_soon(
     assert gathered.replies() == [1, b"1"]
 
 
-def test_leadership_that_is_being_handed_over_holds_writes() -> None:
+def test_leadership_that_is_being_transferred_holds_writes() -> None:
     """Raft thesis §3.10: the leader proposes nothing. It forwards them to its successor."""
     cluster = three_nodes()
     cluster.is_held = True
-    cluster[1].engine.leadership.hand_over()
+    cluster[1].engine.leadership.transfer_to_successor()
     client = talk(cluster[1], "SET a 1")
     assert client.take() == b""
     cluster.heal()
@@ -580,10 +580,10 @@ def test_keys_are_not_looked_up_again_in_each_slice(monkeypatch: pytest.MonkeyPa
     assert node.executor.lookups.count < 3 * 40
 
 
-def test_reads_between_local_commands_do_not_wait_for_a_turn_each() -> None:
+def test_reads_between_local_commands_do_not_wait_for_an_iteration_each() -> None:
     """Beside a long read, which gets a slice in each turn, such a pipeline took five seconds."""
     cluster = three_nodes()
     client = cluster[1].connect()
     client.send(*["GET a", "PING", "DBSIZE"] * 100)
-    cluster.turn()
+    cluster.iterate()
     assert client.replies() == [None, b"PONG", 0] * 100

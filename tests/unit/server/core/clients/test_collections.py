@@ -60,12 +60,12 @@ def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
     for client_id, gone in enumerate(sinks, 100):
         gone.session.client_id = client_id
         node.group.callbacks.run_sliced(Sliced(endless()), gone, 0)
-        node.cluster.turn()
+        node.cluster.iterate()
         gone.session.connection.has_ended = True
     client = node.connect()
     client.send("KEYS *")
     for _ in range(10):
-        node.cluster.turn()
+        node.cluster.iterate()
     assert client.replies() == [[b"a"]]
     assert [str(answer).count("TRYAGAIN") for gone in sinks for answer in gone.replies] == [1]
 
@@ -81,7 +81,7 @@ def test_reads_in_a_long_queue_do_not_hold_their_first_step() -> None:
         client.send("LRANGE list 0 -1")
     tracemalloc.start()
     try:
-        node.cluster.turn()
+        node.cluster.iterate()
         held_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -46,7 +46,7 @@ def test_short_unread_messages_count_towards_the_buffers_of_all() -> None:
     assert sorted(client.is_closed for client in clients) == [False, False, True]
 
 
-def test_pipelined_gets_of_many_clients_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pipelined_gets_of_many_clients_take_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each value is short, but the replies of 2,500 clients were 2.5 GB."""
     node = single_node()
     node.ask([b"SET", b"a", bytes(10_000)])
@@ -54,7 +54,7 @@ def test_pipelined_gets_of_many_clients_take_several_turns(monkeypatch: pytest.M
     for client in clients:
         client.send(*["get a"] * 10)
     monkeypatch.setattr(Socket, "write", lambda *_: node.clock.advance(30))
-    node.group._turn()
+    node.group._iterate()
     assert [client.owes_nothing for client in clients] == [True, False, False]
 
 

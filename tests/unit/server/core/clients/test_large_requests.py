@@ -170,5 +170,5 @@ def test_clients_that_are_not_read_from_do_not_hold_up_long_reads(awaits_tick: b
     other = node.connect_standalone()
     other.send("RAFT DIGEST")
     for _ in range(2000):
-        node.cluster.turn()
+        node.cluster.iterate()
     assert len(other.replies()) == 1

@@ -122,7 +122,7 @@ def test_a_change_of_the_leader_is_only_a_pause(node_id: int, event: str) -> Non
     for step in range(100):
         client.send("INCR n", "GET n", SCRIPT, "MULTI", "INCR n", "EXEC")
         if step == 10 and event == "transfer":
-            cluster[1].engine.leadership.hand_over()
+            cluster[1].engine.leadership.transfer_to_successor()
         elif step == 10:
             cluster.isolate(1)
         elif step == 80:

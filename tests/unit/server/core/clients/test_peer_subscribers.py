@@ -44,7 +44,7 @@ def test_counts_recover_from_lost_reports_and_receipts() -> None:
         for _ in range(6):
             verb = random.choice(["SUBSCRIBE", "UNSUBSCRIBE"])
             random.choice(clients).send(" ".join([verb, *random.sample(names, 100)]))
-            cluster.turn()
+            cluster.iterate()
             cluster.published = [frame for frame in cluster.published if random.random() < 0.8]
             cluster.deliver()
         for node in cluster.nodes.values():
@@ -111,7 +111,7 @@ def test_numpat_transfers_no_patterns_that_were_reported() -> None:
     client.send("PUBSUB NUMPAT")
     frames = []
     for _ in range(4):
-        cluster.turn()
+        cluster.iterate()
         frames += cluster.published
         cluster.deliver()
     assert client.ask() == [4]
@@ -126,7 +126,7 @@ def test_numpat_is_exact_although_reports_were_lost() -> None:
     subscriber = cluster[3].connect()
     subscriber.ask("PSUBSCRIBE d* e*")
     subscriber.send("PUNSUBSCRIBE d* e*", "PSUBSCRIBE c* f*")
-    cluster.turn()
+    cluster.iterate()
     cluster.published = []
     assert in_script(cluster[1], "PUBSUB NUMPAT") == 5, "the reports are outdated"
     assert cluster[1].connect_standalone().ask("PUBSUB NUMPAT") == [4]
@@ -140,6 +140,6 @@ def test_numpat_counts_a_pattern_that_has_just_moved_to_another_node() -> None:
     old.ask("PSUBSCRIBE a*")
     new.send("PSUBSCRIBE a*")
     old.send("PSUBSCRIBE b*", "PUNSUBSCRIBE a*")
-    cluster.turn()
-    cluster.turn()  # the reports are still in the network
+    cluster.iterate()
+    cluster.iterate()  # the reports are still in the network
     assert client.ask("PUBSUB NUMPAT") == [2]

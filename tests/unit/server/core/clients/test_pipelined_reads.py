@@ -88,7 +88,7 @@ def test_a_request_does_not_share_a_check_that_began_before_it_arrived(
     client = cluster[2].connect_standalone()
     checks.clear()
     client.send(SCRIPT)
-    cluster.turn()
+    cluster.iterate()
     assert len(checks) == 1
     if not is_blocked:
         cluster.settle()
@@ -138,7 +138,7 @@ def test_other_clients_take_turns_with_a_pipeline(cluster: Cluster) -> None:
     pipelining.send(*[SCRIPT] * 200)
     replies: list[Any] = []
     while not replies:
-        assert cluster.turn() | cluster.deliver()
+        assert cluster.iterate() | cluster.deliver()
         replies += pipelining.replies()
     assert other.ask("GET k") == [b"old"]
     replies += pipelining.replies()

@@ -54,7 +54,7 @@ def test_pipeline_takes_one_frame_per_peer_and_one_write() -> None:
     cluster = without_leader()
     client = cluster[1].connect_standalone()
     client.send(*["PUBLISH c m"] * 200)
-    cluster.turn()
+    cluster.iterate()
     assert len(cluster.published) == 2
     cluster.settle()
     assert (client.replies(), client.socket.writes_count) == ([0] * 200, 1)
@@ -100,7 +100,7 @@ def test_pushes_come_between_the_replies_of_a_mixed_pipeline(node_id: int) -> No
     requests = ["SET k v", *random.choices(list(choices), k=599)]
     for first in range(0, 600, 3):
         client.send(*requests[first : first + 3])
-        for step in random.choices((cluster.turn, cluster.deliver, cluster.sync), k=20):
+        for step in random.choices((cluster.iterate, cluster.deliver, cluster.sync), k=20):
             step()
     cluster.run_until(lambda: client.owes_nothing)
     received = client.replies()
@@ -221,14 +221,14 @@ def test_pushes_are_not_muted_and_do_not_follow_an_unsubscription() -> None:
     assert [reply[0] for reply in client.replies()] == [b"subscribe", b"message", b"unsubscribe"]
 
 
-def test_many_deliveries_take_many_turns_and_skip_later_subscribers() -> None:
+def test_many_deliveries_take_many_iterations_and_skip_later_subscribers() -> None:
     node = single_node()
     clients, publisher = [subscriber(node) for _ in range(200)], node.connect()
     publisher.send(*["PUBLISH c m"] * 300)
     done_count, late = len(publisher.replies()), subscriber(node)
     assert done_count < 300
     node.clock.step_ns = 100_000
-    node.cluster.turn()
+    node.cluster.iterate()
     node.clock.step_ns = 0
     assert clients[0].socket.writes_count > clients[-1].socket.writes_count
     node.cluster.run(20)

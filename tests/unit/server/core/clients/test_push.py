@@ -59,7 +59,7 @@ def test_no_reply_shows_a_newer_value_while_an_older_one_is_cached(seed: int, mo
             client.send(*requests)
         if source.random() < 0.2:
             writer.send("INCR a")
-        source.choice([cluster.turn, cluster.deliver, cluster.sync] * 30 + [lambda: cluster.run(10)])()
+        source.choice([cluster.iterate, cluster.deliver, cluster.sync] * 30 + [lambda: cluster.run(10)])()
         for reply in client.replies():
             if isinstance(reply, list) and reply[0] == b"invalidate":
                 cached = None if b"a" in reply[1] else cached
@@ -79,11 +79,11 @@ def test_a_change_during_a_long_read_is_reported_behind_its_reply(write: str, pu
     client = tracker(node)
     node.set(slice_ms=-1)  # one step per turn
     client.send("LRANGE a 0 -1", "PING")
-    node.cluster.turn()
+    node.cluster.iterate()
     node.connect().send(write)
     while node.executor.keyspace.counts().keys:
         node.cluster.sync()
-        node.cluster.turn()
+        node.cluster.iterate()
     assert client.connection.replies.pending
     *_, items, last, pong = client.ask()
     assert (len(items), last, pong) == (16_000, push, b"PONG")

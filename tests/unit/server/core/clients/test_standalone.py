@@ -394,7 +394,7 @@ def test_a_write_that_waited_for_an_election_also_waits_until_the_node_has_caugh
     cluster.run(400)
     cluster[1].group.transfer_to(2)
     for _ in range(40):
-        cluster.turn()
+        cluster.iterate()
         cluster[3].tick()
         cluster.sync()
         cluster.deliver()

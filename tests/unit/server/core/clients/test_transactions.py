@@ -92,7 +92,7 @@ def test_no_read_sees_a_part_of_a_long_transaction() -> None:
     writer.send("MULTI", *["INCR a"] * 10_000, "EXEC")
     for _ in range(60):
         reader.send("GET a")
-        node.cluster.turn()
+        node.cluster.iterate()
         node.cluster.sync()
     assert set(reader.replies()) == {None, b"10000"}
 
@@ -116,7 +116,7 @@ def test_a_followers_transaction_is_done_once_whenever_the_leader_dies(steps_cou
     client = cluster[2].connect_standalone()
     client.send("MULTI", "INCR a", body, "EXEC")
     for _ in range(steps_count):
-        cluster.turn()
+        cluster.iterate()
         cluster.sync()
         cluster.deliver()
     cluster[1].is_stopped = True

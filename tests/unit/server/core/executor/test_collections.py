@@ -278,13 +278,13 @@ def test_a_scan_sees_what_stays_exactly_once(monkeypatch: pytest.MonkeyPatch) ->
     replica, others = filled(200), [b"other %d" % number for number in range(600)]
     seen: list[bytes] = []
     cursor: Any = b"0"
-    for turn in range(1000):
-        replica.write(b"SREM" if turn % 2 else b"SADD", b"s", *others)
+    for iteration in range(1000):
+        replica.write(b"SREM" if iteration % 2 else b"SADD", b"s", *others)
         cursor, found = replica.read(b"SSCAN", b"s", cursor, b"MATCH", b"name*")
         seen += found
         if cursor == b"0":
             break
-    assert turn > 10
+    assert iteration > 10
     assert sorted(seen) == sorted(names(200))
 
 

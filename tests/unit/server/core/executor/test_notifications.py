@@ -204,7 +204,7 @@ def test_a_message_waits_for_queued_events_until_they_are_late(
     for ticks, has_arrived in (95, False), (10, True):
         for _ in range(ticks):
             node.tick()
-            node.cluster.turn()
+            node.cluster.iterate()
         texts += heard(client)
         assert (b"hello" in texts) is has_arrived
     node.cluster.settle()

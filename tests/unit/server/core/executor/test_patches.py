@@ -49,18 +49,18 @@ def test_collections_grow_and_shrink_as_without_patches(
         use_tiny_pages(monkeypatch)
     random, pool = Random(1), [*names(800), *MISLEADING]
     unpatched, cached, uncached = Replica(), Replica(), Replica(cache_bytes_max=1)
-    for turn in range(40):
-        some = random.choices(pool, k=random.choice((8, 30, 90)) if turn else 900)
+    for iteration in range(40):
+        some = random.choices(pool, k=random.choice((8, 30, 90)) if iteration else 900)
         words = [word for name in some for word in (b"%d" % random.randrange(-3, 4), name)]
         commands = [[b"HSET", b"h", *words[::-1]], [b"SADD", b"s", *some], [b"ZADD", b"z", *words]]
-        if turn > 15:
+        if iteration > 15:
             commands = [[b"HDEL", b"h", *some], [b"SREM", b"s", *some], [b"ZREM", b"z", *some]]
         commands.append([b"ZPOPMIN", b"z", b"5"])
         with monkeypatch.context() as patch:
             patch.setattr("raftkv.server.core.types.collections.NamedElements.suits_patch", lambda *_: False)
             expected = unpatched.apply(*commands)
         assert expected == cached.apply(*commands) == uncached.apply(*commands)
-        if turn % 13 == 0:
+        if iteration % 13 == 0:
             for args in ([b"HMGET", b"h", *pool], [b"SMISMEMBER", b"s", *pool], [b"ZMSCORE", b"z", *pool]):
                 assert cached.read(*args) == unpatched.read(*args)
             assert cached.all_rows() == uncached.all_rows()

@@ -17,7 +17,7 @@ from typing import Final
 from raftkv.engine.group.pending import PendingBatch, Source
 
 #: The shortest turn. It grows by this time for each `_SILENCE_NS` in which no other client has written.
-SHORT_TURN_NS: Final = 1_000_000
+TIME_SLICE_NS_MIN: Final = 1_000_000
 _SILENCE_NS: Final = 32_000_000
 #: The size of a step in the shortest turn. Steps grow with the turn.
 STEP_COMMANDS: Final = 16
@@ -28,7 +28,7 @@ _MEMORY_NS: Final = 2_000_000_000
 
 
 @dataclass(slots=True)
-class ShortTurn:
+class TimeSlice:
     """Ends an entry at `end_ns`. The clock is read after each step of `step_commands` commands."""
 
     end_ns: int
@@ -51,7 +51,7 @@ class LongPipelines:
         self.by_client: dict[tuple[Source, int], _Pipeline] = {}
         self._batch_number = 0
 
-    def begin_batch(self, batch: PendingBatch, now_ns: int) -> ShortTurn | None:
+    def begin_batch(self, batch: PendingBatch, now_ns: int) -> TimeSlice | None:
         """Record that a batch is about to run. Return its turn, or None if it may fill the entry.
 
         While `by_client` is empty, batches of up to `LONG_PIPELINE_COUNT` commands need no call.
@@ -79,4 +79,4 @@ class LongPipelines:
         if silence_ns == _MEMORY_NS:
             return None
         factor = 1 + silence_ns // _SILENCE_NS
-        return ShortTurn(now_ns + factor * SHORT_TURN_NS, factor * STEP_COMMANDS)
+        return TimeSlice(now_ns + factor * TIME_SLICE_NS_MIN, factor * STEP_COMMANDS)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.engine.group import proposer
-from raftkv.engine.group.turns import STEP_COMMANDS
+from raftkv.engine.group.time_slices import STEP_COMMANDS
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from tests.support.driven.cluster import Client, Cluster, cut_entries, three_nodes
 from tests.support.effort import seeds
@@ -34,7 +34,7 @@ def step(cluster: Cluster) -> None:
     pass_time(cluster, 1)
     for node in cluster.nodes.values():
         node.tick()
-    cluster.turn()
+    cluster.iterate()
     cluster.sync()
     cluster.deliver()
 
@@ -268,7 +268,7 @@ def test_writes_end_with_their_follower(how: str, script_ms: int) -> None:
             cluster[2].connect_standalone().send("INCR n")
         step_for(cluster, 300)
     assert count_pushes(cluster) <= (14 if script_ms == 80 else 5)
-    cluster.run_until(lambda: cluster[1].group.ticker.is_resting)
+    cluster.run_until(lambda: cluster[1].group.ticker.is_idle)
     assert cluster[1].group.writes.is_empty
 
 
