@@ -81,7 +81,7 @@ class Recorder:
         self._used_keys[key] = None
         return key
 
-    def generation(self) -> None:
+    def rotate_keys(self) -> None:
         """Start a turn with new keys."""
         self._generation_number += 1
         self._used_keys = {}
