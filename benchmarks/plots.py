@@ -21,7 +21,7 @@ _COLUMNS = 3
 _PANEL_WIDTH_INCHES = 3.5
 _PANEL_HEIGHT_INCHES = 1.6
 #: Room for the figure beside the longest bar, relative to that bar.
-_LABEL_ROOM = 1.4
+_LABEL_SPACE = 1.4
 
 
 def draw(markdown: str, path: Path) -> None:
@@ -45,7 +45,7 @@ def _paint(axes: Axes, title: str, systems: Sequence[str], cells: Sequence[str])
     bars = axes.barh(systems, lengths, color=colours, hatch=hatch, edgecolor="white")
     axes.bar_label(bars, cells, padding=3, fontsize=9)
     axes.set_title(title.replace(", ", "\n", 1), loc="left", fontsize=9, fontweight="bold")
-    axes.set_xlim(0, max(lengths) * _LABEL_ROOM or 1)
+    axes.set_xlim(0, max(lengths) * _LABEL_SPACE or 1)
     axes.set_xticks([])
     axes.tick_params(length=0, labelsize=9)
     axes.invert_yaxis()

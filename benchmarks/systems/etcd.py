@@ -121,10 +121,10 @@ class Etcd:
             member.close()
 
 
-def post(gateway: http.client.HTTPConnection, path: str, question: Mapping[str, Any]) -> Any:
+def post(gateway: http.client.HTTPConnection, path: str, request: Mapping[str, Any]) -> Any:
     """Return the answer of a member, or None if it is down or has refused the request."""
     try:
-        gateway.request("POST", path, json.dumps(question))
+        gateway.request("POST", path, json.dumps(request))
         response = gateway.getresponse()
         text = response.read()
     except (OSError, http.client.HTTPException):

@@ -148,7 +148,9 @@ class _Run:
 
     @property
     def _needs_common_time(self) -> bool:
-        return self._job.shard is None and any(each.folder.info.shard for each in self._copiers.values())
+        return self._job.shard is None and any(
+            each.cluster_archive.info.shard for each in self._copiers.values()
+        )
 
     @property
     def _changed_ms(self) -> int:
@@ -160,7 +162,7 @@ class _Run:
     async def _discover(self) -> None:
         """Start a copier for each new group, and stop those of replaced and removed groups."""
         job = self._job
-        known_ids = {each.folder.info.cluster_id for each in self._copiers.values()}
+        known_ids = {each.cluster_archive.info.cluster_id for each in self._copiers.values()}
         first = self._copiers.get(FIRST_SHARD)
         answers = await ask_states(self._client, [*job.seeds, *(first.members if first else ())])
         # Only the addresses that the user has named can lead to another cluster.
@@ -189,7 +191,7 @@ class _Run:
         numbers = () if view is None else tuple(sorted(groups))
 
         for key, copier in list(self._copiers.items()):
-            info = copier.folder.info
+            info = copier.cluster_archive.info
             if any(cluster_id == info.cluster_id for cluster_id, _ in groups.values()):
                 continue
             # Otherwise the node has not heard of this shard yet.
@@ -232,20 +234,25 @@ class _Run:
         `first_id` is the id of shard 1, and `numbers` are those of all shards. Both are empty without shards.
         """
         copier = self._copiers.get(number or FIRST_SHARD)
-        folder = None if copier is None else copier.folder
-        if folder is not None and not await asyncio.to_thread(self._archive.is_registered, cluster_id):
+        cluster_archive = None if copier is None else copier.cluster_archive
+        if cluster_archive is not None and not await asyncio.to_thread(
+            self._archive.is_registered, cluster_id
+        ):
             log.warning("%s: the archive has lost its INFO; writing it again", copier)
-            folder = None
-        if folder is None or (folder.info.first_shard_id, folder.info.shards) != (first_id, numbers):
+            cluster_archive = None
+        if cluster_archive is None or (cluster_archive.info.first_shard_id, cluster_archive.info.shards) != (
+            first_id,
+            numbers,
+        ):
             register = partial(
                 self._archive.register, cluster_id, shard=number, first_shard_id=first_id, shards=numbers
             )
-            folder = await asyncio.to_thread(register)
+            cluster_archive = await asyncio.to_thread(register)
             self._has_written = True
         if copier is not None:
-            copier.update(folder, members)
+            copier.update(cluster_archive, members)
             return
-        copier = Copier(self._job, self._client, folder, members)
+        copier = Copier(self._job, self._client, cluster_archive, members)
         work = []
         if self._job.is_following:
             await asyncio.to_thread(copier.resume)

@@ -116,14 +116,14 @@ class Copier:
     """Copies one group. Its coroutines may run at the same time, raise AdminError, and can be repeated."""
 
     def __init__(
-        self, job: Job, client: ClusterClient, folder: ClusterArchive, members: Sequence[Address]
+        self, job: Job, client: ClusterClient, cluster_archive: ClusterArchive, members: Sequence[Address]
     ) -> None:
         self._job = job
         self._client = client
-        self.folder = folder
-        self._cluster_id = folder.info.cluster_id
+        self.cluster_archive = cluster_archive
+        self._cluster_id = cluster_archive.info.cluster_id
         #: A restarted copier takes over the hold of its predecessor, but a single backup must not end it.
-        self._hold_name = name_of(folder.url) if job.is_following else secrets.token_hex(8)
+        self._hold_name = name_of(cluster_archive.url) if job.is_following else secrets.token_hex(8)
         #: The addresses at which the group's nodes were last known.
         self.members = list(members)
         self._chain: _Chain | None = None
@@ -136,7 +136,7 @@ class Copier:
         self.fault = ""
 
     def __str__(self) -> str:
-        shard = self.folder.info.shard
+        shard = self.cluster_archive.info.shard
         return f"shard {shard}" if shard else f"cluster {self._cluster_id}"
 
     @property
@@ -160,23 +160,23 @@ class Copier:
         is_old = abs(_now_ms() - chain.snapshot_ms) >= self._job.snapshot_interval_ms
         return is_old or chain.log_bytes > max(chain.snapshot_bytes, SNAPSHOT_LOG_BYTES_MIN)
 
-    def update(self, folder: ClusterArchive, members: Sequence[Address]) -> None:
+    def update(self, cluster_archive: ClusterArchive, members: Sequence[Address]) -> None:
         """Adopt the group's newest description, and further addresses of its nodes."""
-        self.folder = folder
+        self.cluster_archive = cluster_archive
         self.members = list(dict.fromkeys([*self.members, *members]))
 
     def resume(self) -> None:
         """Continue at the end of the archive's newest history, if it has one. Blocks. Raises ArchiveError."""
-        if (history := newest_history(self.folder.histories())) is None:
+        if (history := newest_history(self.cluster_archive.histories())) is None:
             return
         try:
-            chain = _Chain(history.name, self.folder.end_of(history))
+            chain = _Chain(history.name, self.cluster_archive.end_of(history))
             if history.snapshots:
                 snapshot = history.snapshots[-1]
                 chain.snapshot_ms = snapshot.made_ms
-                chain.snapshot_bytes = self.folder.manifest_of(snapshot).size_bytes
+                chain.snapshot_bytes = self.cluster_archive.manifest_of(snapshot).size_bytes
                 chain.log_bytes = history.log_bytes_after(snapshot.position.index)
-                self._source_id = self.folder.node_of(snapshot)
+                self._source_id = self.cluster_archive.node_of(snapshot)
         except ArchiveCorrupted as corruption:
             self._end_history(str(corruption))
             return
@@ -195,7 +195,7 @@ class Copier:
         fault = ""
         try:
             chain.check_from = await asyncio.to_thread(
-                self.folder.check_complete, chain.name, chain.end.index, chain.check_from
+                self.cluster_archive.check_complete, chain.name, chain.end.index, chain.check_from
             )
         except ArchiveCorrupted as corruption:
             fault = str(corruption)
@@ -314,7 +314,9 @@ class Copier:
             while segment and segment[-1].kind is not COMMAND:
                 segment.pop()
             if segment:
-                chain.end = await asyncio.to_thread(self.folder.add_entries, chain.name, chain.end, segment)
+                chain.end = await asyncio.to_thread(
+                    self.cluster_archive.add_entries, chain.name, chain.end, segment
+                )
                 chain.log_bytes += size_bytes
                 self.changed_ms = _last_change_ms(segment) or self.changed_ms
         return last.index
@@ -345,7 +347,7 @@ class Copier:
         """Copy a snapshot from the first node that can give a sound one."""
         job = self._job
         async with job.heavy_work:
-            newest = await asyncio.to_thread(lambda: newest_history(self.folder.histories()))
+            newest = await asyncio.to_thread(lambda: newest_history(self.cluster_archive.histories()))
             if newest and self._chain and reverts_in(newest.name) > reverts_in(self._chain.name):
                 self._end_history("another backup has found reverted volumes")
             states = await self._survey()
@@ -412,7 +414,9 @@ class Copier:
             await self.copy_log()  # a snapshot belongs to a history only if that history's log leads to it
             if self._chain is None:
                 count = reverts_before(position, newest, is_current=is_current)
-                self._chain = _Chain(await asyncio.to_thread(self.folder.new_history, count), position)
+                self._chain = _Chain(
+                    await asyncio.to_thread(self.cluster_archive.new_history, count), position
+                )
             chain = self._chain
             if chain.end.index < position.index:
                 raise NodeUnavailable(str(node), "does not send the log up to its snapshot")
@@ -420,7 +424,7 @@ class Copier:
             log.info("%s: copying a snapshot of %d MB from %s", self, manifest.size_bytes >> 20, node)
             try:
                 new_bytes = await asyncio.to_thread(
-                    self.folder.add_snapshot,
+                    self.cluster_archive.add_snapshot,
                     chain.name,
                     manifest,
                     download.read,
@@ -449,7 +453,9 @@ class Copier:
             return
         try:
             async with self._job.heavy_work:
-                pruned = await asyncio.to_thread(prune, self.folder, self._job.keep_ms, now_ms=_now_ms())
+                pruned = await asyncio.to_thread(
+                    prune, self.cluster_archive, self._job.keep_ms, now_ms=_now_ms()
+                )
         except ArchiveError as failure:
             log.warning("%s: old backups were not deleted: %s", self, failure)
             return

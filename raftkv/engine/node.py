@@ -43,7 +43,7 @@ from raftkv.engine.storage.errors import (
 from raftkv.engine.storage.handle import DirectoryHandle, check_volume
 from raftkv.engine.storage.resync import open_state
 from raftkv.engine.storage.rocks import is_data_loss, is_read_error
-from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, room_for_node
+from raftkv.engine.storage.space import Disks, DiskSpace, clear_leftovers, node_disk_usage
 from raftkv.engine.storage.state.corruption import (
     SUSPECT_FILE,
     VERIFIED_FILE,
@@ -216,7 +216,7 @@ class Node:
         transport = self._transport
         group_log = self._log_store.log()
         data_dir.save_members(self._kv_store.applied)
-        space = DiskSpace(lambda: room_for_node(data_dir, self._log_store, self._kv_store), settings)
+        space = DiskSpace(lambda: node_disk_usage(data_dir, self._log_store, self._kv_store), settings)
         disks = Disks(data_dir, self._log_store, self._kv_store, space)
         disks.reserve_space()
         self._stack.callback(self.loop.close)

@@ -203,7 +203,7 @@ class HealthStatus:
     #: Free space on the data directory's disk, at most a second old, and the minimum for writes.
     free_bytes: int = 0
     free_bytes_min: int = 0
-    is_short_of_space: bool = False
+    is_low_on_space: bool = False
     #: True if writes that add data are refused for lack of space; see `health.disk_space`.
     is_refusing_writes: bool = False
     #: True if an fsync hangs, or did recently. Such a node does not lead.
@@ -224,7 +224,7 @@ class HealthStatus:
         """The state of the disk in one word: "stalled", "short" of space, "slow" or "ok"."""
         if self.is_disk_stalled:
             return "stalled"
-        return "short" if self.is_short_of_space else "slow" if self.is_disk_slow else "ok"
+        return "short" if self.is_low_on_space else "slow" if self.is_disk_slow else "ok"
 
 
 @dataclass(slots=True)

@@ -121,7 +121,7 @@ class RowMachine(LibraryMachine):
         self._bytes_max = config.command_bytes_max
         self._now_ns = clock.now_ns
         #: About the entry that is being made.
-        self._time_ms = self._full_ns = self._room_bytes = 0
+        self._time_ms = self._full_ns = self._available_bytes = 0
         self._may_add = True
         self._limited_log = RateLimitedLog(log, interval_ms=5000, clock_ns=clock.now_ns)
         super().__init__(store)
@@ -145,11 +145,11 @@ class RowMachine(LibraryMachine):
         """Return False. Only running a command shows whether it adds data, so the leader decides."""
         return False  # only running it can tell
 
-    def begin_entry(self, _index: int, time_ms: int, *, may_add: bool, room_bytes: int) -> None:
+    def begin_entry(self, _index: int, time_ms: int, *, may_add: bool, available_bytes: int) -> None:
         """Begin an entry at this log time. Commands that lack disk space get NotDone."""
         self._time_ms = time_ms
         self._may_add = may_add
-        self._room_bytes = room_bytes
+        self._available_bytes = available_bytes
         self._full_ns = self._now_ns() + FULL_ENTRY_NS
 
     @property
@@ -168,7 +168,7 @@ class RowMachine(LibraryMachine):
             size_bytes = len(reply) + sum(map(len, chain.from_iterable(changes.items())))
             if size_bytes > self._bytes_max:
                 reply = error_reply(CommandFailed("its changes and its result exceed command_bytes_max"))
-            elif size_bytes > self._room_bytes:
+            elif size_bytes > self._available_bytes:
                 reply = error_reply(NotDone(NO_SPACE_TEXT))
             else:
                 self._put(changes)
@@ -343,7 +343,7 @@ class ByteMachine(LibraryMachine):
         self._config = config
         #: The commands of the entry that is being made, and the results of the one that was applied last.
         self._commands: list[bytes] = []
-        self._size_bytes = self._room_bytes = 0
+        self._size_bytes = self._available_bytes = 0
         self._results: list[bytes] = []
         super().__init__(store)
 
@@ -362,9 +362,9 @@ class ByteMachine(LibraryMachine):
         self._commands_left = self._config.flush_commands_max
         self._bytes_left = max(self._config.flush_bytes_max, len(snapshot))
 
-    def begin_entry(self, _index: int, _time_ms: int, *, may_add: bool, room_bytes: int) -> None:  # noqa: ARG002
+    def begin_entry(self, _index: int, _time_ms: int, *, may_add: bool, available_bytes: int) -> None:  # noqa: ARG002
         """Begin an entry without commands. `Writes.submit` has refused what `may_add` forbids."""
-        self._room_bytes = room_bytes
+        self._available_bytes = available_bytes
         self._commands = []
         self._size_bytes = 0
 
@@ -376,7 +376,7 @@ class ByteMachine(LibraryMachine):
     def execute(self, run: SubBatch, answer: Answer) -> None:
         """Only collect the commands. Each one's reply is its position in the entry, or a refusal."""
         for (command,) in run.commands:
-            if len(command) > self._room_bytes:
+            if len(command) > self._available_bytes:
                 answer.replies.append(error_reply(NotDone(NO_SPACE_TEXT)))
                 continue
             answer.replies.append(len(self._commands))

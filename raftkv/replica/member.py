@@ -26,7 +26,7 @@ from raftkv.engine.group.pending import NoSpace
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.node import Application, Node
 from raftkv.engine.status import Failed, Operation, Succeeded, Waiting, suffrage_of
-from raftkv.engine.storage.directory import REPLICA_FOLDERS
+from raftkv.engine.storage.directory import REPLICA_DIRECTORIES
 from raftkv.engine.storage.errors import DataDirInUse, DataDirRefused, RestartNeeded
 from raftkv.engine.storage.log.backends import PLUGGABLE, OpenLog, open_log
 from raftkv.engine.transport.memory_network import MemoryNetwork
@@ -44,7 +44,7 @@ from raftkv.replica.errors import (
     result_in,
 )
 from raftkv.replica.machines import ByteMachine, RowMachine
-from raftkv.replica.rpc import CHANGE, RpcClient, RpcServer, WaitForRoom
+from raftkv.replica.rpc import CHANGE, RpcClient, RpcServer, WaitForCapacity
 from raftkv.replica.settings import ReplicaConfig, address_of, make_config, members_of, network_of
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ _EVENTS_MAX: Final = 1000
 #: Time after which `lead` starts its work again.
 _RETRY_SECONDS: Final = 1.0
 #: What marks a directory as that of a Redis node, of a Replica or of a ByteReplica.
-_OWNERS: Final = ("IDENTITY", *REPLICA_FOLDERS)
+_OWNERS: Final = ("IDENTITY", *REPLICA_DIRECTORIES)
 
 _Result = TypeVar("_Result")
 _Event = TypeVar("_Event")
@@ -633,7 +633,7 @@ class ClusterMember(ABC):
         finally:
             connection.abort()
 
-    async def _serve(self, words: list[bytes], _wait_for_room: WaitForRoom) -> bytes:
+    async def _serve(self, words: list[bytes], _wait_for_capacity: WaitForCapacity) -> bytes:
         """Return the reply to a request of another process. Raises ReplicaError, ProtocolError."""
         if words[:1] != [CHANGE]:
             raise ProtocolError("an unknown request")

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 async def back_up(node: Node, path: Path, kind: str) -> None:
     """Write all that a running node has applied to a backup file. Raises NotDone, OSError."""
     disks = node.engine.disks
-    if disks.space.is_short:
+    if disks.space.is_low:
         raise NotDone(NO_SPACE_TEXT)
     if not node.engine.group.callbacks.maybe_store_all():
         raise NotDone("writes to the disk are stalled")

@@ -22,7 +22,7 @@ from raftkv.replica.client import Commands
 from raftkv.replica.errors import RESULT, CommandFailed, NotDone, Refusal, Stopped, error_reply, result_in
 from raftkv.replica.machines import ByteMachine, RowMachine, StateMachine
 from raftkv.replica.member import CORRUPT_TEXT, ClusterMember
-from raftkv.replica.rpc import APPLY, READ, WaitForRoom
+from raftkv.replica.rpc import APPLY, READ, WaitForCapacity
 from raftkv.replica.settings import arguments_in
 from raftkv.replica.state import Command, P, R, S
 
@@ -244,7 +244,7 @@ class Replica(ClusterMember, Commands[S]):
 
     # -- clients ----------------------------------------------------------------------------
 
-    async def _serve(self, words: list[bytes], wait_for_room: WaitForRoom) -> bytes:
+    async def _serve(self, words: list[bytes], wait_for_capacity: WaitForCapacity) -> bytes:
         await self._wait_for_leader(2 * self._config.election_timeout_ms)  # then the client tries another
         match words:
             case [operation, *call] if operation == APPLY and len(call) in (2, 5):
@@ -254,10 +254,10 @@ class Replica(ClusterMember, Commands[S]):
                     raise CommandFailed(too_large) from None
             case [operation, name, data] if operation == READ:
                 await self._catch_up()
-                await wait_for_room()
+                await wait_for_capacity()
                 self._check()
                 return self._read_for_client(name.decode(errors="replace"), data)
-        return await super()._serve(words, wait_for_room)
+        return await super()._serve(words, wait_for_capacity)
 
     def _read_for_client(self, name: str, data: bytes) -> bytes:
         try:

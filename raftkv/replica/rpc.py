@@ -39,7 +39,7 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[int, list[bytes]]).decode
 
 
 #: Waits until a connection has room for a reply.
-WaitForRoom = Callable[[], Awaitable[None]]
+WaitForCapacity = Callable[[], Awaitable[None]]
 
 
 class _Messages(asyncio.Protocol):
@@ -78,7 +78,9 @@ class _Messages(asyncio.Protocol):
 class RpcServer(_Messages):
     """The replica's end of a connection. It runs each request as a task."""
 
-    def __init__(self, bytes_max: int, serve: Callable[[list[bytes], WaitForRoom], Awaitable[bytes]]) -> None:
+    def __init__(
+        self, bytes_max: int, serve: Callable[[list[bytes], WaitForCapacity], Awaitable[bytes]]
+    ) -> None:
         """`serve` returns the reply to a request, or raises ReplicaError."""
         super().__init__(bytes_max)
         self._serve = serve
@@ -105,14 +107,14 @@ class RpcServer(_Messages):
         self._transport.pause_reading()
 
     async def _answer(self, number: int, words: list[bytes]) -> None:
-        await self._wait_for_room()
+        await self._wait_for_capacity()
         try:
-            reply = await self._serve(words, self._wait_for_room)
+            reply = await self._serve(words, self._wait_for_capacity)
         except ReplicaError as error:
             reply = error_reply(error)
         self._send(number, [reply])
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_capacity(self) -> None:
         while not self._may_write.is_set():  # another call may have used the room first
             await self._may_write.wait()
 

@@ -21,7 +21,7 @@ from raftkv.engine.node import Application, Node
 from raftkv.engine.snapshots.backups import Backups
 from raftkv.engine.storage.directory import TRAFFIC
 from raftkv.engine.transport.acceptor import BoundPort
-from raftkv.server.core.clients.listener import room_for_clients
+from raftkv.server.core.clients.listener import client_capacity
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
@@ -164,7 +164,7 @@ class RunningNode:
         settings = ServerSettings(
             self.secrets.with_password(config),
             path=self._config_path,
-            room_for_clients=room_for_clients,
+            client_capacity=client_capacity,
             prepare_tls=self.secrets.prepare_tls,
         )
         self.secrets.follow(settings)

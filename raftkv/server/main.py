@@ -39,7 +39,7 @@ from raftkv.engine.system import exit_with_parent
 from raftkv.engine.version import UnknownClusterVersion
 from raftkv.raft.types import HistoryDiverged
 from raftkv.server.allocator import Allocator
-from raftkv.server.core.clients.listener import room_for_clients
+from raftkv.server.core.clients.listener import client_capacity
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import foreign_variables, kubernetes_variables
 from raftkv.server.lifecycle import RunningNode, ServeHttp
@@ -230,13 +230,13 @@ def _die(error: BaseException) -> NoReturn:
 
 def _config_that_fits(config: ServerConfig) -> ServerConfig:
     """Reduce the client limit to the number of files that the system allows (redis adjustOpenFilesLimit)."""
-    room = room_for_clients(config.clients_max)
-    if room == config.clients_max:
+    capacity = client_capacity(config.clients_max)
+    if capacity == config.clients_max:
         return config
     log.warning(
-        "the limit of open files (ulimit -n) lowers maxclients to %d from %d", room, config.clients_max
+        "the limit of open files (ulimit -n) lowers maxclients to %d from %d", capacity, config.clients_max
     )
-    return replace(config, clients_max=room)
+    return replace(config, clients_max=capacity)
 
 
 def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) -> str:

@@ -109,8 +109,8 @@ def check_sentinels(site: Site, ports: Mapping[str, int], standalone: Mapping[st
     """
 
     def named_by_all() -> str | None:
-        question = ("SENTINEL", "get-master-addr-by-name", "mymaster")
-        replies = [ask(port, *question, host=site.addresses[name]) for name, port in ports.items()]
+        request = ("SENTINEL", "get-master-addr-by-name", "mymaster")
+        replies = [ask(port, *request, host=site.addresses[name]) for name, port in ports.items()]
         for name, (host, port) in standalone.items():
             if replies == [[host.encode(), b"%d" % port]] * len(ports):
                 return name
@@ -442,13 +442,13 @@ def container_of_pod(
     secret_of = {volume["name"]: volume.get("secret") for volume in pod["volumes"]}
     volumes, read_only = {}, {}
     for mount in container["volumeMounts"]:
-        folder = root / name / mount["name"]
-        if not folder.exists() and (secret := secret_of.get(mount["name"])):
+        directory = root / name / mount["name"]
+        if not directory.exists() and (secret := secret_of.get(mount["name"])):
             data = installed["Secret", secret["secretName"]]["data"]
             data = {item["path"]: data[item["key"]] for item in secret.get("items", ())} or data
             files = {key: base64.b64decode(value).decode() for key, value in data.items()}
-            directory_with(folder, files, secret["defaultMode"])
-        (read_only if mount.get("readOnly") else volumes)[mount["mountPath"]] = directory_with(folder, {})
+            directory_with(directory, files, secret["defaultMode"])
+        (read_only if mount.get("readOnly") else volumes)[mount["mountPath"]] = directory_with(directory, {})
     arguments = ["/bucket" if word == BUCKET else word for word in container.get("args", ())]
     volumes["/bucket"] = directory_with(root / "bucket", {})
     result = container_of_image(arguments, environment, volumes=volumes, read_only=read_only)

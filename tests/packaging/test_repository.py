@@ -48,8 +48,8 @@ def test_every_test_is_in_a_folder_that_ci_runs() -> None:
     targets = re.findall(r"^(?:start \w+ )?step (test\S*)", script, re.MULTILINE)
     planned = subprocess.check_output(["make", "--dry-run", *targets], cwd=ROOT, text=True).split()
     tests = ROOT / "tests"
-    folders = {f"tests/{path.relative_to(tests).parts[0]}" for path in tests.rglob("test_*.py")}
-    assert folders - set(planned) == {"tests/kubernetes"}
+    directories = {f"tests/{path.relative_to(tests).parts[0]}" for path in tests.rglob("test_*.py")}
+    assert directories - set(planned) == {"tests/kubernetes"}
     assert "tests/compat/apps" in planned
     assert "make test-kubernetes" in (ROOT / ".github/workflows/ci.yml").read_text()
 

@@ -35,22 +35,22 @@ PYTHONS = [_python(version) for version in re.findall(r"Python :: (3\.\d+)", " "
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a copy of the files that the image is built from. Leftovers of earlier builds are not in it."""
-    folder = tmp_path_factory.mktemp("source")
+    directory = tmp_path_factory.mktemp("source")
     build_stage = (CHECKOUT / "docker/Dockerfile").read_text().split("\nFROM ")[1]
     for name in " ".join(re.findall(r"^COPY (.*) \S+$", build_stage, re.M)).split():
         if (CHECKOUT / name).is_dir():
-            shutil.copytree(CHECKOUT / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(CHECKOUT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
-            shutil.copy(CHECKOUT / name, folder)
-    return folder
+            shutil.copy(CHECKOUT / name, directory)
+    return directory
 
 
 @pytest.fixture(scope="module")
 def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Build the wheel."""
-    folder = tmp_path_factory.mktemp("wheel")
-    output_of(sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", folder, source)
-    (built,) = folder.iterdir()
+    directory = tmp_path_factory.mktemp("wheel")
+    output_of(sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", directory, source)
+    (built,) = directory.iterdir()
     return built
 
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raftkv.engine.membership.drain import GRANT_SECONDS, LEADERLESS_SECONDS, GrantRequest
-from raftkv.engine.storage.space import Room
+from raftkv.engine.storage.space import DiskUsage
 from raftkv.raft.membership import NO_GRANT
 from raftkv.raft.types import ProtocolError
 from tests.support.driven.cluster import Cluster, three_nodes, with_learners
@@ -69,11 +69,11 @@ def test_a_drain_waits_while_another_voter_lags() -> None:
 
 def test_a_drain_waits_for_a_full_disk_unless_its_own_is_full_too() -> None:
     cluster = three_nodes()
-    short = Room(free_bytes=cluster[2].engine.disks.space.free_bytes_min - 1, disk_bytes=200 << 30)
-    cluster[2].room = short
+    short = DiskUsage(free_bytes=cluster[2].engine.disks.space.free_bytes_min - 1, disk_bytes=200 << 30)
+    cluster[2].disk_usage = short
     cluster.run_seconds(2)
     assert not drained(cluster, 3)
-    cluster[3].room = short
+    cluster[3].disk_usage = short
     cluster.run_seconds(2)
     assert drained(cluster, 3)
 

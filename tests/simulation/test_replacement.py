@@ -15,7 +15,7 @@ import pytest
 from raftkv.engine.membership import rejoin
 from raftkv.engine.snapshots import manager
 from raftkv.engine.storage import directory
-from raftkv.engine.storage.errors import LogCorrupted, NoRoomForSnapshot
+from raftkv.engine.storage.errors import LogCorrupted, NoSpaceForSnapshot
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.replica import NotDone, OutcomeUnknown, Replica, State, Stopped, command
 from raftkv.replica.testing import SimulatedCluster, Simulation
@@ -58,7 +58,7 @@ def files_of(cluster: Cluster, number: int) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in files if file.is_file() and file.name != "RESERVE"}
 
 
-def folders(cluster: Cluster, number: int, kind: str) -> list[Path]:
+def directories(cluster: Cluster, number: int, kind: str) -> list[Path]:
     return list(path_of(cluster, number).glob(f"{kind}-*"))
 
 
@@ -101,7 +101,7 @@ async def repaired(cluster: Cluster, number: int, old_id: int) -> int:
         has_new_id = cluster[number].id in suffrages.keys() - {old_id}
         return has_new_id and list(suffrages.values()) == ["voter"] * 3
 
-    await until(lambda: votes() and not folders(cluster, number, "replaced"))
+    await until(lambda: votes() and not directories(cluster, number, "replaced"))
     return int(cluster[number].id)
 
 
@@ -128,7 +128,7 @@ async def test_a_replica_with_a_damaged_file_replaces_itself(simulation: Simulat
     await cluster.restart(victim)
     assert await repaired(cluster, victim, victim) == 4
     assert await count_at(cluster[victim]) == 1
-    assert not folders(cluster, victim, "kept")
+    assert not directories(cluster, victim, "kept")
 
 
 @pytest.mark.slow
@@ -187,7 +187,7 @@ async def test_old_files_are_kept_while_the_new_id_is_a_learner(simulation: Simu
     cluster.cut(other)
     await asyncio.sleep(1)
     assert cluster[victim]._engine.group.core.committed_membership.learners == (4,)
-    assert folders(cluster, victim, "replaced")
+    assert directories(cluster, victim, "replaced")
 
 
 @pytest.mark.slow
@@ -200,8 +200,8 @@ async def test_old_files_make_room_for_the_snapshot(
     await until(cluster[leader]._engine.compact(0))
 
     def on_small_disk(*arguments: Any, **options: Any) -> IncomingSnapshot:
-        if folders(cluster, victim, "replaced"):
-            raise NoRoomForSnapshot(missing_bytes=1000, reserved_bytes=0, free_bytes=0)
+        if directories(cluster, victim, "replaced"):
+            raise NoSpaceForSnapshot(missing_bytes=1000, reserved_bytes=0, free_bytes=0)
         return IncomingSnapshot(*arguments, **options)
 
     monkeypatch.setattr(manager, "IncomingSnapshot", on_small_disk)
@@ -304,7 +304,7 @@ async def test_files_of_an_unknown_cluster_are_kept(simulation: Simulation) -> N
     (path_of(cluster, victim) / "IDENTITY").unlink()
     await cluster.restart(victim)
     await repaired(cluster, victim, victim)
-    assert folders(cluster, victim, "kept"), "files of an unknown cluster are deleted"
+    assert directories(cluster, victim, "kept"), "files of an unknown cluster are deleted"
 
 
 async def test_old_files_are_kept_until_the_new_id_votes(simulation: Simulation) -> None:
@@ -315,7 +315,7 @@ async def test_old_files_are_kept_until_the_new_id_votes(simulation: Simulation)
     cluster.cut(victim)
     await cluster.restart(victim)
     await asyncio.sleep(2)
-    assert folders(cluster, victim, "replaced"), "the old files are deleted before the new id votes"
+    assert directories(cluster, victim, "replaced"), "the old files are deleted before the new id votes"
     await cluster.heal()
     assert await repaired(cluster, victim, victim) == 4
 

@@ -234,15 +234,15 @@ class NodeProcess:
         """Open a connection. Raises NoAnswer."""
         return Wire(self.port, host=self.host.address, protocol=protocol, tls=self.tls)
 
-    def ask(self, *question: str | bytes | int, seconds_max: float = ANSWER_SECONDS_MAX) -> Any:
+    def ask(self, *request: str | bytes | int, seconds_max: float = ANSWER_SECONDS_MAX) -> Any:
         """Send a command on a new connection, and return the reply. Raises NoAnswer."""
         with Wire(self.port, host=self.host.address, seconds_max=seconds_max, tls=self.tls) as wire:
-            return wire.call(*question)
+            return wire.call(*request)
 
-    def fields(self, *question: str) -> dict[str, str]:
+    def fields(self, *request: str) -> dict[str, str]:
         """Return the fields of INFO or CLUSTER INFO, or nothing if the node does not answer."""
         try:
-            reply = self.ask(*question, seconds_max=_STATUS_SECONDS)
+            reply = self.ask(*request, seconds_max=_STATUS_SECONDS)
         except NoAnswer:
             return {}
         if not isinstance(reply, bytes):

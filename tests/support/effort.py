@@ -45,7 +45,10 @@ def depends_on_effort(path: Path, root: Path) -> bool:
     That is the case if the file or a conftest.py of its suite imports this module or Hypothesis, directly or
     through other files in tests/.
     """
-    pending = [path, *(folder / "conftest.py" for folder in path.parents if root / "tests" in folder.parents)]
+    pending = [
+        path,
+        *(directory / "conftest.py" for directory in path.parents if root / "tests" in directory.parents),
+    ]
     seen: set[str] = set()
     while pending:
         for name in _imported_names(pending.pop()) - seen:

@@ -132,7 +132,7 @@ async def init_and_wait(cluster: ClusterClient) -> None:
         doing = "the leader has changed"
         if state.relocation is not None:
             doing = f"{_counted(state.relocation.copied_pages_count, 'page')} of renamed collections copied"
-            doing += "; paused, because a disk is nearly full" * state.is_short_of_space
+            doing += "; paused, because a disk is nearly full" * state.is_low_on_space
             checked_count = state.relocation.checked_keys_count
             total = state.keys_by_db.get(0, 0)
             cluster.reporter.progress("checking", checked_count, total, unit="keys", detail=doing)

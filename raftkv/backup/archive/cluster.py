@@ -349,17 +349,17 @@ class ClusterArchive:
         Only the segments from `first_index` on are listed. Return the value for the next check, so that its
         cost does not grow with the retention period.
         """
-        folder = f"{self.info.cluster_id}/histories/{history_name}"
-        names = [f"snapshots/{name}" for name in self.store.names(f"{folder}/snapshots")]
-        names += (f"log/{name}" for name in self.store.names(f"{folder}/log", after=f"{first_index:016}"))
+        directory = f"{self.info.cluster_id}/histories/{history_name}"
+        names = [f"snapshots/{name}" for name in self.store.names(f"{directory}/snapshots")]
+        names += (f"log/{name}" for name in self.store.names(f"{directory}/log", after=f"{first_index:016}"))
         history = newest_history(histories_of(f"{history_name}/{name}" for name in names))
         if history is None or not history.snapshots:
-            raise ArchiveCorrupted(f"{self.store.url}/{folder} has lost its snapshots")
+            raise ArchiveCorrupted(f"{self.store.url}/{directory} has lost its snapshots")
         snapshot = history.snapshots[-1]
         if fault := self.missing_from(snapshot, self.stored_parts()):
             raise ArchiveCorrupted(fault)
         if (reached := history.reach_from(snapshot)) < last_index:
-            raise ArchiveCorrupted(f"{self.store.url}/{folder}/log: entry {reached + 1} is missing")
+            raise ArchiveCorrupted(f"{self.store.url}/{directory}/log: entry {reached + 1} is missing")
         return next((each.first_index for each in history.chain(snapshot.position.index)), first_index)
 
     def fault_of_part(self, name: str) -> str | None:

@@ -31,7 +31,7 @@ class Lock:
         self, store: Store, cluster_id: str, kind: Literal["snapshot", "pruning"], now_ms: Callable[[], int]
     ) -> None:
         self._store = store
-        self._folder = f"{cluster_id}/locks"
+        self._directory = f"{cluster_id}/locks"
         self._kind = kind
         self._now_ms = now_ms
         self._token = secrets.token_hex(8)
@@ -43,11 +43,11 @@ class Lock:
         try:
             self._write()
             expired = []
-            for found in filter(None, map(_NAME.fullmatch, list(self._store.names(self._folder)))):
+            for found in filter(None, map(_NAME.fullmatch, list(self._store.names(self._directory)))):
                 expiry_ms = int(found[2])
                 # A lock from a clock that was far ahead must not last for years.
                 if not 0 < expiry_ms - self._now_ms() <= 2 * LOCK_MS:
-                    expired.append(f"{self._folder}/{found[0]}")
+                    expired.append(f"{self._directory}/{found[0]}")
                 elif found[1] != self._kind:
                     raise ArchiveBusy(
                         f"{self._store.url} is locked by another process's {found[1]}; try again, at the"
@@ -77,7 +77,7 @@ class Lock:
 
     def _write(self) -> None:
         self._written_ms = self._now_ms()
-        name = f"{self._folder}/{self._kind}-{self._written_ms + LOCK_MS}-{self._token}"
+        name = f"{self._directory}/{self._kind}-{self._written_ms + LOCK_MS}-{self._token}"
         self._store.put(name, b"")
         self._names.append(name)
 

@@ -51,13 +51,13 @@ class Store(Protocol):
     def get(self, name: str, bytes_max: int) -> bytes:
         """Return an object. Raises ObjectMissing, or ArchiveCorrupted if it has more than `bytes_max`."""
 
-    def names(self, folder: str, after: str = "") -> Iterator[str]:
+    def names(self, directory: str, after: str = "") -> Iterator[str]:
         """Yield the names of all objects below a folder, relative to that folder, in any order.
 
         Only names that sort after `after` are listed, which saves requests in a large folder.
         """
 
-    def folders(self) -> list[str]:
+    def directories(self) -> list[str]:
         """Return the names of the top folders."""
 
     def delete(self, names: Sequence[str]) -> None:
@@ -94,9 +94,9 @@ class Directory:
         path = self._path / name
         fresh = self._path / _UNFINISHED / f"{secrets.token_hex(8)}.new"
         with self._failures(f"writing {name}"):
-            for folder in (fresh.parent, path.parent):
-                if not folder.is_dir():
-                    make_directory(folder)
+            for directory in (fresh.parent, path.parent):
+                if not directory.is_dir():
+                    make_directory(directory)
             for other in fresh.parent.glob("*.new"):
                 with suppress(FileNotFoundError):  # another writer has finished it
                     if other.lstat().st_mtime < time.time() - _ABANDONED_SECONDS:
@@ -122,34 +122,36 @@ class Directory:
                 _check_size(f"{self.url}/{name}", size_bytes, bytes_max)
                 return file.read(size_bytes)
 
-    def names(self, folder: str, after: str = "") -> Iterator[str]:
-        for name, is_folder in self._list(folder):
-            found = (f"{name}/{below}" for below in self.names(f"{folder}/{name}")) if is_folder else [name]
+    def names(self, directory: str, after: str = "") -> Iterator[str]:
+        for name, is_directory in self._list(directory):
+            found = (
+                (f"{name}/{below}" for below in self.names(f"{directory}/{name}")) if is_directory else [name]
+            )
             yield from (each for each in found if each > after)
 
-    def folders(self) -> list[str]:
-        return [name for name, is_folder in self._list("") if is_folder and name != _UNFINISHED]
+    def directories(self) -> list[str]:
+        return [name for name, is_directory in self._list("") if is_directory and name != _UNFINISHED]
 
     def delete(self, names: Sequence[str]) -> None:
         with self._failures("deleting"):
             for name in names:
                 (self._path / name).unlink(missing_ok=True)
-            for folder in {Path(name).parent for name in names}:
+            for directory in {Path(name).parent for name in names}:
                 with suppress(FileNotFoundError):
-                    sync_directory(self._path / folder)
+                    sync_directory(self._path / directory)
                 # Empty folders go, as in a bucket. The top two levels stay: others may be about to use them.
-                for each in (folder, *folder.parents)[:-3]:
+                for each in (directory, *directory.parents)[:-3]:
                     with suppress(OSError):  # it is not empty
                         (self._path / each).rmdir()
 
     def become_owner(self) -> None:
         become_owner(self._path)
 
-    def _list(self, folder: str) -> Iterator[tuple[str, bool]]:
+    def _list(self, directory: str) -> Iterator[tuple[str, bool]]:
         with (
             self._failures("listing"),
             suppress(FileNotFoundError),
-            os.scandir(self._path / folder) as entries,
+            os.scandir(self._path / directory) as entries,
         ):
             yield from [(entry.name, entry.is_dir(follow_symlinks=False)) for entry in entries]
 
@@ -208,14 +210,14 @@ class Bucket:
             _check_size(f"{self.url}/{name}", response.meta["size"], bytes_max)
             return bytes(response.bytes())
 
-    def names(self, folder: str, after: str = "") -> Iterator[str]:
+    def names(self, directory: str, after: str = "") -> Iterator[str]:
         with self._failures("listing"):
             for page in self._store.list(
-                folder, offset=f"{folder}/{after}" if after else None, chunk_size=1000
+                directory, offset=f"{directory}/{after}" if after else None, chunk_size=1000
             ):
-                yield from (each["path"].removeprefix(f"{folder}/") for each in page)
+                yield from (each["path"].removeprefix(f"{directory}/") for each in page)
 
-    def folders(self) -> list[str]:
+    def directories(self) -> list[str]:
         with self._failures("listing"):
             return list(self._store.list_with_delimiter()["common_prefixes"])
 

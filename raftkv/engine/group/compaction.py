@@ -44,7 +44,7 @@ class Compactor:
         disks: Disks,
         is_sending: Callable[[], bool],
         is_receiving: Callable[[], bool],
-        is_group_short: Callable[[], bool],
+        is_group_low_on_space: Callable[[], bool],
         request_flush: Callable[[], object],
         clock: Clock,
         loop: Loop,
@@ -55,10 +55,10 @@ class Compactor:
         self._is_sending = is_sending
         #: True while a snapshot arrives. It needs the free space, and will replace the state.
         self._is_receiving = is_receiving
-        self._is_group_short = is_group_short
+        self._is_group_low_on_space = is_group_low_on_space
         self._request_flush = request_flush
         self._state_compactor = loop.start_worker("compact")
-        self._had_room = True
+        self._had_space = True
         self._is_compacting = False
         self._second = Interval(clock, 1)
         #: The bytes that were stored until the last second, and the size of the tables at their last check.
@@ -74,17 +74,17 @@ class Compactor:
 
     def on_tick(self) -> None:
         """Once a second, start a flush or a compaction if one is due."""
-        has_room = self._disks.space.has_compaction_room
-        if has_room is not self._had_room:
-            self._had_room = has_room
-            self._disks.kv_store.allow_compactions(has_room)
+        has_space = self._disks.space.has_compaction_space
+        if has_space is not self._had_space:
+            self._had_space = has_space
+            self._disks.kv_store.allow_compactions(has_space)
             self._request_flush()
         if not self._second.maybe_advance():
             return
-        is_short = self._disks.space.is_short
-        if is_short or self._is_group_short():
+        is_low = self._disks.space.is_low
+        if is_low or self._is_group_low_on_space():
             self._pressure_index = self._log.last_index
-        if is_short or self._compacted_index < self._pressure_index:
+        if is_low or self._compacted_index < self._pressure_index:
             # Shrink the state: flush it, and compact it to free the space of deleted rows.
             if not self._disks.kv_store.is_flushed:
                 self._request_flush()

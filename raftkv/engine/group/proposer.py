@@ -278,7 +278,9 @@ class Proposer:
         time_ms = self._log_clock.now_ms()
 
         # Run the commands on the newest state. Only the answers for other nodes go into the log.
-        machine.begin_entry(entry_id.index, time_ms, may_add=self._may_add, room_bytes=self._write_bytes_max)
+        machine.begin_entry(
+            entry_id.index, time_ms, may_add=self._may_add, available_bytes=self._write_bytes_max
+        )
         if due_count:
             machine.remove_due(due_count)
         own: list[tuple[PendingBatch, Answer]] = []

@@ -125,7 +125,7 @@ class LogRetention:
         )
         index = min(max(segments.round_down(has), segments.keeping_at_least(limit)) for has, limit in readers)
         index = max(index, segments.keeping_at_most(space.retention_bytes_max))
-        if not space.is_short:  # otherwise there may be no room to rewrite the entries that a step leaves
+        if not space.is_low:  # otherwise there may be no room to rewrite the entries that a step leaves
             index = min(index, segments.dropping_at_least(_STEP_BYTES))
 
         has_dropped = self._maybe_drop_to(index)
@@ -161,7 +161,7 @@ class LogRetention:
 
     def _reclaim(self) -> None:
         self._is_reclaiming = True
-        reclaim = partial(self._disks.log_store.reclaim, self._disks.space.is_short)
+        reclaim = partial(self._disks.log_store.reclaim, self._disks.space.is_low)
         self._reclaimer.submit(reclaim, self._on_reclaimed)
 
     def _on_reclaimed(self, _result: None) -> None:

@@ -115,7 +115,7 @@ class Writes:
         """
         if self.disk_pressure and any(map(self.lacks_space_for, commands)):
             raise NoSpace
-        if self.queue.memory_bytes >= self._queue_bytes_max and not self.maybe_make_room():
+        if self.queue.memory_bytes >= self._queue_bytes_max and not self.maybe_make_space():
             raise ProposalDropped("the queue of proposals is full")
         args_count = len(commands[0]) if len(commands) == 1 else sum(map(len, commands))
         memory_bytes = size_bytes + ARG_MEMORY_BYTES * args_count
@@ -125,12 +125,12 @@ class Writes:
             self._wake()
         return batch
 
-    def maybe_make_room(self, *, for_pipeline: bool = False) -> bool:
+    def maybe_make_space(self, *, for_pipeline: bool = False) -> bool:
         """Stop counting answered batches. Return True if the queue takes more commands, of any size."""
         if not self._queue_bytes_max:
             return False
         bytes_max = self.pipelines_bytes_max if for_pipeline else self._queue_bytes_max
-        return self.queue.maybe_make_room(bytes_max)
+        return self.queue.maybe_make_space(bytes_max)
 
     def drop_writes(self, client_id: int) -> None:
         """Reject the writes of a client that have not begun. The client must not submit any more."""
@@ -313,5 +313,5 @@ class Writes:
     def lacks_space_for(self, command: list[bytes]) -> bool:
         """True if `submit` refuses this command for lack of disk space."""
         return self.disk_pressure is DiskPressure.FULL or (
-            self.disk_pressure is DiskPressure.SHORT and self._callbacks.adds_data(command)
+            self.disk_pressure is DiskPressure.LOW and self._callbacks.adds_data(command)
         )

@@ -103,7 +103,7 @@ class CorruptionCheck:
         self._peer_addresses = peer_addresses
         self._disks = disks
         self._links = links
-        links.answer_questions(handshake.DIGEST, self.on_question)
+        links.register_handler(handshake.DIGEST, self.on_request)
         self._now_ns = group.clock.now_ns
         #: The last DIGEST entry that was taken from the state machine, when that was, and its content.
         self._taken: PendingDigest | None = None
@@ -123,7 +123,7 @@ class CorruptionCheck:
         group.applier.add_digest_listener(self._update_quarantine)
         self._update_quarantine()
 
-    def on_question(self, _question: bytes) -> bytes:
+    def on_request(self, _request: bytes) -> bytes:
         """Answer the leader with this node's `Digest`. Its index is 0 while it is being computed."""
         return msgpack.encode(self._answers.get(self._node_id, Digest(0)))
 
@@ -243,7 +243,7 @@ class CorruptionCheck:
             for node_id, address in self._peer_addresses(members).items():
                 if node_id in expected:
                     on_answer = partial(self._on_answer, node_id)
-                    self._links.send_question(address, handshake.DIGEST, b"", on_answer)
+                    self._links.send_request(address, handshake.DIGEST, b"", on_answer)
 
     def _on_answer(self, node_id: int, answer: bytes | str) -> None:
         if isinstance(answer, str):

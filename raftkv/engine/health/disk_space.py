@@ -42,10 +42,10 @@ _TRANSFER_WAIT_NS: Final = 2_000_000_000
 #: Regular checks for which a follower must be FULL before it is offered a snapshot. It may free space itself.
 _CHECKS_BEFORE_SNAPSHOT: Final = 4
 
-PRIORITIES: Final = {DiskPressure.SHORT: Priority.SHORT_DISK, DiskPressure.FULL: Priority.FULL_DISK}
+PRIORITIES: Final = {DiskPressure.LOW: Priority.LOW_DISK, DiskPressure.FULL: Priority.FULL_DISK}
 _REFUSED: Final = {
     DiskPressure.NONE: "writes are accepted again",
-    DiskPressure.SHORT: "writes that add data are refused, because free disk space is low",
+    DiskPressure.LOW: "writes that add data are refused, because free disk space is low",
     DiskPressure.FULL: "all writes are refused, because a disk is full",
 }
 
@@ -139,12 +139,12 @@ class DiskSpaceMonitor:
             return
         self._logged = space.disk_pressure
         log.log(
-            logging.WARNING if space.is_short else logging.INFO,
+            logging.WARNING if space.is_low else logging.INFO,
             "%d MB of disk space are free, and writes need %d MB%s",
             space.free_bytes >> 20,
             space.free_bytes_min >> 20,
             "; not even deletions fit" if space.is_full else "",
-            extra={"event": "disk_short" if space.is_short else "disk_ok", "free_bytes": space.free_bytes},
+            extra={"event": "disk_low" if space.is_low else "disk_ok", "free_bytes": space.free_bytes},
         )
 
     def _decide(self, *, is_regular: bool) -> None:

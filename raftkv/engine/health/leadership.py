@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 CONFIRMATION_NS: Final = {
     Priority.SLOW_DISK: 1_000_000_000,
     Priority.STARVED: 25_000_000_000,
-    Priority.SHORT_DISK: 2_000_000_000,
+    Priority.LOW_DISK: 2_000_000_000,
     Priority.FULL_DISK: 300_000_000,
     Priority.NO_PROGRESS: 2_000_000_000,
     Priority.STALLED_DISK: 500_000_000,

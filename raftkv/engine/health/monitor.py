@@ -142,7 +142,7 @@ class HealthMonitor:
         return HealthStatus(
             free_bytes=space.free_bytes,
             free_bytes_min=space.free_bytes_min,
-            is_short_of_space=space.is_short,
+            is_low_on_space=space.is_low,
             is_refusing_writes=bool(self._group.writes.disk_pressure),
             is_disk_stalled=self._disk.is_stalled,
             disk_stalls_count=self._disk.stalls_count,

@@ -20,7 +20,7 @@ class Priority(IntEnum):
     #: It gets too little CPU time.
     STARVED = 80
     #: It is low on disk space.
-    SHORT_DISK = 70
+    LOW_DISK = 70
     #: It has permission to stop. It does not report that, because the leader knows it first.
     DRAINING = 60
     FULL_DISK = 50

@@ -205,8 +205,8 @@ class Admission:
         self.links = links
         self._peers = peers
         self._moves = moves
-        links.answer_questions(ADMISSION, self.on_join)
-        links.answer_questions(INVITE, self.on_invited)
+        links.register_handler(ADMISSION, self.on_join)
+        links.register_handler(INVITE, self.on_invited)
         #: By the id of the silent member. Only the leader has any.
         self._vacancies: dict[int, _Vacancy] = {}
         #: By the nonce of the invited node, until it is added or rejected. Only the leader has any.
@@ -224,9 +224,9 @@ class Admission:
             return RetryLater(str(refusal))
         return RetryLater("the change is being written to the log")
 
-    def on_join(self, question: bytes) -> bytes:
+    def on_join(self, body: bytes) -> bytes:
         """Answer a node that wants to join. Raises ProtocolError."""
-        join = decode_struct(Join, question)
+        join = decode_struct(Join, body)
         if len(join.nonce) != NONCE_BYTES:  # initial members may have an empty nonce in the log
             raise ProtocolError(f"join request with a nonce of {len(join.nonce)} bytes")
         newcomer = Member(NOBODY, join.host, join.port, join.peer_host, join.peer_port)
@@ -244,9 +244,9 @@ class Admission:
         if len(self._invitations) > _INVITATIONS_MAX:
             del self._invitations[next(iter(self._invitations))]
 
-    def on_invited(self, question: bytes) -> bytes:
+    def on_invited(self, body: bytes) -> bytes:
         """Tell an inviting leader that this node is a member. Raises ProtocolError."""
-        invite = decode_struct(Invite, question)
+        invite = decode_struct(Invite, body)
         check_addresses((invite.host, invite.peer_port))
         if not self._peers.has_leader():  # it may have moved, or missed its removal
             self._moves.report_to((invite.host, invite.peer_port))
@@ -357,7 +357,7 @@ class Admission:
             vacancy.found = found
             vacancy.found_ns = clock.now_ns()
 
-        self.links.send_question((holder.peer_host, holder.peer_port), DIRECTORY, b"", on_answer)
+        self.links.send_request((holder.peer_host, holder.peer_port), DIRECTORY, b"", on_answer)
         if clock.now_ns() - vacancy.since_ns < self.group.core.election_timeout_ns:
             return "which is replaced if it stays silent"
         if vacancy.found != nonce or clock.now_ns() - vacancy.found_ns > _PROBE_NS:

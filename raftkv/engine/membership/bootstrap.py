@@ -34,7 +34,7 @@ from raftkv.engine.membership.join import Joining, WaitLog, admitted_identity
 from raftkv.engine.storage.directory import NO_ID, DataDir, Identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.transport.handshake import BOOTSTRAP, Address, Hello, Refused
-from raftkv.engine.transport.listener import OnQuestion
+from raftkv.engine.transport.listener import RequestHandler
 from raftkv.engine.transport.sockets import failure_text
 from raftkv.engine.transport.transport import Transport
 from raftkv.engine.version import own_cluster_version
@@ -49,16 +49,16 @@ _PAUSE_SECONDS: Final = (0.05, 1.0)
 _PATIENCE_SECONDS: Final = 1.0
 
 
-def answers_of_formed(identity: Identity) -> OnQuestion:
+def answers_of_formed(identity: Identity) -> RequestHandler:
     """Return the function that answers bootstrap questions on a formed node."""
     assert identity.cluster_id is not None, "the cluster is not formed yet"
     answer = encode_report(identity)
 
-    def on_question(question: bytes) -> bytes:
-        decode_report(question)
+    def on_request(body: bytes) -> bytes:
+        decode_report(body)
         return answer
 
-    return on_question
+    return on_request
 
 
 def open_identity(data_dir: DataDir, config: EngineConfig, *, nonce: bytes) -> Identity:
@@ -104,7 +104,7 @@ async def become_member(
     # The file keeps the address of the admission; see `Hello.origin`. Reports have the current one.
     members = dict(identity.members) | {identity.node_id: config.member.peer_address}
     report = replace(identity, members=tuple(sorted(members.items())))
-    transport.answer_questions(BOOTSTRAP, answers_of_formed(report))
+    transport.register_handler(BOOTSTRAP, answers_of_formed(report))
     return identity
 
 
@@ -233,7 +233,7 @@ class Survey:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Survey:
-        self._transport.answer_questions(BOOTSTRAP, self._on_question)
+        self._transport.register_handler(BOOTSTRAP, self._on_request)
         self._transport.report_early_hellos(self._on_hello)
         for address in self._listed:
             self.start_asking(split_address(address))
@@ -277,9 +277,9 @@ class Survey:
             self.heard_of = hello.sender.cluster_id
             self.has_news.set()
 
-    def _on_question(self, question: bytes) -> bytes:
+    def _on_request(self, body: bytes) -> bytes:
         """Answer another empty node. Its question contains its own report."""
-        report = decode_report(question)
+        report = decode_report(body)
         if report.peer_address in self._listed:
             self._on_report(report.peer_address, report)
         return encode_report(self.own)
@@ -294,8 +294,8 @@ class Survey:
     def start_asking(self, peer: Address) -> None:
         """Ask this node for its report regularly, also if it is not listed."""
         address = join_address(*peer)
-        has_room = len(self._ask_now) < len(self._listed) + MEMBERS_MAX
-        if address not in self._ask_now and has_room and self.own.cluster_id is None:
+        has_space = len(self._ask_now) < len(self._listed) + MEMBERS_MAX
+        if address not in self._ask_now and has_space and self.own.cluster_id is None:
             self._ask_now[address] = asyncio.Event()
             self._tasks.append(asyncio.create_task(self._keep_asking(address)))
 
@@ -314,7 +314,7 @@ class Survey:
     async def _ask(self, address: str) -> str:
         """Ask one node for its report. Return why that failed, or an empty text."""
         try:
-            answer = await self._transport.ask_address(split_address(address), encode_report(self.own))
+            answer = await self._transport.request_from(split_address(address), encode_report(self.own))
             report = decode_report(answer)
         except (OSError, Refused, ProtocolError) as error:
             return failure_text(error)

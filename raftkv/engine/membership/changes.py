@@ -55,9 +55,9 @@ def add_member(
     if replaces != NOBODY and replaces not in voters:
         failed = Failed(f"node {replaces} is not a voter and can't be replaced")
         return lambda: failed
-    question = msgspec.msgpack.encode(Invite(own.peer_host, own.peer_port))
+    body = msgspec.msgpack.encode(Invite(own.peer_host, own.peer_port))
     addition = _Addition(admission, moves, Invitation(replaces, is_learner))
-    admission.links.send_question(address, INVITE, question, addition.on_answer)
+    admission.links.send_request(address, INVITE, body, addition.on_answer)
     if is_learner:
         return addition.poll
     staging: Operation | None = None

@@ -101,7 +101,7 @@ class Drain:
         self._group = admission.group
         self._links = admission.links
         self._node_id = address_book.node_id
-        self._links.answer_questions(DRAIN, self.on_request)
+        self._links.register_handler(DRAIN, self.on_request)
         #: None unless this node drains.
         self._attempt: _Attempt | None = None
         #: When this node stops draining, unless it is polled again.
@@ -193,7 +193,7 @@ class Drain:
         elif leader_id != NOBODY and address is not None and not self._is_asking:
             self._is_asking = True
             on_answer = partial(self._on_answer, self._attempt)
-            self._links.send_question(address, DRAIN, msgspec.msgpack.encode(request), on_answer)
+            self._links.send_request(address, DRAIN, msgspec.msgpack.encode(request), on_answer)
 
     def _on_answer(self, attempt: _Attempt | None, payload: bytes | str) -> None:
         self._is_asking = False
@@ -210,9 +210,9 @@ class Drain:
 
     # -- the leader -------------------------------------------------------------------------
 
-    def on_request(self, question: bytes) -> bytes:
+    def on_request(self, body: bytes) -> bytes:
         """Answer an encoded `GrantRequest`. Raises ProtocolError."""
-        request = decode_struct(GrantRequest, question)
+        request = decode_struct(GrantRequest, body)
         if request.cluster_id != self._admission.cluster_id:
             raise ProtocolError("request for a grant from a node outside of this cluster")
         return msgspec.msgpack.encode(self._answer(request))

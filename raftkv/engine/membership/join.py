@@ -109,12 +109,12 @@ class Joining:
         self._wait_log = wait_log
         self._on_invited = on_invited
         self._pause_seconds = _PAUSE_SECONDS[0]
-        transport.answer_questions(INVITE, self._answer_invitation)
-        transport.answer_questions(DIRECTORY, lambda _question: nonce)
+        transport.register_handler(INVITE, self._answer_invitation)
+        transport.register_handler(DIRECTORY, lambda _request: nonce)
 
-    def _answer_invitation(self, question: bytes) -> bytes:
+    def _answer_invitation(self, body: bytes) -> bytes:
         """Accept an invitation, and ask the inviting member from now on. Raises ProtocolError."""
-        invite = decode_struct(Invite, question)
+        invite = decode_struct(Invite, body)
         check_addresses((invite.host, invite.peer_port))
         self._on_invited((invite.host, invite.peer_port))
         return msgspec.msgpack.encode(InviteAccepted(self._join.nonce))
@@ -151,9 +151,9 @@ class Joining:
 
     async def _ask_leader(self, address: Address) -> Admitted | RetryLater | Rejected:
         """Ask a member, and then the leader that it names. Raises OSError, Refused, ProtocolError."""
-        question = msgspec.msgpack.encode(self._join)
+        body = msgspec.msgpack.encode(self._join)
         for _ in range(2):
-            answer = decode_answer(await self._transport.ask_address(address, question, kind=ADMISSION))
+            answer = decode_answer(await self._transport.request_from(address, body, kind=ADMISSION))
             if not isinstance(answer, Redirect):
                 return answer
             address = (answer.host, answer.peer_port)

@@ -92,7 +92,7 @@ class Moves:
         self._reporting_to: set[Address] = set()
         #: The last logged rejection of this node's address, by the address of the member that sent it.
         self._rejections: dict[Address, str] = {}
-        links.answer_questions(MOVED, self.on_moved)
+        links.register_handler(MOVED, self.on_moved)
 
     def on_second(self) -> None:
         """Get this node's address into the log, and look for missed changes while there is no leader."""
@@ -121,7 +121,7 @@ class Moves:
             self._reporting_to.add(address)
             moved = Moved(self._cluster_id, self._own.node_id, encode_address(self._own, self._nonce))
             on_reply = partial(self._on_reply, address)
-            self._links.send_question(address, MOVED, msgspec.msgpack.encode(moved), on_reply)
+            self._links.send_request(address, MOVED, msgspec.msgpack.encode(moved), on_reply)
 
     def _on_reply(self, address: Address, payload: bytes | str) -> None:
         self._reporting_to.discard(address)
@@ -150,9 +150,9 @@ class Moves:
         timeout_ns = self._settings.config.request_timeout_ms * 1_000_000
         self._approved[node_id] = (address, self._group.clock.now_ns() + timeout_ns)
 
-    def on_moved(self, question: bytes) -> bytes:
+    def on_moved(self, body: bytes) -> bytes:
         """Answer a member that reports its address. Raises ProtocolError."""
-        moved = decode_struct(Moved, question)
+        moved = decode_struct(Moved, body)
         member = decode_address(moved.node_id, moved.address)
         if member is None or moved.cluster_id != self._cluster_id:
             raise ProtocolError("address report from a node outside of this cluster")

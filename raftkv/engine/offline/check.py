@@ -13,7 +13,12 @@ from pathlib import Path
 from raftkv.engine.offline.findings import Finding, Findings, OnProgress
 from raftkv.engine.offline.log_check import LogSummary, check_log
 from raftkv.engine.offline.state_check import RowsCheck, check_applied, check_tables
-from raftkv.engine.storage.directory import REPLICA_FOLDERS, Identity, check_format_is_known, read_identity
+from raftkv.engine.storage.directory import (
+    REPLICA_DIRECTORIES,
+    Identity,
+    check_format_is_known,
+    read_identity,
+)
 from raftkv.engine.storage.errors import DataDirRefused, LogCorrupted
 from raftkv.engine.storage.format_file import refuse_development_format
 from raftkv.engine.storage.handle import DirectoryHandle
@@ -58,8 +63,8 @@ class Report:
 
 def data_directory_in(path: Path) -> Path:
     """Return the data directory of the library replica at `path`. Return any other path unchanged."""
-    folders = (path, *(path / name for name in REPLICA_FOLDERS))
-    return next((each for each in folders if _has_data(each)), path)
+    directories = (path, *(path / name for name in REPLICA_DIRECTORIES))
+    return next((each for each in directories if _has_data(each)), path)
 
 
 def _has_data(path: Path) -> bool:

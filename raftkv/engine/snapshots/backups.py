@@ -99,7 +99,7 @@ class Backups:
             raise BackupError("the state of this node is damaged; back up another node")
         if self._disks.kv_store.applied.index == 0:
             raise BackupError("there is nothing to back up yet")
-        if self._disks.space.is_short:
+        if self._disks.space.is_low:
             raise BackupError("this node is short of disk space")
         if self._snapshot is not None:
             self._sender.on_message(_CLIENT, Decline(self._snapshot.manifest.snapshot_id, "disconnected"))

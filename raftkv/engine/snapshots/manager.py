@@ -10,7 +10,7 @@ another snapshot.
 
 If a transfer fails, a new snapshot is made after a pause that doubles each time. The old one would keep
 deleted data on both disks. The follower keeps the tables that it has received, and that are in the new one
-too. A follower without room for a snapshot drops its own data if that helps; see `_make_room`.
+too. A follower without room for a snapshot drops its own data if that helps; see `_free_up_space`.
 
 A node with a damaged state gives no snapshots, and asks its leader for one; see `storage.healing`.
 """
@@ -34,7 +34,7 @@ from raftkv.engine.snapshots.sender import SnapshotSender
 from raftkv.engine.status import TransferStatus
 from raftkv.engine.storage.errors import (
     DROPPED_TEXT,
-    NoRoomForSnapshot,
+    NoSpaceForSnapshot,
     RestartNeeded,
     SnapshotErrorCode,
     SnapshotRefused,
@@ -309,7 +309,7 @@ class SnapshotManager:
                         have=[disks.data_dir.state_path],
                         reserved_bytes=disks.space.floor_bytes // 2,
                     )
-            except NoRoomForSnapshot as refusal:
+            except NoSpaceForSnapshot as refusal:
                 if disks.data_dir.has_replaced_files():
                     log.warning(
                         "deleting the files of this node's former id to make room for a snapshot",
@@ -318,7 +318,7 @@ class SnapshotManager:
                     disks.data_dir.remove_replaced_files()
                 elif not disks.kv_store.corruption:
                     self._loop.call_soon_threadsafe(
-                        partial(self._make_room, manifest.entry_id, refusal.lacking_bytes)
+                        partial(self._free_up_space, manifest.entry_id, refusal.lacking_bytes)
                     )
                 elif refusal.lacking_bytes <= directory_bytes(disks.data_dir.state_path):
                     # The leader has verified its snapshot, so a sound copy exists.
@@ -335,7 +335,7 @@ class SnapshotManager:
         """Delete the files of this node's former ids, on the thread that would delete them to make room."""
         self._incoming.submit(self._disks.data_dir.remove_replaced_files)
 
-    def _make_room(self, offered: EntryId, lacking_bytes: int) -> None:
+    def _free_up_space(self, offered: EntryId, lacking_bytes: int) -> None:
         """Mark the state as dropped and raise RestartNeeded, if the next snapshot will fit without it.
 
         `offered` is the last entry of the snapshot that did not fit.

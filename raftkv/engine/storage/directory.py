@@ -74,7 +74,7 @@ log = logging.getLogger(__name__)
 #: Stands for the node id while a node joins a cluster that has not given it an id yet.
 NO_ID = 0
 #: A library replica has its data directory in one of these subfolders, according to its kind.
-REPLICA_FOLDERS = ("replica", "byte-replica")
+REPLICA_DIRECTORIES = ("replica", "byte-replica")
 #: Files that a directory without FORMAT may hold. A crash of a first start or restore leaves the first three.
 #: File systems make "lost+found" themselves.
 _LEFTOVERS = frozenset({"LOCK", "FORMAT.new", "RESTORING.new", "lost+found"})

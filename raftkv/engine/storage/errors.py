@@ -15,7 +15,7 @@ from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.system import real_paths
 
 _STALL_TEXT = "Result incomplete: Write stall"
-#: The reason in the marker of a state that the node gave up itself; see `SnapshotManager._make_room`.
+#: The reason in the marker of a state that the node gave up itself; see `SnapshotManager._free_up_space`.
 DROPPED_TEXT: Final = "the node dropped its outdated data to make room for a snapshot"
 
 
@@ -148,7 +148,7 @@ class SnapshotCorrupted(SnapshotRefused):
         super().__init__(f"it is damaged: {detail}")
 
 
-class NoRoomForSnapshot(SnapshotRefused):
+class NoSpaceForSnapshot(SnapshotRefused):
     """The disk has `lacking_bytes` too few for a snapshot."""
 
     code = SnapshotErrorCode.NO_SPACE

@@ -166,16 +166,16 @@ def rows_between(
         del iterator  # in a traceback, it would keep the database open and locked
 
 
-def rows_fit(database: Rdict, room_bytes: int) -> bool:
-    """True if the rows that are not deleted take less than `room_bytes`. Raises rocksdict's exceptions.
+def rows_fit(database: Rdict, available_bytes: int) -> bool:
+    """True if the rows that are not deleted take less than `available_bytes`. Raises rocksdict's exceptions.
 
     A compaction writes no more than these rows, however large the files are that it reads.
     """
     for key, value in rows_between(database):
-        room_bytes -= len(key) + len(value) + _ROW_OVERHEAD_BYTES
-        if room_bytes <= 0:
+        available_bytes -= len(key) + len(value) + _ROW_OVERHEAD_BYTES
+        if available_bytes <= 0:
             break
-    return room_bytes > 0
+    return available_bytes > 0
 
 
 def table_names(database: Rdict) -> list[str]:

@@ -54,13 +54,13 @@ class DiskPressure(IntEnum):
 
     NONE = 0
     #: The data must not grow. Deletions are accepted.
-    SHORT = 1
+    LOW = 1
     #: All writes are refused.
     FULL = 2
 
 
 @dataclass(slots=True)
-class Room:
+class DiskUsage:
     """Free space and total size of a disk, and what the node on it is going to need."""
 
     free_bytes: int
@@ -75,26 +75,26 @@ class Room:
     is_dropped: bool = False
 
 
-def room_of(path: Path) -> Room:
+def disk_usage_of(path: Path) -> DiskUsage:
     """Return the space of the file system that holds `path`. Blocks reserved for the superuser are not free.
 
     Raises StorageFailure.
     """
     with disk_failures("reading the free disk space"):
         usage = shutil.disk_usage(path)
-    return Room(usage.free, usage.total)
+    return DiskUsage(usage.free, usage.total)
 
 
-def room_for_node(data_dir: DataDir, log_store: AnyLogStore, kv_store: KvStore) -> Room:
+def node_disk_usage(data_dir: DataDir, log_store: AnyLogStore, kv_store: KvStore) -> DiskUsage:
     """Return the space of a running node. Raises StorageFailure."""
     # A compaction gives its space back when it ends, unless a snapshot has links to its inputs.
     returning_bytes = 0 if any(data_dir.snapshots_path.glob("*")) else kv_store.transient_bytes()
-    room = room_of(data_dir.path)
-    room.unflushed_bytes = kv_store.unflushed_bytes()
-    room.compaction_bytes = max(0, kv_store.compaction_bytes() + room.unflushed_bytes - returning_bytes)
-    room.log_bytes = log_store.size_bytes()
-    room.is_dropped = kv_store.corruption == DROPPED_TEXT
-    return room
+    usage = disk_usage_of(data_dir.path)
+    usage.unflushed_bytes = kv_store.unflushed_bytes()
+    usage.compaction_bytes = max(0, kv_store.compaction_bytes() + usage.unflushed_bytes - returning_bytes)
+    usage.log_bytes = log_store.size_bytes()
+    usage.is_dropped = kv_store.corruption == DROPPED_TEXT
+    return usage
 
 
 def clear_leftovers(data_dir: DataDir) -> None:
@@ -109,7 +109,7 @@ def clear_leftovers(data_dir: DataDir) -> None:
     state_path = data_dir.state_path
     if read_corruption(state_path) == DROPPED_TEXT:
         data_dir.remove_corrupt_tables()
-    if room_of(data_dir.path).free_bytes >= _START_BYTES or not (state_path / "CURRENT").exists():
+    if disk_usage_of(data_dir.path).free_bytes >= _START_BYTES or not (state_path / "CURRENT").exists():
         return
     with disk_failures("deleting diagnostic logs"):
         for path in (data_dir.log_path, state_path):
@@ -124,8 +124,8 @@ def clear_leftovers(data_dir: DataDir) -> None:
 class DiskSpace:
     """The free space on one node's disk: the last sample, and the entries that have arrived since."""
 
-    def __init__(self, measure: Callable[[], Room], settings: RuntimeSettings) -> None:
-        """Take the first sample. `measure` returns the current space, as `room_for_node` does."""
+    def __init__(self, measure: Callable[[], DiskUsage], settings: RuntimeSettings) -> None:
+        """Take the first sample. `measure` returns the current space, as `node_disk_usage` does."""
         self._measure = measure
         self._settings = settings
         self.free_bytes = self.disk_bytes = self.floor_bytes = 0
@@ -141,7 +141,7 @@ class DiskSpace:
         self.sample()
 
     @property
-    def is_short(self) -> bool:
+    def is_low(self) -> bool:
         """True if the disk pressure is SHORT or FULL."""
         return self.disk_pressure is not DiskPressure.NONE
 
@@ -156,14 +156,14 @@ class DiskSpace:
         return self._spare_bytes < 0
 
     @property
-    def has_compaction_room(self) -> bool:
+    def has_compaction_space(self) -> bool:
         """True if RocksDB may start compactions of the state. It does not check the free space itself."""
-        return not self.is_short and self.free_bytes >= self.free_bytes_min
+        return not self.is_low and self.free_bytes >= self.free_bytes_min
 
     @property
     def retention_bytes_max(self) -> int:
         """How much log may be retained for followers and backups."""
-        return self.free_bytes - self.free_bytes_min if self.has_compaction_room else 0
+        return self.free_bytes - self.free_bytes_min if self.has_compaction_space else 0
 
     def charge(self, entry_bytes: int) -> None:
         """Count the space of new entries as used until the next sample. A burst can't wait for that."""
@@ -184,31 +184,31 @@ class DiskSpace:
 
         The disk is also FULL if it has no room for an entry of `next_entry_bytes`.
         """
-        room = self._measure()
-        self.free_bytes = room.free_bytes
-        self.disk_bytes = room.disk_bytes
-        self.floor_bytes = min(self._settings.config.disk_free_min, room.disk_bytes // _DISK_SHARE)
+        usage = self._measure()
+        self.free_bytes = usage.free_bytes
+        self.disk_bytes = usage.disk_bytes
+        self.floor_bytes = min(self._settings.config.disk_free_min, usage.disk_bytes // _DISK_SHARE)
         full_bytes = self.free_bytes_min = 0
         self.write_bytes_max = self.entry_bytes_max = sys.maxsize
         if self.floor_bytes:
-            full_bytes = self.floor_bytes // 2 + room.unflushed_bytes
-            self.free_bytes_min = self.floor_bytes + room.unflushed_bytes + room.compaction_bytes
-            fitting_bytes = (room.free_bytes - full_bytes) // _COPIES_PER_ENTRY
+            full_bytes = self.floor_bytes // 2 + usage.unflushed_bytes
+            self.free_bytes_min = self.floor_bytes + usage.unflushed_bytes + usage.compaction_bytes
+            fitting_bytes = (usage.free_bytes - full_bytes) // _COPIES_PER_ENTRY
             self.write_bytes_max = max(fitting_bytes, self.floor_bytes // 8)  # deletions must go on
-            self.entry_bytes_max = max(0, room.free_bytes - room.unflushed_bytes) // _COPIES_PER_ENTRY
+            self.entry_bytes_max = max(0, usage.free_bytes - usage.unflushed_bytes) // _COPIES_PER_ENTRY
         margin_bytes = self.floor_bytes // 4
         # Half of the margin stays, so that a follower takes what a leader with an equal disk has accepted.
-        log_flush_bytes = min(room.log_bytes, margin_bytes // 2)
+        log_flush_bytes = min(usage.log_bytes, margin_bytes // 2)
         exhausted_bytes = full_bytes - margin_bytes + log_flush_bytes
-        self._spare_bytes = room.free_bytes - exhausted_bytes
+        self._spare_bytes = usage.free_bytes - exhausted_bytes
         # The newest entries can't be dropped before they are flushed, and may be stored twice.
-        retained_bytes = max(0, room.log_bytes - 2 * self._settings.config.flush_bytes_max)
-        short_bytes = self.free_bytes_min - min(retained_bytes, room.compaction_bytes)
-        is_blocked = room.is_dropped or next_entry_bytes > self.entry_bytes_max
-        if is_blocked or room.free_bytes < full_bytes + margin_bytes * self.is_full:
+        retained_bytes = max(0, usage.log_bytes - 2 * self._settings.config.flush_bytes_max)
+        low_bytes = self.free_bytes_min - min(retained_bytes, usage.compaction_bytes)
+        is_blocked = usage.is_dropped or next_entry_bytes > self.entry_bytes_max
+        if is_blocked or usage.free_bytes < full_bytes + margin_bytes * self.is_full:
             self.disk_pressure = DiskPressure.FULL
-        elif room.free_bytes < short_bytes + margin_bytes * self.is_short:
-            self.disk_pressure = DiskPressure.SHORT
+        elif usage.free_bytes < low_bytes + margin_bytes * self.is_low:
+            self.disk_pressure = DiskPressure.LOW
         else:
             self.disk_pressure = DiskPressure.NONE
 

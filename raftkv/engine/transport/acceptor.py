@@ -151,7 +151,7 @@ class Acceptor:
 
     def _accept(self) -> None:
         # Make room for one connection only: a readable socket does not tell how many are waiting.
-        if len(self._opening) >= self._limits.opening_max and not self._maybe_make_room():
+        if len(self._opening) >= self._limits.opening_max and not self._maybe_make_space():
             self._pause(_FULL_PAUSE_S)
             return
         for _ in range(min(_ACCEPTS_PER_ITERATION, self._limits.opening_max - len(self._opening))):
@@ -168,7 +168,7 @@ class Acceptor:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    def _maybe_make_room(self) -> bool:
+    def _maybe_make_space(self) -> bool:
         """Close the oldest connection of the busiest host: a flood from one host mustn't lock others out."""
         busiest = Counter(host for host, _ in self._opening.values()).most_common(1)[0][0]
         oldest = next(sock for sock, (host, _) in self._opening.items() if host == busiest)

@@ -43,13 +43,13 @@ CHUNK_BYTES_MAX: Final = 256 << 10
 HELLO: Final = 1
 WELCOME: Final = 2
 REFUSAL: Final = 3
-QUESTION: Final = 4
+REQUEST: Final = 4
 MESSAGE: Final = 5
 CHALLENGE: Final = 6
-ANSWER: Final = 7
+RESPONSE: Final = 7
 #: Has no body. A listener may send it after its WELCOME, and the dialer sends it back.
 PING: Final = 8
-_KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, QUESTION, MESSAGE, CHALLENGE, ANSWER, PING))
+_KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, REQUEST, MESSAGE, CHALLENGE, RESPONSE, PING))
 #: Set in the kind if more pieces of this body follow.
 MORE: Final = 0x80
 

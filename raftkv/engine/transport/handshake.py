@@ -76,7 +76,7 @@ DRAIN: Final = 7
 DIRECTORY: Final = 8
 #: After the answer, the connection belongs to the application (`rpc`).
 CALL: Final = 64
-QUESTION_KIND_MAX: Final = 255
+REQUEST_KIND_MAX: Final = 255
 
 #: Host and port.
 Address = tuple[str, int]
@@ -190,10 +190,10 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     origin: Origin = ()
 
 
-class Question(msgspec.Struct, frozen=True, array_like=True):
+class PeerRequest(msgspec.Struct, frozen=True, array_like=True):
     """A question from a node that needn't be a member. The answer is bytes."""
 
-    kind: Annotated[int, Meta(ge=0, le=QUESTION_KIND_MAX)]
+    kind: Annotated[int, Meta(ge=0, le=REQUEST_KIND_MAX)]
     body: bytes
     #: The `run_id` of the node that asks.
     run_id: _RunId
@@ -224,7 +224,7 @@ def decode_struct(kind: type[_Struct], payload: Buffer) -> _Struct: ...
 @overload
 def decode_struct(kind: UnionType, payload: Buffer) -> Any: ...
 def decode_struct(kind: Any, payload: Buffer) -> Any:
-    """Decode msgpack as the class `kind`, such as `Question`, or a union of classes. Raises ProtocolError."""
+    """Decode msgpack as the class `kind`, such as `PeerRequest`, or a union of classes. Raises ProtocolError."""
     try:
         return msgspec.msgpack.decode(payload, type=kind)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:

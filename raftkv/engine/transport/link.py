@@ -18,13 +18,13 @@ from msgspec.structs import replace
 from raftkv.engine.config.addresses import join_address
 from raftkv.engine.transport.duplicates import DuplicateDetector
 from raftkv.engine.transport.frames import (
-    ANSWER,
     CHALLENGE,
     HELLO,
     PING,
     PREAMBLE,
-    QUESTION,
     REFUSAL,
+    REQUEST,
+    RESPONSE,
     WELCOME,
     FrameReader,
     encode_frame,
@@ -38,7 +38,7 @@ from raftkv.engine.transport.handshake import (
     Endpoint,
     Hello,
     PeerRefusal,
-    Question,
+    PeerRequest,
     Refused,
     common_version,
     decode_refusal,
@@ -55,7 +55,7 @@ from raftkv.raft.types import ProtocolError
 class OutgoingConnection(asyncio.Protocol):
     """One outgoing connection: does the handshake, then sends messages."""
 
-    def __init__(self, request: Hello | Question, context: Context) -> None:
+    def __init__(self, request: Hello | PeerRequest, context: Context) -> None:
         channel = request.channel if isinstance(request, Hello) else URGENT
         limits = context.limits
         is_snapshot = channel is SNAPSHOT
@@ -74,7 +74,7 @@ class OutgoingConnection(asyncio.Protocol):
         self.ip = ""
         #: True if the kernel has given the connection up, because nothing reached the peer.
         self.has_timed_out = False
-        self._kind = HELLO if isinstance(request, Hello) else QUESTION
+        self._kind = HELLO if isinstance(request, Hello) else REQUEST
         self._request = request
         self._channel = channel
         self._network = context.network
@@ -228,7 +228,7 @@ class OutgoingConnection(asyncio.Protocol):
         elif kind == REFUSAL:
             refusal = decode_refusal(payload)
             self.end(f"refused: {refusal.reason}", refusal)
-        elif kind == (WELCOME if self._kind == HELLO else ANSWER):
+        elif kind == (WELCOME if self._kind == HELLO else RESPONSE):
             self.answer.set_result(payload)
         else:
             raise ProtocolError(f"frame kind {kind} instead of an answer")

@@ -23,14 +23,14 @@ from typing import cast
 
 from raftkv.engine.transport.duplicates import DuplicateDetector
 from raftkv.engine.transport.frames import (
-    ANSWER,
     CHALLENGE,
     HELLO,
     MESSAGE,
     PING,
     PREAMBLE,
-    QUESTION,
     REFUSAL,
+    REQUEST,
+    RESPONSE,
     WELCOME,
     FrameReader,
     encode_frame,
@@ -47,7 +47,7 @@ from raftkv.engine.transport.handshake import (
     Endpoint,
     Hello,
     PeerRefusal,
-    Question,
+    PeerRequest,
     RefusalCode,
     common_version,
     decode_hello,
@@ -63,7 +63,7 @@ from raftkv.raft.codec import decode
 from raftkv.raft.types import Message, ProtocolError
 
 #: A question -> its answer. May raise ProtocolError.
-OnQuestion = Callable[[bytes], bytes]
+RequestHandler = Callable[[bytes], bytes]
 
 
 @dataclass(slots=True)
@@ -99,7 +99,7 @@ class Listener:
         self.limits = context.limits
         self.duplicates = DuplicateDetector(context, self._maybe_ping, keep_only)
         #: Answers by kind of question. Other kinds are refused.
-        self.answers: dict[int, OnQuestion] = {}
+        self.answers: dict[int, RequestHandler] = {}
         #: This node. None until the cluster is formed: hellos are refused before that.
         self.own: Endpoint | None = None
         self.callbacks: Callbacks | None = None
@@ -113,7 +113,7 @@ class Listener:
         self._half_open: dict[IncomingConnection, PeerTimer] = {}
         self._identified: dict[tuple[int, Channel], IncomingConnection] = {}
         #: Connections of callers, oldest first.
-        self._callers: dict[IncomingConnection, Question] = {}
+        self._callers: dict[IncomingConnection, PeerRequest] = {}
         self._port: OpenPort | None = None
 
     @property
@@ -213,28 +213,28 @@ class Listener:
         self._on_hello(hello, connection.host.strip("[]"))
         return encode_struct(self.own)
 
-    def on_question(self, connection: IncomingConnection, question: Question) -> bytes | PeerRefusal:
+    def on_request(self, connection: IncomingConnection, request: PeerRequest) -> bytes | PeerRefusal:
         """Return the answer to a question, or why it is refused. Raises ProtocolError."""
-        common_version(question.versions)
-        if (refusal := self._tls_refusal(connection, question)) is not None:
+        common_version(request.versions)
+        if (refusal := self._tls_refusal(connection, request)) is not None:
             self.log_problem(connection, f"refused: {refusal.reason}")
             return refusal
-        if question.run_id == self._run_id:
+        if request.run_id == self._run_id:
             return PeerRefusal("the node asked itself", RefusalCode.ITSELF)
-        sender = question.sender
+        sender = request.sender
         is_same_cluster = sender and self.own and sender.cluster_id == self.own.cluster_id
         if sender and is_same_cluster and (refusal := self.duplicates.check(sender, connection.host)):
             return refusal
-        if question.kind == CALL:
-            return self._on_call(connection, question)
-        answer = self.answers.get(question.kind)
+        if request.kind == CALL:
+            return self._on_call(connection, request)
+        answer = self.answers.get(request.kind)
         if answer is None:
             return PeerRefusal(
-                f"this node can't answer questions about its cluster yet (question kind {question.kind})"
+                f"this node can't answer questions about its cluster yet (question kind {request.kind})"
             )
-        return answer(question.body)
+        return answer(request.body)
 
-    def _on_call(self, connection: IncomingConnection, question: Question) -> bytes | PeerRefusal:
+    def _on_call(self, connection: IncomingConnection, request: PeerRequest) -> bytes | PeerRefusal:
         if self.make_caller_protocol is None:
             return PeerRefusal("this node does not accept callers", RefusalCode.NO_CALLERS)
         if len(self._callers) >= self.limits.callers_max:
@@ -242,10 +242,12 @@ class Listener:
             return PeerRefusal(f"this node has its maximum of {self.limits.callers_max} callers")
         connection.application = self.make_caller_protocol()
         self._half_open.pop(connection).cancel()
-        self._callers[connection] = question
+        self._callers[connection] = request
         return b""
 
-    def _tls_refusal(self, connection: IncomingConnection, request: Hello | Question) -> PeerRefusal | None:
+    def _tls_refusal(
+        self, connection: IncomingConnection, request: Hello | PeerRequest
+    ) -> PeerRefusal | None:
         """Return why a connection is refused for its use of TLS, None if it is not."""
         tls = self.context.keyring.tls
         if tls is None:
@@ -265,10 +267,10 @@ class Listener:
                 self.reject(connection, refusal.reason)
             else:
                 self._close_if_outdated(connection, connection.hello)
-        for connection, question in list(self._callers.items()):
-            self._close_if_outdated(connection, question)
+        for connection, request in list(self._callers.items()):
+            self._close_if_outdated(connection, request)
 
-    def _close_if_outdated(self, connection: IncomingConnection, request: Hello | Question) -> None:
+    def _close_if_outdated(self, connection: IncomingConnection, request: Hello | PeerRequest) -> None:
         if not connection.is_authenticated:
             self.reject(connection, "its cluster_secret was replaced")
         elif self._tls_refusal(connection, request):
@@ -436,7 +438,7 @@ class IncomingConnection(asyncio.Protocol):
             frame, data = self._reader.feed_one(data)
             if frame is None or self._transport is None:
                 return
-            if frame.kind not in (HELLO, QUESTION):
+            if frame.kind not in (HELLO, REQUEST):
                 raise ProtocolError(f"frame kind {frame.kind} instead of a hello")
             if self.is_answered:
                 raise ProtocolError("a second question on one connection")
@@ -444,10 +446,10 @@ class IncomingConnection(asyncio.Protocol):
             if payload is None:
                 self._listener.log_problem(self, "refused: it has a different cluster_secret")
                 self._answer(REFUSAL, PeerRefusal("wrong cluster_secret"))
-            elif frame.kind == QUESTION:
-                answer = self._listener.on_question(self, decode_struct(Question, payload))
+            elif frame.kind == REQUEST:
+                answer = self._listener.on_request(self, decode_struct(PeerRequest, payload))
                 self.is_answered = not isinstance(answer, PeerRefusal)
-                self._answer(ANSWER, answer)
+                self._answer(RESPONSE, answer)
                 if self.application is not None:
                     self.application.connection_made(self._transport)
             else:

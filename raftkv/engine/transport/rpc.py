@@ -13,7 +13,7 @@ from random import Random
 from typing import Final
 
 from raftkv.engine.transport.certificates import PeerTls
-from raftkv.engine.transport.handshake import CALL, NO_SECRET, RUN_ID_BYTES, Address, Question
+from raftkv.engine.transport.handshake import CALL, NO_SECRET, RUN_ID_BYTES, Address, PeerRequest
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.link import OutgoingConnection
 from raftkv.engine.transport.network import Context, Network, TcpNetwork
@@ -97,7 +97,7 @@ class _Calling(OutgoingConnection):
     """Does the handshake, then passes every event on to the application's protocol."""
 
     def __init__(self, protocol: asyncio.Protocol, context: Context) -> None:
-        super().__init__(Question(CALL, b"", bytes(RUN_ID_BYTES)), context)
+        super().__init__(PeerRequest(CALL, b"", bytes(RUN_ID_BYTES)), context)
         self._protocol = protocol
         self._is_detached = False
 

@@ -29,12 +29,12 @@ from raftkv.engine.transport.handshake import (
     Hello,
     Origin,
     PeerRefusal,
-    Question,
+    PeerRequest,
     Refused,
 )
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.engine.transport.link import Link, OutgoingConnection
-from raftkv.engine.transport.listener import Callbacks, Listener, OnQuestion
+from raftkv.engine.transport.listener import Callbacks, Listener, RequestHandler
 from raftkv.engine.transport.network import Context, MakeProtocol, Network, TcpNetwork
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 from raftkv.engine.transport.rpc import call_within
@@ -162,9 +162,9 @@ class Transport:
         """Open the peer port. Raises OSError."""
         self.port = await self._listener.listen(*self._bind)
 
-    def answer_questions(self, kind: int, on_question: OnQuestion) -> None:
+    def register_handler(self, kind: int, on_request: RequestHandler) -> None:
         """Set the function that answers questions of this kind, such as `handshake.BOOTSTRAP`."""
-        self._listener.answers[kind] = on_question
+        self._listener.answers[kind] = on_request
 
     def report_early_hellos(self, on_hello: Callable[[Hello], None]) -> None:
         """Set the function that is told of members that dial this node before `start`. They are refused."""
@@ -380,28 +380,28 @@ class Transport:
             queued_bytes=urgent.queued_bytes + bulk.queued_bytes,
         )
 
-    async def ask_address(self, address: Address, question: bytes, *, kind: int = BOOTSTRAP) -> bytes:
+    async def request_from(self, address: Address, body: bytes, *, kind: int = BOOTSTRAP) -> bytes:
         """Ask the node at an address, on a separate connection, and return its answer. Works before `start`.
 
         Raises OSError (including TimeoutError) or Refused.
         """
         if isolation := self._duplicates.isolation:
             raise Refused(isolation.reason)
-        request = Question(kind, question, self._run_id, sender=self._listener.own)
+        request = PeerRequest(kind, body, self._run_id, sender=self._listener.own)
         connection = OutgoingConnection(request, self._context)
         try:
             return await connection.handshake(address)
         finally:
             connection.end("the question was answered")
 
-    def send_question(
-        self, address: Address, kind: int, question: bytes, on_answer: Callable[[bytes | str], None]
+    def send_request(
+        self, address: Address, kind: int, body: bytes, on_answer: Callable[[bytes | str], None]
     ) -> None:
         """Ask in the background. `on_answer` gets the answer, or a text that says why it failed."""
 
         async def converse() -> None:
             try:
-                answer: bytes | str = await self.ask_address(address, question, kind=kind)
+                answer: bytes | str = await self.request_from(address, body, kind=kind)
             except (OSError, Refused, ProtocolError) as failure:
                 answer = failure_text(failure)
             on_answer(answer)

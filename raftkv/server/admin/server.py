@@ -170,7 +170,7 @@ async def on_save(engine: Engine, _session: Session, _args: list[bytes]) -> Repl
     If the client does not wait, because it was unblocked or has closed its sending side, it gets the reply of
     BGSAVE.
     """
-    if engine.health.status().is_short_of_space:
+    if engine.health.status().is_low_on_space:
         return _NO_SPACE
     if engine.flushes.status().under_way_s is not None:
         return _SAVE_UNDER_WAY
@@ -189,7 +189,7 @@ def on_bgsave(engine: Engine, _session: Session, args: list[bytes]) -> Reply:
     is_scheduled = len(args) == 2 and args[1].lower() == b"schedule"
     if len(args) > 1 and not is_scheduled:
         return refused_option(args[0], args[1]) if args[1].lower() == b"cancel" else SYNTAX_ERROR
-    if engine.health.status().is_short_of_space:
+    if engine.health.status().is_low_on_space:
         return _NO_SPACE
     is_under_way = engine.flushes.status().under_way_s is not None
     if is_under_way and not is_scheduled:
@@ -200,7 +200,7 @@ def on_bgsave(engine: Engine, _session: Session, args: list[bytes]) -> Reply:
 
 def on_bgrewriteaof(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
     """BGREWRITEAOF: start flushing this node's data to disk, or queue a flush if one is already running."""
-    if engine.health.status().is_short_of_space:
+    if engine.health.status().is_low_on_space:
         return _NO_SPACE
     is_under_way = engine.flushes.status().under_way_s is not None
     engine.flush()

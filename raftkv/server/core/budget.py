@@ -233,12 +233,12 @@ class MemoryBudget:
             return True
         if total_bytes <= SMALL_BYTES_MAX and self._pool_bytes["small"] + size_bytes <= self._sixth_bytes:
             return True
-        has_room = self._has_room_for_oldest(self._pool_bytes, size_bytes)
-        if account.breaks_deadlock and not has_room:
-            has_room = self.used_bytes + size_bytes <= self._total_bytes - self._sixth_bytes
-        return has_room and account is (oldest or self._find_oldest(account))
+        has_space = self._has_space_for_oldest(self._pool_bytes, size_bytes)
+        if account.breaks_deadlock and not has_space:
+            has_space = self.used_bytes + size_bytes <= self._total_bytes - self._sixth_bytes
+        return has_space and account is (oldest or self._find_oldest(account))
 
-    def _has_room_for_oldest(self, pool_bytes: Mapping[_Pool, int], size_bytes: int) -> bool:
+    def _has_space_for_oldest(self, pool_bytes: Mapping[_Pool, int], size_bytes: int) -> bool:
         """True if the oldest client could grow by `size_bytes` if the clients held `pool_bytes`."""
         held_bytes = pool_bytes["large"] + max(0, pool_bytes["small"] - self._sixth_bytes)
         return held_bytes + min(size_bytes, self.third_bytes) <= 2 * self._share_bytes
@@ -324,7 +324,9 @@ class MemoryBudget:
         """If the `waiting` clients block the oldest of them, let it use more of the budget."""
         oldest = self._find_oldest(waiting[0])
         wait = oldest.wait
-        if wait is None or self._has_room_for_oldest(_pool_bytes_of(self._held_up(waiting)), wait.size_bytes):
+        if wait is None or self._has_space_for_oldest(
+            _pool_bytes_of(self._held_up(waiting)), wait.size_bytes
+        ):
             return
         oldest.breaks_deadlock = True
         self._maybe_resume([oldest])
@@ -418,7 +420,7 @@ class MemoryBudget:
         holding = [account for account in self._accounts.values() if account.pool != "anonymous"]
         holding.sort(key=self._rank_for_eviction, reverse=True)
         for account in holding:
-            is_needed = not self._has_room_for_oldest(self._pool_bytes, needed_bytes)
+            is_needed = not self._has_space_for_oldest(self._pool_bytes, needed_bytes)
             if account.pool == "small" and self._pool_bytes["small"] <= self._sixth_bytes:
                 is_needed = False
             if is_needed and account.wait is None and self._is_stalled(account):
@@ -429,7 +431,7 @@ class MemoryBudget:
         wait = self._find_oldest(waiting[0]).wait
         stuck_bytes = _pool_bytes_of(stuck)
         for account in stuck:
-            if wait is None or self._has_room_for_oldest(stuck_bytes, wait.size_bytes):
+            if wait is None or self._has_space_for_oldest(stuck_bytes, wait.size_bytes):
                 break
             if account.pool == "small" and stuck_bytes["small"] <= self._sixth_bytes:
                 continue

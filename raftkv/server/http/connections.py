@@ -101,7 +101,7 @@ class HttpConnections:
         self.busy.add(connection)
         return True
 
-    def make_room(self) -> None:
+    def make_space(self) -> None:
         if len(self.open) >= self._open_max:
             idle = [each for each in self.open if each not in self.busy]
             next((each for each in idle if each.is_discarding), idle[0]).abort()
@@ -244,7 +244,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's don't inherit from asyncio's
-        self._connections.make_room()
+        self._connections.make_space()
         self._connections.open[self] = None
         self.allow(FIRST_HEADER_SECONDS)
         self._protocol.connection_made(transport)

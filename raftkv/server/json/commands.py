@@ -131,7 +131,7 @@ def _find(
 
 
 def _check_size(keyspace: Keyspace, size_bytes: int) -> None:
-    keyspace.rows.check_room(size_bytes)
+    keyspace.rows.check_space(size_bytes)
     if size_bytes > keyspace.reply_bytes_max:
         raise CommandError(REPLY_TOO_LONG)
 
@@ -534,13 +534,13 @@ def _put(
     if condition == (b"nx" if matches else b"xx"):
         return False
     if matches:
-        keyspace.rows.check_room(len(matches) * parsed_bytes(json))
+        keyspace.rows.check_space(len(matches) * parsed_bytes(json))
         for match in matches:
             if type(match.container) is dict and match.key not in match.container:
                 continue  # the patch of an enclosing match has removed it
             match.container[match.key] = _merged(match.container[match.key], value) if merges else value
     elif parents := _parents_of_new_member(keyspace, search, path):
-        keyspace.rows.check_room(len(parents) * (len(name) + parsed_bytes(json)))
+        keyspace.rows.check_space(len(parents) * (len(name) + parsed_bytes(json)))
         for parent in parents:
             parent[path.segments[-1].selectors[0]] = value
     else:
@@ -658,7 +658,7 @@ def _change(
     matches = finish(keyspace, _find(keyspace, search, path))
     changed = [(position, match) for position, match in enumerate(matches) if type(match.value) in kinds]
     added_bytes = sum(parsed_bytes(text) + HELD_ITEM_BYTES for text in added)
-    keyspace.rows.check_room(len(changed) * added_bytes)
+    keyspace.rows.check_space(len(changed) * added_bytes)
     results: list[Any] = [None] * len(matches)
     # Inner arrays come first, so that JSON.ARRPOP returns an outer one without what it has taken from them.
     for position, match in reversed(changed) if list in kinds else changed:
@@ -755,7 +755,7 @@ def _insert(keyspace: Keyspace, key: bytes, name: bytes, index: int | None, text
         return len(array)
 
     path = _path_of(name)
-    keyspace.rows.check_room(sum(map(parsed_bytes, texts)))
+    keyspace.rows.check_space(sum(map(parsed_bytes, texts)))
     values = [parse(keyspace, text) for text in texts]
     return _reply_of(path, _change(keyspace, key, path, (list,), change, added=texts), _NO_ARRAY)
 

@@ -65,7 +65,7 @@ def parse(keyspace: Keyspace, text: bytes) -> Value:
 
     Raises CommandError if the text is invalid or nested too deeply, and TooLarge if it needs too much memory.
     """
-    keyspace.rows.check_room(parsed_bytes(text))
+    keyspace.rows.check_space(parsed_bytes(text))
     try:
         value = decode(text)
         _check_depth(value, text)
@@ -129,7 +129,7 @@ def save(keyspace: Keyspace, key: bytes, root: Value, *, may_grow: bool = True) 
     text = encode(root)
     if may_grow:
         keyspace.check_length(len(text))
-        keyspace.rows.check_room(parsed_bytes(text))
+        keyspace.rows.check_space(parsed_bytes(text))
         _check_depth(root, text)
     if len(text) > SHORT_BYTES_MAX:
         keyspace.set_long(key, layout.JSON, text, KEEP_EXPIRY, is_edit=True)

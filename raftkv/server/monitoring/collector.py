@@ -137,9 +137,9 @@ async def _ask_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupSta
 
 
 async def _ask_all(
-    probe: NodeProbe, addresses: Iterable[Address], question: bytes, kind: type[_Answer]
+    probe: NodeProbe, addresses: Iterable[Address], body: bytes, kind: type[_Answer]
 ) -> list[_Answer]:
-    """Send `question` to all peer `addresses` at once, and return the answers, decoded as `kind`.
+    """Send `body` to all peer `addresses` at once, and return the answers, decoded as `kind`.
 
     Nodes that fail or answer too late are left out. The transport logs connection failures.
     """
@@ -147,7 +147,7 @@ async def _ask_all(
     async def ask(address: Address) -> _Answer | None:
         with suppress(OSError, Refused, ProtocolError):
             async with asyncio.timeout(_ASK_SECONDS):
-                answer = await probe.engine.links.ask_address(address, question, kind=REPORT)
+                answer = await probe.engine.links.request_from(address, body, kind=REPORT)
             return decode_struct(kind, answer)
         return None
 

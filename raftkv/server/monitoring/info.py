@@ -184,7 +184,7 @@ def _persistence(report: InfoReport) -> Fields:
     yield "state_durable_index", process.state_durable_index
     yield "disk_free_bytes", health.free_bytes
     yield "disk_free_min_bytes", health.free_bytes_min
-    yield "disk_short_of_space", int(health.is_short_of_space)
+    yield "disk_low_on_space", int(health.is_low_on_space)
     yield "disk_writes_refused", int(health.is_refusing_writes)
     yield "disk_stalled", int(health.is_disk_stalled)
     yield "disk_stalls", health.disk_stalls_count

@@ -191,10 +191,10 @@ class Reporter:
         self._sampled_ns = probe.clock.now_ns()
         #: The cumulative latency histograms of reads and writes at the last sample.
         self._reads = self._writes = [0] * (len(BOUNDS_NS) + 1)
-        probe.engine.links.answer_questions(REPORT, self._on_question)
+        probe.engine.links.register_handler(REPORT, self._on_request)
 
-    def _on_question(self, question: bytes) -> bytes:
-        return msgspec.msgpack.encode(self.activity() if question == ACTIVITY else node_report(self.probe))
+    def _on_request(self, body: bytes) -> bytes:
+        return msgspec.msgpack.encode(self.activity() if body == ACTIVITY else node_report(self.probe))
 
     def on_second(self) -> None:
         """Record the rates and latencies of the client requests since the last call."""

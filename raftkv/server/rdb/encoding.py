@@ -386,7 +386,7 @@ class PayloadReader(RdbDecoder):
         Raises TooLarge or TooSlow if a limit is exceeded.
         """
         self._size_bytes += size_bytes + HELD_ITEM_BYTES
-        self._keyspace.rows.check_room(self._size_bytes)
+        self._keyspace.rows.check_space(self._size_bytes)
         self._keyspace.check_time()
 
     def string(self) -> bytes:
@@ -398,7 +398,7 @@ class PayloadReader(RdbDecoder):
     def _admit_string(self, _stored_bytes: int, expanded_bytes: int) -> bool:
         if expanded_bytes:  # other strings are no longer than the payload
             self._keyspace.check_length(expanded_bytes)
-            self._keyspace.rows.check_room(self._size_bytes + expanded_bytes)
+            self._keyspace.rows.check_space(self._size_bytes + expanded_bytes)
         return True
 
     def items(self, packing: Packing) -> Iterator[bytes]:

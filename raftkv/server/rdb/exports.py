@@ -44,8 +44,8 @@ class Exports:
         self._child: subprocess.Popen[bytes] | None = None
 
     @property
-    def is_short_of_space(self) -> bool:
-        return self._disks.space.is_short
+    def is_low_on_space(self) -> bool:
+        return self._disks.space.is_low
 
     @contextlib.contextmanager
     def running(self, form: str) -> Iterator[int]:

@@ -68,7 +68,7 @@ async def on_sync(exports: Exports, session: Session, _args: list[bytes]) -> Rep
         return Error(f"ERR this node can't export now: {refused.reply.text}")
     while exports.is_busy and not session.connection.has_ended:
         await task.wait_for_tick()
-    if exports.is_short_of_space:
+    if exports.is_low_on_space:
         return Error("ERR this node is short of disk space; use another node")
     if not session.connection.has_ended:
         try:

@@ -84,7 +84,7 @@ class Receiver:
             return RequestRefused("it is short of disk space")
         if self._settings.config.maxmemory:
             size_bytes = growth_bytes(self._executor.keyspace, transfer.chunk)
-            if not self._executor.has_room_for(size_bytes):
+            if not self._executor.has_space_for(size_bytes):
                 return RequestRefused("its data would exceed maxmemory")
         return None
 

@@ -112,8 +112,8 @@ def test_failed_attempts_do_not_delay_the_next_one(with_any_net: WithNet) -> Non
         await second.transport.close()
         await eventually(lambda: first.transport.status(2).conn_errors > 10)
         assert first.transport.status(2).last_error == "Connection refused"
-        (await net.listen(2, port=second.transport.port)).transport.answer_questions(9, bytes.upper)
-        assert await first.transport.ask_address(first.peers[2], b"there", kind=9) == b"THERE"
+        (await net.listen(2, port=second.transport.port)).transport.register_handler(9, bytes.upper)
+        assert await first.transport.request_from(first.peers[2], b"there", kind=9) == b"THERE"
 
     with_any_net(body)
 

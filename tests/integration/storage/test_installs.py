@@ -43,17 +43,17 @@ def crash() -> None:
 
 @pytest.fixture(scope="module")
 def leader(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("leader")
-    make_leader(folder)
-    return folder
+    directory = tmp_path_factory.mktemp("leader")
+    make_leader(directory)
+    return directory
 
 
 @pytest.fixture(scope="module")
 def follower(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return the directory of a node before the install. Tests work on copies."""
-    folder = tmp_path_factory.mktemp("follower")
-    make_follower(folder)
-    return folder
+    directory = tmp_path_factory.mktemp("follower")
+    make_follower(directory)
+    return directory
 
 
 @pytest.fixture
@@ -62,15 +62,15 @@ def node(follower: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(follower, tmp_path / "node"))
 
 
-def names_in(folder: Path) -> list[str]:
-    return sorted(path.name for path in folder.iterdir())
+def names_in(directory: Path) -> list[str]:
+    return sorted(path.name for path in directory.iterdir())
 
 
-def assert_is_installed(folder: Path) -> None:
+def assert_is_installed(directory: Path) -> None:
     """Assert that only the new state exists."""
-    assert check(folder) == NEW
-    assert names_in(folder) == ["FORMAT", "IDENTITY", "LOCK", "STATE", "incoming", "log", "state-1"]
-    assert names_in(folder / "incoming") == []
+    assert check(directory) == NEW
+    assert names_in(directory) == ["FORMAT", "IDENTITY", "LOCK", "STATE", "incoming", "log", "state-1"]
+    assert names_in(directory / "incoming") == []
 
 
 @pytest.mark.parametrize(("cluster_version", "is_known"), [(b"\0\x020.2.0", True), (b"\0\x639.9.9", False)])

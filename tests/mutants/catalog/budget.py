@@ -15,7 +15,7 @@ _TESTS = "unit/server/core/test_budget.py"
 MUTANTS = (
     Mutant(
         "oldest_request_waits_like_the_others",
-        edited(MemoryBudget._fits, "return has_room and", "return False and"),
+        edited(MemoryBudget._fits, "return has_space and", "return False and"),
         killed_by=f"{_TESTS}::test_a_burst_beyond_the_budget_is_served_within_it[leader-transaction]",
     ),
     Mutant(

@@ -26,7 +26,7 @@ MUTANTS = (
     ),
     Mutant(
         "eviction_runs_only_in_the_background",
-        returning(Eviction, "make_room", True),
+        returning(Eviction, "make_space", True),
         killed_by=f"{_EVICTION}::test_a_cache_keeps_its_limit_and_its_hot_keys_across_a_failover",
         failure="AssertionError: the data is too large",
     ),

@@ -80,7 +80,7 @@ def _start_after_the_last_entry(new_progress: Callable[..., Progress], *args: ob
 
 
 def _has_unsent_entries(progress: Progress, last_index: int) -> bool:
-    return progress.next_index <= last_index and progress.has_room
+    return progress.next_index <= last_index and progress.has_space
 
 
 def _lead_at_once(become_candidate: Callable[..., None], state: RaftState, *, is_transfer: bool) -> None:

@@ -45,7 +45,7 @@ class Bench:
         """Set the first keys, with this much data. Repeat what is refused until the nodes have made room."""
         numbers, step = range(data_mb * _KEYS_PER_MB), 4 * _KEYS_PER_MB
         for first in numbers[::step]:
-            self.cluster.wait_for(partial(self.ballast.write, numbers[first : first + step]), "room")
+            self.cluster.wait_for(partial(self.ballast.write, numbers[first : first + step]), "free_space")
 
     def fill(self) -> None:
         """Write until the nodes refuse, even after they have given back the space of their logs."""
@@ -118,7 +118,7 @@ def _mb_in(node: NodeProcess, pattern: str) -> int:
 def _is_settled(node: NodeProcess) -> bool:
     """True if a node has seen the present free space, and has dropped its log if that space is short."""
     fields = node.fields("INFO", "persistence")
-    if fields.get("disk_short_of_space") == "1" and _mb_in(node, "log") >= 4:
+    if fields.get("disk_low_on_space") == "1" and _mb_in(node, "log") >= 4:
         return False
     return abs(int(fields.get("disk_free_bytes", 0)) - shutil.disk_usage(node.data_dir).free) < _MB
 
@@ -169,7 +169,7 @@ def flood_with_deletions(bench: Bench) -> str:
     return f"{done_count} MB of deletions were accepted"
 
 
-def flush_without_room(bench: Bench) -> str:
+def flush_without_space(bench: Bench) -> str:
     """The log can only be dropped after a flush, for which the disk has no room."""
     cluster = bench.cluster
     bench.write(28)
@@ -203,7 +203,7 @@ def start_on_full_disks(bench: Bench) -> str:
 CASES: dict[str, Callable[[Bench], str]] = {
     "del": delete_half,
     "flood": flood_with_deletions,
-    "flush": flush_without_room,
+    "flush": flush_without_space,
     "start": start_on_full_disks,
 }
 

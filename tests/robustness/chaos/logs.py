@@ -29,10 +29,10 @@ def tear(log: Path, source: random.Random) -> int:
     """Append the beginning of a record. Return its length, or 0 if the end is torn already."""
     content = log.read_bytes()
     ends = [pos + _HEADER_BYTES + length for pos, length in _records(content)]
-    room = _BLOCK_BYTES - len(content) % _BLOCK_BYTES
-    if len(content) != (ends[-1] if ends else 0) or room <= 2 * _HEADER_BYTES:
+    free_space = _BLOCK_BYTES - len(content) % _BLOCK_BYTES
+    if len(content) != (ends[-1] if ends else 0) or free_space <= 2 * _HEADER_BYTES:
         return 0
-    length = source.randint(2, room - _HEADER_BYTES)
+    length = source.randint(2, free_space - _HEADER_BYTES)
     record = source.randbytes(4) + length.to_bytes(2, "little") + bytes([_FULL]) + source.randbytes(length)
     torn = record[: source.randint(1, len(record) - 1)]
     with log.open("ab") as file:

@@ -169,9 +169,9 @@ def _bar(operation: Operation, scale: _Scale, top: int, is_bad: bool) -> Iterato
         f"<title>{_escaped(_details(operation, scale))}</title>"
     )
     _, _, label = str(operation).partition(": ")
-    room = int(width / _CHARACTER)
-    if is_bad or room >= _LABEL_CHARACTERS_MIN:
-        label = label if is_bad else label[:room]
+    free_space = int(width / _CHARACTER)
+    if is_bad or free_space >= _LABEL_CHARACTERS_MIN:
+        label = label if is_bad else label[:free_space]
         is_too_long = left + len(label) * _CHARACTER > _WIDTH
         yield (
             _text(left - 2, top + 10, label, anchor="end")

@@ -32,10 +32,10 @@ class Backup:
 
     def size_bytes(self) -> int:
         total = 0
-        for folder, _, names in os.walk(self._path):
+        for directory, _, names in os.walk(self._path):
             for name in names:
                 with suppress(FileNotFoundError):  # pruned meanwhile
-                    total += os.lstat(f"{folder}/{name}").st_size
+                    total += os.lstat(f"{directory}/{name}").st_size
         return total
 
     def wait_until_archived(self) -> None:

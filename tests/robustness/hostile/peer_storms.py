@@ -20,8 +20,8 @@ from raftkv.engine.transport.frames import (
     MESSAGE,
     MORE,
     PREAMBLE,
-    QUESTION,
     REFUSAL,
+    REQUEST,
     FrameReader,
     encode_frame,
 )
@@ -32,7 +32,7 @@ from raftkv.engine.transport.handshake import (
     Channel,
     Hello,
     Keyring,
-    Question,
+    PeerRequest,
     SignedMessage,
     decode_hello,
     encode_struct,
@@ -97,12 +97,12 @@ def oversized_frames(arena: Arena, source: random.Random) -> None:
     """Frames that are too long, before and after the HELLO, and one without end."""
     for port in round_robin(source, 30, list(arena.peer_ports.values())):
         length = source.choice((1 << 31, (1 << 32) - 1, (256 << 10) + 1, 17 << 10))
-        kind = source.choice((HELLO, MESSAGE, QUESTION, MESSAGE | MORE))
+        kind = source.choice((HELLO, MESSAGE, REQUEST, MESSAGE | MORE))
         header = struct.pack(">IBI", length, kind, 0)
         assert _say(port, PREAMBLE + header + bytes(1000)) == []
     for port in arena.peer_ports.values():
         with Bare(port) as bare:
-            pieces = encode_frame(QUESTION | MORE, bytes(1 << 10)) * 10_000
+            pieces = encode_frame(REQUEST | MORE, bytes(1 << 10)) * 10_000
             assert bare.push(PREAMBLE + pieces) < len(pieces), "10 MB of a stranger were read"
 
 
@@ -154,13 +154,13 @@ def impostors(arena: Arena, source: random.Random) -> None:
             assert reason in heard[0][1], heard
 
 
-def bootstrap_questions(arena: Arena, source: random.Random) -> None:
+def bootstrap_requests(arena: Arena, source: random.Random) -> None:
     """Questions that nodes ask before they have a cluster, valid or not, change nothing."""
     for port in round_robin(source, 40, list(arena.peer_ports.values())):
         kind = source.choice((BOOTSTRAP, source.randrange(256)))
         body = source.randbytes(source.choice((0, 1, 40, 120, 3000)))
-        question = _signed(QUESTION, Question(kind, body, source.randbytes(8)))
-        _say(port, PREAMBLE + question * source.choice((1, 50)))
+        request = _signed(REQUEST, PeerRequest(kind, body, source.randbytes(8)))
+        _say(port, PREAMBLE + request * source.choice((1, 50)))
 
 
 def _recordings(arena: Arena, source: random.Random) -> list[Recording]:
@@ -226,7 +226,7 @@ STORMS = (
     silent_crowd,
     peer_resets,
     impostors,
-    bootstrap_questions,
+    bootstrap_requests,
     replays,
     spoiled_replays,
     spoiled_links,

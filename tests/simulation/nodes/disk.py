@@ -70,10 +70,10 @@ class Disk:
         """Leave this much space, which from now on shrinks and grows with the node's files."""
         self._quota_bytes = self.used_bytes() + size_bytes
 
-    def used_bytes(self, folder: str = "") -> int:
+    def used_bytes(self, directory: str = "") -> int:
         """Return the size of the files below a folder of the volume. Hard links count once."""
         files = [
-            os.lstat(f"{path}/{name}") for path, _, names in os.walk(self.path / folder) for name in names
+            os.lstat(f"{path}/{name}") for path, _, names in os.walk(self.path / directory) for name in names
         ]
         return sum({file.st_ino: file.st_size for file in files}.values())
 

@@ -15,7 +15,7 @@ from tests.smoke.formats import library, messages, peers, server
 from tests.support.programs import run
 
 
-def _pack(folder: Path) -> None:
+def _pack(directory: Path) -> None:
     """Replace a folder by a tar file. Leave out reserved space, RocksDB's diagnostics, and the owner."""
 
     def select(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
@@ -23,25 +23,27 @@ def _pack(folder: Path) -> None:
             return None
         return member.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
 
-    with tarfile.open(f"{folder}.tar.gz", "w:gz") as file:
-        file.add(folder, ".", filter=select)
-    shutil.rmtree(folder)
+    with tarfile.open(f"{directory}.tar.gz", "w:gz") as file:
+        file.add(directory, ".", filter=select)
+    shutil.rmtree(directory)
 
 
 def main() -> None:
     if run("git", "tag", "--list", f"v{__version__}"):
         sys.exit(f"{__version__} is released, so its fixtures must not change; raise __version__ first")
     with tempfile.TemporaryDirectory() as temporary:
-        folder = Path(temporary, "fixtures")
-        (folder / "server").mkdir(parents=True)
-        (folder / "library").mkdir()
-        (folder / "messages.jsonl").write_text("".join(json.dumps(line) + "\n" for line in messages.record()))
-        (folder / "peers.json").write_text(json.dumps(peers.record(), indent=1) + "\n")
-        asyncio.run(library.record(folder / "library"))
-        server.record(folder / "server", Path(temporary))
-        _pack(folder / "library")
-        _pack(folder / "server")
-        shutil.copytree(folder, Path(__file__).with_name(__version__), dirs_exist_ok=True)
+        directory = Path(temporary, "fixtures")
+        (directory / "server").mkdir(parents=True)
+        (directory / "library").mkdir()
+        (directory / "messages.jsonl").write_text(
+            "".join(json.dumps(line) + "\n" for line in messages.record())
+        )
+        (directory / "peers.json").write_text(json.dumps(peers.record(), indent=1) + "\n")
+        asyncio.run(library.record(directory / "library"))
+        server.record(directory / "server", Path(temporary))
+        _pack(directory / "library")
+        _pack(directory / "server")
+        shutil.copytree(directory, Path(__file__).with_name(__version__), dirs_exist_ok=True)
 
 
 if __name__ == "__main__":

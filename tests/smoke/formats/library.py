@@ -59,23 +59,23 @@ class Journal:
         self.text = snapshot
 
 
-async def record(folder: Path) -> None:
+async def record(root: Path) -> None:
     """Fill a folder with the content of library.tar.gz."""
     for storage in STORAGES:
-        async with Replica(Shop, folder / f"shop-{storage}", storage=storage) as shop:
+        async with Replica(Shop, root / f"shop-{storage}", storage=storage) as shop:
             await shop.once("sale", keep=_KEEP).apply(Shop.sell, "tea", -3)
             await shop.apply(Shop.acquire_lock, "door", "ada", _KEEP.total_seconds())
             with pytest.raises(SoldOut):
                 await shop.once("refusal", keep=_KEEP).apply(Shop.sell, "rum", 0)
-        directory = folder / f"journal-{storage}"
+        directory = root / f"journal-{storage}"
         async with ByteReplica(Journal(), directory, storage=storage, flush_commands_max=2) as journal:
             for letter in (b"a", b"b", b"c"):
                 await journal.propose(letter)
 
 
-async def check(folder: Path, storage: str) -> None:
+async def check(root: Path, storage: str) -> None:
     """Start replicas on the directories that `record` has written, and check their states."""
-    async with Replica(Shop, folder / f"shop-{storage}", storage=storage) as shop:
+    async with Replica(Shop, root / f"shop-{storage}", storage=storage) as shop:
         assert await shop.once("sale").apply(Shop.sell, "tea", -3) == 1
         with pytest.raises(SoldOut, match="rum"):
             await shop.once("refusal").apply(Shop.sell, "rum", 0)
@@ -83,5 +83,5 @@ async def check(folder: Path, storage: str) -> None:
         assert content == [1, 1, "ada", {"tea": [-3]}, {-3: "tea"}, {b"tea": -1.5}, {("tea", -3): True}], (
             content
         )
-    async with ByteReplica(Journal(), folder / f"journal-{storage}", storage=storage) as journal:
+    async with ByteReplica(Journal(), root / f"journal-{storage}", storage=storage) as journal:
         assert await journal.propose(b"d") == b"abcd"

@@ -143,10 +143,10 @@ def _copy_node(cluster: Cluster, target: Path, requests: list[list[str]]) -> Non
     target.with_suffix(".json").write_text(json.dumps({"requests": requests, "replies": replies}))
 
 
-def record(folder: Path, scratch: Path) -> None:
+def record(directory: Path, scratch: Path) -> None:
     """Fill a folder with the content of server.tar.gz."""
     key = x25519.Identity.generate()
-    (folder / "age.key").write_text(f"{key}\n")
+    (directory / "age.key").write_text(f"{key}\n")
     archives = {"archive": [], "encrypted": ["--encrypt-to", str(key.to_public())]}
 
     secret = scratch / "cluster.secret"
@@ -160,7 +160,7 @@ def record(folder: Path, scratch: Path) -> None:
             """Wait until each archive has a snapshot, or a segment of the log that reaches an index."""
 
             def is_copied(archive: str) -> bool:
-                paths = folder.glob(f"{archive}/*/histories/*/{kind}/*")
+                paths = directory.glob(f"{archive}/*/histories/*/{kind}/*")
                 return any(int(path.name.split("-")[1]) >= last_index for path in paths)
 
             cluster.wait_for(lambda: all(map(is_copied, archives)), f"the archives' {kind}")
@@ -171,7 +171,7 @@ def record(folder: Path, scratch: Path) -> None:
         cluster.start_and_wait()
         with ExitStack() as copiers:
             for name, options in archives.items():
-                arguments = ["backup", str(folder / name), "--follow", "--node", f"127.0.0.1:{node.port}"]
+                arguments = ["backup", str(directory / name), "--follow", "--node", f"127.0.0.1:{node.port}"]
                 copier = start_raftkv(*arguments, *options, log=scratch / f"{name}.log")
                 copiers.callback(copier.wait)
                 copiers.callback(copier.send_signal, signal.SIGTERM)
@@ -184,14 +184,14 @@ def record(folder: Path, scratch: Path) -> None:
             cluster.nodes.remove(learner)
             assert node.ask("RAFT", "REMOVE", learner.node_id) == b"OK"
             wait_for_objects("log", int(node.raft()["raft_current_index"]))
-        _copy_node(cluster, folder / "node", reads)
+        _copy_node(cluster, directory / "node", reads)
     # A node may flush at any time. With the earlier state, the later entries are certainly unapplied.
-    shutil.rmtree(folder / "node/state")
-    shutil.move(early_state, folder / "node/state")
+    shutil.rmtree(directory / "node/state")
+    shutil.move(early_state, directory / "node/state")
 
     with Cluster(scratch / "shard", node_count=1) as cluster:
         node = cluster.start_and_wait()
         cluster.wait_for(lambda: node.ask("RAFT", "SHARD", "INIT") == b"OK", "RAFT SHARD INIT")
         assert node.ask("RAFT", "IMPORT", "BEGIN", "id", "source") == b"OK"
         assert node.ask("RAFT", "IMPORT", "APPLY", "id", "all", "", 1, 3, "SET", "log:text", "hello") == b"OK"
-        _copy_node(cluster, folder / "shard", [["RAFT", "IMPORT", "STATE"]])
+        _copy_node(cluster, directory / "shard", [["RAFT", "IMPORT", "STATE"]])

@@ -18,8 +18,10 @@ from tests.smoke.formats.values import assert_reads_as
 from tests.support.cli import raftkv
 from tests.support.cluster import Cluster
 
-FOLDER = Path(__file__).parent
-each_release = pytest.mark.parametrize("release", sorted(FOLDER.glob("[0-9]*")), ids=lambda path: path.name)
+DIRECTORY = Path(__file__).parent
+each_release = pytest.mark.parametrize(
+    "release", sorted(DIRECTORY.glob("[0-9]*")), ids=lambda path: path.name
+)
 
 
 def messages_of(release: Path) -> list[Any]:
@@ -45,8 +47,10 @@ def check_replies(cluster: Cluster, path: Path) -> None:
 
 
 def test_the_fixtures_of_this_version_have_every_message_as_it_is_written_now() -> None:
-    assert (FOLDER / __version__).exists(), "run `make fixtures`"
-    assert messages.record() == messages_of(FOLDER / __version__), "see 'Change a format' in CONTRIBUTING.md"
+    assert (DIRECTORY / __version__).exists(), "run `make fixtures`"
+    assert messages.record() == messages_of(DIRECTORY / __version__), (
+        "see 'Change a format' in CONTRIBUTING.md"
+    )
 
 
 @each_release

@@ -23,7 +23,7 @@ from raftkv.engine.membership.admission import Admitted
 from raftkv.engine.membership.join import admitted_identity
 from raftkv.engine.storage.directory import Identity
 from raftkv.engine.storage.errors import RestartNeeded
-from raftkv.engine.storage.space import Disks, DiskSpace, Room
+from raftkv.engine.storage.space import Disks, DiskSpace, DiskUsage
 from raftkv.engine.transport.handshake import URGENT, Address, Endpoint, Hello
 from raftkv.engine.version import newest_cluster_version
 from raftkv.raft.codec import decode
@@ -143,10 +143,10 @@ class Node:
         self.shard_links = ShardLinks(self)
         self.copies = Copies(self)
         #: Free space on the disk.
-        self.room = Room(free_bytes=100 << 30, disk_bytes=200 << 30)
+        self.disk_usage = DiskUsage(free_bytes=100 << 30, disk_bytes=200 << 30)
         self.was_told_to_stop = False
         self.settings = ServerSettings(config)
-        space = DiskSpace(lambda: self.room, self.settings)
+        space = DiskSpace(lambda: self.disk_usage, self.settings)
         resources = Resources(
             identity=identity,
             disks=Disks(self.disk.directory, self.disk, self.rows, space),
@@ -417,17 +417,17 @@ class Cluster:
                         listener.engine.peers.on_peer_address(sender, node.peer_address)
 
     def answer_at(
-        self, address: Address, kind: int, question: bytes, *, sender: int | None = None
+        self, address: Address, kind: int, request: bytes, *, sender: int | None = None
     ) -> bytes | str:
         """Return the answer to a question to a peer port, or the reason why there is none."""
         if address in self.newcomers:
             answer = self.newcomers[address].answers.get(kind)
-            return answer(question) if answer else "this kind is not answered"
+            return answer(request) if answer else "this kind is not answered"
         for node in self.nodes.values():
             if (sender, node.node_id) in self.cut or node.is_stopped:
                 continue
             if node.peer_address[1] == address[1]:
-                return node.links.answers[kind](question)
+                return node.links.answers[kind](request)
         return "Connection refused"
 
     def tell_addresses(self) -> None:

@@ -58,14 +58,14 @@ class Links:
         #: By kind of question: the function that answers it.
         self.answers: dict[int, Callable[[bytes], bytes]] = {}
 
-    def answer_questions(self, kind: int, on_question: Callable[[bytes], bytes]) -> None:
-        self.answers[kind] = on_question
+    def register_handler(self, kind: int, on_request: Callable[[bytes], bytes]) -> None:
+        self.answers[kind] = on_request
 
-    def send_question(
-        self, address: Address, kind: int, question: bytes, on_answer: Callable[[bytes | str], None]
+    def send_request(
+        self, address: Address, kind: int, request: bytes, on_answer: Callable[[bytes | str], None]
     ) -> None:
         """See `Transport`."""
-        answer = self._cluster.answer_at(address, kind, question, sender=self.node_id)
+        answer = self._cluster.answer_at(address, kind, request, sender=self.node_id)
         self._cluster[self.node_id].loop.call_soon(lambda: on_answer(answer))
 
     def send(self, messages: list[Message]) -> None:

@@ -32,11 +32,11 @@ class Newcomer:
             config, self, nonce=nonce, random=Random(0), wait_log=None, on_invited=self._inviters.append
         )
 
-    def answer_questions(self, kind: int, answer: Callable[[bytes], bytes]) -> None:
+    def register_handler(self, kind: int, answer: Callable[[bytes], bytes]) -> None:
         self.answers[kind] = answer
 
-    async def ask_address(self, address: Address, question: bytes, *, kind: int) -> bytes:
-        answer = self._cluster.answer_at(address, kind, question)
+    async def request_from(self, address: Address, request: bytes, *, kind: int) -> bytes:
+        answer = self._cluster.answer_at(address, kind, request)
         if isinstance(answer, str):
             raise ConnectionRefusedError(answer)
         return answer

@@ -131,7 +131,7 @@ class DrivenDisk(MemoryLog):
     def sync_mark(self) -> None:
         """Do nothing: there are no files."""
 
-    def reclaim(self, _is_short: bool = False) -> None:
+    def reclaim(self, _is_low: bool = False) -> None:
         """Do nothing: the log uses no disk space."""
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:

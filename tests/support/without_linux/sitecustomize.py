@@ -21,12 +21,12 @@ _NAMES = {
     time: "CLOCK_BOOTTIME pthread_getcpuclockid",
 }
 _C_FUNCTIONS = ("malloc_trim", "mallopt", "prctl", "setfsuid")
-_FOLDERS = ("/proc/", "/sys/", "/dev/shm/")
+_DIRECTORIES = ("/proc/", "/sys/", "/dev/shm/")
 _real_stat = os.stat
 
 
 def _check_path(path: object) -> None:
-    if isinstance(path, str | os.PathLike) and f"{path}/".startswith(_FOLDERS):
+    if isinstance(path, str | os.PathLike) and f"{path}/".startswith(_DIRECTORIES):
         callers = (frame.f_globals.get("__package__") for frame, _ in traceback.walk_stack(sys._getframe()))
         if "psutil" not in callers:
             raise FileNotFoundError(errno.ENOENT, "only Linux has this", path)

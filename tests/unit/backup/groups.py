@@ -25,11 +25,11 @@ CLUSTER_ID = "ab" * 16
 class ArchivedGroup:
     """Its first snapshot is of entry 1, and has no keys. Each entry gets a segment."""
 
-    def __init__(self, folder: ClusterArchive, store: KvStore, scratch: Path, time_ms: int) -> None:
-        self.folder = folder
+    def __init__(self, cluster_archive: ClusterArchive, store: KvStore, scratch: Path, time_ms: int) -> None:
+        self.cluster_archive = cluster_archive
         self.store = store
         self._scratch = scratch
-        self._history = folder.new_history()
+        self._history = cluster_archive.new_history()
         self.position = Position(1, 1, time_ms)
         store.write({}, [], AppliedState(1, 1, time_ms, MEMBERSHIP))
         self.replica = Replica(store)
@@ -37,7 +37,7 @@ class ArchivedGroup:
 
     def add_snapshot(self) -> None:
         snapshot = make_snapshot(self.store, self._scratch)
-        self.folder.add_snapshot(self._history, snapshot.manifest, snapshot.read, node_id=1)
+        self.cluster_archive.add_snapshot(self._history, snapshot.manifest, snapshot.read, node_id=1)
 
     def write(self, *requests: str, time_ms: int = 0, db: int = 0) -> None:
         """Run commands as one entry, by default 10 ms after the last one."""
@@ -49,13 +49,13 @@ class ArchivedGroup:
     def add_entry(self, kind: EntryKind, payload: bytes) -> None:
         """Archive an entry without applying it."""
         entry = Entry(term=1, index=self.position.index + 1, kind=kind, payload=payload)
-        self.position = self.folder.add_entries(self._history, self.position, [entry])
+        self.position = self.cluster_archive.add_entries(self._history, self.position, [entry])
 
 
 @contextmanager
-def archived_group(folder: ClusterArchive, time_ms: int = 10) -> Iterator[ArchivedGroup]:
+def archived_group(cluster_archive: ClusterArchive, time_ms: int = 10) -> Iterator[ArchivedGroup]:
     with TemporaryDirectory() as scratch, closing(KvStore(Path(scratch, "state"), create=True)) as store:
-        yield ArchivedGroup(folder, store, Path(scratch, "snapshots"), time_ms)
+        yield ArchivedGroup(cluster_archive, store, Path(scratch, "snapshots"), time_ms)
 
 
 def small_archive(path: Path) -> Moment:
@@ -63,7 +63,7 @@ def small_archive(path: Path) -> Moment:
     with archived_group(Archive(str(path)).register(CLUSTER_ID)) as group:
         group.write("SET a 1")
         group.write("SET b 2")
-    return group.folder.locate(Target())
+    return group.cluster_archive.locate(Target())
 
 
 def rows_at(moment: Moment) -> list[tuple[bytes, bytes]]:

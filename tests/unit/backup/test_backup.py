@@ -117,9 +117,9 @@ def node(snapshot: Snapshot, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
 
 def snapshots_count(path: Path) -> int:
     """Return the number of snapshots in an archive, which must be intact."""
-    (folder,) = Archive(str(path)).clusters()
-    assert list(folder.faults()) == []
-    return sum(len(history.snapshots) for history in folder.histories())
+    (cluster_archive,) = Archive(str(path)).clusters()
+    assert list(cluster_archive.faults()) == []
+    return sum(len(history.snapshots) for history in cluster_archive.histories())
 
 
 @pytest.mark.slow

@@ -24,8 +24,8 @@ def archive(tmp_path: Path) -> Archive:
 
 def add(archive: Archive, letter: str, *times_ms: int, shard: int = 0, first: str = "") -> None:
     """Archive a group whose id repeats `letter`, with entries at these times. A shard is one of two."""
-    folder = archive.register(letter * 32, shard, first * 32, (1, 2) if shard else ())
-    with archived_group(folder, times_ms[0]) as group:
+    cluster_archive = archive.register(letter * 32, shard, first * 32, (1, 2) if shard else ())
+    with archived_group(cluster_archive, times_ms[0]) as group:
         for time_ms in times_ms[1:]:
             group.write("INCR a", time_ms=time_ms)
 

@@ -186,7 +186,7 @@ import ast
 from functools import cache
 from pathlib import Path
 
-FOLDER = Path(__file__).parent
+DIRECTORY = Path(__file__).parent
 #: Test modules that exist only for the table, so each of their tests must be in it.
 OF_THE_PAPER = ("test_paper_figure_2", "test_paper_thesis")
 
@@ -208,7 +208,7 @@ def table() -> dict[str, list[str]]:
 @cache
 def read_tests(module: str) -> dict[str, str]:
     """Return the tests of a file in this folder, with their docstrings."""
-    tree = ast.parse((FOLDER / f"{module}.py").read_text(encoding="utf-8"))
+    tree = ast.parse((DIRECTORY / f"{module}.py").read_text(encoding="utf-8"))
     functions = [node for node in tree.body if isinstance(node, ast.FunctionDef)]
     return {each.name: ast.get_docstring(each) or "" for each in functions if each.name.startswith("test_")}
 

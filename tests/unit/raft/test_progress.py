@@ -18,17 +18,17 @@ def test_a_window_is_full_at_its_count_or_its_bytes() -> None:
     progress = new_progress()
     progress.become_replicate()
     progress.sent(5, 10, 0)
-    assert progress.has_room
+    assert progress.has_space
     progress.sent(7, 10, 0)
     progress.maybe_match(4, 0)
-    assert (progress.has_room, progress.inflight_bytes) == (False, 20)
+    assert (progress.has_space, progress.inflight_bytes) == (False, 20)
     progress.maybe_match(6, 0)
-    assert (progress.has_room, progress.inflight_bytes) == (True, 10)
+    assert (progress.has_space, progress.inflight_bytes) == (True, 10)
     progress.sent(8, 100, 0)
     progress.maybe_match(7, 0)
-    assert (progress.has_room, progress.inflight_bytes) == (False, 100)
+    assert (progress.has_space, progress.inflight_bytes) == (False, 100)
     progress.become_replicate()
-    assert (progress.has_room, progress.inflight_bytes) == (True, 0)
+    assert (progress.has_space, progress.inflight_bytes) == (True, 0)
 
 
 def test_a_match_ends_the_probing() -> None:
@@ -36,12 +36,12 @@ def test_a_match_ends_the_probing() -> None:
     progress = new_progress()
     assert progress.state is PROBE
     progress.sent(6, 10, 0)
-    assert not progress.has_room
+    assert not progress.has_space
     assert progress.maybe_match(6, 1)
     assert (progress.state, progress.match_index, progress.next_index) == (REPLICATE, 6, 7)
     progress.sent(8, 10, 2)
     progress.become_probe(7)
-    assert (progress.state, progress.next_index, progress.has_room) == (PROBE, 7, True)
+    assert (progress.state, progress.next_index, progress.has_space) == (PROBE, 7, True)
 
 
 def test_an_old_match_is_no_news() -> None:

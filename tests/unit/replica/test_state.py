@@ -32,7 +32,7 @@ class Leader:
         self.machine = RowMachine(kind, self.rows, ServerConfig(command_bytes_max=100_000), Clock())
         #: False while disk space is short.
         self.may_add = True
-        self.room_bytes = 1 << 30
+        self.available_bytes = 1 << 30
 
     def apply(self, method: Command[Any, ..., Any], *args: Any) -> Any:
         coder = schema_of(self.kind).commands[method.name]
@@ -44,7 +44,7 @@ class Leader:
         """Without commands, the entry removes what is due."""
         entry_id, answer = EntryId(1, self.rows.applied.index + 1), Answer(None)
         self.machine.begin_entry(
-            entry_id.index, self.time_ms, may_add=self.may_add, room_bytes=self.room_bytes
+            entry_id.index, self.time_ms, may_add=self.may_add, available_bytes=self.available_bytes
         )
         if commands:
             self.machine.execute(SubBatch(0, list(commands)), answer)
@@ -332,7 +332,7 @@ def test_only_commands_that_add_no_data_run_while_space_is_short() -> None:
 
 def test_a_command_that_the_disks_have_no_room_for_changes_nothing() -> None:
     leader = Leader(House)
-    leader.room_bytes = 1000
+    leader.available_bytes = 1000
     leader.apply(House.run, "self.numbers[1] = 7")
     with pytest.raises(NotDone, match="too little free disk space"):
         leader.apply(House.run, "for key in range(200): self.numbers[key] = 8")

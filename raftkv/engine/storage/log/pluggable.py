@@ -197,7 +197,7 @@ class BufferedLog:
     def sync_mark(self) -> None:
         """Do nothing, like `mark_synced`."""
 
-    def reclaim(self, _is_short: bool = False) -> None:
+    def reclaim(self, _is_low: bool = False) -> None:
         """Delete dropped entries from the storage, even if nothing else is written. Raises StorageFailure."""
         with self._write_lock:
             if self._stored_boundary != self.boundary and not self._is_closed:

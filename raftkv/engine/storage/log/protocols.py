@@ -37,7 +37,7 @@ class AnyLogStore(Protocol):
     def sync_mark(self) -> None:
         """Make the record of `mark_synced` durable. Blocks; may run on a thread. Raises StorageFailure."""
 
-    def reclaim(self, is_short: bool = False, /) -> None:
+    def reclaim(self, is_low: bool = False, /) -> None:
         """Give back the disk space of dropped entries. Blocks; may run on a thread. Raises StorageFailure."""
 
     def size_bytes(self) -> int:

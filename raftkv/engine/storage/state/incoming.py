@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.engine.storage.errors import (
-    NoRoomForSnapshot,
+    NoSpaceForSnapshot,
     ReadFailed,
     SnapshotCorrupted,
     SnapshotRefused,
@@ -70,7 +70,7 @@ class IncomingSnapshot:
 
         Tables that exist in the directories `have`, or were received for other snapshots, are linked and need
         not be sent. Finding them reads every table that has the right size. The directories of other
-        snapshots are then removed. Raises NoRoomForSnapshot if the disk can't hold the missing bytes and
+        snapshots are then removed. Raises NoSpaceForSnapshot if the disk can't hold the missing bytes and
         `reserved_bytes`, StorageFailure.
         """
         self.manifest = manifest
@@ -100,7 +100,7 @@ class IncomingSnapshot:
                 remove_tree(path)
             free_bytes = shutil.disk_usage(self.path).free
         if self.missing_bytes + reserved_bytes > free_bytes:
-            raise NoRoomForSnapshot(
+            raise NoSpaceForSnapshot(
                 missing_bytes=self.missing_bytes, reserved_bytes=reserved_bytes, free_bytes=free_bytes
             )
 

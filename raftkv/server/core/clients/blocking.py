@@ -27,7 +27,9 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import NULL_ARRAY, WRONG_TYPE, Encoded, Error, Reply
 
-NO_ROOM: Final = Error("ERR the clients of this node watch or wait for too many keys, nothing was done")
+TOO_MANY_WATCHED_KEYS: Final = Error(
+    "ERR the clients of this node watch or wait for too many keys, nothing was done"
+)
 #: Errors after which a blocked client keeps waiting and tries again, instead of getting the error.
 _TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, PERMISSIONS_CHANGED)
 
@@ -106,8 +108,8 @@ async def _wait(
     context = task.context
     session = task.session
     keys = [key for key, _ in wanted]
-    if not context.executor.listeners.has_room(keys + rest):
-        return NO_ROOM
+    if not context.executor.listeners.has_space(keys + rest):
+        return TOO_MANY_WATCHED_KEYS
     client = BlockedClient(session.db, wanted, rest, task.resume)
     task.request_queue.recount()  # earlier requests are answered, and the listeners count this one
     #: The reply of the timeout or of CLIENT UNBLOCK. A successful pop in flight takes precedence.

@@ -344,7 +344,7 @@ BACKLOG_MAX: Final = 1024
 _OPENING_BACKLOGS: Final = 3
 
 
-def room_for_clients(wanted: int) -> int:
+def client_capacity(wanted: int) -> int:
     """Raise the process's limit of open files as far as needed. Return how many of `wanted` clients fit."""
     raise_open_files_limit(AMPLE_OPEN_FILES)
     reserved = _RESERVED_FILES + open_tables_max()

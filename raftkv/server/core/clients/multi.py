@@ -17,7 +17,7 @@ from raftkv.server.core.clients.access import (
     check_queued,
     late_refusal,
 )
-from raftkv.server.core.clients.blocking import NO_ROOM
+from raftkv.server.core.clients.blocking import TOO_MANY_WATCHED_KEYS
 from raftkv.server.core.clients.errors import USERS_IN_MULTI
 from raftkv.server.core.clients.lookup import Lookup
 from raftkv.server.core.clients.reply_queue import ReplyQueue
@@ -101,8 +101,8 @@ class Multi:
         return OK
 
     def _add_watched(self, watch: Watch, keys: list[bytes], keyspace: Keyspace) -> Reply:
-        if not self._context.executor.listeners.has_room(keys, watch.size_bytes):
-            return NO_ROOM
+        if not self._context.executor.listeners.has_space(keys, watch.size_bytes):
+            return TOO_MANY_WATCHED_KEYS
         for key in keys:
             watch.add(keyspace, key)
         return OK

@@ -249,7 +249,7 @@ class PubSub:
         "_postponed_bytes",
         "_publish_listeners",
         "_resumed_count",
-        "_room",
+        "_round_budget",
         "_seq",
         "_ticks",
         "_unflushed",
@@ -300,7 +300,7 @@ class PubSub:
         #: Cost of the queued deliveries, by source. With one sum, one source could starve the others.
         self._costs = [0, 0, 0]
         #: What is left of `_ROUND_COST` until the push buffers must be flushed.
-        self._room = _ROUND_COST
+        self._round_budget = _ROUND_COST
         #: The peers' broadcasts: sender, requests, the receipt so far, size.
         self._incoming: deque[tuple[int, list[_Request], PeerReceipt, int]] = deque()
         self._outgoing: list[_Request] = []
@@ -600,7 +600,7 @@ class PubSub:
 
     def _deliver(self) -> None:
         """Copy queued messages into their subscribers' buffers, until this round's work limit is reached."""
-        while self._deliveries and self._room > 0:
+        while self._deliveries and self._round_budget > 0:
             delivery = self._deliveries[0]
             topic = delivery.topics.pop()
             header = _HEADERS[topic.kind] + (encode(topic.name, RESP3) if topic.kind is PATTERN else b"")
@@ -617,7 +617,7 @@ class PubSub:
                     if not (push_buffer.pushes or push_buffer.results):
                         self._unflushed.append(push_buffer)
                     push_buffer.pushes.append(push if push_buffer.session.protocol == RESP3 else array)
-            self._room -= 1 + len(topic.subscribers) + (len(push) >> 8)
+            self._round_budget -= 1 + len(topic.subscribers) + (len(push) >> 8)
             if not delivery.topics:
                 self._deliveries.popleft()
                 self._delivered_count += 1
@@ -652,7 +652,7 @@ class PubSub:
         while self._unflushed and now_ns() < end_ns:
             self._unflushed.popleft().flush()
         if not self._unflushed:
-            self._room = _ROUND_COST
+            self._round_budget = _ROUND_COST
             self._deliver()
         if self._unflushed or self._deliveries or self._incoming or self._is_oldest_complete():
             self._schedule()

@@ -103,14 +103,14 @@ def show_requests(monitors: dict[int, PushBuffer], session: Session, requests: R
         if "admin" in spec.flags or session.is_own_request(spec, args):
             continue
         words = [start]
-        room_bytes = _SHOWN_BYTES_MAX // len(requests)
+        available_bytes = _SHOWN_BYTES_MAX // len(requests)
         for position, arg in enumerate(args):
             shown = b"(redacted)" if position and spec.has_secrets else arg
-            words.append(_quoted(shown[: max(room_bytes, 0)]))
-            if len(shown) > room_bytes:
+            words.append(_quoted(shown[: max(available_bytes, 0)]))
+            if len(shown) > available_bytes:
                 words.append('"(truncated)"')
                 break
-            room_bytes -= len(shown) + _ARG_BYTES
+            available_bytes -= len(shown) + _ARG_BYTES
         lines.append(" ".join(words) + "\r\n")
     _show(monitors, lines)
 

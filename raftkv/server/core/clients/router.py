@@ -61,7 +61,7 @@ class ClusterTimer:
 
     def must_wait_for_queue(self) -> bool:
         """True if the node's write queue is full, and the client's time limit for waiting has not passed."""
-        is_full = not self._context.group.writes.maybe_make_room()
+        is_full = not self._context.group.writes.maybe_make_space()
         return is_full and not self.has_waited(2 * self._context.config.busy_ms_max)
 
 
@@ -146,17 +146,17 @@ class Router:
         may_queue = is_worthwhile and session.is_touching and not specs[0].keys.has_none
         if self._budget.is_tight:  # the reply of a queued read can't wait for memory
             may_queue = False
-        if not (requests and may_queue and self._maybe_make_room(size_bytes)):
+        if not (requests and may_queue and self._maybe_make_space(size_bytes)):
             return 0, FOR_REPLIES
         self._queued_reads_count += len(requests)
         return self._submit(specs[: len(requests)], requests, size_bytes)
 
-    def _maybe_make_room(self, size_bytes: int) -> bool:
+    def _maybe_make_space(self, size_bytes: int) -> bool:
         """Return True if reads or a PUBLISH of this size can join the write queue now."""
         context = self._context
-        has_room = size_bytes <= context.long_bytes and self._writes.maybe_make_room(for_pipeline=True)
+        has_space = size_bytes <= context.long_bytes and self._writes.maybe_make_space(for_pipeline=True)
         has_leader = context.takes_writes(forwards=self._session.is_standalone)
-        return has_room and has_leader and not self._writes.disk_pressure
+        return has_space and has_leader and not self._writes.disk_pressure
 
     def refuse_reads(self, specs: Specs, requests: list[list[bytes]], reason: Error) -> Started:
         """Answer reads that this node can't serve with the error `reason`.
@@ -186,7 +186,7 @@ class Router:
         # A shard's leader would apply its rules for keys, under which these clients get other replies.
         is_in_shard = session.is_standalone and self._context.executor.keyspace.ownership is not None
         has_other_rules = is_in_shard and (session.is_http or not spec.keys.has_none)
-        if has_events or has_other_rules or not self._maybe_make_room(size_bytes):
+        if has_events or has_other_rules or not self._maybe_make_space(size_bytes):
             return 0, FOR_REPLIES
         self.message_seq = self._replies.next_seq
         return self._submit((spec,), [args], size_bytes)
@@ -208,12 +208,12 @@ class Router:
 
     def _submit(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
         writes = self._writes
-        if writes.queue.memory_bytes >= writes.pipelines_bytes_max and not self._maybe_make_pipeline_room():
+        if writes.queue.memory_bytes >= writes.pipelines_bytes_max and not self._maybe_make_pipeline_space():
             self._timer.start()
-            return 0, Wait(NODE, self._maybe_make_pipeline_room)
-        if self._budget.is_tight and not self._maybe_make_tight_room(size_bytes):
+            return 0, Wait(NODE, self._maybe_make_pipeline_space)
+        if self._budget.is_tight and not self._maybe_make_tight_space(size_bytes):
             self._timer.start()
-            return 0, Wait(NODE, partial(self._maybe_make_tight_room, size_bytes))
+            return 0, Wait(NODE, partial(self._maybe_make_tight_space, size_bytes))
         count = len(requests)
         seq = self._replies.reserve(count)
         try:
@@ -243,15 +243,15 @@ class Router:
             self._timer.reset()
         return count, None
 
-    def _maybe_make_pipeline_room(self) -> bool:
+    def _maybe_make_pipeline_space(self) -> bool:
         """Return True if the client may add to a write queue that is nearly full.
 
         The last part of the queue is reserved for clients without pending replies, so that pipelines can't
         starve them.
         """
-        return not self._replies.pending or self._writes.maybe_make_room(for_pipeline=True)
+        return not self._replies.pending or self._writes.maybe_make_space(for_pipeline=True)
 
-    def _maybe_make_tight_room(self, size_bytes: int) -> bool:
+    def _maybe_make_tight_space(self, size_bytes: int) -> bool:
         """Return True if writes of this size may join the write queue while memory is tight.
 
         Large writes and pipelines wait for a short queue. That keeps few copies of them in memory, and small
@@ -260,7 +260,7 @@ class Router:
         is_small = size_bytes <= SMALL_BYTES_MAX and not self._replies.pending
         if is_small or self._timer.has_waited(self._context.config.leader_wait_ms):
             return True
-        return self._writes.queue.maybe_make_room(_TIGHT_QUEUE_BYTES)
+        return self._writes.queue.maybe_make_space(_TIGHT_QUEUE_BYTES)
 
     # -- requests that this node can't serve ------------------------------------------------
 

@@ -105,12 +105,12 @@ class ServerSettings(RuntimeSettings):
         config: ServerConfig,
         *,
         path: Path | None = None,
-        room_for_clients: Callable[[int], int] = lambda wanted: wanted,
+        client_capacity: Callable[[int], int] = lambda wanted: wanted,
         prepare_tls: Callable[[ServerConfig], None] = lambda _config: None,
     ) -> None:
         """Begin with the startup settings `config`. `path` is the configuration file, if there is one.
 
-        `room_for_clients` takes a wanted `maxclients`, and returns how many clients the system can handle.
+        `client_capacity` takes a wanted `maxclients`, and returns how many clients the system can handle.
         `prepare_tls` loads the certificates before changed TLS settings take effect, and raises ConfigError
         to refuse the change.
         """
@@ -127,7 +127,7 @@ class ServerSettings(RuntimeSettings):
         self._prepare_tls = prepare_tls
         #: Returns the cluster's smallest node, which may not be stored yet. None if all have the same size.
         self.find_smallest_node: Callable[[], SmallestNode | None] = lambda: self.smallest_node
-        self._room_for_clients = room_for_clients
+        self._client_capacity = client_capacity
         #: The values of the Redis parameters that have no effect here (`TUNING`), by name.
         self._tuning = {name: default for name, (_, default) in TUNING.items()}
 
@@ -180,10 +180,10 @@ class ServerSettings(RuntimeSettings):
             changed = replace(config, **changes)  # type: ignore[arg-type]  # read by their kinds
         except ConfigError as refusal:
             raise _refused(refusal.key or "?", refusal.reason) from None
-        room = self._room_for_clients(changed.clients_max)
-        if changed.clients_max > max(room, config.clients_max):
+        capacity = self._client_capacity(changed.clients_max)
+        if changed.clients_max > max(capacity, config.clients_max):
             reason = "The operating system is not able to handle the specified number of clients, try with"
-            raise _refused("maxclients", f"{reason} {room}")
+            raise _refused("maxclients", f"{reason} {capacity}")
         if tls_keys := [key for key in changes if key.startswith("tls_")]:
             try:
                 self._prepare_tls(changed)

@@ -117,7 +117,7 @@ class Eviction:
         self._fruitless_count = 0
         self._rows_count = None
 
-    def make_room(self) -> bool:
+    def make_space(self) -> bool:
         """Evict a bounded number of keys if the data exceeds `maxmemory`. Call this between commands.
 
         Return False if the data is too large and no more keys can be evicted.

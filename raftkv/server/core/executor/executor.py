@@ -218,7 +218,7 @@ class Executor:
             return False
         return not self._may_evict and self._data_bytes > limit_bytes
 
-    def has_room_for(self, size_bytes: int) -> bool:
+    def has_space_for(self, size_bytes: int) -> bool:
         """True if this leader can add `size_bytes` of data within `maxmemory`, evicting keys if needed."""
         newest = self._open_newest()
         limit_bytes = self._eviction.limit_bytes
@@ -252,7 +252,9 @@ class Executor:
             load_events(self._settings, newest)
         return newest
 
-    def begin_entry(self, index: int, time_ms: int, *, may_add: bool, room_bytes: int = sys.maxsize) -> None:
+    def begin_entry(
+        self, index: int, time_ms: int, *, may_add: bool, available_bytes: int = sys.maxsize
+    ) -> None:
         keyspace = self._open_newest()
         keyspace.advance(index, time_ms)
         keyspace.history.begin_entry()
@@ -267,7 +269,7 @@ class Executor:
             self.monitored,
             self._settings.config,
             may_add=may_add,
-            room_bytes=room_bytes,
+            available_bytes=available_bytes,
         )
 
     @property
@@ -637,7 +639,7 @@ class Executor:
             self.monitored,
             self._settings.config,
             may_add=True,
-            room_bytes=sys.maxsize,
+            available_bytes=sys.maxsize,
         )
 
     def digest(self) -> Sliced:

@@ -80,13 +80,13 @@ class MonitoredCalls:
         if "admin" in spec.flags or self._size_bytes > _CALLS_BYTES_MAX:
             return
         shown = []
-        room_bytes = _CALL_BYTES_MAX
+        available_bytes = _CALL_BYTES_MAX
         for arg in args:
-            shown.append(arg[: max(room_bytes, 0)])
-            if len(arg) > room_bytes:
+            shown.append(arg[: max(available_bytes, 0)])
+            if len(arg) > available_bytes:
                 shown.append(_TRUNCATED)
                 break
-            room_bytes -= memory_of([arg])
+            available_bytes -= memory_of([arg])
         self.running.append((db, shown))
         self._size_bytes += memory_of(shown)
         if self._size_bytes > _CALLS_BYTES_MAX:

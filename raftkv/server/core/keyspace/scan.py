@@ -81,12 +81,12 @@ class KeyScans:
         return next((end for begin, end in ownership.ranges if begin <= first < end), first)
 
     def scan(
-        self, cursor: int, count: int, has_room: Callable[[int], bool], *, end_slot: int = SLOT_COUNT
+        self, cursor: int, count: int, has_space: Callable[[int], bool], *, end_slot: int = SLOT_COUNT
     ) -> tuple[Iterator[Found], ScanCursor]:
         """Return an iterator of the keys of a SCAN reply from `cursor` on, and a holder of the next cursor.
 
         The iterator reads a snapshot taken now. It yields (key, type, size), with the type ABSENT for an
-        expired key. It ends after `count` keys, or when `has_room` returns False for a key's size in bytes,
+        expired key. It ends after `count` keys, or when `has_space` returns False for a key's size in bytes,
         but never between keys of the same hash.
 
         The next cursor is set once the iterator is exhausted. It is 0 if no keys remain before `end_slot`.
@@ -99,7 +99,7 @@ class KeyScans:
         if end_slot < SLOT_COUNT:
             end, _ = layout.slot_range(self.physical_db, end_slot)
         position = ScanCursor()
-        return self._keys_in(page_of(self.pending.scan(first, end), count, has_room, position)), position
+        return self._keys_in(page_of(self.pending.scan(first, end), count, has_space, position)), position
 
     def keys_from_anywhere(self, drawn: int, count: int) -> Iterator[Found]:
         """Return keys and their types from a random key on, as of this call: `count` live ones, or else all.
@@ -169,18 +169,18 @@ class ScanCursor:
 
 
 def page_of(
-    stored: Iterator[tuple[bytes, bytes]], count: int, has_room: Callable[[int], bool], position: ScanCursor
+    stored: Iterator[tuple[bytes, bytes]], count: int, has_space: Callable[[int], bool], position: ScanCursor
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rows for one SCAN reply from `stored`, then set `position` to the next cursor.
 
-    The reply ends after `count` rows, or when `has_room` refuses the size of a key. Rows with the same slot
+    The reply ends after `count` rows, or when `has_space` refuses the size of a key. Rows with the same slot
     and hash stay together, because these two form the cursor. The cursor of a next row is never 0, because a
     row with slot 0 and hash 0 is always in the first reply.
     """
     last = b""
     for taken, row in enumerate(stored):
         row_key = row[0]
-        if (taken >= count or not has_room(len(row_key))) and row_key[:KEY_OFFSET] != last[:KEY_OFFSET]:
+        if (taken >= count or not has_space(len(row_key))) and row_key[:KEY_OFFSET] != last[:KEY_OFFSET]:
             slot, key_hash = slot_and_hash_of(row_key)
             position.next = slot << 32 | key_hash
             return

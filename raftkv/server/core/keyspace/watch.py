@@ -100,7 +100,7 @@ class KeyListeners:
         #: No hash has a due field from before this time. Scans begin here, to skip the deleted rows.
         self._first_due_field_ms = 0
 
-    def has_room(self, keys: list[bytes], own_bytes: int = 0) -> bool:
+    def has_space(self, keys: list[bytes], own_bytes: int = 0) -> bool:
         """True if the memory limit lets a client watch or block on `keys`.
 
         `own_bytes` is the memory of the keys that this client has registered already.

@@ -127,7 +127,7 @@ class Subscriptions:
         """Set the function that gets each channel or pattern whose number of subscribers changes."""
         self._on_change = on_change
 
-    def check_room(self, client_id: int, kind: TopicKind, names: list[bytes]) -> None:
+    def check_space(self, client_id: int, kind: TopicKind, names: list[bytes]) -> None:
         """Raise CommandError unless the client may subscribe to all these names."""
         own = self.names[kind].get(client_id, {})
         topics = self.topics[kind]
@@ -266,10 +266,10 @@ class ReportedSubscriptions(Subscriptions):
 
     def set_count(self, node_id: int, kind: TopicKind, name: bytes, count: int) -> None:
         """Record a node's number of subscribers. New names are ignored at the memory limit."""
-        has_room = self.size_bytes + subscription_bytes(kind, name) <= self._bytes_max
+        has_space = self.size_bytes + subscription_bytes(kind, name) <= self._bytes_max
         if not count:
             self.remove(node_id, kind, name)
-        elif has_room or name in self.names[kind].get(node_id, ()):
+        elif has_space or name in self.names[kind].get(node_id, ()):
             if self.add(node_id, kind, name) and kind is PATTERN:
                 self.checksums[node_id] ^= _hash_of(name)
             self.topics[kind][name].subscribers[node_id] = count

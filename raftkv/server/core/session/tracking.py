@@ -307,7 +307,7 @@ class TrackedKeys:
         A client is told only of keys that its user may read. Once the work exceeds `_BROADCAST_BYTES_MAX`,
         the remaining clients are told to empty their caches instead.
         """
-        room_bytes = _BROADCAST_BYTES_MAX
+        available_bytes = _BROADCAST_BYTES_MAX
         for prefix, trackers in self.by_prefix.items():
             first = bisect_left(keys, prefix)
             if first == len(keys) or not keys[first].startswith(prefix):
@@ -318,16 +318,16 @@ class TrackedKeys:
             for tracker in trackers:
                 if tracker.ignores(writer_id):
                     continue
-                if room_bytes > 0:
-                    room_bytes -= _compile_patterns(tracker.user)
-                acl_version = tracker.user.acl_version if room_bytes > 0 and tracker.user.readable else 0
-                if acl_version not in arrays and room_bytes > 0:
-                    arrays[acl_version], room_bytes = _readable_array(
-                        tracker.user, keys[first:end], room_bytes
+                if available_bytes > 0:
+                    available_bytes -= _compile_patterns(tracker.user)
+                acl_version = tracker.user.acl_version if available_bytes > 0 and tracker.user.readable else 0
+                if acl_version not in arrays and available_bytes > 0:
+                    arrays[acl_version], available_bytes = _readable_array(
+                        tracker.user, keys[first:end], available_bytes
                     )
                 array = arrays.get(acl_version)
-                room_bytes -= len(array.data) if array else 0
-                if room_bytes <= 0 or (acl_version and tracker.has_new_permissions):
+                available_bytes -= len(array.data) if array else 0
+                if available_bytes <= 0 or (acl_version and tracker.has_new_permissions):
                     tracker.has_new_permissions = False
                     self._send(tracker, None)
                 elif array:
@@ -345,23 +345,23 @@ def _compile_patterns(user: User) -> int:
     return _SELECTOR_BYTES * len(sizes) + _PATTERN_BYTES * sum(sizes)
 
 
-def _readable_array(user: User, keys: list[bytes], room_bytes: int) -> tuple[Encoded | None, int]:
-    """Return an encoded array of the `keys` that `user` may read, and the rest of the budget `room_bytes`.
+def _readable_array(user: User, keys: list[bytes], available_bytes: int) -> tuple[Encoded | None, int]:
+    """Return an encoded array of the `keys` that `user` may read, and the rest of the budget `available_bytes`.
 
     The array is None if the user may read none of the keys, or if the budget is used up.
     """
-    room_bytes -= _size_of(keys)
+    available_bytes -= _size_of(keys)
     if user.readable:
         hidden = keys
         for patterns in user.readable:
-            room_bytes -= patterns.work_of(hidden) + _ITEM_BYTES * len(hidden)
-            if room_bytes <= 0:
+            available_bytes -= patterns.work_of(hidden) + _ITEM_BYTES * len(hidden)
+            if available_bytes <= 0:
                 return None, 0
             hidden = patterns.unmatched(hidden, is_limited=False)
             if not hidden:  # even for no keys, `unmatched` loops over all patterns
                 break
         keys = [*filterfalse(set(hidden).__contains__, keys)]
-    return _array_of(keys) if keys and room_bytes > 0 else None, room_bytes
+    return _array_of(keys) if keys and available_bytes > 0 else None, available_bytes
 
 
 def _size_of(keys: Collection[bytes]) -> int:

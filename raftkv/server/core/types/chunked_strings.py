@@ -70,7 +70,7 @@ class StringValue:
             if not before.startswith(some, skipped):
                 self.changed[number] = b"".join((before[:skipped], some, before[skipped + len(some) :]))
             done += len(some)
-        self._keyspace.rows.check_room(len(self.changed) * CHUNK_BYTES)
+        self._keyspace.rows.check_space(len(self.changed) * CHUNK_BYTES)
 
     def save(self) -> None:
         """Write the changed string to the keyspace. The key keeps its expiry. Raises TooLarge."""
@@ -83,7 +83,7 @@ class StringValue:
             keyspace.drop_pages_of(self._key)
             head.prefix = keyspace.new_prefix(self._key)
         head.size_bytes = self.length
-        keyspace.lazy_free.make_room(head.add(self.changed) * CHUNK_BYTES)
+        keyspace.lazy_free.make_space(head.add(self.changed) * CHUNK_BYTES)
         for number, row in self.changed.items():
             keyspace.put_page(page_row(head.prefix, number), row)
         keyspace.set_collection(self._key, LONG_STRING, head.packed(), KEEP_EXPIRY)

@@ -65,7 +65,7 @@ def _init_state_of(shards: Shards, node: NodeView) -> InitState:
         has_table=shards.map.own_table is not None,
         replaces_first_shard=shards.replaces_first_shard,
         is_importing=keyspace.is_importing,
-        is_short_of_space=bool(shards.engine.group.writes.disk_pressure),
+        is_low_on_space=bool(shards.engine.group.writes.disk_pressure),
         keys_by_db={db: count.keys for db, count in keyspace.counts_by_db().items()},
         clients_by_host=dict(Counter(hosts)),
         relocation=read_relocation(keyspace),

@@ -102,7 +102,7 @@ def make_chunk(
     rows: dict[bytes, bytes | None] = {}
 
     # Changes leave room for the scan. Otherwise a busy slot would never be scanned to its end.
-    room_bytes = CHUNK_BYTES if position.cursor == SCANNED else CHUNK_BYTES // 2
+    available_bytes = CHUNK_BYTES if position.cursor == SCANNED else CHUNK_BYTES // 2
     index = position.index
     logged_key = position.logged_key
     size_bytes = 0
@@ -111,7 +111,7 @@ def make_chunk(
             if short_key is None:
                 index += 1
                 logged_key = b""
-            elif size_bytes >= room_bytes:
+            elif size_bytes >= available_bytes:
                 break
             else:
                 logged_key = short_key
@@ -174,13 +174,13 @@ def _size_of(row_key: bytes, row: bytes | None) -> int:
 
 
 def _changed_keys(
-    stored: Keyspace, outgoing: Outgoing, position: CopyPosition, read_log: ReadLog, room_bytes: int
+    stored: Keyspace, outgoing: Outgoing, position: CopyPosition, read_log: ReadLog, available_bytes: int
 ) -> Iterator[bytes | None]:
     """Yield the keys of the rows that a slot move must send again, because writes have changed them.
 
     The Raft log is searched from `position`, the progress of the target's copy.
 
-    The keys lack the database byte, and None marks the end of each log entry. About `room_bytes` of the log
+    The keys lack the database byte, and None marks the end of each log entry. About `available_bytes` of the log
     are read. Raises Compacted if an entry is gone, and _Flushed if an entry has cleared the database.
     """
     physical_db = stored.database_map.of(0)
@@ -189,8 +189,8 @@ def _changed_keys(
     last_index = _last_index(stored, outgoing)
     index = position.index
     sent_key = position.logged_key
-    while index < last_index and room_bytes > 0:
-        for entry in read_log(index + 1, min(room_bytes, LOG_BYTES))[: last_index - index]:
+    while index < last_index and available_bytes > 0:
+        for entry in read_log(index + 1, min(available_bytes, LOG_BYTES))[: last_index - index]:
             changes = decode_payload(entry.payload).changes if entry.kind is COMMAND else Changes()
             if changes.has_cleared and any(
                 first <= start < end for first, end in changes.ranges for start in table_starts
@@ -205,7 +205,7 @@ def _changed_keys(
             yield None
             index += 1
             sent_key = b""
-            room_bytes -= len(entry.payload) + _ROW_BYTES
+            available_bytes -= len(entry.payload) + _ROW_BYTES
 
 
 def _rows_from(stored: Keyspace, move: Move, cursor: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -101,8 +101,8 @@ def relocate(keyspace: Keyspace) -> None:
     rows = keyspace.rows
     rows.size_bytes_max = sys.maxsize  # a limit that refused a step would refuse it forever
     step = _Step(keyspace, state)
-    while step.room_bytes > 0:
-        step.room_bytes -= _ROW_BYTES
+    while step.available_bytes > 0:
+        step.available_bytes -= _ROW_BYTES
         if keyspace.mirror is not None:
             step.continue_with(*keyspace.mirror)
         elif state.cursor is not None:
@@ -121,7 +121,7 @@ class _Step:
         self._rows = keyspace.rows
         self._state = state
         self._physical_db = keyspace.database_map.of(0)
-        self.room_bytes = STEP_BYTES
+        self.available_bytes = STEP_BYTES
 
     def scan(self, cursor: bytes) -> None:
         """Scan the keys from `cursor` for one whose pages are in another slot, and begin to relocate it."""
@@ -129,10 +129,10 @@ class _Step:
         first, end = layout.db_range(layout.KEYS, self._physical_db)
         for row_key, row in self._rows.scan(first + cursor, end):
             state.checked_keys_count += 1
-            self.room_bytes -= _ROW_BYTES + (len(row_key) + len(row)) // _READ_BYTES_PER_BYTE
+            self.available_bytes -= _ROW_BYTES + (len(row_key) + len(row)) // _READ_BYTES_PER_BYTE
             if prefix := stray_prefix(row_key, row[0], row[layout.VALUE_OFFSET :]):
                 self.begin_with(prefix, layout.key_of(row_key))
-            if prefix or self.room_bytes <= 0:
+            if prefix or self.available_bytes <= 0:
                 state.cursor = row_key.removeprefix(first) + b"\0"
                 return
         state.cursor = None
@@ -160,7 +160,7 @@ class _Step:
             keyspace.put_row(
                 record.row_key, layout.pack_value(record.kind, record.expires_ms, record.version, value)
             )
-            self.room_bytes -= len(value)
+            self.available_bytes -= len(value)
         else:
             return
         self._rows.put(stray_row, None)
@@ -174,11 +174,11 @@ class _Step:
         state = self._state
         for row_key, row in self._rows_of(old_prefix, state.next_number, state.end_number):
             state.next_number = int.from_bytes(row_key[-8:], signed=True)
-            if self.room_bytes <= 0:
+            if self.available_bytes <= 0:
                 return False
             self._rows.put(row_key[:2] + page_row(new_prefix, state.next_number), row)
             state.copied_pages_count += 1
-            self.room_bytes -= _ROW_BYTES + len(row)
+            self.available_bytes -= _ROW_BYTES + len(row)
         return True
 
     def _delete_pages(self, prefix: bytes) -> bool:
@@ -186,10 +186,10 @@ class _Step:
         state = self._state
         for row_key, row in self._rows_of(prefix, state.deleted_number, _NUMBER_MAX):
             state.deleted_number = int.from_bytes(row_key[-8:], signed=True)
-            if self.room_bytes <= 0:
+            if self.available_bytes <= 0:
                 return False
             self._rows.put(row_key, None)
-            self.room_bytes -= _ROW_BYTES + len(row) // _READ_BYTES_PER_BYTE
+            self.available_bytes -= _ROW_BYTES + len(row) // _READ_BYTES_PER_BYTE
         return True
 
     def _rows_of(self, prefix: bytes, first: int, end: int) -> Iterator[tuple[bytes, bytes]]:

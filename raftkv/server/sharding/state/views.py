@@ -66,7 +66,7 @@ class InitState(Struct):
     has_table: bool
     replaces_first_shard: bool
     is_importing: bool
-    is_short_of_space: bool
+    is_low_on_space: bool
     keys_by_db: dict[int, int]
     #: By client host: the number of connections to the node's standalone ports that use database 0.
     clients_by_host: dict[str, int]

@@ -46,13 +46,13 @@ def wait_until_archived(node: NodeProcess) -> None:
     wait_until(is_archived, "the archive to have all entries")
 
 
-def folders(path: Path) -> list[ClusterArchive]:
+def directories(path: Path) -> list[ClusterArchive]:
     return Archive(str(path)).clusters()
 
 
-def replayed(folder: ClusterArchive) -> bytes:
+def replayed(cluster_archive: ClusterArchive) -> bytes:
     """Return the payloads that a restore of the latest state replays."""
-    return b"".join(entry.payload for entry in folder.locate(Target()).entries())
+    return b"".join(entry.payload for entry in cluster_archive.locate(Target()).entries())
 
 
 def copy_round(node: NodeProcess, path: Path, *members: NodeProcess) -> None:
@@ -61,11 +61,13 @@ def copy_round(node: NodeProcess, path: Path, *members: NodeProcess) -> None:
     job = Job(
         seeds=seeds, login=Login(), is_following=True, snapshot_interval_ms=10**9, bucket=TokenBucket(0)
     )
-    folder = Archive(str(path)).register(json.loads(node.ask("RAFT", "BACKUP", "STATE"))["cluster_id"])
+    cluster_archive = Archive(str(path)).register(
+        json.loads(node.ask("RAFT", "BACKUP", "STATE"))["cluster_id"]
+    )
 
     async def work() -> None:
         with ClusterClient(seeds, login=job.login) as client:
-            copier = Copier(job, client, folder, seeds)
+            copier = Copier(job, client, cluster_archive, seeds)
             copier.resume()
             await copier.copy_log()
             if copier.is_snapshot_due:
@@ -90,10 +92,10 @@ def test_the_log_is_copied_through_the_loss_of_the_only_named_node(tmp_path: Pat
             told = raftkv("status", "--node", f"127.0.0.1:{leader.port}", cwd=tmp_path)
             assert "\nthe backup lags by " in told.stdout
             assert leader.ask("SET", "before-stop", b"x" * (5 << 20)) == b"OK"
-    (folder,) = folders(path)
-    assert len(folder.histories()) == 1
-    assert b"before-failover" in replayed(folder)
-    assert b"before-stop" in replayed(folder)
+    (cluster_archive,) = directories(path)
+    assert len(cluster_archive.histories()) == 1
+    assert b"before-failover" in replayed(cluster_archive)
+    assert b"before-stop" in replayed(cluster_archive)
 
 
 def test_the_log_is_kept_for_an_absent_copier_and_its_loss_is_a_gap(tmp_path: Path) -> None:
@@ -104,15 +106,15 @@ def test_the_log_is_kept_for_an_absent_copier_and_its_loss_is_a_gap(tmp_path: Pa
         assert node.ask("SET", "held", 1) == b"OK"
         node.ask("RAFT", "COMPACT")
         copy_round(node, path)
-        (folder,) = folders(path)
-        assert b"held" in replayed(folder)
+        (cluster_archive,) = directories(path)
+        assert b"held" in replayed(cluster_archive)
 
         node.kill()  # it forgets the hold
         cluster.start_and_wait()
         assert node.ask("SET", "dropped", 1) == b"OK"
         node.ask("RAFT", "COMPACT")
         copy_round(node, path)
-        old, new = folder.histories()
+        old, new = cluster_archive.histories()
         assert new.periods[0].first.index > old.end.index + 1
 
 
@@ -127,9 +129,9 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
         cluster.wait_for_equal_digests()
         absent = cluster.followers()[0]
         absent.kill()
-        hold_name = hashlib.sha256(folder.url.encode()).hexdigest()
+        hold_name = hashlib.sha256(cluster_archive.url.encode()).hexdigest()
         for node in cluster.awake():
-            assert node.ask("RAFT", "BACKUP", "HOLD", folder.info.cluster_id, hold_name, 0) == b"OK"
+            assert node.ask("RAFT", "BACKUP", "HOLD", cluster_archive.info.cluster_id, hold_name, 0) == b"OK"
             node.ask("RAFT", "COMPACT")
 
     def maybe_copy() -> bool:
@@ -142,18 +144,18 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
     with Cluster(tmp_path / "nodes", settings={"log_cache_bytes_max": "16kb"}) as cluster:
         cluster.start_and_wait()
         wait_until(maybe_copy, "the first snapshot")
-        (folder,) = folders(path)
+        (cluster_archive,) = directories(path)
         leave_entry_on_killed_node()
         assert not maybe_copy()
         cluster.start_and_wait()
         wait_until(maybe_copy, "the rest of the log")
-        assert len(folder.histories()) == 1
-        assert b"only-there" in replayed(folder)
+        assert len(cluster_archive.histories()) == 1
+        assert b"only-there" in replayed(cluster_archive)
 
         leave_entry_on_killed_node()
         monkeypatch.setattr("raftkv.backup.copier.GAP_WAIT_SECONDS", 0)
         wait_until(maybe_copy, "a new snapshot")
-        assert len(folder.histories()) == 2
+        assert len(cluster_archive.histories()) == 2
 
 
 @pytest.mark.parametrize("writes_count", [1, 10])
@@ -177,18 +179,20 @@ def test_a_reverted_disk_begins_a_new_history(tmp_path: Path, writes_count: int)
             copy_round(node, path)
             node.kill()
             shutil.rmtree(node.data_dir)
-    (folder,) = folders(path)
-    assert len(folder.histories()) == 2
-    assert folder.locate(Target()).history.name == folder.histories()[-1].name
+    (cluster_archive,) = directories(path)
+    assert len(cluster_archive.histories()) == 2
+    assert cluster_archive.locate(Target()).history.name == cluster_archive.histories()[-1].name
 
 
 def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: Path) -> None:
     """The copier starts before the cluster."""
     path = tmp_path / "archive"
 
-    def wait_until_pruned(folder: ClusterArchive) -> None:
-        oldest = folder.histories()[0].snapshots[0]
-        wait_until(lambda: oldest not in folder.histories()[0].snapshots, "the oldest snapshot to go")
+    def wait_until_pruned(cluster_archive: ClusterArchive) -> None:
+        oldest = cluster_archive.histories()[0].snapshots[0]
+        wait_until(
+            lambda: oldest not in cluster_archive.histories()[0].snapshots, "the oldest snapshot to go"
+        )
 
     with Cluster(tmp_path / "nodes", node_count=1) as cluster:
         node = cluster.node(1)
@@ -197,7 +201,7 @@ def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: 
             node.kill()
             shutil.rmtree(node.data_dir)
             wait_until_archived(cluster.start_and_wait())
-            old, new = folders(path)
+            old, new = directories(path)
             wait_until_pruned(new)
     assert old.histories()[0].snapshots
     assert [*old.faults(), *new.faults()] == []
@@ -210,12 +214,12 @@ def test_all_shards_pass_a_common_time_although_one_is_idle(tmp_path: Path) -> N
         told = raftkv("backup", "once", "--node", f"127.0.0.1:{second.port}", cwd=tmp_path)
         assert told.returncode == 0, told.stderr
         target = parse_target(told.stdout.split()[-1])
-        assert [each.locate(target).is_last for each in folders(tmp_path / "once")] == [False, False]
+        assert [each.locate(target).is_last for each in directories(tmp_path / "once")] == [False, False]
 
         with following(second, tmp_path / "archive"):
             wait_until_archived(first)
             wait_until_archived(second)
-            busy, idle = folders(tmp_path / "archive")
+            busy, idle = directories(tmp_path / "archive")
             assert first.ask("SET", "newest", 1) == b"OK"
 
             def is_restorable() -> bool:
@@ -229,4 +233,4 @@ def test_all_shards_pass_a_common_time_although_one_is_idle(tmp_path: Path) -> N
 
             cluster.run("remove", "2")
             second.kill()  # the only named node
-            wait_until(lambda: folders(tmp_path / "archive")[0].info.shards == (1,), "the removal")
+            wait_until(lambda: directories(tmp_path / "archive")[0].info.shards == (1,), "the removal")

@@ -130,7 +130,7 @@ def test_each_entry_is_restored_exactly(
     assert any(each.deltas for each in changes)
     assert any(each.ranges for each in changes)
     for index, rows in expected.items():
-        assert rows_at(group.folder.locate(Target(index=index))) == rows
+        assert rows_at(group.cluster_archive.locate(Target(index=index))) == rows
 
 
 def test_a_replay_outlasts_full_write_buffers(group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +138,7 @@ def test_a_replay_outlasts_full_write_buffers(group: ArchivedGroup, monkeypatch:
     monkeypatch.setattr(replay, "_BATCH_BYTES", 1)
     for number in range(60):
         group.write(f"SET {number} {'x' * 70_000}")
-    assert rows_at(group.folder.locate(Target())) == group.replica.all_rows()
+    assert rows_at(group.cluster_archive.locate(Target())) == group.replica.all_rows()
 
 
 def test_a_snapshot_of_a_node_with_other_rows_is_noticed(group: ArchivedGroup, tmp_path: Path) -> None:
@@ -153,16 +153,16 @@ def test_a_snapshot_of_a_node_with_other_rows_is_noticed(group: ArchivedGroup, t
     group.store.write({row_key: row}, [], group.store.applied)
     group.write("HSET hash b 1")
     with pytest.raises(HistoryMismatch, match="entry 3 does not fit the rows of the snapshot at entry 2"):
-        restore(group.folder.locate(Target()), tmp_path / "data")
+        restore(group.cluster_archive.locate(Target()), tmp_path / "data")
     assert_no_node_starts(tmp_path / "data")
 
 
 def test_nodes_agree_on_an_entry_whichever_snapshot_they_use(group: ArchivedGroup, tmp_path: Path) -> None:
     group.write("SET a 1")
-    restore(group.folder.locate(Target()), tmp_path / "replayed")
+    restore(group.cluster_archive.locate(Target()), tmp_path / "replayed")
     group.add_snapshot()
-    restore(group.folder.locate(Target()), tmp_path / "copied")
-    restore(group.folder.locate(Target(index=1)), tmp_path / "earlier")
+    restore(group.cluster_archive.locate(Target()), tmp_path / "copied")
+    restore(group.cluster_archive.locate(Target(index=1)), tmp_path / "earlier")
     names = "replayed", "copied", "earlier"
     replayed, copied, earlier = filter(None, (read_identity(tmp_path / name) for name in names))
     assert replayed.restored == copied.restored != earlier.restored
@@ -243,10 +243,10 @@ def test_a_restored_directory_is_for_releases_that_know_the_cluster_version(
 ) -> None:
     for payload in (encode_cluster_version(2), encode_cluster_version(1), b"\0\x639.9.9"):
         group.add_entry(CLUSTER_VERSION, payload)
-    restore(group.folder.locate(Target(index=3)), tmp_path / "known")
+    restore(group.cluster_archive.locate(Target(index=3)), tmp_path / "known")
     assert read_format(tmp_path / "known") == 2
     with pytest.raises(NotRestorable, match=r"needs raftkv 9\.9\.9"):
-        restore(group.folder.locate(Target()), tmp_path / "unknown")
+        restore(group.cluster_archive.locate(Target()), tmp_path / "unknown")
 
 
 def test_each_step_of_a_restore_outlives_a_loss_of_power_before_the_next(

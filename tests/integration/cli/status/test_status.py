@@ -82,7 +82,7 @@ def test_a_cluster_that_does_not_serve_ends_the_command_with_code_3(
 def test_full_disks_end_the_command_with_code_3(tmp_path: Path) -> None:
     port = free_port_run(1)
     full = single_node()
-    full.room = replace(full.room, free_bytes=200 << 20)
+    full.disk_usage = replace(full.disk_usage, free_bytes=200 << 20)
     full.cluster.run(1500)
 
     async def ask() -> subprocess.CompletedProcess[str]:

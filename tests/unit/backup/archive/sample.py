@@ -97,8 +97,8 @@ class Sample:
     def part_with(self, data: bytes) -> Path:
         return next(self.path.glob(f"files/{digest_of(data).hex()}-*"))
 
-    def object_at(self, folder: str, index: int) -> Path:
-        return next(self.path.glob(f"histories/*/{folder}/{index:016}-*"))
+    def object_at(self, cluster_archive: str, index: int) -> Path:
+        return next(self.path.glob(f"histories/*/{cluster_archive}/{index:016}-*"))
 
 
 def state(snapshot_index: int, last: int, **options: Any) -> tuple[bytes, list[Entry]]:
@@ -109,11 +109,11 @@ def state(snapshot_index: int, last: int, **options: Any) -> tuple[bytes, list[E
 
 def check_contract(store: Store) -> None:
     """Check what `Store` promises, on an empty one."""
-    assert (store.folders(), list(store.names("a"))) == ([], [])
+    assert (store.directories(), list(store.names("a"))) == ([], [])
     for name in ("a/b/c/d", "a/e", "ab/f"):
         store.put(name, b"")
     store.put("a/e", b"new")
-    assert sorted(store.folders()) == ["a", "ab"]
+    assert sorted(store.directories()) == ["a", "ab"]
     assert sorted(store.names("a")) == ["b/c/d", "e"]
     assert list(store.names("a", after="c")) == ["e"]
     assert store.get("a/e", 3) == b"new"

@@ -55,12 +55,12 @@ def test_directory_is_a_store(tmp_path: Path) -> None:
 
 
 def test_file_of_a_killed_writer_is_removed_later(sample: Sample) -> None:
-    folder = sample.path.parent / ".unfinished"
-    (folder / "abandoned.new").touch()
-    (folder / "current.new").touch()
-    os.utime(folder / "abandoned.new", (0, 0))
+    cluster_archive = sample.path.parent / ".unfinished"
+    (cluster_archive / "abandoned.new").touch()
+    (cluster_archive / "current.new").touch()
+    os.utime(cluster_archive / "abandoned.new", (0, 0))
     sample.log(1, 2)
-    assert os.listdir(folder) == ["current.new"]
+    assert os.listdir(cluster_archive) == ["current.new"]
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ class Group:
     def __init__(self) -> None:
         self.last_index = self.durable_index = 0
         self.is_sending = False
-        self.is_short = self.is_group_short = self.is_receiving = False
+        self.is_low = self.is_group_low_on_space = self.is_receiving = False
         self.is_flushed = True
         self.written_bytes = 0
         #: Numbers of deleted rows in memory, and in the tables.
@@ -32,14 +32,14 @@ class Group:
             disks=self,
             is_sending=lambda: self.is_sending,
             is_receiving=lambda: self.is_receiving,
-            is_group_short=lambda: self.is_group_short,
+            is_group_low_on_space=lambda: self.is_group_low_on_space,
             request_flush=lambda: self.calls.append("flush"),
             clock=self.clock,
             loop=self,
         )
 
     log = kv_store = space = property(lambda self: self)
-    has_compaction_room = property(lambda self: not self.is_short)
+    has_compaction_space = property(lambda self: not self.is_low)
     applied = property(lambda self: AppliedState(self.log.last_index))
 
     def allow_compactions(self, is_allowed: bool) -> None:
@@ -80,7 +80,7 @@ class Group:
 def test_short_disk_gets_the_space_of_deleted_rows_without_further_writes() -> None:
     """Only this node starts compactions meanwhile, and none while a snapshot needs the space."""
     group = Group()
-    for group.is_short, group.is_flushed, group.is_receiving, calls in (
+    for group.is_low, group.is_flushed, group.is_receiving, calls in (
         (False, False, False, []),
         (True, True, False, ["forbid", "flush", "compact"]),
         (True, False, False, ["flush", "compact"]),
@@ -98,10 +98,10 @@ def test_node_with_enough_space_frees_what_was_deleted_while_the_group_was_short
     group.durable_index = 20
     group.log.last_index = 21
     group.is_flushed = False
-    group.is_group_short = True
+    group.is_group_low_on_space = True
     group.pass_second()
     assert group.calls == ["flush", "compact"]
-    group.is_group_short = False
+    group.is_group_low_on_space = False
     group.is_flushed = True
     group.durable_index = 21
     group.pass_second()

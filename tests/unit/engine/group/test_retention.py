@@ -50,7 +50,7 @@ class Group:
         self.matched_index = self.replicated_index = 1 << 60
         self.state_bytes = 0
         self.retention_bytes_max = 1 << 40
-        self.is_short = False
+        self.is_low = False
         #: The log's first index at each call of `reclaim`.
         self.reclaims: list[int] = []
         self.settings = RuntimeSettings(EngineConfig(log_tail_bytes=1 << 10))
@@ -77,7 +77,7 @@ class Group:
     def size_bytes(self) -> int:
         return 100 * (self.entries.last_index + 1 - self.entries.first_index)
 
-    def reclaim(self, _is_short: bool) -> None:
+    def reclaim(self, _is_low: bool) -> None:
         self.reclaims.append(self.entries.first_index)
 
     def start_worker(self, _name: str) -> Group:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.engine.storage.space import Room
+from raftkv.engine.storage.space import DiskUsage
 from tests.support.driven.cluster import Node
 
 MB = 1 << 20
@@ -12,4 +12,4 @@ GB = 1 << 30
 def fill(*nodes: Node, free_mb: int = 200) -> None:
     """Reduce the free space on the disks of nodes. By default they are short of space, but not full."""
     for node in nodes:
-        node.room = Room(free_mb * MB, 200 * GB)
+        node.disk_usage = DiskUsage(free_mb * MB, 200 * GB)

@@ -11,7 +11,7 @@ from raftkv.engine import digests
 from raftkv.engine.digests import Comparison
 from raftkv.engine.health import corruption_check
 from raftkv.engine.storage.errors import StateCorrupted
-from raftkv.engine.storage.space import Room
+from raftkv.engine.storage.space import DiskUsage
 from raftkv.raft.types import EntryId
 from tests.support.comparison import FIRST_ROW, LAST_ROW, shorten_comparison
 from tests.support.driven.cluster import Cluster, three_nodes
@@ -172,13 +172,13 @@ def test_a_slow_node_is_neither_blamed_nor_verified(
 def test_a_node_with_little_disk_space_keeps_no_view(cluster: Cluster) -> None:
     """A view keeps deleted files on the disk, which must not cause refused writes."""
     next_pass(cluster)
-    plenty = cluster[2].room
-    cluster[2].room = cluster[3].room = Room(free_bytes=300 << 20, disk_bytes=200 << 30)
+    plenty = cluster[2].disk_usage
+    cluster[2].disk_usage = cluster[3].disk_usage = DiskUsage(free_bytes=300 << 20, disk_bytes=200 << 30)
     until_range(cluster, 0)
     cluster.run(2500)
     assert inspect.getgeneratorstate(cluster[2].executor.digest_to_compare.steps) == inspect.GEN_CLOSED
     assert (state(cluster).ranges_count, state(cluster).differing) == (0, set())
-    cluster[3].room = plenty
+    cluster[3].disk_usage = plenty
     assert next_pass(cluster).verified == {1, 3}
 
 

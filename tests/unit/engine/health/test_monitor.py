@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.engine.storage.space import Room
+from raftkv.engine.storage.space import DiskUsage
 from raftkv.raft.membership import RemoveMember
 from raftkv.raft.types import RequestVote
 from tests.support.clock import MILLISECOND
@@ -474,11 +474,11 @@ def test_a_burst_between_two_samples_does_not_fill_the_disk_of_a_follower() -> N
     assert MB <= cluster[3].disk.appended_bytes < 2 * MB
 
 
-def with_little_room(*node_ids: int) -> Cluster:
+def with_low_space(*node_ids: int) -> Cluster:
     """These nodes are not short. But they have room for only two copies of the row of `LONG_WRITE`."""
     cluster = three_nodes()
     for node_id in node_ids:
-        cluster[node_id].room = Room(free_bytes=5 * MB, disk_bytes=16 * MB)
+        cluster[node_id].disk_usage = DiskUsage(free_bytes=5 * MB, disk_bytes=16 * MB)
     cluster.run(2_100)
     return cluster
 
@@ -489,7 +489,7 @@ LONG_WRITE = f"SET long {'x' * 2 * MB}"
 @pytest.mark.sampled
 @pytest.mark.parametrize("node_ids", [(1,), (2, 3), (1, 2, 3)])
 def test_a_write_that_the_leader_or_a_majority_has_no_room_for_is_refused(node_ids: tuple[int, ...]) -> None:
-    cluster = with_little_room(*node_ids)
+    cluster = with_low_space(*node_ids)
     script = f"EVAL redis.call('set','a',2);redis.call('set','long',('x'):rep({2 * MB})) 0"
     for node in (cluster[1], cluster[2]):
         replies = ask_standalone(node, "SET a 1", LONG_WRITE, script, "MGET a long")
@@ -501,7 +501,7 @@ def test_a_write_that_the_leader_or_a_majority_has_no_room_for_is_refused(node_i
 
 @pytest.mark.slow
 def test_a_follower_without_room_for_an_entry_passes_it_with_a_snapshot() -> None:
-    cluster = with_little_room(3)
+    cluster = with_low_space(3)
     assert ask_standalone(cluster[1], LONG_WRITE, "SET a 1") == [b"OK", b"OK"]
     assert ask_standalone(cluster[1], "DEL long") == [1]
     cluster.run(10_000)
@@ -512,7 +512,7 @@ def test_a_follower_without_room_for_an_entry_passes_it_with_a_snapshot() -> Non
 @pytest.mark.slow
 def test_a_follower_with_little_room_takes_the_entry_if_the_majority_needs_it() -> None:
     """The leader accepts the write before it misses node 2."""
-    cluster = with_little_room(3)
+    cluster = with_low_space(3)
     cluster.isolate(2)
     cluster[1].connect_standalone().send(LONG_WRITE)
     cluster.run(20_000)
@@ -522,7 +522,7 @@ def test_a_follower_with_little_room_takes_the_entry_if_the_majority_needs_it() 
 def test_the_memory_of_a_write_does_not_count_as_disk_space() -> None:
     node = single_node()
     ask_standalone(node, LONG_WRITE)
-    node.room = Room(free_bytes=5 * MB, disk_bytes=16 * MB)
+    node.disk_usage = DiskUsage(free_bytes=5 * MB, disk_bytes=16 * MB)
     node.cluster.run(1_100)
     assert ask_standalone(node, "GETDEL long") == [b"x" * 2 * MB]
 

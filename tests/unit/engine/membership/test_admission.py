@@ -40,14 +40,14 @@ def join(**changes: object) -> Join:
     return Join(**{**fields, **changes})  # type: ignore[arg-type]  # some are to be wrong
 
 
-def ask(cluster: Cluster, node_id: int, question: Join) -> Answer:
-    return decode_struct(Answer, cluster[node_id].admission.on_join(msgspec.msgpack.encode(question)))
+def ask(cluster: Cluster, node_id: int, request: Join) -> Answer:
+    return decode_struct(Answer, cluster[node_id].admission.on_join(msgspec.msgpack.encode(request)))
 
 
-def answer_at(cluster: Cluster, node_id: int, question: Join, *, replaces: int = NOBODY) -> Answer:
+def answer_at(cluster: Cluster, node_id: int, request: Join, *, replaces: int = NOBODY) -> Answer:
     """Return a member's answer to a node that it has invited."""
-    cluster[node_id].admission.expect(question.nonce, Invitation(replaces, is_learner=False))
-    return ask(cluster, node_id, question)
+    cluster[node_id].admission.expect(request.nonce, Invitation(replaces, is_learner=False))
+    return ask(cluster, node_id, request)
 
 
 @pytest.mark.parametrize(

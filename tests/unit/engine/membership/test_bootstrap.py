@@ -247,8 +247,8 @@ def test_a_restarted_formed_node_asks_nobody(with_cluster: WithCluster) -> None:
         await cluster.launch(1)
         assert await cluster.formed(1) == cluster_id
         await cluster.launch(2)
-        question = encode_report(cluster.disks[2].saved)
-        answer = decode_report(await cluster.nodes[2].transport.ask_address(cluster.addresses[1], question))
+        request = encode_report(cluster.disks[2].saved)
+        answer = decode_report(await cluster.nodes[2].transport.request_from(cluster.addresses[1], request))
         assert answer == cluster.disks[1].saved
 
     with_cluster(body)
@@ -275,14 +275,14 @@ class DeafPort:
     def __init__(self) -> None:
         self.answer: Callable[[bytes], bytes] | None = None
 
-    def answer_questions(self, kind: int, on_question: Callable[[bytes], bytes]) -> None:
+    def register_handler(self, kind: int, on_request: Callable[[bytes], bytes]) -> None:
         if kind == BOOTSTRAP:
-            self.answer = on_question
+            self.answer = on_request
 
     def report_early_hellos(self, _on_hello: object) -> None:
         pass
 
-    async def ask_address(self, _address: Address, _question: bytes) -> bytes:
+    async def request_from(self, _address: Address, _request: bytes) -> bytes:
         raise ConnectionRefusedError
 
 

@@ -19,7 +19,7 @@ from raftkv.engine.membership.admission import (
 )
 from raftkv.engine.membership.join import Joining, WaitLog
 from raftkv.engine.transport.handshake import INVITE, Address
-from raftkv.engine.transport.listener import OnQuestion
+from raftkv.engine.transport.listener import RequestHandler
 from raftkv.raft.types import ProtocolError
 from raftkv.replica.virtual_time import VirtualLoop
 from raftkv.server.core.config.settings import ServerConfig
@@ -37,12 +37,12 @@ class ScriptedMembers:
         self.asked: list[Address] = []
         self.reasons: list[str] = []
         self._answers = list(answers)
-        self._handlers: dict[int, OnQuestion] = {}
+        self._handlers: dict[int, RequestHandler] = {}
 
-    def answer_questions(self, kind: int, on_question: OnQuestion) -> None:
-        self._handlers[kind] = on_question
+    def register_handler(self, kind: int, on_request: RequestHandler) -> None:
+        self._handlers[kind] = on_request
 
-    async def ask_address(self, address: Address, _question: bytes, **_: int) -> bytes:
+    async def request_from(self, address: Address, _request: bytes, **_: int) -> bytes:
         self.asked.append(address)
         answer = self._answers.pop(0)
         if isinstance(answer, Exception):

@@ -118,13 +118,13 @@ def test_reports_of_an_address_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -
     cluster.cut = {(1, 2), (3, 2)}
     cluster.restart(2, port=7009)
     links = cluster[2].links
-    deliver = links.send_question
+    deliver = links.send_request
     delayed = []
-    monkeypatch.setattr(links, "send_question", lambda *question: delayed.append(question))
+    monkeypatch.setattr(links, "send_request", lambda *request: delayed.append(request))
     cluster.run_seconds(5)
     assert len(delayed) == 2, "one for each peer"
-    for question in delayed:
-        deliver(*question)
+    for request in delayed:
+        deliver(*request)
     monkeypatch.undo()
     cluster.heal()
     approve(cluster, 7009)

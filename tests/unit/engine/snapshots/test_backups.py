@@ -30,14 +30,14 @@ def stays() -> bool:
 class Bench:
     """Backups of a small state."""
 
-    def __init__(self, folder: Path) -> None:
-        self.data_dir = DataDir.open(folder, 1)
+    def __init__(self, directory: Path) -> None:
+        self.data_dir = DataDir.open(directory, 1)
         self.data_dir.save_identity(Identity(1, ((1, "a:1"),), bytes(16), cluster_id=CLUSTER_ID))
         self.kv_store = KvStore(self.data_dir.state_path, create=True)
         self.clock = DrivenClock()
         self.jobs = Jobs()
         unused: Any = None
-        self.space: Any = SimpleNamespace(is_short=False)
+        self.space: Any = SimpleNamespace(is_low=False)
         self.backups = Backups(
             1,
             disks=Disks(self.data_dir, unused, self.kv_store, self.space),
@@ -118,10 +118,10 @@ def test_what_can_not_be_read_is_told(bench: Bench) -> None:
 
 def test_no_backup_is_made_while_the_disk_is_short(bench: Bench) -> None:
     """A backup needs space, and a node with a full disk stops."""
-    bench.space.is_short = True
+    bench.space.is_low = True
     with pytest.raises(BackupError, match="is short of disk space"):
         bench.backups.begin(stays)
-    bench.space.is_short = False
+    bench.space.is_low = False
     assert bench.begun()
 
 

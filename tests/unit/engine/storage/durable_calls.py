@@ -26,12 +26,12 @@ def path_of(descriptor: int) -> str:
 
 
 @contextmanager
-def recorded(folder: Path) -> Iterator[list[str]]:
-    """Yield a list of calls such as "fsync data/STATE.new". Paths are relative to `folder`."""
+def recorded(directory: Path) -> Iterator[list[str]]:
+    """Yield a list of calls such as "fsync data/STATE.new". Paths are relative to `directory`."""
     calls: list[str] = []
 
     def shown(path: object) -> str:
-        return os.path.relpath(real_paths(path), folder)
+        return os.path.relpath(real_paths(path), directory)
 
     def recording(owner: object, name: str, text_of: Callable[..., str]) -> Callable[[], None]:
         real = getattr(owner, name)
@@ -61,5 +61,5 @@ def recorded(folder: Path) -> Iterator[list[str]]:
 
 def replaced(path: str) -> list[str]:
     """Return the calls that `replace_file` makes."""
-    folder = os.path.dirname(path) or "."
-    return [f"fsync {path}.new", f"replace {path}.new {path}", f"fsync {folder}"]
+    directory = os.path.dirname(path) or "."
+    return [f"fsync {path}.new", f"replace {path}.new {path}", f"fsync {directory}"]

@@ -33,10 +33,10 @@ OLD_LOG_END = 7
 CALLS = ("fsync", "link", "mkdir", "rename", "replace", "rmdir", "unlink")
 
 
-def make_leader(folder: Path) -> Manifest:
+def make_leader(directory: Path) -> Manifest:
     """Make the snapshot that is sent. One of its tables exists in no other state."""
-    manifest = snapshot_at(folder, 19, NEW.index, term=NEW.term).manifest
-    (folder / "manifest").write_bytes(manifest.encode())
+    manifest = snapshot_at(directory, 19, NEW.index, term=NEW.term).manifest
+    (directory / "manifest").write_bytes(manifest.encode())
     return manifest
 
 
@@ -45,9 +45,9 @@ def snapshot_of(leader: Path) -> Snapshot:
     return Snapshot(leader / "snapshots" / "1", Manifest.decode((leader / "manifest").read_bytes()))
 
 
-def make_follower(folder: Path) -> None:
+def make_follower(directory: Path) -> None:
     """Make a node with a state and a log."""
-    data_dir = DataDir.open(folder, 1)
+    data_dir = DataDir.open(directory, 1)
     data_dir.save_identity(IDENTITY)
     log_store = LogStore(data_dir.log_path, create=True)
     entries = [Entry(1, index, COMMAND, b"old") for index in range(1, OLD_LOG_END + 1)]
@@ -59,10 +59,10 @@ def make_follower(folder: Path) -> None:
     data_dir.close()
 
 
-def live(folder: Path, leader: Path) -> None:
+def live(directory: Path, leader: Path) -> None:
     """Start, receive the snapshot if it isn't installed yet, install it, and stop."""
     with ExitStack() as stack:
-        data_dir = DataDir.open(folder, 1)
+        data_dir = DataDir.open(directory, 1)
         stack.callback(data_dir.close)
         log_store = LogStore(data_dir.log_path, create=False)
         stack.callback(log_store.close)
@@ -88,10 +88,10 @@ def live(folder: Path, leader: Path) -> None:
             data_dir.remove_old_states()
 
 
-def check(folder: Path) -> EntryId:
+def check(directory: Path) -> EntryId:
     """Start, compare the log with the rows, and return the applied index."""
     with ExitStack() as stack:
-        data_dir = DataDir.open(folder, 1)
+        data_dir = DataDir.open(directory, 1)
         stack.callback(data_dir.close)
         log_store = LogStore(data_dir.log_path, create=False)
         stack.callback(log_store.close)
@@ -107,7 +107,7 @@ def check(folder: Path) -> EntryId:
         else:
             assert (group_log.boundary, group_log.last_index) == (NEW, NEW.index)
             assert group_log.hard_state.current_term == NEW.term
-        states = [path.name for path in folder.glob("state*")]
+        states = [path.name for path in directory.glob("state*")]
         assert states == [data_dir.state_path.name], "no state is left that doesn't count"
     return found
 
@@ -137,9 +137,9 @@ def end_after(calls_before: int, end: Callable[[], None]) -> Iterator[list[str]]
 
 
 def main() -> None:
-    folder, leader, calls_before = Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3])
+    directory, leader, calls_before = Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3])
     with end_after(calls_before, lambda: os.kill(os.getpid(), signal.SIGKILL)) as calls:
-        live(folder, leader)
+        live(directory, leader)
     print(len(calls))
 
 

@@ -28,14 +28,16 @@ def holds(store: KvStore, index: int) -> bool:
     return rows == expected and store.applied.index == index
 
 
-def snapshot_at(folder: Path, *indexes: int, term: int = 2, cluster_version: bytes | None = None) -> Snapshot:
-    """Create a state in `folder` that was written with all `indexes`, and a snapshot of it."""
-    store = KvStore(folder / "state", create=True)
+def snapshot_at(
+    directory: Path, *indexes: int, term: int = 2, cluster_version: bytes | None = None
+) -> Snapshot:
+    """Create a state in `directory` that was written with all `indexes`, and a snapshot of it."""
+    store = KvStore(directory / "state", create=True)
     for index in indexes:
         fill(store, index, term=term)
     if cluster_version is not None:
         store.write({CLUSTER_VERSION_ROW: cluster_version}, [], store.applied)
-    snapshot = make_snapshot(store, folder / "snapshots")
+    snapshot = make_snapshot(store, directory / "snapshots")
     store.close()
     return snapshot
 

@@ -10,52 +10,52 @@ import pytest
 from raftkv.engine.config.settings import EngineConfig, RuntimeSettings
 from raftkv.engine.storage import space as module
 from raftkv.engine.storage.directory import DataDir
-from raftkv.engine.storage.space import DiskPressure, DiskSpace, Room, clear_leftovers, room_of
+from raftkv.engine.storage.space import DiskPressure, DiskSpace, DiskUsage, clear_leftovers, disk_usage_of
 from raftkv.engine.storage.state.store import KvStore
 from tests.unit.engine.storage.states import fill, holds
 
 MB = 1 << 20
 
 
-def space(free_mb: int, *, disk_mb: int = 100_000, floor_mb: int = 256) -> tuple[DiskSpace, Room]:
+def space(free_mb: int, *, disk_mb: int = 100_000, floor_mb: int = 256) -> tuple[DiskSpace, DiskUsage]:
     """Return a disk with this free space."""
-    room = Room(free_mb * MB, disk_mb * MB)
-    return DiskSpace(lambda: room, RuntimeSettings(EngineConfig(disk_free_min=floor_mb * MB))), room
+    usage = DiskUsage(free_mb * MB, disk_mb * MB)
+    return DiskSpace(lambda: usage, RuntimeSettings(EngineConfig(disk_free_min=floor_mb * MB))), usage
 
 
 def test_a_disk_is_short_below_the_floor() -> None:
     """disk_free_min"""
-    assert space(255)[0].is_short
-    assert not space(256)[0].is_short
+    assert space(255)[0].is_low
+    assert not space(256)[0].is_low
 
 
 def test_the_floor_is_at_most_a_quarter_of_the_disk() -> None:
     """Otherwise a small disk could never be used."""
     small, _ = space(100, disk_mb=400)
-    assert (small.floor_bytes, small.is_short) == (100 * MB, False)
-    assert space(99, disk_mb=400)[0].is_short
+    assert (small.floor_bytes, small.is_low) == (100 * MB, False)
+    assert space(99, disk_mb=400)[0].is_low
 
 
 def test_a_short_disk_needs_a_quarter_more_to_be_well() -> None:
     """Otherwise writes would be refused and accepted in turns at the limit."""
-    disk, room = space(200)
-    room.free_bytes = 319 * MB
+    disk, usage = space(200)
+    usage.free_bytes = 319 * MB
     disk.sample()
-    assert disk.is_short
-    room.free_bytes = 320 * MB
+    assert disk.is_low
+    usage.free_bytes = 320 * MB
     disk.sample()
-    assert not disk.is_short
-    room.free_bytes = 257 * MB
+    assert not disk.is_low
+    usage.free_bytes = 257 * MB
     disk.sample()
-    assert not disk.is_short
+    assert not disk.is_low
 
 
 @pytest.mark.parametrize(
     ("free_mb", "disk_pressure", "is_exhausted"),
     [
         (1286, DiskPressure.NONE, False),
-        (1285, DiskPressure.SHORT, False),
-        (158, DiskPressure.SHORT, False),
+        (1285, DiskPressure.LOW, False),
+        (158, DiskPressure.LOW, False),
         (157, DiskPressure.FULL, False),
         (93, DiskPressure.FULL, True),
     ],
@@ -63,15 +63,15 @@ def test_a_short_disk_needs_a_quarter_more_to_be_well() -> None:
 def test_writes_leave_room_for_a_flush_and_a_compaction(
     free_mb: int, disk_pressure: DiskPressure, is_exhausted: bool
 ) -> None:
-    room = Room(free_mb * MB, 100_000 * MB, unflushed_bytes=30 * MB, compaction_bytes=1000 * MB)
-    disk = DiskSpace(lambda: room, RuntimeSettings(EngineConfig()))
+    usage = DiskUsage(free_mb * MB, 100_000 * MB, unflushed_bytes=30 * MB, compaction_bytes=1000 * MB)
+    disk = DiskSpace(lambda: usage, RuntimeSettings(EngineConfig()))
     assert (disk.disk_pressure, disk.is_exhausted) == (disk_pressure, is_exhausted)
 
 
 @pytest.mark.parametrize(("log_mb", "needed_mb"), [(0, 64), (16, 80), (1000, 96)])
 def test_entries_leave_room_for_a_flush_of_the_log(log_mb: int, needed_mb: int) -> None:
-    disk, room = space(needed_mb)
-    room.log_bytes = log_mb * MB
+    disk, usage = space(needed_mb)
+    usage.log_bytes = log_mb * MB
     disk.sample()
     was_exhausted = disk.is_exhausted
     disk.charge(1)
@@ -80,13 +80,13 @@ def test_entries_leave_room_for_a_flush_of_the_log(log_mb: int, needed_mb: int) 
 
 def test_no_floor_means_never_short() -> None:
     """disk_free_min 0"""
-    assert not space(0, floor_mb=0)[0].is_short
+    assert not space(0, floor_mb=0)[0].is_low
 
 
 def test_a_real_disk_can_be_looked_at(tmp_path: Path) -> None:
     """statvfs"""
-    room = room_of(tmp_path)
-    assert 0 < room.free_bytes <= room.disk_bytes
+    usage = disk_usage_of(tmp_path)
+    assert 0 < usage.free_bytes <= usage.disk_bytes
 
 
 @pytest.mark.parametrize("free_mb", [0, 100])
@@ -100,7 +100,7 @@ def test_a_start_on_a_full_disk_clears_what_a_compaction_left(
             fill(store, 7)
         leftover = data_dir.state_path / "000001.sst"
         leftover.write_bytes(b"half a table")
-        monkeypatch.setattr(module, "room_of", lambda _path: Room(free_mb * MB, 1000 * MB))
+        monkeypatch.setattr(module, "disk_usage_of", lambda _path: DiskUsage(free_mb * MB, 1000 * MB))
         clear_leftovers(data_dir)
         assert leftover.exists() is (free_mb > 0)
         with closing(KvStore(data_dir.state_path, create=False)) as store:
@@ -108,16 +108,16 @@ def test_a_start_on_a_full_disk_clears_what_a_compaction_left(
 
 
 @pytest.mark.parametrize(
-    ("free_mb", "log_mb", "is_short", "retention_mb"),
+    ("free_mb", "log_mb", "is_low", "retention_mb"),
     [(2256, 900, False, 1000), (500, 900, False, 0), (500, 64, True, 0), (255, 9000, True, 0)],
 )
 def test_retained_log_counts_as_room_for_a_compaction_but_not_for_the_floor(
-    free_mb: int, log_mb: int, is_short: bool, retention_mb: int
+    free_mb: int, log_mb: int, is_low: bool, retention_mb: int
 ) -> None:
-    disk, room = space(free_mb)
-    room.compaction_bytes = 1000 * MB
-    room.log_bytes = log_mb * MB
+    disk, usage = space(free_mb)
+    usage.compaction_bytes = 1000 * MB
+    usage.log_bytes = log_mb * MB
     disk.sample()
-    assert disk.is_short is is_short
+    assert disk.is_low is is_low
     assert disk.retention_bytes_max == retention_mb * MB
-    assert disk.has_compaction_room is (retention_mb > 0)
+    assert disk.has_compaction_space is (retention_mb > 0)

@@ -212,14 +212,14 @@ def test_any_address_may_be_asked_any_kind_of_question(with_net: WithNet) -> Non
 
     async def body(net: Net) -> None:
         first, second = await net.listen(1), await net.listen(2)
-        second.transport.answer_questions(7, lambda question: question[::-1])
-        assert await first.transport.ask_address(net.addresses[2], b"abc", kind=7) == b"cba"
+        second.transport.register_handler(7, lambda request: request[::-1])
+        assert await first.transport.request_from(net.addresses[2], b"abc", kind=7) == b"cba"
         with pytest.raises(Refused, match=r"can't answer questions .* \(question kind 8\)") as caught:
-            await first.transport.ask_address(net.addresses[2], b"abc", kind=8)
+            await first.transport.request_from(net.addresses[2], b"abc", kind=8)
         assert caught.value.refusal is not None
         assert caught.value.refusal.code is RefusalCode.OTHER
         with pytest.raises(ConnectionRefusedError):
-            await first.transport.ask_address((HOST, 1), b"abc", kind=7)
+            await first.transport.request_from((HOST, 1), b"abc", kind=7)
 
     with_net(body)
 
@@ -234,9 +234,9 @@ def test_what_can_be_no_address_is_like_any_other_that_leads_nowhere(
     async def body(net: Net) -> None:
         first, _ = await net.pair()
         with pytest.raises(OSError, match=r"invalid address|not known|too long|refused"):
-            await first.transport.ask_address(nowhere, b"?")
+            await first.transport.request_from(nowhere, b"?")
         with pytest.raises(OSError, match=r"invalid address|not known"):
-            await first.transport.ask_address(("a\0b", 7), b"?")
+            await first.transport.request_from(("a\0b", 7), b"?")
         first.transport.set_peers({2: net.addresses[2], 3: nowhere})
         await eventually(lambda: first.transport.status(3).conn_errors > 2)
         assert first.transport.is_connected(2)

@@ -56,10 +56,10 @@ def test_a_duplicate_does_not_disturb_an_idle_original(
         first = hosts.nodes["1"]
         original = hosts.nodes["2"].transport
         before = first.transport.status(2), original.status(1)
-        first.transport.answer_questions(MOVED, bytes)
+        first.transport.register_handler(MOVED, bytes)
         clone = await hosts.start("clone", 2, 9, announces=announces)
         with pytest.raises(Refused, match="previous process of node 2"):
-            await clone.transport.ask_address((HOST, 1), b"", kind=MOVED)
+            await clone.transport.request_from((HOST, 1), b"", kind=MOVED)
         await asyncio.sleep(3)
         assert (first.transport.status(2), original.status(1)) == before
         assert not clone.transport.status(1).conn_oks

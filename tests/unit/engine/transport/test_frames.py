@@ -13,7 +13,7 @@ from raftkv.engine.transport.frames import (
     MESSAGE,
     MORE,
     PREAMBLE,
-    QUESTION,
+    REQUEST,
     FrameReader,
     encode_frame,
     frame_header,
@@ -47,7 +47,7 @@ def test_a_frame_is_its_header_and_its_body() -> None:
 
 @given(
     bodies=st.lists(
-        st.tuples(st.sampled_from([HELLO, QUESTION, MESSAGE]), st.binary(max_size=60)), max_size=6
+        st.tuples(st.sampled_from([HELLO, REQUEST, MESSAGE]), st.binary(max_size=60)), max_size=6
     ),
     data=st.data(),
 )
@@ -193,7 +193,7 @@ def read_all(chunks: list[bytes]) -> tuple[Frames, str]:
 
 @given(
     pieces=st.lists(
-        st.tuples(st.sampled_from([HELLO, QUESTION, MESSAGE, MESSAGE | MORE]), st.binary(max_size=40)),
+        st.tuples(st.sampled_from([HELLO, REQUEST, MESSAGE, MESSAGE | MORE]), st.binary(max_size=40)),
         max_size=6,
     ),
     place=st.integers(0, 400),

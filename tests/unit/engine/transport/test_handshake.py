@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftkv.engine.transport.frames import HELLO, PREAMBLE, QUESTION, REFUSAL, WELCOME, FrameReader
+from raftkv.engine.transport.frames import HELLO, PREAMBLE, REFUSAL, REQUEST, WELCOME, FrameReader
 from raftkv.engine.transport.handshake import (
     BULK,
     HOST_BYTES_MAX,
@@ -25,7 +25,7 @@ from raftkv.engine.transport.handshake import (
     Hello,
     Keyring,
     PeerRefusal,
-    Question,
+    PeerRequest,
     RefusalCode,
     SignedMessage,
     common_version,
@@ -60,24 +60,24 @@ def test_what_is_said_comes_back_as_it_was() -> None:
         announced = replace(HELLO_OF_2, address=(host, 17001))
         assert decode_hello(encode_struct(announced)) == announced
     assert decode_struct(Endpoint, encode_struct(LISTENER)) == LISTENER
-    question = Question(2, b"may I join?", b"22222222")
-    assert decode_struct(Question, encode_struct(question)) == question
+    request = PeerRequest(2, b"may I join?", b"22222222")
+    assert decode_struct(PeerRequest, encode_struct(request)) == request
 
 
 def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     """All later releases must understand them."""
     assert PREAMBLE == b"raftkv\x00\x05"
     endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
-    hello, question = b"\x01\xc0\x92\x07\x07", b"\x01\xc4\x01?\xc4\x0822222222\x92\x07\x07"
+    hello, request = b"\x01\xc0\x92\x07\x07", b"\x01\xc4\x01?\xc4\x0822222222\x92\x07\x07"
     assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
-    assert decode_struct(Question, b"\x94" + question) == Question(1, b"?", b"22222222")
+    assert decode_struct(PeerRequest, b"\x94" + request) == PeerRequest(1, b"?", b"22222222")
     ports = b"\x87\xa3tls\0\xaastandalone\0\xaetls_standalone\0\xa8sentinel\0\xactls_sentinel\0"
     ports += b"\xa4http\0\xa5https\0"
     assert (
         encode_struct(HELLO_OF_2)
         == b"\x9a\x02\x98" + endpoint + ports + b"\0\xa0" + hello + b"\xc2\x90\xc0\xc2\x90"
     )
-    assert encode_struct(Question(1, b"?", b"22222222")) == b"\x96" + question + b"\xc2\xc0"
+    assert encode_struct(PeerRequest(1, b"?", b"22222222")) == b"\x96" + request + b"\xc2\xc0"
     assert encode_struct(PeerRefusal("no", RefusalCode.ITSELF)) == b"\x92\xa2no\x03"
     challenge = new_challenge()
     assert (challenge[:3], challenge[35:]) == (b"\x92\xc4\x20", b"\x92\x07\x07")
@@ -95,7 +95,7 @@ def test_fields_that_a_later_release_adds_are_ignored() -> None:
     assert hello == replace(HELLO_OF_2, versions=(3, 9))
     assert decode_struct(Endpoint, encode_struct(sender)) == DIALER
     assert (
-        decode_struct(Question, encode_struct([1, b"?", b"22222222", [3, 3], False, None, "more"])).body
+        decode_struct(PeerRequest, encode_struct([1, b"?", b"22222222", [3, 3], False, None, "more"])).body
         == b"?"
     )
     assert decode_refusal(encode_struct(["no", 3, "more"])) == PeerRefusal("no", RefusalCode.ITSELF)
@@ -120,7 +120,7 @@ def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
     for decode in (
         partial(decode_struct, Challenge),
         decode_hello,
-        partial(decode_struct, Question),
+        partial(decode_struct, PeerRequest),
         partial(decode_struct, Endpoint),
         decode_refusal,
         lambda body: seal.read(HELLO, body),
@@ -266,7 +266,7 @@ def test_a_signed_message_counts_on_its_own_connection_only() -> None:
     """It is also invalid as another kind of frame."""
     dialing, listening = sides((SECRET,), (SECRET,))
     hello = body_of(dialing.write(HELLO, b"hello"))
-    assert listening.read(QUESTION, hello) is None
+    assert listening.read(REQUEST, hello) is None
     assert listening.read(HELLO, hello) == b"hello"
     welcome = body_of(listening.write(WELCOME, b"welcome"))
     assert dialing.read(REFUSAL, welcome) is None

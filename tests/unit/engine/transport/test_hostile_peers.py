@@ -11,20 +11,20 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.engine.transport.frames import (
-    ANSWER,
     CHALLENGE,
     CHUNK_BYTES_MAX,
     HELLO,
     MESSAGE,
     MORE,
     PREAMBLE,
-    QUESTION,
     REFUSAL,
+    REQUEST,
+    RESPONSE,
     WELCOME,
     FrameReader,
     encode_frame,
 )
-from raftkv.engine.transport.handshake import BOOTSTRAP, BULK, URGENT, Endpoint, Hello, Question
+from raftkv.engine.transport.handshake import BOOTSTRAP, BULK, URGENT, Endpoint, Hello, PeerRequest
 from raftkv.raft.codec import encode
 from raftkv.raft.types import COMMAND, AppendEntries, Entry, Heartbeat, ProtocolError
 from tests.unit.engine.transport.conftest import WithNet
@@ -33,7 +33,7 @@ from tests.unit.engine.transport.loopback import CLUSTER, HOST, Net, Node, diale
 STRANGER = Endpoint(node_id=2, cluster_id=CLUSTER, run_id=b"stranger")
 GOOD_HELLO = PREAMBLE + dialed(HELLO, Hello(BULK, STRANGER, to=1))
 URGENT_HELLO = PREAMBLE + dialed(HELLO, Hello(URGENT, STRANGER, to=1))
-QUESTION_TO_FORM = Question(BOOTSTRAP, b"?", b"stranger")
+BOOTSTRAP_REQUEST = PeerRequest(BOOTSTRAP, b"?", b"stranger")
 GOOD_MESSAGE = encode(Heartbeat(1, 2, 1, 0, 1))
 GOOD_FRAME = encode_frame(MESSAGE, GOOD_MESSAGE)
 
@@ -115,7 +115,7 @@ def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
         (PREAMBLE + dialed(HELLO, "short"), "invalid hello"),
         (GOOD_HELLO[:-1] + b"?", "wrong checksum"),
         (PREAMBLE + GOOD_FRAME, "instead of a hello"),
-        (PREAMBLE + dialed(QUESTION, [1]), "invalid question"),
+        (PREAMBLE + dialed(REQUEST, [1]), "invalid question"),
         (GOOD_HELLO + encode_frame(HELLO, b""), "instead of a message"),
         (GOOD_HELLO + GOOD_FRAME[:-1] + b"?", "wrong checksum"),
         (GOOD_HELLO + one_message(b"\xff\x00garbage"), ""),
@@ -312,7 +312,7 @@ def test_a_crowd_from_one_host_does_not_close_the_connections_of_others(with_net
         (PREAMBLE + encode_frame(CHALLENGE, b"?"), "invalid challenge"),
         (listened(WELCOME, "?"), "invalid endpoint"),
         (PREAMBLE + encode_frame(MESSAGE, b""), "instead of a challenge"),
-        (listened(ANSWER, b""), "instead of an answer"),
+        (listened(RESPONSE, b""), "instead of an answer"),
         (listened(WELCOME, replace(STRANGER, node_id=3)), "the listener is node 3"),
         (listened(WELCOME, replace(STRANGER, cluster_id=b"x" * 16)), "cluster 7878"),
         (listened(WELCOME, STRANGER) + GOOD_FRAME, "sent a frame after its answer"),
@@ -387,8 +387,10 @@ def test_a_question_is_answered_without_a_hello(with_net: WithNet) -> None:
         for node_id in (1, 2):
             await net.listen(node_id)
         first, second = net.start(1), net.start(2)
-        second.transport.answer_questions(BOOTSTRAP, lambda question: question + b" yes")
-        assert await first.transport.ask_address(first.peers[2], b"are you formed?") == b"are you formed? yes"
+        second.transport.register_handler(BOOTSTRAP, lambda request: request + b" yes")
+        assert (
+            await first.transport.request_from(first.peers[2], b"are you formed?") == b"are you formed? yes"
+        )
 
     with_net(body)
 
@@ -397,11 +399,11 @@ def test_a_question_that_can_not_be_read_closes_its_connection(with_net: WithNet
     """The responder raises ProtocolError."""
 
     async def body(_net: Net, node: Node) -> None:
-        def refuse(_question: bytes) -> bytes:
+        def refuse(_request: bytes) -> bytes:
             raise ProtocolError("no report")
 
-        node.transport.answer_questions(BOOTSTRAP, refuse)
-        stranger = await (await Stranger.connect(node)).say(PREAMBLE + dialed(QUESTION, QUESTION_TO_FORM))
+        node.transport.register_handler(BOOTSTRAP, refuse)
+        stranger = await (await Stranger.connect(node)).say(PREAMBLE + dialed(REQUEST, BOOTSTRAP_REQUEST))
         assert [kind for kind, _ in await stranger.hear_to_the_end()] == [CHALLENGE]
 
     with_strangers(with_net, body)
@@ -412,14 +414,14 @@ def test_a_connection_may_ask_one_question(with_net: WithNet, caplog: pytest.Log
     asked = 0
 
     async def body(_net: Net, node: Node) -> None:
-        def answer(_question: bytes) -> bytes:
+        def answer(_request: bytes) -> bytes:
             nonlocal asked
             asked += 1
             return b"report"
 
-        node.transport.answer_questions(BOOTSTRAP, answer)
-        question = dialed(QUESTION, QUESTION_TO_FORM)
-        stranger = await (await Stranger.connect(node)).say(PREAMBLE + question + question)
+        node.transport.register_handler(BOOTSTRAP, answer)
+        request = dialed(REQUEST, BOOTSTRAP_REQUEST)
+        stranger = await (await Stranger.connect(node)).say(PREAMBLE + request + request)
         await stranger.hear_to_the_end()
 
     with_strangers(with_net, body)
@@ -435,6 +437,6 @@ def test_a_question_to_a_busy_node_is_refused(with_net: WithNet) -> None:
             await net.listen(node_id)
         first = net.start(1)
         with pytest.raises(Exception, match="can't answer questions"):
-            await first.transport.ask_address(first.peers[2], b"?")
+            await first.transport.request_from(first.peers[2], b"?")
 
     with_net(body)

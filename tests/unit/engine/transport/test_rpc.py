@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.engine.transport.frames import ANSWER, PREAMBLE, QUESTION, FrameReader, encode_frame
-from raftkv.engine.transport.handshake import CALL, Question, Refused
+from raftkv.engine.transport.frames import PREAMBLE, REQUEST, RESPONSE, FrameReader, encode_frame
+from raftkv.engine.transport.handshake import CALL, PeerRequest, Refused
 from raftkv.engine.transport.rpc import MessageSplitter, call, with_length
 from raftkv.raft.types import ProtocolError
 from tests.support.certificates import Authority
@@ -158,7 +158,7 @@ def test_bytes_that_arrive_with_the_question_are_passed_on(with_any_net: WithNet
     async def body(net: Net) -> None:
         callee = Talker()
         (await net.listen(1)).transport.accept_callers(lambda: callee)
-        hasty = Talker(PREAMBLE + dialed(QUESTION, Question(CALL, b"", bytes(8))) + b"early")
+        hasty = Talker(PREAMBLE + dialed(REQUEST, PeerRequest(CALL, b"", bytes(8))) + b"early")
         await net.network.connect(net.addresses[1], HOST, hasty, None)
         await eventually(lambda: callee.received == b"early")
         hasty.transport.abort()
@@ -167,7 +167,7 @@ def test_bytes_that_arrive_with_the_question_are_passed_on(with_any_net: WithNet
 
 
 def test_the_bytes_after_a_frame_are_returned_wherever_the_stream_is_split() -> None:
-    stream = PREAMBLE + encode_frame(ANSWER, b"answer")
+    stream = PREAMBLE + encode_frame(RESPONSE, b"answer")
     for pos in range(len(stream)):
         reader = FrameReader(frame_bytes_max=100)
         assert reader.feed_one(stream[:pos]) == (None, b"")

@@ -72,11 +72,11 @@ def test_nodes_without_a_common_secret_stay_apart(
 
     async def body(net: Net) -> None:
         one, two = await start_pair(net, (OLD,), second)
-        two.transport.answer_questions(9, lambda question: question)
+        two.transport.register_handler(9, lambda request: request)
         await eventually(lambda: "different cluster_secret" in one.transport.status(2).last_error)
         await eventually(lambda: "different cluster_secret" in two.transport.status(1).last_error)
         with pytest.raises(Refused, match="different cluster_secret"):
-            await one.transport.ask_address(one.peers[2], b"?", kind=9)
+            await one.transport.request_from(one.peers[2], b"?", kind=9)
         assert not one.transport.peer_endpoints()
 
     with_any_net(body)

@@ -94,9 +94,9 @@ def test_required_tls_takes_no_plain_link_in_either_direction(with_net: WithNet,
         assert not one.transport._listener._identified
         assert not one.transport.is_connected(2)
         await eventually(lambda: "the other side does not use TLS" in one.transport.status(2).last_error)
-        one.transport.answer_questions(9, lambda question: question)
+        one.transport.register_handler(9, lambda request: request)
         with pytest.raises((Refused, OSError)):
-            await two.transport.ask_address(two.peers[1], b"?", kind=9)
+            await two.transport.request_from(two.peers[1], b"?", kind=9)
 
     with_net(body)
 
@@ -132,7 +132,7 @@ def test_stripped_tls_is_refused_and_logged(
 
     async def body(net: Net) -> None:
         _, two = await listen_pair(net, tls_of(ca, "allow"), tls_of(ca, "allow"))
-        two.transport.answer_questions(9, lambda question: question)
+        two.transport.register_handler(9, lambda request: request)
 
         async def talk(dialer: Streams) -> None:
             first = await dialer[0].readexactly(1)
@@ -149,7 +149,7 @@ def test_stripped_tls_is_refused_and_logged(
         one = net.start(1, peers={2: address})
         await eventually(lambda: "strips TLS" in one.transport.status(2).last_error)
         with pytest.raises(Refused, match="strips TLS"):
-            await one.transport.ask_address(address, b"?", kind=9)
+            await one.transport.request_from(address, b"?", kind=9)
         assert not two.transport._listener._identified
         server.close()
 

@@ -381,15 +381,15 @@ def test_every_question_ends(outcome: bytes | Exception, told: bytes | str) -> N
         def __init__(self) -> None:
             self._asking = set()
 
-        async def ask_address(self, address: Address, question: bytes, *, kind: int) -> bytes:
-            assert (address, question, kind) == (("h", 1), b"q", 9)
+        async def request_from(self, address: Address, request: bytes, *, kind: int) -> bytes:
+            assert (address, request, kind) == (("h", 1), b"q", 9)
             if isinstance(outcome, Exception):
                 raise outcome
             return outcome
 
     async def ask() -> bytes | str:
         future: asyncio.Future[bytes | str] = asyncio.get_running_loop().create_future()
-        Port().send_question(("h", 1), 9, b"q", future.set_result)
+        Port().send_request(("h", 1), 9, b"q", future.set_result)
         return await future
 
     assert asyncio.run(ask()) == told

@@ -9,7 +9,7 @@ from tests.unit.raft.scenarios.membership_player import MembershipPlayer
 from tests.unit.raft.scenarios.quorum_player import QuorumPlayer
 from tests.unit.raft.scenarios.script import Player, ScriptError, played
 
-FOLDER = Path(__file__).parent
+DIRECTORY = Path(__file__).parent
 PLAYERS: dict[str, type[Player]] = {
     "quorum": QuorumPlayer,
     "membership": MembershipPlayer,
@@ -19,7 +19,7 @@ PLAYERS: dict[str, type[Player]] = {
 
 def scenario_files() -> list[Path]:
     """Return all scenarios."""
-    return sorted(path for family in PLAYERS for path in (FOLDER / family).glob("*.txt"))
+    return sorted(path for family in PLAYERS for path in (DIRECTORY / family).glob("*.txt"))
 
 
 def played_file(path: Path) -> str:

@@ -118,10 +118,10 @@ def _content(msg: Message) -> str:
         case Forward():
             return f"forward {msg.payload.decode()}"
         case ReadIndexRequest():
-            return f"where may question {_question(msg.context)} read"
+            return f"where may question {_request(msg.context)} read"
         case ReadIndexReply():
             answer = f"may read at {msg.read_index}" if msg.read_index else "may not read"
-            return f"question {_question(msg.context)} {answer}, commit {msg.leader_commit}"
+            return f"question {_request(msg.context)} {answer}, commit {msg.leader_commit}"
 
 
 def _request_words(msg: RequestVote) -> str:
@@ -141,5 +141,5 @@ def _append_reply_words(msg: AppendEntriesReply) -> str:
     return f"not behind {msg.match_index}, {where}, round {msg.round}"
 
 
-def _question(context: int) -> int:
+def _request(context: int) -> int:
     return context - FIRST_WIRE_CONTEXT + 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.engine.storage.space import Room
+from raftkv.engine.storage.space import DiskUsage
 from raftkv.server.core.resp.replies import SYNTAX_ERROR, Simple
 from tests.support.driven.cluster import (
     Node,
@@ -49,8 +49,8 @@ def test_a_flush_under_way_refuses_others_or_lets_them_wait() -> None:
 def test_nothing_is_saved_to_a_full_disk(line: str) -> None:
     """BGSAVE replied that it had started, but nothing happened until there was free space."""
     node = single_node()
-    node.room = Room(free_bytes=1 << 20, disk_bytes=200 << 30)
-    node.cluster.run_until(lambda: node.engine.health.status().is_short_of_space)
+    node.disk_usage = DiskUsage(free_bytes=1 << 20, disk_bytes=200 << 30)
+    node.cluster.run_until(lambda: node.engine.health.status().is_low_on_space)
     before = flushes_of(node)
     assert str(node.ask(line)[0]) == "ERR this node is short of disk space, nothing was saved"
     assert flushes_of(node) == before

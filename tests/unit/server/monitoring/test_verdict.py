@@ -49,7 +49,7 @@ def test_full_disks_are_a_failure() -> None:
     cluster = three_nodes()
     assert gist(judge(reports_of(cluster), {})) == (SERVES, "ok", 1, [])
     for node in cluster.nodes.values():
-        node.room = replace_field(node.room, free_bytes=200 << 20)
+        node.disk_usage = replace_field(node.disk_usage, free_bytes=200 << 20)
     cluster.run(1500)
     assert str(cluster[1].ask("SET a 1")[0]).startswith("MISCONF")
     status = judge(reports_of(cluster), {})

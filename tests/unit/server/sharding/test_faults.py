@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.engine.storage.space import Room
+from raftkv.engine.storage.space import DiskUsage
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.sharding import mover, receiver
 from raftkv.server.sharding.state import chunks
@@ -187,13 +187,13 @@ def test_a_source_with_a_full_disk_does_not_keep_other_moves_from_its_target(
     shards.ask(1, "SET t 1")
     gate = Gate(shards, 1)
     shards.start_move("t", 1, 2)
-    room = shards[1][1].room
-    shards[1][1].room = Room(free_bytes=1 << 20, disk_bytes=200 << 30)
+    disk_usage = shards[1][1].disk_usage
+    shards[1][1].disk_usage = DiskUsage(free_bytes=1 << 20, disk_bytes=200 << 30)
     shards.run_until(lambda: shards[1][1].group.writes.disk_pressure)
     gate.let_pass()
     assert shards.table(2).incoming is not None
     shards.move("u", 3, 2)
-    shards[1][1].room = room
+    shards[1][1].disk_usage = disk_usage
     assert shards.end_move(1) == ""
     assert shards.ask(2, "GET t") == [b"1"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raftkv.engine.storage.space import Room
+from raftkv.engine.storage.space import DiskUsage
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.monitoring.metrics import render_metrics
 from raftkv.server.sharding.commands.shard import cluster_view
@@ -96,7 +96,7 @@ def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> No
 
 def test_full_disks_of_another_shard_are_a_failure() -> None:
     shards = Shards(nodes_count=1)
-    shards.leader(2).room = Room(free_bytes=200 << 20, disk_bytes=200 << 30)
+    shards.leader(2).disk_usage = DiskUsage(free_bytes=200 << 20, disk_bytes=200 << 30)
     shards.run(1500)
     overview = overview_in(shards, view_of(shards.leader(1)), {})
     assert overview.verdict == "serves only reads in shard 2: 2 of 2 shards are up"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.engine.offline.findings import Findings
-from raftkv.engine.storage.space import Room
+from raftkv.engine.storage.space import DiskUsage
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.server.check.rows import check_rows
 from raftkv.server.core.keyspace import layout
@@ -170,13 +170,13 @@ def test_the_work_pauses_while_the_disk_is_nearly_full() -> None:
     twins.write(MANY_KEYS)
     twins.init()
     leader = twins.shards.leader(1)
-    room = leader.room
-    leader.room = Room(free_bytes=1 << 20, disk_bytes=200 << 30)
+    disk_usage = leader.disk_usage
+    leader.disk_usage = DiskUsage(free_bytes=1 << 20, disk_bytes=200 << 30)
     twins.shards.run_until(lambda: leader.group.writes.disk_pressure)
     before = twins.state
     twins.shards.run(500)
     assert twins.state == before is not None
-    leader.room = room
+    leader.disk_usage = disk_usage
     twins.assert_moves()
 
 

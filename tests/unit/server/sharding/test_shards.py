@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from raftkv.engine.storage.errors import DataDirRefused
-from raftkv.engine.storage.space import Room
+from raftkv.engine.storage.space import DiskUsage
 from raftkv.server.core.checks import NO_TABLE, ONLY_FIRST_SHARD
 from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import Reply
@@ -134,7 +134,7 @@ def test_a_release_redirects_blocked_clients_and_invalidates_cached_keys() -> No
 
 
 def fill_disk(shards: Shards) -> None:
-    shards[2][1].room = Room(free_bytes=1 << 20, disk_bytes=200 << 30)
+    shards[2][1].disk_usage = DiskUsage(free_bytes=1 << 20, disk_bytes=200 << 30)
     shards.run_until(lambda: shards[2][1].group.writes.disk_pressure)
 
 

@@ -43,7 +43,7 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
     _check_names(names, is_one_slot=kind is SHARD and not session.is_standalone)
     if kind is SHARD:
         _check_shard(session, names[0])
-    subscriptions.check_room(session.client_id, kind, names)
+    subscriptions.check_space(session.client_id, kind, names)
     header = _header(session, args)
     confirmations = []
     for name in names:

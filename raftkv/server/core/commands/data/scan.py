@@ -67,12 +67,17 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     options = read_scan_options(args, 2, count=_SCAN_COUNT)
 
     def page() -> Sliced:
-        room = PartialReply(keyspace)
+        partial_reply = PartialReply(keyspace)
         found, after = keyspace.scans(literal_prefix(options.pattern)).scan(
-            cursor, options.count, room.has_room
+            cursor, options.count, partial_reply.has_space
         )
         return _search(
-            keyspace, found, options.pattern, options.kinds, lambda keys: [b"%d" % after.next, keys], room.add
+            keyspace,
+            found,
+            options.pattern,
+            options.kinds,
+            lambda keys: [b"%d" % after.next, keys],
+            partial_reply.add,
         )
 
     return page() if options.count >= ROWS_PER_STEP else try_at_once(page)
@@ -99,13 +104,13 @@ def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     end = min(scans.first_hidden_slot(slot), last_end)
     if end == slot < last_end:  # the cursor 0 is routed like a key, and so reaches any shard
         return [_cluster_cursor(cursor), []]
-    room = PartialReply(keyspace)
-    found, after = scans.scan(cursor, options.count, room.has_room, end_slot=end)
+    partial_reply = PartialReply(keyspace)
+    found, after = scans.scan(cursor, options.count, partial_reply.has_space, end_slot=end)
 
     def reply_of(keys: list[bytes]) -> Reply:
         return [_cluster_cursor(after.next or end << 32) if after.next or end < last_end else b"0", keys]
 
-    return _search(keyspace, found, options.pattern, options.kinds, reply_of, room.add)
+    return _search(keyspace, found, options.pattern, options.kinds, reply_of, partial_reply.add)
 
 
 def _cluster_cursor(cursor: int) -> bytes:

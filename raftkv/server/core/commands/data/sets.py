@@ -93,7 +93,7 @@ def _pop(keyspace: Keyspace, key: bytes, count: int) -> list[bytes]:
         return []
     members = Set(keyspace, key)
     count = min(count, len(members))
-    keyspace.rows.check_room(count * (ITEM_BYTES + members.size_bytes() // len(members)))
+    keyspace.rows.check_space(count * (ITEM_BYTES + members.size_bytes() // len(members)))
     popped = members.pop_at(keyspace.random.sample(range(len(members)), count))
     members.save()
     return popped

@@ -151,7 +151,7 @@ class ReplyBuilder:
         size_bytes += self._item_bytes * len(items) + extra_bytes
         keyspace.collected_bytes += size_bytes
         self.size_bytes += size_bytes
-        keyspace.rows.check_room(self.size_bytes)  # also limits reads in transactions and scripts
+        keyspace.rows.check_space(self.size_bytes)  # also limits reads in transactions and scripts
         if self.size_bytes > keyspace.reply_bytes_max and not self._is_write:
             raise CommandError(REPLY_TOO_LONG)
         self.items += items
@@ -181,10 +181,10 @@ class PartialReply:
 
         The rest is left for other commands in the same transaction or script.
         """
-        self._bytes_max = share * min(keyspace.reply_bytes_max, keyspace.rows.room_bytes)
+        self._bytes_max = share * min(keyspace.reply_bytes_max, keyspace.rows.available_bytes)
         self._size_bytes = 0
 
-    def has_room(self, size_bytes: int) -> bool:
+    def has_space(self, size_bytes: int) -> bool:
         return not self._size_bytes or self._size_bytes + size_bytes <= self._bytes_max
 
     def add(self, items: list[bytes]) -> None:
@@ -194,7 +194,7 @@ class PartialReply:
     def maybe_add(self, items: list[bytes], extra_bytes: int = 0) -> bool:
         """Add the size of `items` plus `extra_bytes` to the reply's size, if they fit. True if they did."""
         size_bytes = sum(map(len, items)) + HELD_ITEM_BYTES * len(items) + extra_bytes
-        if fits := self.has_room(size_bytes):
+        if fits := self.has_space(size_bytes):
             self._size_bytes += size_bytes
         return fits
 

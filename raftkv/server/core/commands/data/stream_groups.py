@@ -282,12 +282,12 @@ def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, byt
 def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
     read = parse_stream_read(args)
     replies = EntryReplies(keyspace)
-    room = PartialReply(keyspace, _XREAD_SHARE)
+    partial_reply = PartialReply(keyspace, _XREAD_SHARE)
     found: list[Any] = []
     for key, (stream, last_id) in zip(read.keys, open_streams(keyspace, read), strict=True):
         entries = []
         for entry in stream.entries.elements(stream.behind(last_id)[: read.count]):
-            if (reply := replies.if_room(entry, room)) is None:
+            if (reply := replies.if_fits(entry, partial_reply)) is None:
                 break
             entries.append(reply)
             yield
@@ -301,8 +301,8 @@ def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
     read = parse_stream_read(args)
     replies = EntryReplies(keyspace)
-    room = PartialReply(keyspace)
-    keyspace.rows.check_room(len(read.keys) * _OPEN_STREAM_BYTES)
+    partial_reply = PartialReply(keyspace)
+    keyspace.rows.check_space(len(read.keys) * _OPEN_STREAM_BYTES)
     updates: dict[bytes, _ConsumerUpdate] = {}
     found: list[Any] = []
     for key, text in zip(read.keys, read.id_texts, strict=True):
@@ -315,8 +315,8 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
         if text == b"$":
             raise refusal(_LAST_IN_GROUP)
         if text != b">" and (last_id := read_id(text)) != MAX_ID:  # in Redis, MAX_ID also means `>`
-            found += key, _deliver_again(updates[key], last_id, read.count, replies, room)
-        elif entries := _deliver_new(updates[key], read, replies, room):
+            found += key, _deliver_again(updates[key], last_id, read.count, replies, partial_reply)
+        elif entries := _deliver_new(updates[key], read, replies, partial_reply):
             found += key, entries
         updates[key].stream.tree.release()
     for update in updates.values():
@@ -325,7 +325,7 @@ def on_xreadgroup(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _deliver_new(
-    update: _ConsumerUpdate, read: StreamRead, replies: EntryReplies, room: PartialReply
+    update: _ConsumerUpdate, read: StreamRead, replies: EntryReplies, partial_reply: PartialReply
 ) -> list[Any]:
     """Deliver entries for XREADGROUP with the id `>`, and return their replies.
 
@@ -335,10 +335,12 @@ def _deliver_new(
     stream = update.stream
     claims = read.idle_ms_min is not None
     found = (
-        [] if read.idle_ms_min is None else _claim_idle(update, read.idle_ms_min, read.count, replies, room)
+        []
+        if read.idle_ms_min is None
+        else _claim_idle(update, read.idle_ms_min, read.count, replies, partial_reply)
     )
     for entry in stream.entries.elements(stream.behind(update.group.last_id)[: read.count - len(found)]):
-        if (reply := replies.if_room(entry, room)) is None:
+        if (reply := replies.if_fits(entry, partial_reply)) is None:
             break
         found.append([*reply, 0, 0] if claims else reply)
         stream.advance(update.group, entry[:ID_BYTES])
@@ -348,7 +350,7 @@ def _deliver_new(
 
 
 def _claim_idle(
-    update: _ConsumerUpdate, idle_ms_min: int, count: int, replies: EntryReplies, room: PartialReply
+    update: _ConsumerUpdate, idle_ms_min: int, count: int, replies: EntryReplies, partial_reply: PartialReply
 ) -> list[Any]:
     """Claim up to `count` pending entries that have been idle for `idle_ms_min`, longest idle first.
 
@@ -359,7 +361,7 @@ def _claim_idle(
     ids = stream.idle_ids(update.group, update.now_ms - idle_ms_min, count)
     found = []
     for entry_id, before in stream.deliveries(update.group, iter(ids)):
-        if (reply := replies.if_room(_entry_at(stream, entry_id), room)) is None:
+        if (reply := replies.if_fits(_entry_at(stream, entry_id), partial_reply)) is None:
             break
         found.append([*reply, update.now_ms - max(0, before.time_ms), before.count])
         update.take(entry_id, update.now_ms, before.count + 1)
@@ -367,11 +369,11 @@ def _claim_idle(
 
 
 def _deliver_again(
-    update: _ConsumerUpdate, last_id: bytes, count: int, replies: EntryReplies, room: PartialReply
+    update: _ConsumerUpdate, last_id: bytes, count: int, replies: EntryReplies, partial_reply: PartialReply
 ) -> list[Any]:
     """Redeliver up to `count` of the consumer's pending entries after `last_id`, and return their replies.
 
-    The first entry is returned even if the size budget `room` is spent, because an empty list would tell the
+    The first entry is returned even if the size budget `partial_reply` is spent, because an empty list would tell the
     client that nothing is pending.
     """
     stream = update.stream
@@ -379,7 +381,7 @@ def _deliver_again(
     ids = islice(stream.pending_ids(update.consumer, last_id + BEHIND), count)
     for entry_id, delivery in stream.deliveries(update.group, ids):
         entry = _entry_at(stream, entry_id)
-        if (reply := replies.if_room(entry, room)) is None and found:
+        if (reply := replies.if_fits(entry, partial_reply)) is None and found:
             break
         found.append(reply or replies.of(entry))
         if entry_id in stream.entries:
@@ -531,7 +533,7 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     group = find_group(stream, args[1], args[2])
     update = _ConsumerUpdate(keyspace, args[1], stream, group, args[3])
     replies = EntryReplies(keyspace)
-    room = PartialReply(keyspace)
+    partial_reply = PartialReply(keyspace)
     claimed: list[Any] = []
     deleted: list[bytes] = []
     # The trees must not change during the search, so it only notes each claimed id's new delivery count.
@@ -545,9 +547,9 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
         if not is_deleted and before.idle_ms(now_ms) < idle_ms_min:
             continue
         if has_fields and not is_deleted:
-            reply: Any = replies.if_room(_entry_at(stream, entry_id), room)
+            reply: Any = replies.if_fits(_entry_at(stream, entry_id), partial_reply)
         else:  # the reply is short, but the change may rewrite pages
-            reply = format_id(entry_id) if room.maybe_add([], PAGE_BYTES_MAX) else None
+            reply = format_id(entry_id) if partial_reply.maybe_add([], PAGE_BYTES_MAX) else None
         if reply is None:
             break
         if is_deleted:

@@ -233,12 +233,12 @@ def test_rocksdb_compacts_by_itself_only_while_the_disk_is_not_short(tmp_path: P
     def new_tables_count() -> int | None:
         return store.database.property_int_value("rocksdb.num-files-at-level0")
 
-    store.reclaim(is_short=True)
+    store.reclaim(is_low=True)
     for index in range(1, 21):
         store.log().append(None, [entry(index)])
         store.database.flush()
     assert new_tables_count() == 20
-    store.reclaim(is_short=False)
+    store.reclaim(is_low=False)
     wait_until(lambda: new_tables_count() != 20, "a compaction")
     store.close()
 

@@ -33,8 +33,8 @@ KINDS = ("rocksdb", "sqlite", "memory")
 class Place:
     """A log that can be closed or crashed, and opened again."""
 
-    def __init__(self, kind: str, folder: Path) -> None:
-        self._kind, self._path, self._memory = kind, folder / "0", MemoryLog()
+    def __init__(self, kind: str, directory: Path) -> None:
+        self._kind, self._path, self._memory = kind, directory / "0", MemoryLog()
         self.store = self._open(create=True)
 
     def _open(self, *, create: bool) -> AnyLogStore:
@@ -79,8 +79,8 @@ class WatchedLog(MemoryLog):
 def test_log_is_what_was_written_and_a_crash_loses_only_unsynced_writes(
     kind: str, script: list[tuple[Step, str]]
 ) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        place, model, hard_state = Place(kind, Path(folder)), Model(), HardState()
+    with tempfile.TemporaryDirectory() as directory:
+        place, model, hard_state = Place(kind, Path(directory)), Model(), HardState()
         synced = (Model(), hard_state)
         for step, event in script:
             take_step(step, place.store.log(), model)

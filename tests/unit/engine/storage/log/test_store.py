@@ -37,8 +37,8 @@ HARD_STATE_KEY = b"\x00"
 @given(script=st.lists(steps, max_size=8))
 def test_log_is_the_list_that_was_written(script: list[Step]) -> None:
     """Raft Figure 2, receiver steps 3 and 4, and §7: deletes a conflicting suffix or compacted prefix."""
-    with tempfile.TemporaryDirectory() as folder:
-        store = LogStore(Path(folder) / "log", create=True)
+    with tempfile.TemporaryDirectory() as directory:
+        store = LogStore(Path(directory) / "log", create=True)
         model = Model()
         hard_state = HardState()
         for step in script:
@@ -46,7 +46,7 @@ def test_log_is_the_list_that_was_written(script: list[Step]) -> None:
             hard_state = step.hard_state or hard_state
             if step.is_reopened:
                 store.close()
-                store = LogStore(Path(folder) / "log", create=False)
+                store = LogStore(Path(directory) / "log", create=False)
             assert store.log().hard_state == hard_state
             check_against(store.log(), model, step.bytes_max)
         store.close()

@@ -81,9 +81,9 @@ def test_files_come_in_turns_and_each_in_order(
     tmp_path_factory: pytest.TempPathFactory, snapshot: Snapshot, data: st.DataObject
 ) -> None:
     """Lost, repeated, late and early chunks and restarts have no influence."""
-    folder = tmp_path_factory.mktemp("follower")
+    directory = tmp_path_factory.mktemp("follower")
     manifest = snapshot.manifest
-    incoming = IncomingSnapshot(folder, manifest)
+    incoming = IncomingSnapshot(directory, manifest)
     sizes = {file.name: file.size_bytes for file in manifest.files}
     written = dict.fromkeys(sizes, 0)
     for _ in range(data.draw(st.integers(0, 25))):
@@ -98,7 +98,7 @@ def test_files_come_in_turns_and_each_in_order(
         assert taken == (offset == written[name])
         written[name] += length if taken else 0
         if data.draw(st.integers(0, 5)) == 0:
-            incoming = IncomingSnapshot(folder, manifest)
+            incoming = IncomingSnapshot(directory, manifest)
         assert {part.name: part.offset for part in incoming.missing()} == {
             each: written[each] for each in sizes if written[each] < sizes[each]
         }
@@ -289,17 +289,17 @@ def test_what_is_finished_outlives_a_loss_of_power(tmp_path: Path, snapshot: Sna
     """Linked files, files from before a restart, and all parent directories are synced as well."""
     own = Path(shutil.copytree(tmp_path_of(snapshot), tmp_path / "own"))
     incoming = IncomingSnapshot(tmp_path / "incoming", snapshot.manifest, have=[own])
-    folder = f"incoming/{snapshot.manifest.snapshot_id.hex()}"
+    directory = f"incoming/{snapshot.manifest.snapshot_id.hex()}"
     names = [file.name for file in snapshot.manifest.files]
     with recorded(tmp_path) as calls:
         send(snapshot, incoming)
         sent = [name for name in names if not name.endswith(".sst")]
-        assert calls == [f"fsync {folder}/files/{name}" for name in sent], "each as soon as it is whole"
+        assert calls == [f"fsync {directory}/files/{name}" for name in sent], "each as soon as it is whole"
         calls.clear()
         assert incoming.finish() == []
     assert calls == [
-        *(f"fsync {folder}/files/{name}" for name in names),
-        *(f"fsync {path}" for path in (f"{folder}/files", folder, "incoming", ".")),
+        *(f"fsync {directory}/files/{name}" for name in names),
+        *(f"fsync {path}" for path in (f"{directory}/files", directory, "incoming", ".")),
     ]
 
 

@@ -19,10 +19,10 @@ from tests.unit.engine.storage.states import send
 KEY_COUNT = 500
 
 
-def make(node: NodeProcess, folder: Path) -> Snapshot:
+def make(node: NodeProcess, directory: Path) -> Snapshot:
     """Make a snapshot of a stopped node."""
     store = KvStore(node.data_dir / "state", create=False)
-    snapshot = make_snapshot(store, folder)
+    snapshot = make_snapshot(store, directory)
     store.close()
     return snapshot
 

@@ -416,7 +416,7 @@ def test_compaction_frees_deleted_rows_in_steps_and_only_if_the_rest_has_room(
 
 def test_flush_waits_until_the_disk_has_room_for_it(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed flush stops the node. SAVE, from any client, stopped nodes whose disk was nearly full."""
-    monkeypatch.setattr(kv_store, "_ROOM_SECONDS", 0)
+    monkeypatch.setattr(kv_store, "_SPACE_POLL_SECONDS", 0)
     usage = shutil.disk_usage(path.parent)
     free_bytes = [0, 1 << 20, 1 << 40]
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=free_bytes.pop(0)))

@@ -247,10 +247,10 @@ def test_tcp_probes_silent_clients(setting_s: int, expected: list[int]) -> None:
 
 _PROGRAM = """
 import resource, sys
-from raftkv.server.core.clients.listener import backlog, room_for_clients
+from raftkv.server.core.clients.listener import backlog, client_capacity
 soft, hard, wanted = map(int, sys.argv[1:])
 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-print(room_for_clients(wanted), resource.getrlimit(resource.RLIMIT_NOFILE)[0], backlog())
+print(client_capacity(wanted), resource.getrlimit(resource.RLIMIT_NOFILE)[0], backlog())
 """
 
 

@@ -102,7 +102,7 @@ def test_config_set_refuses_in_redis_words(name: str, value: str, text: str) -> 
 
 def test_config_set_refuses_more_clients_than_the_system_has_files_for() -> None:
     """redis updateMaxclients: a lower number is always accepted."""
-    settings = ServerSettings(ServerConfig(clients_max=20), room_for_clients=lambda wanted: min(wanted, 30))
+    settings = ServerSettings(ServerConfig(clients_max=20), client_capacity=lambda wanted: min(wanted, 30))
     settings.set("maxclients", "30")
     with pytest.raises(SettingRefused) as caught:
         settings.set("maxclients", "31")

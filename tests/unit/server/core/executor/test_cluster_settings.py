@@ -117,7 +117,7 @@ def test_the_leader_refuses_changes_that_contradict_each_other() -> None:
 
 def test_a_node_ignores_the_values_that_it_cannot_use(caplog: pytest.LogCaptureFixture) -> None:
     settings = ServerSettings(
-        start := ServerConfig(script_ms_max=20_000, clients_max=20), room_for_clients=lambda _wanted: 30
+        start := ServerConfig(script_ms_max=20_000, clients_max=20), client_capacity=lambda _wanted: 30
     )
     unusable = {
         "busy-ms-max": "9000",
