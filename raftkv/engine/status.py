@@ -221,10 +221,10 @@ class HealthStatus:
 
     @property
     def disk_state(self) -> str:
-        """The state of the disk in one word: "stalled", "short" of space, "slow" or "ok"."""
+        """The state of the disk in one word: "stalled", "low" on space, "slow" or "ok"."""
         if self.is_disk_stalled:
             return "stalled"
-        return "short" if self.is_low_on_space else "slow" if self.is_disk_slow else "ok"
+        return "low" if self.is_low_on_space else "slow" if self.is_disk_slow else "ok"
 
 
 @dataclass(slots=True)

@@ -232,7 +232,7 @@ class Disks:
         self.reserve_space()
 
     def reserve_space(self) -> None:
-        """Fill up the reserve, unless that would make the disk short. Blocks. Raises StorageFailure."""
+        """Fill up the reserve, unless that would make the disk low. Blocks. Raises StorageFailure."""
         self.data_dir.reserve_space(self.space.free_bytes_min + self.space.floor_bytes // 4)
 
     def compact_state(self) -> None:

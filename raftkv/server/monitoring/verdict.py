@@ -24,7 +24,7 @@ REFUSAL_TEXTS: Final[Mapping[str | None, str]] = {
     "loading": "can't check the login yet",
 }
 DISK_TEXTS: Final[Mapping[str | None, str]] = {
-    "short": "is short of disk space",
+    "low": "is short of disk space",
     "stalled": "has a disk that does not respond",
     "slow": "has a far slower disk than the others",
 }
@@ -276,7 +276,7 @@ def _survivable_failures(newest: NodeReport, nodes: list[NodeSummary]) -> int:
         node
         for node in nodes
         if node.reachable and not (node.is_cut_off or node.is_commit_stalled)
-        if node.disk not in ("short", "stalled")
+        if node.disk not in ("low", "stalled")
     ]
     sound_count = sum(
         node.suffrage == "voter" and not (node.corruption or node.has_other_data) for node in storing

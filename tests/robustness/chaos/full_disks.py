@@ -127,7 +127,7 @@ def _short_count(cluster: Cluster) -> int:
     """Return for how many nodes `raftkv status` shows disk pressure."""
     done = raftkv("status", "--port", str(cluster.nodes[0].port), cwd=cluster.directory)
     assert done.returncode in (0, 3), done.stderr
-    return done.stdout.count("disk short")
+    return done.stdout.count("disk low")
 
 
 def delete_half(bench: Bench) -> str:

@@ -77,7 +77,7 @@ async def test_deleting_data_ends_the_refusals(world: World, command: str, first
         while await put(world, leader, count):
             count += 1
         await asyncio.sleep(4)  # dropping the logs may make room for more
-    assert (await world.cli("status", node=leader, code=None)).stdout.count("disk short") >= 2
+    assert (await world.cli("status", node=leader, code=None)).stdout.count("disk low") >= 2
     for machine in group:
         assert not await put(world, machine, count)
         assert await machine.call("STRLEN", count - 1) == VALUE_BYTES
@@ -90,7 +90,7 @@ async def test_deleting_data_ends_the_refusals(world: World, command: str, first
     await check_recovery(world, group, count // 2 if command == "DEL" else 0)
 
 
-@pytest.mark.parametrize("free_mb", [7, 3], ids=["short", "full"])
+@pytest.mark.parametrize("free_mb", [7, 3], ids=["low", "full"])
 @scenario
 async def test_a_leader_without_space_transfers_leadership_and_refuses_nothing(
     world: World, free_mb: int
@@ -103,7 +103,7 @@ async def test_a_leader_without_space_transfers_leadership_and_refuses_nothing(
     assert not leader.is_leader
 
 
-@pytest.mark.parametrize(("free_mb", "deletion_error"), [(7, ""), (3, "MISCONF")], ids=["short", "full"])
+@pytest.mark.parametrize(("free_mb", "deletion_error"), [(7, ""), (3, "MISCONF")], ids=["low", "full"])
 @scenario
 async def test_a_shared_lack_of_space_changes_no_leader(
     world: World, free_mb: int, deletion_error: str

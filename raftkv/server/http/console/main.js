@@ -68,7 +68,7 @@ function showNodes(view) {
       ["number", node.keys_count?.toLocaleString("en") ?? "–"],
       ["number extra", node.reachable ? showBytes(node.data_bytes) : "–"],
       !node.reachable ? ["number", "–"]
-        : [node.disk === "short" ? "number failed" : "number", showBytes(node.disk_free_bytes)],
+        : [node.disk === "low" ? "number failed" : "number", showBytes(node.disk_free_bytes)],
       ["number extra", node.reachable ? showBytes(node.memory_bytes) : "–"],
       ["number extra", node.clients_count?.toLocaleString("en") ?? "–"],
       ["extra", node.address],

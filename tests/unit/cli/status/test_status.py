@@ -108,7 +108,7 @@ def test_only_changes_are_lines() -> None:
 def test_disks_that_hang_or_fill_up_are_lines() -> None:
     """The lines appear long before the disks affect the cluster."""
     well = cluster(node(1, "leader"), leader=1)
-    short = cluster(replace(node(1, "leader"), disk="short"), leader=1)
+    short = cluster(replace(node(1, "leader"), disk="low"), leader=1)
     assert changes(replace(well, nodes=[replace(well.nodes[0], disk="ok")]), short) == [
         "node 1 is short of disk space"
     ]

@@ -246,7 +246,7 @@ def test_a_leader_that_is_short_transfers_leadership_to_a_member_with_room() -> 
     fill(cluster[1], cluster[2])
     cluster.run(1_100)
     cluster.run_until(lambda: cluster.leader is cluster[3])
-    assert info(cluster, 1, "raft")["raft_disk"] == "short"
+    assert info(cluster, 1, "raft")["raft_disk"] == "low"
 
 
 def test_a_leader_that_is_short_transfers_leadership_to_no_member_that_needs_a_snapshot() -> None:

@@ -102,7 +102,7 @@ def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_repor
         (CORRUPT, 1, "CORRUPT", f"{IS_CORRUPT}: bad block"),
         ({"disk": "slow"}, 1, "disk slow", "has a far slower disk than the others"),
         ({"disk": "stalled"}, 0, "disk stalled", "has a disk that does not respond"),
-        ({"disk": "short", "is_refusing_writes": True}, 0, "disk short", "is short of disk space"),
+        ({"disk": "low", "is_refusing_writes": True}, 0, "disk low", "is short of disk space"),
         ({"is_commit_stalled": True}, 0, "no commits", "waits for entries that are not being committed"),
         ({"applied_index": -1999}, 1, "behind", "is 2000 entries behind"),
     ],
