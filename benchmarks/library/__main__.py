@@ -45,13 +45,13 @@ _LOADS: Final = {
     "read at a follower": (True, 100_000, False),
 }
 #: Time that a process may need beyond the length of a run.
-_PATIENCE_SECONDS: Final = 60
+_TIMEOUT_SECONDS: Final = 60
 
 
 def _ask(process: subprocess.Popen[bytes], order: Order | None) -> bytes:
     assert process.stdin and process.stdout, "it was started with pipes"  # noqa: PT018 - not a test
     process.stdin.write(msgspec.json.encode(order) + b"\n")
-    is_ready = select.select([process.stdout], [], [], _PATIENCE_SECONDS + (order.seconds if order else 0))[0]
+    is_ready = select.select([process.stdout], [], [], _TIMEOUT_SECONDS + (order.seconds if order else 0))[0]
     if not (is_ready and (line := process.stdout.readline())):
         raise LoadFailed("a replica has ended, or does not answer")
     return line

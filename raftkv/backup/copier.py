@@ -354,7 +354,7 @@ class Copier:
             leader = leader_of(states)
             # With a new entry, the snapshot has all acknowledged writes, and its last entry is in the log.
             index = 0 if leader is None or job.may_be_stale else (await self._mark(states))[1]
-            unsound_ids = [] if leader is None else states[leader].unsound_ids
+            corrupt_ids = [] if leader is None else states[leader].corrupt_ids
 
             def rank(node: Address) -> tuple[bool, ...]:
                 """Prefer the --node of a single backup, then the last snapshot's node, then followers."""
@@ -365,7 +365,7 @@ class Copier:
             sources = [
                 node
                 for node in sorted(states, key=rank)
-                if states[node].node_id not in unsound_ids and (states[node].has_leader or job.may_be_stale)
+                if states[node].node_id not in corrupt_ids and (states[node].has_leader or job.may_be_stale)
             ]
             if not sources:
                 raise AdminError("no sound node has a leader; use --stale to accept data that may be old")

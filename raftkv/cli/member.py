@@ -116,8 +116,8 @@ def add(
     """
     from raftkv.admin.members import add as add_member
 
-    newcomer, peer_port = _newcomer_of(address)
-    row = _run(options, lambda cluster: add_member(cluster, newcomer, peer_port, is_learner=is_learner))
+    joiner, peer_port = _joining_node_of(address)
+    row = _run(options, lambda cluster: add_member(cluster, joiner, peer_port, is_learner=is_learner))
     write_result(f"node {row.id} at {row.address} is a {row.role}", row.as_json(), is_json=options.is_json)
 
 
@@ -153,11 +153,11 @@ def replace(options: Options, member: _Member, address: _Address) -> None:
     from raftkv.admin.members import id_of
 
     name = _name_in(member)
-    newcomer, peer_port = _newcomer_of(address)
+    joiner, peer_port = _joining_node_of(address)
 
     async def work(cluster: ClusterClient) -> tuple[int, MemberRow]:
         old_id = await id_of(cluster, name)
-        row = await add_member(cluster, newcomer, peer_port, replaced_id=old_id)
+        row = await add_member(cluster, joiner, peer_port, replaced_id=old_id)
         return old_id, row
 
     replaced_id, row = _run(options, work)
@@ -280,7 +280,7 @@ def _listed_in(texts: list[str]) -> tuple[Member, ...]:
     return listed
 
 
-def _newcomer_of(text: str) -> tuple[Address, int]:
+def _joining_node_of(text: str) -> tuple[Address, int]:
     """Parse HOST:PORT[@PEER_PORT]. Raises ConfigError."""
     try:
         host, port, peer_port = parse_address(text)

@@ -211,10 +211,10 @@ def check_import(
             return await check(source, target, import_options, reporter, print)
 
         with ProgressDisplay() as display:
-            keys_count, obstacles_count = _run(named, work) if named else asyncio.run(work(None, display))
-    verdict = f"{obstacles_count:,} can't" if obstacles_count else "all can"
+            keys_count, blockers_count = _run(named, work) if named else asyncio.run(work(None, display))
+    verdict = f"{blockers_count:,} can't" if blockers_count else "all can"
     typer.echo(f"{keys_count:,} keys, {verdict} be imported")
-    raise typer.Exit(EXIT_FAILURE if obstacles_count else 0)
+    raise typer.Exit(EXIT_FAILURE if blockers_count else 0)
 
 
 @with_options()

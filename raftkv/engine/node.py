@@ -28,7 +28,7 @@ from raftkv.engine.group.ticker import NEVER_NS, TICK_NS, Interval, Ticker
 from raftkv.engine.health.verification import GRACE_NS, HEAD_START_NS, RELAPSE_SECONDS, retry_pause_ns
 from raftkv.engine.membership.bootstrap import become_member, open_identity
 from raftkv.engine.membership.join import WaitLog
-from raftkv.engine.membership.rejoin import Rejoining, may_repair, repairs_after
+from raftkv.engine.membership.rejoin import Rejoining, may_rejoin, rejoins_after
 from raftkv.engine.snapshots.limits import TransferLimits
 from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.directory import DataDir, Identity, lock_for_writing, read_salvage
@@ -202,7 +202,7 @@ class Node:
         await transport.listen()
         self._stack.push_async_callback(transport.close)
         if self._open_error:
-            await self._reopen_or_repair(on_waiting)
+            await self._reopen_or_rejoin(on_waiting)
         identity = await become_member(
             self.config, self._data_dir, transport, random=self._environment.random, on_waiting=on_waiting
         )
@@ -247,7 +247,7 @@ class Node:
     # `__aenter__` makes the first attempt to open them. If it fails, `start` continues by the kind of error:
     #
     #   I/O error in a read                  retry; after a grace period, also ask the leader for a new id
-    #   corruption, lost state or removal    ask for a new id at once, or exit if `may_repair` forbids that
+    #   corruption, lost state or removal    ask for a new id at once, or exit if `may_rejoin` forbids that
     #
     # A damaged state is not such an error: `open_state` returns a placeholder, and the node keeps its id.
 
@@ -263,7 +263,7 @@ class Node:
                 raise
             lock_for_writing(self._handle)  # an unreadable FORMAT is refused before the lock is taken
             with suppress(ReadFailed):  # the next attempt decides
-                if not (self._is_unreadable or may_repair(self.config, read_salvage(self._handle.path))):
+                if not (self._is_unreadable or may_rejoin(self.config, read_salvage(self._handle.path))):
                     raise
             self._open_error = failure.reason if isinstance(failure, DataDirRefused) else str(failure)
             now_ns = self._environment.clock.now_ns()
@@ -318,20 +318,20 @@ class Node:
             raise
         self._has_replaced_files = data_dir.has_replaced_files()
 
-    async def _reopen_or_repair(self, on_waiting: Callable[[str], None]) -> None:
+    async def _reopen_or_rejoin(self, on_waiting: Callable[[str], None]) -> None:
         """Wait until the files can be opened, or are replaced under a new id; see `health.verification`."""
         clock = self._environment.clock
         wait_log = WaitLog(on_waiting)
         while self._open_error:
             if not self._is_unreadable or clock.now_ns() - self._began_ns >= GRACE_NS:
-                await self._repair(on_waiting)
+                await self._rejoin(on_waiting)
             if self._open_error:
                 reason = f"it retries reading its files; check the disk: {self._open_error}"
                 wait_log.note(reason, logging.ERROR)
                 await asyncio.sleep((self._retry_ns - clock.now_ns()) / 1e9)
                 self._try_to_open()
 
-    async def _repair(self, on_waiting: Callable[[str], None]) -> None:
+    async def _rejoin(self, on_waiting: Callable[[str], None]) -> None:
         """Wait for a new id from the leader, then set the old files aside and open empty ones.
 
         Return early, with the old id, if the old files can be opened meanwhile, or if no repair is possible
@@ -340,12 +340,12 @@ class Node:
         path = self._handle.path
         try:
             salvage = read_salvage(path)
-            repairs_ms = repairs_after(self._open_error, path, salvage, self._environment.clock.wall_ms())
-        except (DataDirRefused, ReadFailed) as obstacle:
-            if self._is_unreadable or isinstance(obstacle, ReadFailed):
+            rejoins_ms = rejoins_after(self._open_error, path, salvage, self._environment.clock.wall_ms())
+        except (DataDirRefused, ReadFailed) as blocker:
+            if self._is_unreadable or isinstance(blocker, ReadFailed):
                 return
             raise
-        if not may_repair(self.config, salvage):
+        if not may_rejoin(self.config, salvage):
             return
         cause = self._open_error if salvage.is_removed else "its data is damaged or outdated"
         if not salvage.is_removed:
@@ -362,7 +362,7 @@ class Node:
         rejoining = Rejoining(
             self.config, path, salvage, self._transport, random=self._environment.random, on_waiting=report
         )
-        await rejoining.run(repairs_ms, self._maybe_resume)
+        await rejoining.run(rejoins_ms, self._maybe_resume)
         if self._open_error:
             self._began_ns = self._environment.clock.now_ns()
             self._try_to_open()

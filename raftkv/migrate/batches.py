@@ -57,9 +57,9 @@ class MustStartOver(AdminError):
     """The import has to begin again with a new snapshot. The message gives the reason."""
 
 
-def obstacle_text(reader: RdbReader, record: Record) -> str:
+def blocker_text(reader: RdbReader, record: Record) -> str:
     name = "a library of functions" if record.key is None else f"the key {quoted(record.key)}"
-    return f"{name} (database {record.db}, offset {record.offset}) can't be imported: {reader.obstacle}"
+    return f"{name} (database {record.db}, offset {record.offset}) can't be imported: {reader.blocker}"
 
 
 def rounding_text(db: int, key: bytes, rounding: str) -> str:
@@ -71,12 +71,12 @@ def snapshot_steps(
     last: Step,
     *,
     has_functions: bool,
-    on_obstacle: Callable[[str], None],
+    on_blocker: Callable[[str], None],
     on_rounding: Callable[[str], None],
 ) -> Iterator[Step]:
     """Yield the steps after `last`. Raises CorruptFile.
 
-    A key that can't be imported is left out, if `on_obstacle` returns.
+    A key that can't be imported is left out, if `on_blocker` returns.
     """
     # If the import resumes within a record, `last` has counted its key already, and the loop counts it again.
     skipped_count = last.done_count
@@ -89,12 +89,12 @@ def snapshot_steps(
         for command in commands:
             if reader.rounding and key is not None and not done_count:
                 on_rounding(rounding_text(db, key, reader.rounding))
-            if is_wanted and not reader.obstacle:
+            if is_wanted and not reader.blocker:
                 done_count += 1
                 if done_count > skipped_count:
                     yield Step(command, db, offset, done_count, keys_count)
-        if reader.obstacle:
-            on_obstacle(obstacle_text(reader, record))
+        if reader.blocker:
+            on_blocker(blocker_text(reader, record))
             keys_count -= key is not None
             if key is not None and done_count and done_count >= skipped_count:
                 yield Step([b"DEL", key], db, offset, done_count + 1, keys_count + 1)

@@ -168,9 +168,9 @@ class DocumentCopier:
             command = [b"DEL", key]
             if (payload := payloads.get((db, key))) and has_document(payload):
                 command = [b"RESTORE", key, b"0", payload, b"REPLACE"]
-                obstacle, rounding = try_restore(command, self._limits)
-                if obstacle:
-                    raise AdminError(f"the key {quoted(key)} (database {db}) can't be imported: {obstacle}")
+                blocker, rounding = try_restore(command, self._limits)
+                if blocker:
+                    raise AdminError(f"the key {quoted(key)} (database {db}) can't be imported: {blocker}")
                 if rounding:
                     self._on_rounding(rounding_text(db, key, rounding))
             steps.append(last._replace(command=[IF_JSON, *command], db=db))

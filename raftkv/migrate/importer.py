@@ -33,9 +33,9 @@ from raftkv.migrate.batches import (
     StreamParser,
     arguments_of,
     batches,
+    blocker_text,
     command_text,
     has_undefined_order,
-    obstacle_text,
     rounding_text,
     snapshot_steps,
 )
@@ -209,7 +209,7 @@ def _report_modules(reader: RdbReader, reporter: Reporter) -> None:
         reporter.message(f"the data that the module type {module} keeps outside of keys is not copied")
 
 
-def on_obstacle(options: ImportOptions, reporter: Reporter, text: str) -> None:
+def on_blocker(options: ImportOptions, reporter: Reporter, text: str) -> None:
     """Report a key that can't be imported. Raises AdminError unless such keys are to be skipped."""
     if not options.skips_unsupported:
         advice = "" if options.follows else ", and --skip-unsupported leaves them out"
@@ -334,7 +334,7 @@ class _Part:
             reader,
             self._last_step(),
             has_functions=self._has_functions,
-            on_obstacle=partial(on_obstacle, self._options, self._reporter),
+            on_blocker=partial(on_blocker, self._options, self._reporter),
             on_rounding=self._reporter.message,
         )
         task = "copying" if self._name == _WHOLE else f"copying {self._name}"
@@ -710,16 +710,16 @@ async def check(
     Return the number of keys, and how many can't be imported. Raises AdminError, CorruptFile, OSError.
     """
     keys_count = 0
-    obstacles_count = 0
+    blockers_count = 0
 
     async def check_file(reader: RdbReader) -> None:
-        nonlocal keys_count, obstacles_count
+        nonlocal keys_count, blockers_count
         for record in reader.records():
             deque(record.commands, maxlen=0)
             keys_count += record.key is not None
-            if reader.obstacle:
-                obstacles_count += 1
-                on_finding(obstacle_text(reader, record))
+            if reader.blocker:
+                blockers_count += 1
+                on_finding(blocker_text(reader, record))
             elif reader.rounding and record.key is not None:
                 on_finding(rounding_text(record.db, record.key, reader.rounding))
             if keys_count % 100 == 0:
@@ -732,4 +732,4 @@ async def check(
     limits = await target.limits() if target else Limits(defaults.bulk_bytes_max, defaults.command_bytes_max)
     limits = limits._replace(rounds_numbers=options.rounds_numbers)
     await read_snapshots(source, options.directory, limits, reporter, check_file)
-    return keys_count, obstacles_count
+    return keys_count, blockers_count

@@ -25,8 +25,8 @@ from typing import Final
 
 from raftkv.admin.connection import AdminError
 from raftkv.admin.reporter import BYTES, Reporter
-from raftkv.migrate.batches import obstacle_text, rounding_text, size_of
-from raftkv.migrate.importer import Imported, ImportOptions, copy_users, on_obstacle, read_snapshots
+from raftkv.migrate.batches import blocker_text, rounding_text, size_of
+from raftkv.migrate.importer import Imported, ImportOptions, copy_users, on_blocker, read_snapshots
 from raftkv.migrate.shards import slot_owners
 from raftkv.migrate.source import Source
 from raftkv.migrate.target import Target
@@ -122,7 +122,7 @@ def _parts_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Part]:
     size_bytes = 0
     has_placeholder = False
     for name, _, *arguments in record.commands:
-        if reader.obstacle:
+        if reader.blocker:
             break
         if name in (b"DEL", b"PEXPIREAT"):
             continue
@@ -139,7 +139,7 @@ def _parts_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Part]:
             size_bytes = 0
         part.commands.append([name, *arguments])
         size_bytes += size_of(part.commands[-1])
-    if reader.obstacle:
+    if reader.blocker:
         return
 
     if has_placeholder:
@@ -196,8 +196,8 @@ class _Merger:
                 await self._load_library(reader, record)
             else:
                 await self._restore_key(reader, record, record.key)
-            if reader.obstacle:
-                on_obstacle(self._options, self._reporter, obstacle_text(reader, record))
+            if reader.blocker:
+                on_blocker(self._options, self._reporter, blocker_text(reader, record))
             elif reader.rounding and record.key is not None:
                 self._reporter.message(rounding_text(record.db, record.key, reader.rounding))
             if self._batch_bytes >= _REQUEST_BYTES:
@@ -206,7 +206,7 @@ class _Merger:
 
     async def _load_library(self, reader: RdbReader, record: Record) -> None:
         (command,) = record.commands
-        if self._options.has_functions and not reader.obstacle:
+        if self._options.has_functions and not reader.blocker:
             for client in self._target.clients.values():
                 await client.on_leader(*command)
 
@@ -225,7 +225,7 @@ class _Merger:
                 if outcome != b"done":
                     break
             deque(record.commands, maxlen=0)
-            if reader.obstacle:
+            if reader.blocker:
                 return
             if outcome != b"lost":
                 break

@@ -21,8 +21,8 @@ from raftkv.raft.types import NOBODY, ProtocolError
 MEMBERS_MAX = 64
 #: Maximum size of one member's address.
 ADDRESS_BYTES_MAX = 4096
-#: The token of a member without a grant, and the highest token; see `Membership.grants`.
-NO_GRANT = 0
+#: The token of a member without a grant, and the highest token; see `Membership.drain_permits`.
+NO_PERMIT = 0
 TOKEN_MAX = (1 << 32) - 1
 
 _COUNT = struct.Struct(">I")
@@ -69,7 +69,7 @@ class Membership:
     newest_id: int = 0
     #: (id, token) of the members that were allowed to stop, ascending by id. They vote as before, but no
     #: change of the voters relies on them. The driver chooses the tokens, to tell a member's grants apart.
-    grants: tuple[tuple[int, int], ...] = ()
+    drain_permits: tuple[tuple[int, int], ...] = ()
 
     def __post_init__(self) -> None:
         for ids in (
@@ -77,7 +77,7 @@ class Membership:
             self.outgoing,
             self.learners,
             tuple(node_id for node_id, _ in self.addresses),
-            tuple(node_id for node_id, _ in self.grants),
+            tuple(node_id for node_id, _ in self.drain_permits),
         ):
             if list(ids) != sorted(set(ids)) or (ids and ids[0] < 1):
                 raise ValueError(f"member ids must be distinct, ascending and at least 1, not {ids}")
@@ -101,9 +101,9 @@ class Membership:
         return frozenset(self.voters + self.outgoing + self.learners)
 
     @property
-    def granted_ids(self) -> frozenset[int]:
+    def drained_ids(self) -> frozenset[int]:
         """The members that were allowed to stop."""
-        return frozenset(node_id for node_id, _ in self.grants)
+        return frozenset(node_id for node_id, _ in self.drain_permits)
 
     @property
     def is_joint(self) -> bool:
@@ -127,9 +127,9 @@ class Membership:
         """Return a member's address, empty if it isn't known."""
         return dict(self.addresses).get(node_id, b"")
 
-    def grant_of(self, node_id: int) -> int:
-        """Return the token of a member's grant to stop, or NO_GRANT."""
-        return dict(self.grants).get(node_id, NO_GRANT)
+    def drain_permit_of(self, node_id: int) -> int:
+        """Return the token of a member's grant to stop, or NO_PERMIT."""
+        return dict(self.drain_permits).get(node_id, NO_PERMIT)
 
 
 # --- changes ------------------------------------------------------------------------------------
@@ -182,14 +182,14 @@ class MoveMembers:
 
 
 @dataclass(frozen=True, slots=True)
-class SetGrants:
+class SetDrainPermits:
     """Record that members may stop, or that they no longer may."""
 
-    #: (member id, token). The token NO_GRANT ends a grant.
-    grants: tuple[tuple[int, int], ...]
+    #: (member id, token). The token NO_PERMIT ends a grant.
+    drain_permits: tuple[tuple[int, int], ...]
 
 
-MembershipChange = AddMember | StageLearner | RemoveMember | PromoteLearner | MoveMembers | SetGrants
+MembershipChange = AddMember | StageLearner | RemoveMember | PromoteLearner | MoveMembers | SetDrainPermits
 
 
 def changed(old: Membership, change: MembershipChange) -> Membership:
@@ -206,10 +206,10 @@ def changed(old: Membership, change: MembershipChange) -> Membership:
         for node_id, _ in change.addresses:
             _check_is_member(old, node_id)
         return replace(old, addresses=_with_addresses(old, *change.addresses))
-    if isinstance(change, SetGrants):
-        tokens = dict(old.grants + change.grants)
-        grants = tuple(sorted(pair for pair in tokens.items() if pair[1] != NO_GRANT))
-        return _trimmed(replace(old, grants=grants))
+    if isinstance(change, SetDrainPermits):
+        tokens = dict(old.drain_permits + change.drain_permits)
+        drain_permits = tuple(sorted(pair for pair in tokens.items() if pair[1] != NO_PERMIT))
+        return _trimmed(replace(old, drain_permits=drain_permits))
     if isinstance(change, PromoteLearner):
         return _with_promoted(old, change.node_id)
     return _without(old, change.node_id)
@@ -289,7 +289,7 @@ def _trimmed(membership: Membership) -> Membership:
             each if each.replaces in members else replace(each, replaces=NOBODY) for each in membership.staged
         ),
         addresses=tuple(pair for pair in membership.addresses if pair[0] in members),
-        grants=tuple(pair for pair in membership.grants if pair[0] in members),
+        drain_permits=tuple(pair for pair in membership.drain_permits if pair[0] in members),
     )
 
 
@@ -340,9 +340,9 @@ def encode_membership(membership: Membership) -> bytes:
     parts.append(_COUNT.pack(len(membership.addresses)))
     for node_id, address in membership.addresses:
         parts.append(_PAIR.pack(node_id, len(address)) + address)
-    if membership.grants:
-        parts.append(_COUNT.pack(len(membership.grants)))
-        parts.extend(_PAIR.pack(*grant) for grant in membership.grants)
+    if membership.drain_permits:
+        parts.append(_COUNT.pack(len(membership.drain_permits)))
+        parts.extend(_PAIR.pack(*permit) for permit in membership.drain_permits)
     return b"".join(parts)
 
 
@@ -357,7 +357,7 @@ def decode_membership(data: bytes) -> Membership:
             learners=reader.ids(),
             staged=tuple(Staged(reader.number(), reader.number()) for _ in range(reader.count())),
             addresses=tuple((reader.number(), reader.taken(reader.number())) for _ in range(reader.count())),
-            grants=reader.grants(),
+            drain_permits=reader.drain_permits(),
         )
     except (struct.error, ValueError) as error:
         raise ProtocolError(f"invalid membership: {error}") from error
@@ -387,7 +387,7 @@ class _Reader:
     def ids(self) -> tuple[int, ...]:
         return tuple(self.number() for _ in range(self.count()))
 
-    def grants(self) -> tuple[tuple[int, int], ...]:
+    def drain_permits(self) -> tuple[tuple[int, int], ...]:
         if len(self._data) - self.position < _COUNT.size + _PAIR.size:
             return ()
         return tuple((self.number(), self.number()) for _ in range(self.count()))

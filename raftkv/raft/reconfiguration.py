@@ -218,7 +218,7 @@ def _check_majority_is_active(state: RaftState, leader: LeaderState, membership:
         raise ChangeRefused(
             f"no majority of the new voters {_names(voters)}: {_names(silent)} can't be reached"
         )
-    stopping = membership.granted_ids.intersection(voters)
+    stopping = membership.drained_ids.intersection(voters)
     if 2 * len(stopping.union(silent)) >= len(voters):
         raise ChangeDeferred(
             f"no majority of the new voters {_names(voters)}: {_names(sorted(stopping))} may stop at any time"

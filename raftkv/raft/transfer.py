@@ -86,7 +86,7 @@ def choose_successor(state: RaftState, candidates: Container[int], avoid: Sequen
     def rank(progress: Progress) -> tuple[int, ...]:
         node_id = progress.node_id
         return (
-            node_id not in state.membership.granted_ids,  # a drained node is about to stop
+            node_id not in state.membership.drained_ids,  # a drained node is about to stop
             -progress.transfers_count,  # a node that did not take over may be unable to
             progress.priority,
             keeps_up(state, progress),

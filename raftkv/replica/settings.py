@@ -24,7 +24,7 @@ _KEYS: Final = """
     request_timeout_ms leader_wait_ms batch_wait_ms command_bytes_max uncommitted_bytes_max
     log_cache_bytes_max flush_commands_max flush_bytes_max log_tail_bytes disk_free_min
     disk_stall_ms slice_ms tls_cluster tls_cert_file tls_key_file tls_key_password_file tls_ca_cert_file
-    tls_protocols tls_ciphers snapshot_rate_bytes_max auto_repair data_mount
+    tls_protocols tls_ciphers snapshot_rate_bytes_max auto_rejoin data_mount
 """
 #: The engine's settings that a replica accepts.
 ENGINE_KINDS: Final[Mapping[str, Kind]] = {

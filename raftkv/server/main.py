@@ -251,7 +251,7 @@ def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) ->
             f" content away, and restore a backup: `raftkv restore URL --data-dir {path}`"
         )
     return (
-        f"{check} Move the directory's content away{'' if config.auto_repair else ', or set auto_repair'},"
+        f"{check} Move the directory's content away{'' if config.auto_rejoin else ', or set auto_rejoin'},"
         " and start the node again. This needs a majority of the nodes; without one, see"
         " docs/operate/troubleshooting.md"
     )

@@ -162,7 +162,7 @@ def test_files_are_loaded_in_both_directions(server: Server, sample: Sample, tmp
         for record in reader.records():
             for command in record.commands:
                 assert not isinstance(ours(*command), Exception), record.key
-            assert not reader.obstacle, record.key
+            assert not reader.blocker, record.key
     assert differing_keys(ours, sample) == []
 
     state = Rdict(str(tmp_path / "state"), state_options(1 << 20))

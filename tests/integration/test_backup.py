@@ -116,7 +116,7 @@ def test_backup_under_load_is_a_moment_of_the_log(cluster: Cluster, tmp_path: Pa
         assert ask(alone.node(1).port, "EXISTS", *(f"{{k}}{number}" for number in range(count))) == count
 
 
-def test_initial_members_of_different_data_form_no_cluster(filled: Cluster, tmp_path: Path) -> None:
+def test_initial_members_of_different_data_bootstrap_no_cluster(filled: Cluster, tmp_path: Path) -> None:
     """Two nodes have different backups, and one is empty. Each names the problem."""
     first = backed_up(filled.node(1), tmp_path / "first")
     assert ask(filled.wait_for_leader().port, "SET", "after", "1") == b"OK"

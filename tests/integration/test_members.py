@@ -23,7 +23,7 @@ def test_addresses_of_ipv6_are_logged_in_brackets(tmp_path: Path) -> None:
         cluster.start_and_wait()
         second = cluster.nodes[1]
         second.terminate()
-        taken = cluster.start_newcomer(
+        taken = cluster.start_joining_node(
             cluster.nodes[0], bind="::1", announce_port=1, port=cluster.nodes[0].port
         )
         taken.expect_end()
@@ -38,7 +38,7 @@ def test_a_node_joins_by_snapshot_and_the_first_one_is_removed(tmp_path: Path) -
         first = cluster.start_and_wait()
         put(first, 10)
         first.ask("RAFT", "COMPACT")
-        second = cluster.start_newcomer(first)
+        second = cluster.start_joining_node(first)
         address = f"127.0.0.1:{second.port}@{second.peer_port}"
         result = raftkv("member", "set", address, "--node", f"127.0.0.1:{first.port}", cwd=tmp_path)
         assert result.returncode == 0, result.stderr
@@ -62,7 +62,7 @@ def test_a_removed_node_stops_cleanly_while_it_restarts(cluster: Cluster) -> Non
     assert node.terminate() == 0
 
 
-def test_a_drained_node_with_a_damaged_log_is_replaced_only_with_auto_repair(cluster: Cluster) -> None:
+def test_a_drained_node_with_a_damaged_log_is_replaced_only_with_auto_rejoin(cluster: Cluster) -> None:
     node = cluster.wait_for_leader()
     put(node, 10)
     result = raftkv("drain", "--node", f"127.0.0.1:{node.port}", cwd=cluster.directory)
@@ -72,7 +72,7 @@ def test_a_drained_node_with_a_damaged_log_is_replaced_only_with_auto_repair(clu
         if file.suffix in (".sst", ".log") and file.stat().st_size:
             flip_bit(file, 10)
 
-    node.environment = {"RAFTKV_AUTO_REPAIR": "no"}
+    node.environment = {"RAFTKV_AUTO_REJOIN": "no"}
     node.start()
     assert node.wait_for_end() == 1
     assert f"`raftkv check {node.data_dir}` shows the damage" in node.log_text()

@@ -13,7 +13,7 @@ from tests.support.wire import Wire
 from tests.unit.engine.storage.states import flip_bit, largest_table
 
 
-def test_a_leader_heals_without_a_supervisor_after_its_export_fails(cluster: Cluster) -> None:
+def test_a_leader_resyncs_without_a_supervisor_after_its_export_fails(cluster: Cluster) -> None:
     """SYNC reads in a child process, and the node restarts with `exec`."""
     node = cluster.wait_for_leader()
     # With this many blocks, only the child reads the corrupt one.

@@ -109,12 +109,12 @@ def test_commands_and_joining(secured: Cluster) -> None:
     assert [(node["reachable"], node["plain_links"]) for node in nodes] == [(True, 0)] * 3
     output("backup", "archive", "--node", address)
     output("transfer-leader", "--node", address, "--to", str(follower.node_id))
-    newcomer = secured.join(secured.followers()[0])
-    secured.wait_for(lambda: newcomer.raft().get("raft_is_voting") == "yes", "the new node votes")
-    rows = json.loads(output("member", "list", "--json", "--node", f"127.0.0.1:{newcomer.port}"))
+    joiner = secured.join(secured.followers()[0])
+    secured.wait_for(lambda: joiner.raft().get("raft_is_voting") == "yes", "the new node votes")
+    rows = json.loads(output("member", "list", "--json", "--node", f"127.0.0.1:{joiner.port}"))
     assert [row["port"] for row in rows] == [node.port for node in secured.nodes]
     output("member", "remove", "4", "--node", address)
-    secured.nodes.remove(newcomer)
+    secured.nodes.remove(joiner)
     for wrong, reason in ((["--tls"], "invalid certificate"), (options[:3], "certificate required")):
         done = raftkv("member", "list", "--node", address, *wrong, cwd=directory)
         assert (done.returncode, reason in done.stderr) == (1, True), done.stderr

@@ -7,9 +7,9 @@ from random import Random
 import msgspec
 import pytest
 
-from raftkv.engine.membership.drain import GRANT_SECONDS, LEADERLESS_SECONDS, GrantRequest
+from raftkv.engine.membership.drain import LEADERLESS_SECONDS, PERMIT_SECONDS, PermitRequest
 from raftkv.engine.storage.space import DiskUsage
-from raftkv.raft.membership import NO_GRANT
+from raftkv.raft.membership import NO_PERMIT
 from raftkv.raft.types import ProtocolError
 from tests.support.driven.cluster import Cluster, three_nodes, with_learners
 
@@ -78,7 +78,7 @@ def test_a_drain_waits_for_a_full_disk_unless_its_own_is_full_too() -> None:
     assert drained(cluster, 3)
 
 
-def test_a_grant_survives_a_leadership_transfer() -> None:
+def test_a_permit_survives_a_leadership_transfer() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)
     cluster[1].ask("RAFT TRANSFER")
@@ -87,7 +87,7 @@ def test_a_grant_survives_a_leadership_transfer() -> None:
     assert not drained(cluster, 1)
 
 
-def test_a_grant_counts_only_once_it_is_committed() -> None:
+def test_a_permit_counts_only_once_it_is_committed() -> None:
     cluster = Cluster(5)
     cluster.elect(1)
     for node_id in (3, 4, 5):
@@ -128,10 +128,10 @@ def test_an_interrupted_drain_does_not_count_toward_a_shutdown() -> None:
     assert not drained(cluster, 1)
 
 
-def test_a_late_request_does_not_end_a_newer_grant() -> None:
+def test_a_late_request_does_not_end_a_newer_permit() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)
-    late = GrantRequest(cluster.cluster_id, 2, cluster[1].core.membership.grant_of(2), NO_GRANT)
+    late = PermitRequest(cluster.cluster_id, 2, cluster[1].core.membership.drain_permit_of(2), NO_PERMIT)
     cluster.restart(2)
     cluster.run_seconds(1)
     assert drained(cluster, 2)
@@ -148,10 +148,10 @@ def test_a_repeated_drain_checks_the_quorum_again() -> None:
 
 
 @pytest.mark.slow
-def test_the_grant_of_a_node_that_never_stops_expires() -> None:
+def test_the_permit_of_a_node_that_never_stops_expires() -> None:
     cluster = three_nodes()
     assert drained(cluster, 2)
-    cluster.run_seconds(GRANT_SECONDS - 2)
+    cluster.run_seconds(PERMIT_SECONDS - 2)
     assert not drained(cluster, 3)
     cluster.run_seconds(2)
     assert drained(cluster, 3)
@@ -165,10 +165,10 @@ def test_a_removal_does_not_rely_on_a_drained_node() -> None:
     cluster.run(100)
     assert cluster[1].core.membership.voters == (1, 2, 3)
     cluster[1].ask("RAFT REMOVE 2")
-    assert cluster[1].core.membership.grants == ()
+    assert cluster[1].core.membership.drain_permits == ()
 
 
-def test_a_grant_reaches_a_later_leader_in_a_snapshot() -> None:
+def test_a_permit_reaches_a_later_leader_in_a_snapshot() -> None:
     cluster = Cluster(5)
     leader = cluster.elect(1)
     cluster.isolate(5)
@@ -183,7 +183,7 @@ def test_a_grant_reaches_a_later_leader_in_a_snapshot() -> None:
     assert drained(cluster, 3, 4) == {3}
 
 
-def test_a_learner_and_a_removed_node_need_no_grant() -> None:
+def test_a_learner_and_a_removed_node_need_no_permit() -> None:
     cluster = with_learners()
     assert reply_at(cluster, 4) == b"it has no vote"
     cluster[1].ask("RAFT REMOVE 2")

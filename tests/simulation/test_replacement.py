@@ -24,7 +24,7 @@ from tests.unit.replica.bank import until
 pytestmark = pytest.mark.raftkv_seeds(1)
 
 #: Virtual seconds that are enough for a repair.
-REPAIR_SECONDS = 5
+REJOIN_SECONDS = 5
 
 
 class Counter(State):
@@ -93,7 +93,7 @@ def copy_disk(cluster: Cluster, number: int) -> Callable[[], Awaitable[None]]:
     return put_back
 
 
-async def repaired(cluster: Cluster, number: int, old_id: int) -> int:
+async def rejoined(cluster: Cluster, number: int, old_id: int) -> int:
     """Wait until a replica is one of three voters under a new id, and return that id."""
 
     def votes() -> bool:
@@ -126,7 +126,7 @@ async def test_a_replica_with_a_damaged_file_replaces_itself(simulation: Simulat
     await cluster.crash(victim)
     (path_of(cluster, victim) / name).write_bytes(bytes(20))
     await cluster.restart(victim)
-    assert await repaired(cluster, victim, victim) == 4
+    assert await rejoined(cluster, victim, victim) == 4
     assert await count_at(cluster[victim]) == 1
     assert not directories(cluster, victim, "kept")
 
@@ -137,7 +137,7 @@ async def test_a_leader_that_meets_damage_is_replaced_and_its_watchers_go_on(sim
     counts = cluster[leader].watch(lambda counter: counter.count)
     assert await anext(counts) == 1
     corrupt_running_log(cluster, leader)
-    await repaired(cluster, leader, leader)
+    await rejoined(cluster, leader, leader)
     await cluster[other].apply(Counter.add)
     assert await anext(counts) == 2
 
@@ -150,12 +150,12 @@ async def test_a_replica_on_an_old_copy_replaces_itself(simulation: Simulation) 
     await cluster[leader].apply(Counter.add)
     await asyncio.sleep(2)
     await put_back()
-    await repaired(cluster, victim, victim)
+    await rejoined(cluster, victim, victim)
     assert await count_at(cluster[victim]) == 2
 
 
-async def test_without_auto_repair_a_damaged_replica_does_not_start(simulation: Simulation) -> None:
-    cluster, (_, victim, _) = await started(simulation, auto_repair=False)
+async def test_without_auto_rejoin_a_damaged_replica_does_not_start(simulation: Simulation) -> None:
+    cluster, (_, victim, _) = await started(simulation, auto_rejoin=False)
     await corrupt_log(cluster, victim)
     assert "the log is damaged" in await refusal_at_start(cluster, victim)
     await cluster.wipe(victim)
@@ -175,7 +175,7 @@ async def test_a_storage_that_keeps_the_old_log_gets_no_new_id_to_run_with(
             await cluster[victim].serve_forever()
         await asyncio.sleep(1)
     await cluster.restart(victim)
-    assert await repaired(cluster, victim, victim) == 4
+    assert await rejoined(cluster, victim, victim) == 4
 
 
 async def test_old_files_are_kept_while_the_new_id_is_a_learner(simulation: Simulation) -> None:
@@ -207,12 +207,12 @@ async def test_old_files_make_room_for_the_snapshot(
     monkeypatch.setattr(manager, "IncomingSnapshot", on_small_disk)
     await corrupt_log(cluster, victim)
     await cluster.restart(victim)
-    await repaired(cluster, victim, victim)
+    await rejoined(cluster, victim, victim)
     assert "former id to make room" in caplog.text
 
 
 @pytest.mark.slow
-async def test_repairs_amid_crashes_and_cuts_lose_no_write(simulation: Simulation) -> None:
+async def test_rejoins_amid_crashes_and_cuts_lose_no_write(simulation: Simulation) -> None:
     cluster, (victim, _, _) = await started(simulation)
     acknowledged = [1]
 
@@ -227,7 +227,7 @@ async def test_repairs_amid_crashes_and_cuts_lose_no_write(simulation: Simulatio
         for _ in range(3):
             await corrupt_log(cluster, victim)
             await asyncio.sleep(simulation.random.uniform(1, 12))
-    await repaired(cluster, victim, victim)
+    await rejoined(cluster, victim, victim)
     assert len(set(acknowledged)) == len(acknowledged)
     assert max(acknowledged) <= await count_at(cluster[victim])
 
@@ -244,27 +244,27 @@ async def test_files_are_untouched_until_the_admission_is_committed(simulation: 
     await asyncio.sleep(1.9)  # the leader waits for an election timeout before it replaces a member
     await cluster.crash(other)
     await until(lambda: cluster[leader]._engine.group.core.membership.learners)
-    await asyncio.sleep(REPAIR_SECONDS)
+    await asyncio.sleep(REJOIN_SECONDS)
     assert files_of(cluster, victim) == files, "the files are changed without a majority"
     await cluster.heal()
-    await repaired(cluster, victim, victim)
+    await rejoined(cluster, victim, victim)
 
 
-async def test_a_damaged_replica_forms_no_cluster_with_empty_ones(simulation: Simulation) -> None:
+async def test_a_damaged_replica_bootstraps_no_cluster_with_empty_ones(simulation: Simulation) -> None:
     cluster, (victim, *others) = await started(simulation)
     await corrupt_log(cluster, victim)
     files = files_of(cluster, victim)
     for number in others:
         await cluster.wipe(number)
     await cluster.heal()
-    await asyncio.sleep(REPAIR_SECONDS)
+    await asyncio.sleep(REJOIN_SECONDS)
     assert [replica.id for replica in cluster] == [None] * 3, "a second cluster is formed"
     assert files_of(cluster, victim) == files
     for number in cluster.ids:
         await cluster.wipe(number)
 
 
-async def test_a_repaired_replica_gets_a_new_id(simulation: Simulation) -> None:
+async def test_a_rejoined_replica_gets_a_new_id(simulation: Simulation) -> None:
     cluster, (leader, _, _) = await started(simulation)
     await corrupt_log(cluster, leader)
     await cluster.restart(leader)
@@ -272,12 +272,12 @@ async def test_a_repaired_replica_gets_a_new_id(simulation: Simulation) -> None:
     assert cluster[leader].id == 4, "the old id votes with an empty log"
 
 
-async def test_a_copy_taken_during_a_repair_gets_another_id(simulation: Simulation) -> None:
+async def test_a_copy_taken_during_a_rejoin_gets_another_id(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     await corrupt_log(cluster, victim)
     await cluster.restart(victim)
     put_back = copy_disk(cluster, victim)
-    assert await repaired(cluster, victim, victim) == 4
+    assert await rejoined(cluster, victim, victim) == 4
     await put_back()
     await until(lambda: cluster[victim].id)
     assert cluster[victim].id == 5, "an id that has voted starts again with an empty log"
@@ -293,7 +293,7 @@ async def test_a_damaged_replica_joins_no_other_cluster(simulation: Simulation) 
     await cluster.heal()
     await cluster[victim].ready()
     await put_back()
-    await asyncio.sleep(REPAIR_SECONDS)
+    await asyncio.sleep(REJOIN_SECONDS)
     assert cluster[victim].id is None, "it has joined another cluster"
     await cluster.wipe(victim)
 
@@ -303,7 +303,7 @@ async def test_files_of_an_unknown_cluster_are_kept(simulation: Simulation) -> N
     await cluster.crash(victim)
     (path_of(cluster, victim) / "IDENTITY").unlink()
     await cluster.restart(victim)
-    await repaired(cluster, victim, victim)
+    await rejoined(cluster, victim, victim)
     assert directories(cluster, victim, "kept"), "files of an unknown cluster are deleted"
 
 
@@ -317,7 +317,7 @@ async def test_old_files_are_kept_until_the_new_id_votes(simulation: Simulation)
     await asyncio.sleep(2)
     assert directories(cluster, victim, "replaced"), "the old files are deleted before the new id votes"
     await cluster.heal()
-    assert await repaired(cluster, victim, victim) == 4
+    assert await rejoined(cluster, victim, victim) == 4
 
 
 async def lose_a_write(simulation: Simulation) -> tuple[Cluster, int]:
@@ -351,7 +351,7 @@ async def drop_entries(cluster: Cluster) -> None:
 async def check_start_keeps_files(cluster: Cluster, number: int) -> None:
     files = files_of(cluster, number)
     await refusal_at_start(cluster, number)
-    await asyncio.sleep(REPAIR_SECONDS)
+    await asyncio.sleep(REJOIN_SECONDS)
     assert files.items() <= files_of(cluster, number).items(), "the only copy of a write is given up"
 
 
@@ -378,7 +378,7 @@ async def test_a_divergence_is_remembered_when_no_leader_can_detect_it(simulatio
     await cluster.wipe(victim)
 
 
-async def test_a_diverged_replica_does_not_repair_itself(simulation: Simulation) -> None:
+async def test_a_diverged_replica_does_not_rejoin(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     cluster[victim]._engine.disks.data_dir.mark_diverged("it may have the only copy")
     await cluster.crash(victim)
@@ -387,47 +387,47 @@ async def test_a_diverged_replica_does_not_repair_itself(simulation: Simulation)
     await cluster.wipe(victim)
 
 
-async def test_a_repair_does_not_bring_back_a_removed_replica(simulation: Simulation) -> None:
+async def test_a_rejoin_does_not_bring_back_a_removed_replica(simulation: Simulation) -> None:
     cluster, (leader, victim, _) = await started(simulation)
     await corrupt_log(cluster, victim)
     await cluster[leader].remove(victim)
     await cluster.restart(victim)
-    await asyncio.sleep(REPAIR_SECONDS)
+    await asyncio.sleep(REJOIN_SECONDS)
     assert len(cluster[leader].members) == 2, "a removed replica is back"
     assert await cluster[leader].add(f"replica{victim}:1") == 4
-    await repaired(cluster, victim, victim)
+    await rejoined(cluster, victim, victim)
 
 
 async def test_a_removed_replica_waits_outside_and_is_added_again_any_number_of_times(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rejoin, "_REPAIRS_MAX", 0)
+    monkeypatch.setattr(rejoin, "_REJOINS_MAX", 0)
     cluster, (leader, victim, _) = await started(simulation)
     await cluster[victim].remove(victim)
     await until(lambda: cluster[victim].id is None)
     with pytest.raises(NotDone):
         await cluster[victim].apply(Counter.add)
     assert await cluster[leader].add(f"replica{victim}:1") == 4
-    await repaired(cluster, victim, victim)
+    await rejoined(cluster, victim, victim)
     await cluster[leader].remove(4)
     await until(lambda: cluster[victim].id is None)
 
 
 @pytest.mark.slow
-async def test_a_fourth_repair_in_a_day_is_refused(simulation: Simulation) -> None:
+async def test_a_fourth_rejoin_in_a_day_is_refused(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
     node_id = victim
     for _ in range(3):
         await corrupt_log(cluster, victim)
         await cluster.restart(victim)
-        node_id = await repaired(cluster, victim, node_id)
+        node_id = await rejoined(cluster, victim, node_id)
     await corrupt_log(cluster, victim)
     assert "its disk is suspect" in await refusal_at_start(cluster, victim), "repairs never end"
     path = path_of(cluster, victim)
     salvage = directory.read_salvage(path)
-    next_day_ms = salvage.repairs_ms[0] + 24 * 3600 * 1000
-    assert rejoin.repairs_after("", path, salvage, next_day_ms) == [*salvage.repairs_ms[1:], next_day_ms]
-    (path / "REPAIRS").unlink()
+    next_day_ms = salvage.rejoins_ms[0] + 24 * 3600 * 1000
+    assert rejoin.rejoins_after("", path, salvage, next_day_ms) == [*salvage.rejoins_ms[1:], next_day_ms]
+    (path / "REJOINS").unlink()
 
 
 class Tape:
@@ -443,9 +443,9 @@ class Tape:
         self.content = data
 
 
-async def test_a_repair_applies_no_command_twice(simulation: Simulation) -> None:
+async def test_a_rejoin_applies_no_command_twice(simulation: Simulation) -> None:
     cluster = await simulation.start_bytes(Tape, log_tail_bytes=1 << 20)
     await cluster[1].propose(b"x")
     corrupt_running_log(cluster, 1)
-    await repaired(cluster, 1, 1)
+    await rejoined(cluster, 1, 1)
     assert cluster[1]._state_machine.snapshot() == b"x", "commands are applied twice"

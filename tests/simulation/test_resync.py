@@ -72,7 +72,7 @@ async def filled(simulation: Simulation, size: int = 3, **settings: Any) -> tupl
     return cluster, sorted(cluster.ids, key=lambda number: number != leader)
 
 
-async def healed(cluster: SimulatedCluster[Any], number: int) -> None:
+async def resynced(cluster: SimulatedCluster[Any], number: int) -> None:
     await until(lambda: state_of(cluster[number]).name != "state")
     await cluster[number].ready()
     assert not read_corruption(state_of(cluster[number]))
@@ -99,7 +99,9 @@ CORRUPTIONS: dict[str, Callable[[Path], None]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("corruption", CORRUPTIONS)
-async def test_a_state_that_was_damaged_during_a_stop_heals(simulation: Simulation, corruption: str) -> None:
+async def test_a_state_that_was_damaged_during_a_stop_resyncs(
+    simulation: Simulation, corruption: str
+) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     await cluster.crash(victim)
     CORRUPTIONS[corruption](state_of(cluster[victim]))
@@ -108,12 +110,12 @@ async def test_a_state_that_was_damaged_during_a_stop_heals(simulation: Simulati
     assert set(state_of(cluster[victim]).glob("*.sst")) == tables
     with pytest.raises(NotDone, match="corrupt"):
         cluster[victim].read_stale(Book.checked_count)
-    await healed(cluster, victim)
+    await resynced(cluster, victim)
     assert await cluster[victim].read(Book.checked_count) == 0
 
 
 @pytest.mark.slow
-async def test_a_leader_whose_command_meets_damage_heals_and_its_watchers_go_on(
+async def test_a_leader_whose_command_meets_damage_resyncs_and_its_watchers_go_on(
     simulation: Simulation,
 ) -> None:
     cluster, (leader, other, _) = await filled(simulation)
@@ -122,7 +124,7 @@ async def test_a_leader_whose_command_meets_damage_heals_and_its_watchers_go_on(
     flip_bit(largest_table(state_of(cluster[leader])))
     with pytest.raises(OutcomeUnknown):
         await cluster[leader].apply(Book.check)
-    await healed(cluster, leader)
+    await resynced(cluster, leader)
     await cluster[other].apply(Book.add)
     assert await anext(counts) == 1
 
@@ -146,7 +148,7 @@ async def test_damage_that_no_read_meets_is_found(simulation: Simulation, is_sus
     if is_suspected:
         cluster[victim]._engine.disks.kv_store.suspect()
     async with asyncio.timeout(10 if is_suspected else 70):
-        await healed(cluster, victim)
+        await resynced(cluster, victim)
 
 
 async def test_a_corrupt_state_is_not_resumed(simulation: Simulation) -> None:
@@ -159,12 +161,12 @@ async def test_a_corrupt_state_is_not_resumed(simulation: Simulation) -> None:
         cluster[victim].read_stale(lambda book: book.count)
 
 
-async def test_a_replica_with_other_rows_than_the_majority_heals(simulation: Simulation) -> None:
+async def test_a_replica_with_other_rows_than_the_majority_resyncs(simulation: Simulation) -> None:
     cluster, (leader, victim, other) = await filled(simulation)
     store = cluster[victim]._engine.disks.kv_store
     store.write({list(store.scan(b"", None))[-1][0]: None}, [], store.applied)
     await cluster[leader].transfer_leadership(other)
-    await healed(cluster, victim)
+    await resynced(cluster, victim)
     assert await cluster[victim].read(Book.checked_count) == 0
 
 
@@ -178,10 +180,10 @@ async def test_damage_does_not_travel_in_a_snapshot(simulation: Simulation) -> N
     await cluster.restart(away)
     await cluster[away].ready()
     assert cluster[away].read_stale(Book.checked_count) == 20
-    await healed(cluster, leader)
+    await resynced(cluster, leader)
 
 
-async def test_healing_keeps_the_entries_after_the_snapshot(simulation: Simulation) -> None:
+async def test_resync_keeps_the_entries_after_the_snapshot(simulation: Simulation) -> None:
     """The damaged replica makes the majority for a write after its snapshot. Then the leader fails."""
     cluster, (leader, victim, other) = await filled(simulation)
     await cluster[leader].apply(Book.add)
@@ -216,7 +218,7 @@ async def test_a_damaged_replica_leads_to_pass_on_entries_that_no_sound_one_has(
     await cluster.crash(leader)
     await lose_state(cluster, victim)
     await cluster.restart(other)
-    await healed(cluster, victim)
+    await resynced(cluster, victim)
     assert await cluster.leader() == other
     assert await cluster[victim].read(Book.checked_count) == 1
 
@@ -244,7 +246,7 @@ async def test_a_damaged_leader_needs_no_snapshot_to_replace_the_end_of_a_log(si
     (state_of(cluster[leader]).parent / "COMMITTED").unlink()
     await cluster.heal()
     async with asyncio.timeout(30):
-        await healed(cluster, victim)
+        await resynced(cluster, victim)
     assert await cluster[victim].read(Book.checked_count) == 30
 
 
@@ -258,7 +260,7 @@ async def test_damaged_states_are_kept_until_a_sound_replica_returns(simulation:
     assert all(table.exists() for table in tables)
     await cluster.restart(sound)
     for victim in victims:
-        await healed(cluster, victim)
+        await resynced(cluster, victim)
     assert not any(table.exists() for table in tables)
 
 
@@ -277,12 +279,12 @@ async def test_a_dropped_state_is_deleted_and_its_log_does_not_grow(simulation: 
     assert engine.disks.space.is_full
     assert not any(state_of(cluster[victim]).glob("*.sst"))
     await cluster.restart(victim)
-    await healed(cluster, victim)
+    await resynced(cluster, victim)
     assert await cluster[victim].read(Book.checked_count) == 1
 
 
 @pytest.mark.slow
-async def test_healing_amid_crashes_and_cuts_loses_no_write(simulation: Simulation) -> None:
+async def test_resync_amid_crashes_and_cuts_loses_no_write(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     acknowledged: list[int] = []
 
@@ -320,7 +322,7 @@ class Tape:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 60])
-async def test_a_byte_replica_heals_whether_or_not_a_snapshot_was_stored(
+async def test_a_byte_replica_resyncs_whether_or_not_a_snapshot_was_stored(
     simulation: Simulation, count: int
 ) -> None:
     cluster = await simulation.start_bytes(Tape)
@@ -330,12 +332,12 @@ async def test_a_byte_replica_heals_whether_or_not_a_snapshot_was_stored(
     await drop_logs(cluster)
     victim = leader % 3 + 1
     await lose_state(cluster, victim)
-    await healed(cluster, victim)
+    await resynced(cluster, victim)
     assert cluster[victim]._state_machine.snapshot() == b"tape" + b"x" * count
 
 
 @pytest.mark.slow
-async def test_a_replica_with_other_rows_heals(
+async def test_a_replica_with_other_rows_resyncs(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shorten_comparison(monkeypatch)
@@ -343,5 +345,5 @@ async def test_a_replica_with_other_rows_heals(
     await cluster[1].apply(Book.add)
     store = cluster[2]._engine.disks.kv_store
     store.write({LAST_ROW: b"wrong"}, (), store.applied)
-    await healed(cluster, 2)
+    await resynced(cluster, 2)
     assert cluster[2]._engine.disks.kv_store.get(LAST_ROW) is None

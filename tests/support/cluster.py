@@ -316,8 +316,8 @@ class Cluster:
         return self._first_id - 1 + len(self._made)
 
     def join(self, target: NodeProcess, *, is_learner: bool = False, **settings: int | str) -> NodeProcess:
-        """Start another node as `start_newcomer` does, and add it. Return once it is a member."""
-        node = self.start_newcomer(target, **settings)
+        """Start another node as `start_joining_node` does, and add it. Return once it is a member."""
+        node = self.start_joining_node(target, **settings)
         self.add(node, is_learner=is_learner)
         return node
 
@@ -333,7 +333,7 @@ class Cluster:
 
         self.wait_for(is_added, f"node {node.node_id} is added")
 
-    def start_newcomer(self, target: NodeProcess, **settings: int | str) -> NodeProcess:
+    def start_joining_node(self, target: NodeProcess, **settings: int | str) -> NodeProcess:
         """Start an empty node that lists only `target`, and waits until it is added. It gets the next id.
 
         `settings` are added to its configuration.

@@ -119,7 +119,7 @@ async def _move_batch(leader: ClusterClient, batch: SlotRanges, words: list[str]
             return
         own = find_shard(state, state.own_number)
         if own.outgoing is not None:
-            doing = state.obstacle or f"{state.sent_rows_count:,} rows sent"
+            doing = state.blocker or f"{state.sent_rows_count:,} rows sent"
             yield (text := f"slots {slots_text(own.outgoing.move.slots)}: {doing}")
             await leader.pause(f"the move goes on without this command; {text}", seconds=_POLL_SECONDS)
             continue

@@ -94,7 +94,7 @@ def report_lines(report: Report) -> Iterator[str]:
     for finding in report.findings:
         yield f"DAMAGED {finding.part}: {finding.text}"
     if any(finding.part in ("log", "IDENTITY", "STATE") for finding in report.findings):
-        yield "remedy: a node with auto_repair replaces itself at its start. If it is alone, restore a backup"
+        yield "remedy: a node with auto_rejoin replaces itself at its start. If it is alone, restore a backup"
     yield ("no damage found" if report.is_intact else f"problems found: {len(report.findings)}")
 
 

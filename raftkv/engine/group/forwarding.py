@@ -131,8 +131,8 @@ class ForwardOutbox:
         oldest = next(iter(self._open.values()))
         is_rest_lost = oldest.number == self._left_out_number and oldest.batch.is_whole
         awaited_bytes = len(oldest.payload) if is_rest_lost else self.size_bytes
-        patience_ns = _RETRY_NS + (awaited_bytes >> 20) * TRANSFER_NS_PER_MB
-        if self._term != term or now_ns - self._progress_ns < patience_ns:
+        timeout_ns = _RETRY_NS + (awaited_bytes >> 20) * TRANSFER_NS_PER_MB
+        if self._term != term or now_ns - self._progress_ns < timeout_ns:
             return []
         self._progress_ns = now_ns
         self._left_out_number = 0

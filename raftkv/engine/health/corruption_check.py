@@ -79,8 +79,8 @@ def _without_majority(state: Comparison, results: Mapping[int, object]) -> Compa
     # A copy that shares a suspect's difference has presumably got its snapshot from that suspect.
     suspect_results = {results[each] for each in state.suspects.intersection(results)}
     suspect_results -= {results[each] for each in others - state.copies}
-    if heirs := {each for each in others if results[each] in suspect_results}:
-        return replace(state, suspects=state.suspects | heirs)
+    if tainted := {each for each in others if results[each] in suspect_results}:
+        return replace(state, suspects=state.suspects | tainted)
     return replace(state, disputed=state.disputed.union(results))
 
 
@@ -249,12 +249,12 @@ class CorruptionCheck:
         if isinstance(answer, str):
             return  # no answer: the leader asks again
         try:
-            told = handshake.decode_struct(Digest, answer)
+            received = handshake.decode_struct(Digest, answer)
         except ProtocolError as error:
             log.warning("ignored an invalid digest of node %d: %s", node_id, error)
             return
-        if told.index == self.comparison.index:
-            self._answers[node_id] = told
+        if received.index == self.comparison.index:
+            self._answers[node_id] = received
             self._ask_ns = 0  # compare at once, because this node may not lead for long
 
     def _new_pass(self, state: Comparison) -> Comparison:

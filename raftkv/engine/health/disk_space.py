@@ -116,7 +116,7 @@ class DiskSpaceMonitor:
         is_regular = self._second.maybe_advance()
         written_bytes = self._group.written_bytes + self._log.appended_bytes
         has_grown = written_bytes - self._bytes_at_check > min(_BYTES_PER_CHECK, space.unseen_bytes_max)
-        is_news = report != self._report or self._leader_id != self._group.leader_id
+        has_changed = report != self._report or self._leader_id != self._group.leader_id
         is_due = self._group.is_leader and self._decisions.maybe_advance()
         # A FULL leader hands over so quickly that both sides need a fresh sample.
         is_compared = (is_due and space.is_full) or report.leader_priority < self._report.leader_priority
@@ -125,7 +125,7 @@ class DiskSpaceMonitor:
             core = self._group.core
             is_still_refused = self._refused_at == (core.current_term, core.last_index)
             space.sample(self._refused_bytes if is_still_refused else 0)
-        elif not (is_news or is_due):
+        elif not (has_changed or is_due):
             return
         self._report = report
         if space.disk_pressure is not self._logged or self._leader_id != self._group.leader_id:

@@ -122,7 +122,7 @@ class Leadership:
         peers = group.core.status(group.clock.now_ns()).peers
         better = [peer for peer in peers if peer.is_voter and peer.health and peer.priority > fault]
         if fault >= Priority.DRAINING:
-            return [peer for peer in better if peer.node_id not in group.core.membership.granted_ids]
+            return [peer for peer in better if peer.node_id not in group.core.membership.drained_ids]
         if fault is Priority.NOT_APPLYING:
             return [peer for peer in better if not decode_report(PeerHealth, peer.health).has_backlog]
         return better

@@ -196,8 +196,8 @@ class AddressBook:
 
     def unrecorded(self) -> list[Member]:
         """Return the members whose address is not in the log yet."""
-        told = {node_id for node_id, address in self._membership().addresses if address}
-        return [member for member in self.members if member.node_id not in told]
+        recorded_ids = {node_id for node_id, address in self._membership().addresses if address}
+        return [member for member in self.members if member.node_id not in recorded_ids]
 
 
 def refusal_of(node_id: int, committed: Membership, newest: Membership) -> PeerRefusal | None:

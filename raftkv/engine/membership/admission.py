@@ -229,9 +229,9 @@ class Admission:
         join = decode_struct(Join, body)
         if len(join.nonce) != NONCE_BYTES:  # initial members may have an empty nonce in the log
             raise ProtocolError(f"join request with a nonce of {len(join.nonce)} bytes")
-        newcomer = Member(NOBODY, join.host, join.port, join.peer_host, join.peer_port)
-        check_addresses(*addresses_of(newcomer))
-        answer = self._answer(join, newcomer)
+        joiner = Member(NOBODY, join.host, join.port, join.peer_host, join.peer_port)
+        check_addresses(*addresses_of(joiner))
+        answer = self._answer(join, joiner)
         if isinstance(answer, Rejected) and join.nonce in self._invitations:
             self._invitations.pop(join.nonce).rejection = answer.reason
         elif id_of(join.nonce, self.group.core.membership) != NOBODY:
@@ -254,7 +254,7 @@ class Admission:
         answer = AlreadyMember(self.cluster_id, own.node_id, (own.peer_host, own.peer_port))
         return msgspec.msgpack.encode(answer)
 
-    def _answer(self, join: Join, newcomer: Member) -> Answer:
+    def _answer(self, join: Join, joiner: Member) -> Answer:
         config = self._settings.config
         if join.cluster_id not in (b"", self.cluster_id):
             return RetryLater(f"{config.member.address} belongs to another cluster")
@@ -291,14 +291,14 @@ class Admission:
                 diverged_from=config.node_id if is_proven else NOBODY,
             )
         invitation = self._invitations.get(join.nonce)
-        if invitation is None and not holders_of(core.membership, newcomer):
+        if invitation is None and not holders_of(core.membership, joiner):
             if join.was_member:
-                return Rejected(f"no member has the address {newcomer.address}; add it as a member again")
-            if all(each.peer_address != newcomer.peer_address for each in config.members):
-                return Rejected(unlisted_reason(newcomer.peer_address, config.node_id))
-        return self._add(join, newcomer, invitation)
+                return Rejected(f"no member has the address {joiner.address}; add it as a member again")
+            if all(each.peer_address != joiner.peer_address for each in config.members):
+                return Rejected(unlisted_reason(joiner.peer_address, config.node_id))
+        return self._add(join, joiner, invitation)
 
-    def _add(self, join: Join, newcomer: Member, invitation: Invitation | None) -> RetryLater | Rejected:
+    def _add(self, join: Join, joiner: Member, invitation: Invitation | None) -> RetryLater | Rejected:
         """As the leader, add a newcomer in place of the members that have its address, if there are any.
 
         There can be two: a voter, and a learner that lost its directory while it was replacing that voter.
@@ -309,15 +309,15 @@ class Admission:
         superseded = NOBODY
         waits = []
         replaced_ms = 0
-        for node_id, address in holders_of(membership, newcomer).items():
+        for node_id, address in holders_of(membership, joiner).items():
             taken = f"{join_address(*address)} is already the address of node {node_id}"
             holder = self._address_book.recorded(node_id)
             if node_id == named or holder is None:
                 continue  # an operator has decided
-            if holder.peer_address != newcomer.peer_address:
+            if holder.peer_address != joiner.peer_address:
                 return Rejected(f"{taken}: use another port, or remove or replace that node")
-            if doubt := self._probe(holder, join.nonce):
-                waits.append(RetryLater(f"{taken}, {doubt}"))
+            if reason := self._probe(holder, join.nonce):
+                waits.append(RetryLater(f"{taken}, {reason}"))
             replaced_ms = self.group.now_ms()
             if node_id not in membership.learners:
                 replaced.add(node_id)
@@ -327,14 +327,14 @@ class Admission:
                 replaced.add(staged.replaces)
         replaced.discard(NOBODY)
         if len(replaced) > 1:
-            return Rejected(f"{newcomer.address} can't replace {name_nodes(replaced)} at once")
+            return Rejected(f"{joiner.address} can't replace {name_nodes(replaced)} at once")
         if waits:
             return waits[0]
         was_learner = superseded != NOBODY and membership.staging_of(superseded) is None
         is_learner = was_learner if invitation is None else invitation.is_learner
         return self._change(
             AddMember(
-                encode_address(newcomer, join.nonce, replaced_ms),
+                encode_address(joiner, join.nonce, replaced_ms),
                 is_staged=bool(replaced) or not is_learner,
                 replaces=max(replaced, default=NOBODY),
                 supersedes=superseded,

@@ -21,9 +21,9 @@ from raftkv.engine.membership.bootstrap_protocol import (
     NONCE_BYTES,
     Agree,
     Blocked,
+    Bootstrap,
     Choose,
-    Enter,
-    Form,
+    JoinCluster,
     Restore,
     decide,
     decide_restore,
@@ -46,10 +46,10 @@ log = logging.getLogger(__name__)
 #: Minimum and maximum seconds between two questions to a node. The pause doubles while nothing changes.
 _PAUSE_SECONDS: Final = (0.05, 1.0)
 #: Maximum seconds that a starting node waits for an optional answer, since the other node may be down.
-_PATIENCE_SECONDS: Final = 1.0
+_TIMEOUT_SECONDS: Final = 1.0
 
 
-def answers_of_formed(identity: Identity) -> RequestHandler:
+def bootstrap_handler_of(identity: Identity) -> RequestHandler:
     """Return the function that answers bootstrap questions on a formed node."""
     assert identity.cluster_id is not None, "the cluster is not formed yet"
     answer = encode_report(identity)
@@ -104,7 +104,7 @@ async def become_member(
     # The file keeps the address of the admission; see `Hello.origin`. Reports have the current one.
     members = dict(identity.members) | {identity.node_id: config.member.peer_address}
     report = replace(identity, members=tuple(sorted(members.items())))
-    transport.register_handler(BOOTSTRAP, answers_of_formed(report))
+    transport.register_handler(BOOTSTRAP, bootstrap_handler_of(report))
     return identity
 
 
@@ -122,7 +122,7 @@ async def agree_on_restore(
     that slower nodes learn the choice.
     """
     while not survey.heard_of:
-        survey.has_news.clear()
+        survey.changed.clear()
         decision = decide_restore(survey.own, survey.listed_reports(), wants_newest=wants_newest)
         if isinstance(decision, Restore):
             return True
@@ -134,7 +134,7 @@ async def agree_on_restore(
             survey.report(replace(survey.own, restoring=index, restored=restored))
         else:
             on_waiting(decision.reason + survey.failures_text())
-            await _wait(survey.has_news, _PAUSE_SECONDS[1])
+            await _wait(survey.changed, _PAUSE_SECONDS[1])
     return False
 
 
@@ -162,16 +162,16 @@ class _EmptyNode:
             nonce=self._join_nonce,
             random=random,
             wait_log=wait_log,
-            on_invited=self._survey.start_asking,
+            on_invited=self._survey.start_polling,
         )
 
     async def run(self) -> Identity:
         """Return the saved identity once it has a cluster."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + _PATIENCE_SECONDS
+        deadline = loop.time() + _TIMEOUT_SECONDS
         async with self._survey as survey:
             while survey.own.cluster_id is None:
-                await self._take_step(may_join=survey.has_asked_all or loop.time() >= deadline)
+                await self._take_step(may_join=survey.has_polled_all or loop.time() >= deadline)
         return survey.own
 
     async def _take_step(self, *, may_join: bool) -> None:
@@ -180,7 +180,7 @@ class _EmptyNode:
         `may_join` is False until all listed nodes have had time to answer: they may be in different clusters.
         """
         survey = self._survey
-        survey.has_news.clear()
+        survey.changed.clear()
         # A restore is the operator's order to bootstrap, even if nodes of the old cluster still run.
         if survey.heard_of and not (survey.own.heard_of or survey.own.agreed or survey.own.restored):
             self._save(replace(survey.own, heard_of=survey.heard_of))
@@ -189,18 +189,18 @@ class _EmptyNode:
         if isinstance(decision, Agree):
             self._save(replace(own, agreed=decision.agreed, cluster_version=decision.cluster_version))
             log.info("all members have reported, agreeing to form a cluster")
-        elif isinstance(decision, Form):
+        elif isinstance(decision, Bootstrap):
             self._save(replace(own, cluster_id=decision.cluster_id))
             log.info("cluster %s is formed", decision.cluster_id.hex())
-        elif not isinstance(decision, Enter):
+        elif not isinstance(decision, JoinCluster):
             level = logging.WARNING if isinstance(decision, Blocked) else logging.INFO
             self._wait_log.note(decision.reason + survey.failures_text(), level)
-            await _wait(survey.has_news, _PAUSE_SECONDS[1])
+            await _wait(survey.changed, _PAUSE_SECONDS[1])
         elif may_join:
             if admitted := await self._joining.attempt(decision.cluster_id, survey.member_addresses()):
                 self._save(admitted_identity(self._join_nonce, admitted))
         else:
-            await _wait(survey.has_news, _PAUSE_SECONDS[0])
+            await _wait(survey.changed, _PAUSE_SECONDS[0])
 
     def _save(self, identity: Identity) -> None:
         self._data_dir.save_identity(identity)
@@ -218,7 +218,7 @@ class Survey:
         #: The id of a cluster that has answered or dialed this node.
         self.heard_of = b""
         #: Set when there may be something new to decide on.
-        self.has_news = asyncio.Event()
+        self.changed = asyncio.Event()
         self._own_address = (config.member.peer_host, config.member.peer_port)
         self._transport = transport
         self._random = random
@@ -236,7 +236,7 @@ class Survey:
         self._transport.register_handler(BOOTSTRAP, self._on_request)
         self._transport.report_early_hellos(self._on_hello)
         for address in self._listed:
-            self.start_asking(split_address(address))
+            self.start_polling(split_address(address))
         return self
 
     async def __aexit__(self, *_exception: object) -> None:
@@ -245,7 +245,7 @@ class Survey:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     @property
-    def has_asked_all(self) -> bool:
+    def has_polled_all(self) -> bool:
         """True once a question to each listed node has succeeded or failed."""
         return self._failures.keys() >= self._listed.keys()
 
@@ -275,7 +275,7 @@ class Survey:
         """Note that a cluster has a member at this node's address. That is no invitation to join it."""
         if hello.dialed == self._own_address:
             self.heard_of = hello.sender.cluster_id
-            self.has_news.set()
+            self.changed.set()
 
     def _on_request(self, body: bytes) -> bytes:
         """Answer another empty node. Its question contains its own report."""
@@ -288,18 +288,18 @@ class Survey:
         if self._reports.get(address) != report:
             self._reports[address] = report
             self.heard_of = report.cluster_id or self.heard_of
-            self.has_news.set()
+            self.changed.set()
             self._ask_now[address].set()
 
-    def start_asking(self, peer: Address) -> None:
+    def start_polling(self, peer: Address) -> None:
         """Ask this node for its report regularly, also if it is not listed."""
         address = join_address(*peer)
         has_space = len(self._ask_now) < len(self._listed) + MEMBERS_MAX
         if address not in self._ask_now and has_space and self.own.cluster_id is None:
             self._ask_now[address] = asyncio.Event()
-            self._tasks.append(asyncio.create_task(self._keep_asking(address)))
+            self._tasks.append(asyncio.create_task(self._poll_forever(address)))
 
-    async def _keep_asking(self, address: str) -> None:
+    async def _poll_forever(self, address: str) -> None:
         ask_now = self._ask_now[address]
         pause = _PAUSE_SECONDS[0]
         while True:
@@ -307,7 +307,7 @@ class Survey:
             failure = self._failures[address] = await self._ask(address)
             if failure and address in self._reports and self._reports[address].cluster_id:
                 del self._reports[address]  # only a cluster that answers can be joined
-            self.has_news.set()
+            self.changed.set()
             await _wait(ask_now, pause * self._random.uniform(0.5, 1.0))
             pause = _PAUSE_SECONDS[0] if ask_now.is_set() else min(2 * pause, _PAUSE_SECONDS[1])
 

@@ -64,7 +64,7 @@ class Agree:
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class Bootstrap:
     """Save `cluster_id`: all members have agreed, or a peer has formed what this one agreed to."""
 
     cluster_id: bytes
@@ -78,7 +78,7 @@ class Blocked:
 
 
 @dataclass(frozen=True, slots=True)
-class Enter:
+class JoinCluster:
     """Ask the members of this cluster for admission."""
 
     cluster_id: bytes
@@ -97,7 +97,7 @@ class Restore:
     """Restore the chosen entry."""
 
 
-Decision = Wait | Agree | Form | Enter | Blocked
+Decision = Wait | Agree | Bootstrap | JoinCluster | Blocked
 
 
 def decode_report(body: bytes) -> Identity:
@@ -138,12 +138,12 @@ def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Id
     known = [reports[node_id] for node_id in peers if node_id in reports]
     if own.agreed and [node_id for node_id, _ in own.agreed] != [node_id for node_id, _ in own.members]:
         return Blocked("the list of members was changed while the cluster was being formed; change it back")
-    formed = [report for report in [*known, *unlisted] if report.cluster_id is not None]
-    if formed:
-        return _decide_beside_formed(own, formed)
+    bootstrapped = [report for report in [*known, *unlisted] if report.cluster_id is not None]
+    if bootstrapped:
+        return _decide_with_cluster(own, bootstrapped)
     if own.node_id == NO_ID:
         return Wait("waiting for a listed cluster or an invitation, because this node is not in `members`")
-    if blocked := _obstacle(own, known):
+    if blocked := _blocker(own, known):
         return blocked
     # The nonce of a node that still restores is not saved, so nobody may agree to it.
     if restoring := [report.node_id for report in known if report.restoring is not None]:
@@ -154,7 +154,7 @@ def decide(own: Identity, reports: Mapping[int, Identity], unlisted: Sequence[Id
     missing = [node_id for node_id in peers if node_id not in reports]
     if missing:
         return Wait(f"waiting for {name_nodes(missing)}")
-    return _decide_among_unformed(own, known)
+    return _decide_without_cluster(own, known)
 
 
 def decide_restore(
@@ -171,7 +171,7 @@ def decide_restore(
     """
     peers = [node_id for node_id, _ in own.members if node_id != own.node_id]
     known = [reports[node_id] for node_id in peers if node_id in reports]
-    if blocked := _obstacle(own, known):
+    if blocked := _blocker(own, known):
         return blocked
     if missing := [node_id for node_id in peers if node_id not in reports]:
         return Wait(f"waiting for {name_nodes(missing)}, because a restore needs all nodes to be empty")
@@ -192,7 +192,7 @@ def decide_restore(
     return Restore()
 
 
-def _obstacle(own: Identity, peers: list[Identity]) -> Blocked | None:
+def _blocker(own: Identity, peers: list[Identity]) -> Blocked | None:
     """Return why these nodes must not begin a new cluster, whatever data they have. None if they may."""
     for report in [own, *peers]:
         if report.heard_of:
@@ -208,11 +208,13 @@ def _obstacle(own: Identity, peers: list[Identity]) -> Blocked | None:
     return None
 
 
-def _decide_beside_formed(own: Identity, formed: list[Identity]) -> Decision:
+def _decide_with_cluster(own: Identity, bootstrapped: list[Identity]) -> Decision:
     """Decide when at least one other node belongs to a cluster."""
-    clusters = {report.cluster_id: report.peer_address for report in formed if report.cluster_id is not None}
+    clusters = {
+        report.cluster_id: report.peer_address for report in bootstrapped if report.cluster_id is not None
+    }
     if own.agreed and cluster_id_of(own.agreed) in clusters:
-        return Form(cluster_id_of(own.agreed))
+        return Bootstrap(cluster_id_of(own.agreed))
     found = " and ".join(f"{address} belongs to cluster {each.hex()}" for each, address in clusters.items())
     if len(clusters) > 1:
         return Blocked(f"{found}; stop the nodes of the wrong cluster, or correct `members`")
@@ -223,10 +225,10 @@ def _decide_beside_formed(own: Identity, formed: list[Identity]) -> Decision:
         )
     if own.agreed:
         return Blocked(f"{found}, but this node has agreed to form another one; empty its directory to join")
-    return Enter(next(iter(clusters)))
+    return JoinCluster(next(iter(clusters)))
 
 
-def _decide_among_unformed(own: Identity, peers: list[Identity]) -> Decision:
+def _decide_without_cluster(own: Identity, peers: list[Identity]) -> Decision:
     """Decide when all members have reported and none has formed a cluster."""
     nonces = tuple(sorted((report.node_id, report.nonce) for report in [own, *peers]))
     for report in [own, *peers]:
@@ -242,7 +244,7 @@ def _decide_among_unformed(own: Identity, peers: list[Identity]) -> Decision:
     undecided = [report.node_id for report in peers if not report.agreed]
     if undecided:
         return Wait(f"waiting for {name_nodes(undecided)} to agree")
-    return Form(cluster_id_of(nonces))
+    return Bootstrap(cluster_id_of(nonces))
 
 
 def _other_members(own: Identity, report: Identity) -> str:

@@ -33,7 +33,7 @@ from raftkv.raft.membership import (
 )
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
 
-_LEAD_WAS_LOST = Failed("this node lost leadership before the change began", is_temporary=True)
+_LEADERSHIP_LOST = Failed("this node lost leadership before the change began", is_temporary=True)
 _IS_CLONE = Failed(
     "the node at this address is a clone of a running member. To add a new member, empty the clone's data"
     " directory; to move the member, stop the original first"
@@ -116,7 +116,7 @@ def transfer_leadership(group: Group, leadership: Leadership, own_id: int, node_
         if node_id != NOBODY:
             group.transfer_to(node_id)
         elif not group.is_leader:
-            return lambda: _LEAD_WAS_LOST
+            return lambda: _LEADERSHIP_LOST
         elif group.core.membership.voter_ids == {own_id}:
             raise ValueError("there is no other voter to transfer leadership to")
         elif leadership.transfer_to_successor() == NOBODY:
@@ -125,7 +125,7 @@ def transfer_leadership(group: Group, leadership: Leadership, own_id: int, node_
         failed = Failed(str(refusal))
         return lambda: failed
     except NotLeader:
-        return lambda: _LEAD_WAS_LOST
+        return lambda: _LEADERSHIP_LOST
     return lambda: _transfer_outcome(group, own_id, node_id)
 
 
@@ -155,7 +155,7 @@ def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
             )
             return Succeeded(lead_ms) if is_applied else None
         if not group.is_leader:
-            return _LEAD_WAS_LOST
+            return _LEADERSHIP_LOST
         if group.deadline_clock.now_ns >= deadline_ns:
             return Failed(_STILL_REMOVING.reason, is_temporary=True)
         entry_id = group.proposer.maybe_reset_clock()
@@ -192,7 +192,7 @@ class _Change:
             reason = "the change was lost because the leader changed"
             return Failed(reason, is_temporary=True) if is_lost else None
         if not group.is_leader:
-            return _LEAD_WAS_LOST
+            return _LEADERSHIP_LOST
         if newest.is_joint or newest is not committed:
             return _OTHER_CHANGE
         if not group.is_serving:

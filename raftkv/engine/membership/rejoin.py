@@ -31,7 +31,7 @@ from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.membership.address_book import decode_address
 from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
 from raftkv.engine.membership.join import Joining, WaitLog, admitted_identity
-from raftkv.engine.storage.directory import REPAIRS, Salvage, save_divergence, save_next_identity
+from raftkv.engine.storage.directory import REJOINS, Salvage, save_divergence, save_next_identity
 from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.transport import Transport
@@ -41,22 +41,22 @@ from raftkv.raft.types import HistoryDiverged
 log = logging.getLogger(__name__)
 
 #: A node that has repaired itself this often within a day stops at the next damage.
-_REPAIRS_MAX: Final = 3
+_REJOINS_MAX: Final = 3
 _DAY_MS: Final = 24 * 3600 * 1000
 
 
-def may_repair(config: EngineConfig, salvage: Salvage) -> bool:
-    """True if `auto_repair` is set, and the node may have a cluster with other nodes to ask.
+def may_rejoin(config: EngineConfig, salvage: Salvage) -> bool:
+    """True if `auto_rejoin` is set, and the node may have a cluster with other nodes to ask.
 
     Also True for a removed node, because an operator can add it again.
     """
     if salvage.is_removed:
         return True
     has_no_cluster = salvage.identity is not None and salvage.identity.cluster_id is None
-    return config.auto_repair and not has_no_cluster and bool(_contacts_of(config, salvage))
+    return config.auto_rejoin and not has_no_cluster and bool(_contacts_of(config, salvage))
 
 
-def repairs_after(corruption: str, path: Path, salvage: Salvage, now_ms: int) -> list[int]:
+def rejoins_after(corruption: str, path: Path, salvage: Salvage, now_ms: int) -> list[int]:
     """Return the times of the last day's repairs, with one for `corruption` at `now_ms`.
 
     Raises DataDirRefused if the directory at `path` needs an operator instead.
@@ -64,14 +64,14 @@ def repairs_after(corruption: str, path: Path, salvage: Salvage, now_ms: int) ->
     if salvage.diverged:
         raise DataDirRefused(path, salvage.diverged)
     # A clock that was ahead must not block repairs for years.
-    recent_ms = [time_ms for time_ms in salvage.repairs_ms if abs(now_ms - time_ms) < _DAY_MS]
+    recent_ms = [time_ms for time_ms in salvage.rejoins_ms if abs(now_ms - time_ms) < _DAY_MS]
     if salvage.is_removed:  # which says nothing about the disk
         return recent_ms
-    if len(recent_ms) >= _REPAIRS_MAX:
+    if len(recent_ms) >= _REJOINS_MAX:
         raise DataDirRefused(
             path,
             f"{corruption}. This node has repaired itself {len(recent_ms)} times within a day, so its disk is"
-            f" suspect. Replace the disk, or delete {path / REPAIRS} to allow more repairs",
+            f" suspect. Replace the disk, or delete {path / REJOINS} to allow more repairs",
         )
     return [*recent_ms, now_ms]
 
@@ -104,7 +104,7 @@ class Rejoining:
         self._path = path
         #: Empty if the identity is unreadable. The old files are never deleted then.
         self._cluster_id = (salvage.identity and salvage.identity.cluster_id) or b""
-        self._contacts = _contacts_of(config, salvage) if config.auto_repair else set()
+        self._contacts = _contacts_of(config, salvage) if config.auto_rejoin else set()
         self._nonce = random.randbytes(NONCE_BYTES)
         self._joining = Joining(
             config,
@@ -117,7 +117,7 @@ class Rejoining:
             committed=salvage.committed,
         )
 
-    async def run(self, repairs_ms: list[int], maybe_resume: Callable[[bool], bool]) -> None:
+    async def run(self, rejoins_ms: list[int], maybe_resume: Callable[[bool], bool]) -> None:
         """Ask until the node is admitted. Then save its new identity, and the times of its repairs.
 
         After each attempt, `maybe_resume` is told whether the node was admitted. If it returns True, the node
@@ -135,7 +135,7 @@ class Rejoining:
         except HistoryDiverged as divergence:
             save_divergence(self._path, str(divergence))
             raise DataDirRefused(self._path, str(divergence)) from None
-        save_next_identity(self._path, admitted_identity(self._nonce, admitted), repairs_ms)
+        save_next_identity(self._path, admitted_identity(self._nonce, admitted), rejoins_ms)
         log.warning(
             "this node sets its files aside, and begins anew as node %d",
             admitted.node_id,

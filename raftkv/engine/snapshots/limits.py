@@ -20,7 +20,7 @@ class TransferLimits:
     #: Bytes per second that a leader sends to all followers together; 0 means no limit.
     rate_bytes: int = 64 << 20
     #: Time without an answer until a message is repeated. A follower adds the time that `rate_bytes` implies.
-    silence_ms: int = 1000
+    retry_ms: int = 1000
     #: Time without a message from the other end until a transfer is abandoned. The follower keeps its files.
     abandon_ms: int = 30_000
 

@@ -392,7 +392,7 @@ class SnapshotManager:
         assert received.manifest.entry_id == entry_id, f"received another snapshot than {entry_id}"
         disks.data_dir.install_state(received)
         if disks.kv_store.corruption:
-            log.info("a snapshot has replaced the damaged state", extra={"event": "state_healed"})
+            log.info("a snapshot has replaced the damaged state", extra={"event": "state_resynced"})
         close_old = disks.kv_store.switch_to(disks.data_dir.state_path)
         disks.data_dir.save_members(disks.kv_store.applied)
         disks.space.sample()

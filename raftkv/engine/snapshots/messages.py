@@ -46,9 +46,9 @@ NAME_BYTES_MAX: Final = 255
 
 _HEAD: Final = struct.Struct(f">B{SNAPSHOT_ID_BYTES}s")
 _OFFER: Final = struct.Struct(">QIIQII")
-_WANT: Final = struct.Struct(">QIQ")
+_CHUNK_REQUEST: Final = struct.Struct(">QIQ")
 _CHUNK: Final = struct.Struct(">QIB")
-_HOLDING: Final = struct.Struct(">Q")
+_KEEP_ALIVE: Final = struct.Struct(">Q")
 
 
 @dataclass(slots=True)
@@ -156,14 +156,14 @@ def encode(message: SnapshotMessage) -> bytes:
             rest = (_OFFER.pack(term, leader_id, number, rate, window, chunk), manifest)
         case ChunkRequest(_, name, offset, length, bytes_done):
             kind = 2
-            rest = (_WANT.pack(offset, length, bytes_done), name.encode())
+            rest = (_CHUNK_REQUEST.pack(offset, length, bytes_done), name.encode())
         case Chunk(_, name, offset, checksum, data):
             encoded = name.encode()
             kind = 3
             rest = (_CHUNK.pack(offset, checksum, len(encoded)), encoded, data)
         case KeepAlive(_, bytes_done):
             kind = 4
-            rest = (_HOLDING.pack(bytes_done),)
+            rest = (_KEEP_ALIVE.pack(bytes_done),)
         case Refuse(_, reason):
             kind = 5
             rest = (reason[:REASON_CHARS_MAX].encode(),)
@@ -199,8 +199,10 @@ def _decode_rest(kind: int, snapshot_id: bytes, rest: memoryview) -> SnapshotMes
             manifest = bytes(rest[_OFFER.size :])
             return Offer(snapshot_id, term, leader_id, number, rate, window, chunk, manifest)
         case 2:
-            offset, length, bytes_done = _WANT.unpack_from(rest)
-            return ChunkRequest(snapshot_id, _name_of(rest[_WANT.size :]), offset, length, bytes_done)
+            offset, length, bytes_done = _CHUNK_REQUEST.unpack_from(rest)
+            return ChunkRequest(
+                snapshot_id, _name_of(rest[_CHUNK_REQUEST.size :]), offset, length, bytes_done
+            )
         case 3:
             offset, checksum, name_bytes = _CHUNK.unpack_from(rest)
             end = _CHUNK.size + name_bytes
@@ -208,7 +210,7 @@ def _decode_rest(kind: int, snapshot_id: bytes, rest: memoryview) -> SnapshotMes
                 raise ProtocolError("snapshot chunk truncated within its file name")
             return Chunk(snapshot_id, _name_of(rest[_CHUNK.size : end]), offset, checksum, rest[end:])
         case 4:
-            return KeepAlive(snapshot_id, *_HOLDING.unpack(rest))
+            return KeepAlive(snapshot_id, *_KEEP_ALIVE.unpack(rest))
         case 5:
             return Refuse(snapshot_id, _reason_of(rest))
         case 6 if rest:

@@ -197,11 +197,11 @@ class SnapshotReceiver:
         offer = transfer.offer
         # The leader needs so long to send a whole window at its rate.
         window_bytes = self._window_chunks(offer) * offer.chunk_bytes
-        patience_ns = window_bytes * 1_000_000_000 // offer.rate_bytes if offer.rate_bytes else 0
-        if now_ns - transfer.heard_ns >= self._limits.abandon_ms * _MS + patience_ns:
+        window_ns = window_bytes * 1_000_000_000 // offer.rate_bytes if offer.rate_bytes else 0
+        if now_ns - transfer.heard_ns >= self._limits.abandon_ms * _MS + window_ns:
             self._stop(f"node {offer.leader_id} stopped responding")
             return
-        pause_ns = (self._limits.silence_ms * _MS + patience_ns) << min(transfer.repeats, _DOUBLINGS_MAX)
+        pause_ns = (self._limits.retry_ms * _MS + window_ns) << min(transfer.repeats, _DOUBLINGS_MAX)
         overdue = [
             each for each in missing if each.asked_ns is not None and now_ns - each.asked_ns >= pause_ns
         ]

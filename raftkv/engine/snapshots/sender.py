@@ -173,7 +173,7 @@ class SnapshotSender:
             # A follower that waits for chunks has the offer.
             heard_ns = now_ns if transfer.wants else transfer.alive_ns
             offered_ns = transfer.offered_ns
-            if offered_ns is None or now_ns - max(heard_ns, offered_ns) >= self._limits.silence_ms * _MS:
+            if offered_ns is None or now_ns - max(heard_ns, offered_ns) >= self._limits.retry_ms * _MS:
                 self._send_offer(transfer)
         self._pump()
 

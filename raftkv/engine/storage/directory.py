@@ -92,7 +92,7 @@ _MEMBERS = "MEMBERS"
 _LOST = "LOST"
 _REMOVED = "REMOVED"
 _DIVERGED = "DIVERGED"
-REPAIRS = "REPAIRS"
+REJOINS = "REJOINS"
 TRAFFIC = "TRAFFIC"
 _MARKERS = frozenset({_LOST, _REMOVED, _DIVERGED, SUSPECT_FILE, VERIFIED_FILE})
 #: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
@@ -145,7 +145,7 @@ class Salvage:
     diverged: str
     is_removed: bool
     #: The times in REPAIRS, in milliseconds since 1970.
-    repairs_ms: list[int]
+    rejoins_ms: list[int]
 
 
 class DataDir:
@@ -189,7 +189,7 @@ class DataDir:
             #: is missing or damaged.
             self.members, self.login_rows = _read_members(path)
             clean_up(path, self._pointer)
-            if (path / REPAIRS).exists():  # `end_replacement` may have been killed before its sync
+            if (path / REJOINS).exists():  # `end_replacement` may have been killed before its sync
                 sync_directory(path)
             _keep_others_out(path)
 
@@ -423,14 +423,14 @@ def read_salvage(path: Path) -> Salvage:
             return None
 
     with disk_failures(f"reading the data directory {path}"):
-        repairs = salvaged(lambda path: decode_fields(read_file(path / REPAIRS), dict))
+        rejoins = salvaged(lambda path: decode_fields(read_file(path / REJOINS), dict))
         members = salvaged(lambda path: _read_members(path)[0])
         return Salvage(
             identity=salvaged(read_identity),
             membership=b"" if members is None else members.membership,
             committed=salvaged(_read_committed),
             diverged=read_mark(path / _DIVERGED),
-            repairs_ms=repairs["times_ms"] if repairs else [],
+            rejoins_ms=rejoins["times_ms"] if rejoins else [],
             is_removed=bool(read_mark(path / _REMOVED)),
         )
 
@@ -440,13 +440,13 @@ def save_divergence(path: Path, reason: str) -> None:
     write_mark(path / _DIVERGED, reason)
 
 
-def save_next_identity(path: Path, identity: Identity, repairs_ms: list[int]) -> None:
+def save_next_identity(path: Path, identity: Identity, rejoins_ms: list[int]) -> None:
     """Durably give a locked directory a new identity. The next `DataDir.open` sets its old files aside.
 
-    `repairs_ms` is stored for `Salvage.repairs_ms`. Raises StorageFailure.
+    `rejoins_ms` is stored for `Salvage.rejoins_ms`. Raises StorageFailure.
     """
     with disk_failures(f"saving {path / NEXT_IDENTITY}"):
-        replace_file(path / REPAIRS, encode_fields({"times_ms": repairs_ms}))
+        replace_file(path / REJOINS, encode_fields({"times_ms": rejoins_ms}))
         replace_file(path / NEXT_IDENTITY, _encode_identity(identity))
         try:
             read_format(path)

@@ -43,7 +43,7 @@ class SourceState(Struct):
     #: The hosts and ports of the members, for clients.
     members: list[tuple[str, int]]
     #: The members whose data differs from that of others, or is damaged. Only the leader knows the latter.
-    unsound_ids: list[int]
+    corrupt_ids: list[int]
     #: The size of the data on disk.
     state_bytes: int = 0
 
@@ -147,7 +147,7 @@ def _state_of(probe: NodeProbe, session: Session) -> SourceState:
         is_leader=probe.engine.group.is_serving,
         applied_index=status.raft.last_applied,
         members=[(each.host, each.port) for each in status.members],
-        unsound_ids=[each.node_id for each in status.members if each.is_corrupt or each.has_other_data],
+        corrupt_ids=[each.node_id for each in status.members if each.is_corrupt or each.has_other_data],
         state_bytes=probe.engine.disks.kv_store.table_bytes(),
     )
 

@@ -195,7 +195,7 @@ def _log(report: InfoReport, engine: Engine) -> Fields:
 
 def _snapshots(status: NodeStatus) -> Fields:
     under_way = {each.node_id: each.snapshot for each in status.members if each.snapshot is not None}
-    yield "snapshots_under_way", len(under_way)
+    yield "snapshots_in_progress", len(under_way)
     for node_id, snapshot in under_way.items():
         done = snapshot.bytes_done
         total = snapshot.bytes_total

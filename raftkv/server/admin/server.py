@@ -153,7 +153,7 @@ def on_lolwut(_session: Session, args: list[bytes]) -> Reply:
 
 
 #: These replies have the same wording as in Redis.
-_SAVE_UNDER_WAY = Error("ERR Background save already in progress")
+_SAVE_IN_PROGRESS = Error("ERR Background save already in progress")
 _SAVING_STARTED = Simple("Background saving started")
 _SAVING_SCHEDULED = Simple("Background saving scheduled")
 _REWRITE_STARTED = Simple("Background append only file rewriting started")
@@ -161,7 +161,7 @@ _REWRITE_SCHEDULED = Simple("Background append only file rewriting scheduled")
 _NO_SPACE = Error("ERR this node is short of disk space, nothing was saved")
 _NOT_STOPPING = Error("ERR No shutdown in progress.")
 
-_TOO_LATE_TO_STAY = Error("ERR this shutdown can't be cancelled any more; start the node again")
+_TOO_LATE_TO_ABORT = Error("ERR this shutdown can't be cancelled any more; start the node again")
 
 
 async def on_save(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
@@ -173,7 +173,7 @@ async def on_save(engine: Engine, _session: Session, _args: list[bytes]) -> Repl
     if engine.health.status().is_low_on_space:
         return _NO_SPACE
     if engine.flushes.status().under_way_s is not None:
-        return _SAVE_UNDER_WAY
+        return _SAVE_IN_PROGRESS
     try:
         await wait_until(engine.flush())
     except TimeoutError:
@@ -193,7 +193,7 @@ def on_bgsave(engine: Engine, _session: Session, args: list[bytes]) -> Reply:
         return _NO_SPACE
     is_under_way = engine.flushes.status().under_way_s is not None
     if is_under_way and not is_scheduled:
-        return _SAVE_UNDER_WAY
+        return _SAVE_IN_PROGRESS
     engine.flush()
     return _SAVING_SCHEDULED if is_under_way else _SAVING_STARTED
 
@@ -228,7 +228,7 @@ async def on_shutdown(server: CoreServer, _session: Session, args: list[bytes]) 
     if {b"save", b"nosave"} <= options or (b"abort" in options and len(options) > 1):
         return SYNTAX_ERROR
     if b"abort" in options:
-        return _TOO_LATE_TO_STAY if server.is_stopping else _NOT_STOPPING
+        return _TOO_LATE_TO_ABORT if server.is_stopping else _NOT_STOPPING
     server.stop()
     with suppress(TimeoutError):  # only a client that is unblocked gets a reply
         await wait_until(lambda: None)

@@ -40,7 +40,7 @@ _MIGRATE_SPEC = unsupported("migrate", -6, _MIGRATE, "movablekeys", "keyspace wr
 _PFDEBUG_SPEC = unsupported(
     "pfdebug", 3, _HYPERLOGLOG, "admin denyoom", "hyperloglog write", KeySpec(2, 2, 1, ("RW", "access"))
 )
-_OF_MODULES = "admin noscript no_async_loading"
+_MODULE_FLAGS = "admin noscript no_async_loading"
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
@@ -54,8 +54,8 @@ COMMANDS: tuple[CommandSpec, ...] = (
     container(
         "module",
         command("module|list", 2, _on_module_list, "admin noscript", traits=["only_reads"]),
-        unsupported("module|load", -3, _MODULES, _OF_MODULES),
-        unsupported("module|loadex", -3, _MODULES, _OF_MODULES),
-        unsupported("module|unload", 3, _MODULES, _OF_MODULES),
+        unsupported("module|load", -3, _MODULES, _MODULE_FLAGS),
+        unsupported("module|loadex", -3, _MODULES, _MODULE_FLAGS),
+        unsupported("module|unload", 3, _MODULES, _MODULE_FLAGS),
     ),
 )

@@ -186,11 +186,11 @@ class _StateCheck:
         if is_served and kind != layout.STRING and (fault := self._trees.check_value(row_key, row)):
             return fault
         self._sizes[row_key[1]] += size_of(row_key, kind, expires_ms, row[layout.VALUE_OFFSET :])
-        if is_served and self._is_forgotten_stray(row_key, row):
+        if is_served and self._is_untracked_stray(row_key, row):
             return "its pages are in another slot, so a move would separate them from it"
         return ""
 
-    def _is_forgotten_stray(self, row_key: bytes, row: bytes) -> bool:
+    def _is_untracked_stray(self, row_key: bytes, row: bytes) -> bool:
         """True if a renamed collection has its pages under another hash slot, and no fix is scheduled.
 
         A background task normally moves such pages to the key's slot. Without that, migrating the slot would
@@ -277,20 +277,20 @@ class _StateCheck:
     def _compare_counts(self) -> None:
         for physical_db in sorted({*self.keys, *self._expiring, *self._counts}):
             found = self.keys[physical_db], self._expiring[physical_db]
-            told = self._counts.get(physical_db, (0, 0, 0, 0))
-            if (size_bytes := self._sizes[physical_db]) != told[3] and not self._has_corrupt_key:
+            stored = self._counts.get(physical_db, (0, 0, 0, 0))
+            if (size_bytes := self._sizes[physical_db]) != stored[3] and not self._has_corrupt_key:
                 self._add(
-                    f"physical database {physical_db} has {size_bytes} bytes, but its counter is {told[3]}"
+                    f"physical database {physical_db} has {size_bytes} bytes, but its counter is {stored[3]}"
                 )
-            if (hashes_count := self._expiring_hashes[physical_db]) != told[2]:
+            if (hashes_count := self._expiring_hashes[physical_db]) != stored[2]:
                 self._add(
                     f"physical database {physical_db} has {hashes_count} hashes whose fields expire,"
-                    f" but its counter is {told[2]}"
+                    f" but its counter is {stored[2]}"
                 )
-            if found != told[:2]:
+            if found != stored[:2]:
                 self._add(
                     f"physical database {physical_db} has {found[0]} keys, {found[1]} of which expire,"
-                    f" but its counters are {told[0]} and {told[1]}"
+                    f" but its counters are {stored[0]} and {stored[1]}"
                 )
 
 

@@ -166,8 +166,8 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         outage = count
     elif newest.repair_advice:
         outage = f"it {newest.repair_advice}"
-    elif obstacle := _obstacle(newest, nodes):
-        outage = f"{obstacle}; {count}"
+    elif blocker := _blocker(newest, nodes):
+        outage = f"{blocker}; {count}"
     serves_reads = not outage
     if outage:
         verdict = f"does not serve: {outage}"
@@ -241,7 +241,7 @@ def _authority(report: NodeReport) -> tuple[int, ...]:
     )
 
 
-def _obstacle(newest: NodeReport, nodes: list[NodeSummary]) -> str:
+def _blocker(newest: NodeReport, nodes: list[NodeSummary]) -> str:
     """Return why a group serves nothing although a majority of it runs. Return "" if it serves."""
     leader = next((node for node in nodes if node.id == newest.leader_id), None)
     voting = [node for node in nodes if node.suffrage in ("voter", "outgoing")]

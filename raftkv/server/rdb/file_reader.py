@@ -134,7 +134,7 @@ class RdbReader(RdbDecoder):
         self._key: bytes | None = None
         self._last_key: bytes | None = None
         #: Why the current record can't be imported, or "". Its commands are invalid from then on.
-        self.obstacle = ""
+        self.blocker = ""
         #: Describes a number of the current record that is rounded, or "".
         self.rounding = ""
         #: The modules that have stored something besides the values of keys.
@@ -204,7 +204,7 @@ class RdbReader(RdbDecoder):
         try:
             while (code := self.take(1)[0]) != Opcode.END:
                 if code < Opcode.METADATA or code == Opcode.LIBRARY:
-                    self.obstacle = "" if db < DATABASE_COUNT else f"raftkv has {DATABASE_COUNT} databases"
+                    self.blocker = "" if db < DATABASE_COUNT else f"raftkv has {DATABASE_COUNT} databases"
                     self.rounding = ""
                     self._key = key = None if code == Opcode.LIBRARY else self.string()
                     yield Record(offset, db, key, self._commands(code, key, expires_ms), expires_ms)
@@ -276,13 +276,13 @@ class RdbReader(RdbDecoder):
     def _admit_string(self, stored_bytes: int, expanded_bytes: int) -> bool:
         """Return True if the next string fits proto-max-bulk-len.
 
-        Otherwise skip the string, set `obstacle` to say why the key can't be imported, and return False.
+        Otherwise skip the string, set `blocker` to say why the key can't be imported, and return False.
         """
         size_bytes = max(stored_bytes, expanded_bytes)
         if size_bytes <= self._limits.string_bytes_max:
             return True
         self._seek(self._pos + stored_bytes)
-        self.obstacle = f"it has a string of {size_bytes} bytes, which exceeds proto-max-bulk-len"
+        self.blocker = f"it has a string of {size_bytes} bytes, which exceeds proto-max-bulk-len"
         return False
 
     def _skip_string(self) -> None:
@@ -291,7 +291,7 @@ class RdbReader(RdbDecoder):
 
     def items(self, packing: Packing) -> Iterator[bytes]:
         packed = self.string()
-        return iter(()) if self.obstacle else packing(RdbBytes(packed))
+        return iter(()) if self.blocker else packing(RdbBytes(packed))
 
     # -- values -----------------------------------------------------------------------------
 
@@ -327,7 +327,7 @@ class RdbReader(RdbDecoder):
                 return self._module_value(key)
             if code == RdbType.ARRAY:
                 self._skip_array()
-                self.obstacle = "raftkv has no arrays"
+                self.blocker = "raftkv has no arrays"
                 return ()
         raise self._corruption(f"the type {code} of RDB version {self.version} is unknown")
 
@@ -346,7 +346,7 @@ class RdbReader(RdbDecoder):
             except ValueError:
                 raise self._corruption("a score is not a number") from None
             if len(member) > MEMBER_BYTES_MAX:
-                self.obstacle = f"it has a member of more than {MEMBER_BYTES_MAX} bytes"
+                self.blocker = f"it has a member of more than {MEMBER_BYTES_MAX} bytes"
             yield (b"%r" % score if isinstance(score, float) else score), member
 
     def _skip_array(self) -> None:
@@ -367,10 +367,10 @@ class RdbReader(RdbDecoder):
         name = self._module_name()
         self._skip_module_value()
         if name != _JSON_MODULE:
-            self.obstacle = f"raftkv lacks the module type {name}"
+            self.blocker = f"raftkv lacks the module type {name}"
         elif self._pos - first + 11 > self._limits.string_bytes_max:
-            self.obstacle = "the document exceeds proto-max-bulk-len"
-        return [] if self.obstacle else [self._restore(key, RdbType.MODULE_VALUE, self._copy(first))]
+            self.blocker = "the document exceeds proto-max-bulk-len"
+        return [] if self.blocker else [self._restore(key, RdbType.MODULE_VALUE, self._copy(first))]
 
     def _module_name(self) -> str:
         """Read the id of a module's type: nine letters of 6 bits, and a version of 10 bits."""
@@ -395,12 +395,12 @@ class RdbReader(RdbDecoder):
     def _restore(self, key: bytes, code: int, value: bytes) -> Command:
         """Return the RESTORE command that gives `key` the encoded `value` of the RDB type `code`.
 
-        If a node would refuse the command, `obstacle` is set to the reason.
+        If a node would refuse the command, `blocker` is set to the reason.
         """
         payload = b"%c%b%b" % (code, value, self.version.to_bytes(2, "little"))
         command = [b"RESTORE", key, b"0", payload + checksum_of(payload), b"REPLACE"]
-        if not self.obstacle:
-            self.obstacle, self.rounding = try_restore(command, self._limits)
+        if not self.blocker:
+            self.blocker, self.rounding = try_restore(command, self._limits)
         return command
 
     # -- streams ----------------------------------------------------------------------------
@@ -424,7 +424,7 @@ class RdbReader(RdbDecoder):
                 groups += chunk
         end = self._pos
         if len(groups) > _GROUPS_BYTES_MAX:
-            self.obstacle = f"its groups and consumers have more than {_GROUPS_BYTES_MAX} bytes"
+            self.blocker = f"its groups and consumers have more than {_GROUPS_BYTES_MAX} bytes"
             return
         is_small = end - first <= COMMAND_BYTES
         if is_small:
@@ -436,7 +436,7 @@ class RdbReader(RdbDecoder):
             self._seek(first)
             for entry_id, pairs in self._entries():
                 if 0 < self._limits.entry_fields_max < len(pairs) // 2:
-                    self.obstacle = f"it has an entry with more than {self._limits.entry_fields_max} fields"
+                    self.blocker = f"it has an entry with more than {self._limits.entry_fields_max} fields"
                 yield [b"XADD", key, format_id(entry_id), *pairs]
             last = [b"XSETID", key, b"%d-%d" % (counters[1], counters[2])]
             if code != RdbType.STREAM_6:
@@ -449,7 +449,7 @@ class RdbReader(RdbDecoder):
         for _ in range(self.length()):
             base_id = self.string()
             items = self.items(RdbBytes.listpack)
-            if not self.obstacle:
+            if not self.blocker:
                 require(len(base_id) == ID_BYTES)
                 yield from entries_in(items, base_id)
 

@@ -62,7 +62,7 @@ class MoveProgress:
     position: CopyPosition | None = None
     rows_count: int = 0
     #: Why the last piece was not taken. "" if it was.
-    obstacle: str = ""
+    blocker: str = ""
     restarts_count: int = 0
     catch_up_count: int = 0
     #: Failed requests since the target's last receipt. The count selects which of its nodes is tried next.
@@ -138,7 +138,7 @@ class Mover:
         progress.logged_bytes += grown_bytes
         if group.writes.disk_pressure is DiskPressure.FULL and not outgoing.is_released:
             # It can neither release nor cancel. Without pieces, the target soon takes other moves again.
-            progress.obstacle = f"the disks of shard {table.shard} are full"
+            progress.blocker = f"the disks of shard {table.shard} are full"
             return
         # The pieces must gain on the log. Reading the new entries costs far less than writing them did.
         log_bytes_max = LOG_BYTES + 2 * grown_bytes
@@ -186,11 +186,11 @@ class Mover:
         progress.failures_count += 1
         progress.resume_ns = self._group.clock.now_ns() + _RETRY_NS
         if isinstance(answer, RequestRefused):
-            progress.obstacle = f"{target} refuses the slots: {answer.reason}"
-            return Cancel(progress.move, progress.obstacle)
-        progress.obstacle = f"{target} does not take the slots: {answer.reason}"
+            progress.blocker = f"{target} refuses the slots: {answer.reason}"
+            return Cancel(progress.move, progress.blocker)
+        progress.blocker = f"{target} does not take the slots: {answer.reason}"
         is_silent = self._group.deadline_clock.now_ns - progress.heard_ns > _SILENCE_NS_MAX
-        return Cancel(progress.move, progress.obstacle) if is_silent else None
+        return Cancel(progress.move, progress.blocker) if is_silent else None
 
     def _on_taken(
         self, progress: MoveProgress, sent: _Sent, answer: Taken
@@ -206,7 +206,7 @@ class Mover:
         progress.heard_ns = self._group.deadline_clock.now_ns
         progress.address = sent.address
         progress.failures_count = 0
-        progress.obstacle = ""
+        progress.blocker = ""
         progress.resume_ns = now_ns + _RETRY_NS
         if receipt.state == "done":
             self.sent_rows_count += len(sent.chunk.rows)
@@ -216,7 +216,7 @@ class Mover:
             return Finish(move, receipt.time_ms)
         if receipt.state == "busy":
             progress.position = None
-            progress.obstacle = f"shard {move.target} receives other slots, or deletes old keys of these"
+            progress.blocker = f"shard {move.target} receives other slots, or deletes old keys of these"
             return None
 
         # The target has read its clock at some moment between these two.
@@ -259,7 +259,7 @@ class Mover:
         self._is_waiting = False
         slots = slots_text(step.move.slots)
         if isinstance(reply, Error):
-            progress.obstacle = reply.text
+            progress.blocker = reply.text
             progress.resume_ns = self._group.clock.now_ns() + _RETRY_NS
         elif isinstance(step, Finish):
             log.info(

@@ -500,7 +500,7 @@ class Shards:
     def move_progress(self) -> tuple[int, str]:
         """Return how many rows this leader has sent in the outgoing move, and what delays it, if anything."""
         progress = self._mover.progress
-        return (0, "") if progress is None else (progress.rows_count, progress.obstacle)
+        return (0, "") if progress is None else (progress.rows_count, progress.blocker)
 
 
 def _answer_of(reply: Reply) -> Answer:

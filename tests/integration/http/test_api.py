@@ -308,7 +308,7 @@ def test_write_that_is_not_synced_in_time_has_an_unknown_outcome(nodes: Cluster)
 def test_members_and_leader_change(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_count=1, settings={"request_timeout_ms": 60_000}, with_http=True) as cluster:
         first = cluster.start_and_wait()
-        second = cluster.start_newcomer(first, members="127.0.0.1:1")
+        second = cluster.start_joining_node(first, members="127.0.0.1:1")
         cluster.wait_for(lambda: "[no_cluster]" in second.log_text(), "a node that waits for an invitation")
         wanted = {"address": f"127.0.0.1:{second.port}@{second.peer_port}"}
         added = fetch(first.http_port, "POST", "/v1/members", wanted)

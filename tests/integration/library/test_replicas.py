@@ -68,9 +68,9 @@ async def test_a_new_replica_gets_a_snapshot(tmp_path: Path, caplog: pytest.LogC
         leader, *_ = await cluster.leader_first()
         while leader._engine.group.core._state.log.first_index < 10:
             total = await leader.apply(Bank.deposit, "ann", 1)
-        newcomer = await cluster.start(4)
+        joiner = await cluster.start(4)
         await leader.add(cluster.addresses[3])
-        assert await anext(newcomer.watch(Bank.balance, "ann")) == total
+        assert await anext(joiner.watch(Bank.balance, "ann")) == total
     assert "snapshot" in caplog.text
 
 

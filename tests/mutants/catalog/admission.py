@@ -9,7 +9,7 @@ import msgspec
 from raftkv.engine.health.corruption_check import CorruptionCheck
 from raftkv.engine.membership import bootstrap, bootstrap_protocol
 from raftkv.engine.membership.admission import Admission
-from raftkv.engine.membership.bootstrap_protocol import Enter, Form
+from raftkv.engine.membership.bootstrap_protocol import Bootstrap, JoinCluster
 from raftkv.engine.membership.moves import Moves
 from raftkv.engine.membership.peers import Peers
 from raftkv.engine.storage.directory import DataDir
@@ -23,7 +23,9 @@ MUTANTS = (
     Mutant(
         "empty_node_takes_its_listed_id",
         replaced(
-            bootstrap_protocol, "_decide_beside_formed", lambda _own, formed: Form(formed[0].cluster_id)
+            bootstrap_protocol,
+            "_decide_with_cluster",
+            lambda _own, bootstrapped: Bootstrap(bootstrapped[0].cluster_id),
         ),
         killed_by=f"{_TESTS}::test_a_wiped_node_does_not_vote_under_its_old_id",
         failure=_FAILURE,
@@ -31,7 +33,7 @@ MUTANTS = (
     Mutant(
         "dialing_member_is_ignored",
         returning(bootstrap.Survey, "_on_hello", None),
-        killed_by=f"{_TESTS}::test_wiped_nodes_with_an_outdated_list_form_no_second_cluster",
+        killed_by=f"{_TESTS}::test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster",
         failure=_FAILURE,
     ),
     Mutant(
@@ -41,7 +43,7 @@ MUTANTS = (
             "save_identity",
             lambda save, data_dir, identity: save(data_dir, replace(identity, heard_of=b"")),
         ),
-        killed_by=f"{_TESTS}::test_wiped_nodes_with_an_outdated_list_form_no_second_cluster",
+        killed_by=f"{_TESTS}::test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster",
         failure=_FAILURE,
     ),
     Mutant(
@@ -124,26 +126,28 @@ MUTANTS = (
     ),
     Mutant(
         "unlisted_node_is_admitted",
-        edited(Admission._answer, "each.peer_address != newcomer.peer_address", "False"),
+        edited(Admission._answer, "each.peer_address != joiner.peer_address", "False"),
         killed_by=f"{_TESTS}::test_only_the_list_of_the_leader_admits_a_node",
         failure=_FAILURE,
     ),
     Mutant(
         "dial_counts_as_an_invitation",
-        edited(bootstrap.Survey._on_hello, "self.has_news.set()", "self.start_asking(hello.address)"),
+        edited(bootstrap.Survey._on_hello, "self.changed.set()", "self.start_polling(hello.address)"),
         killed_by=f"{_TESTS}::test_a_new_cluster_at_a_reused_address_waits",
         failure=_FAILURE,
     ),
     Mutant(
         "lost_state_is_forgotten_at_a_restart",
         returning(DataDir, "mark_lost", None),
-        killed_by=f"{_TESTS}::test_without_auto_repair_an_old_copy_exits_and_never_votes_again",
+        killed_by=f"{_TESTS}::test_without_auto_rejoin_an_old_copy_exits_and_never_votes_again",
         failure="AssertionError: the node on the old copy votes",
     ),
     Mutant(
         "one_of_two_clusters_is_joined",
         replaced(
-            bootstrap_protocol, "_decide_beside_formed", lambda _own, formed: Enter(formed[0].cluster_id)
+            bootstrap_protocol,
+            "_decide_with_cluster",
+            lambda _own, bootstrapped: JoinCluster(bootstrapped[0].cluster_id),
         ),
         killed_by=f"{_TESTS}::test_an_empty_node_waits_while_two_clusters_answer",
         failure=_FAILURE,
@@ -152,8 +156,8 @@ MUTANTS = (
         "restored_data_is_dropped",
         wrapped(
             bootstrap_protocol,
-            "_decide_beside_formed",
-            lambda decide, own, formed: decide(replace(own, restored=b""), formed),
+            "_decide_with_cluster",
+            lambda decide, own, bootstrapped: decide(replace(own, restored=b""), bootstrapped),
         ),
         killed_by=f"{_TESTS}::test_a_restored_directory_joins_no_existing_cluster",
         failure=_FAILURE,

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from raftkv.engine.membership import bootstrap, bootstrap_protocol
 from raftkv.engine.membership.bootstrap_protocol import (
+    Bootstrap,
     Decision,
-    Form,
     Wait,
     cluster_id_of,
 )
@@ -19,9 +19,11 @@ _PROTOCOL = "unit/engine/membership/test_bootstrap_protocol.py"
 _BOOTSTRAP = "unit/engine/membership/test_bootstrap.py"
 
 
-def _form_without_waiting(decide: Callable[..., Decision], own: Identity, known: list[Identity]) -> Decision:
+def _bootstrap_without_waiting(
+    decide: Callable[..., Decision], own: Identity, known: list[Identity]
+) -> Decision:
     decision = decide(own, known)
-    return Form(cluster_id_of(own.agreed)) if isinstance(decision, Wait) and own.agreed else decision
+    return Bootstrap(cluster_id_of(own.agreed)) if isinstance(decision, Wait) and own.agreed else decision
 
 
 def _misreading(name: str, distort: Callable[..., dict[int, Identity]]) -> Patch:
@@ -35,14 +37,16 @@ def _misreading(name: str, distort: Callable[..., dict[int, Identity]]) -> Patch
 
 MUTANTS = (
     Mutant(
-        "cluster_forms_before_all_have_agreed",
-        wrapped(bootstrap_protocol, "_decide_among_unformed", _form_without_waiting),
+        "cluster_bootstraps_before_all_have_agreed",
+        wrapped(bootstrap_protocol, "_decide_without_cluster", _bootstrap_without_waiting),
         killed_by=f"{_PROTOCOL}::test_lost_directories_never_make_two_clusters_nor_join_one",
     ),
     Mutant(
         "empty_node_joins_any_cluster",
         replaced(
-            bootstrap_protocol, "_decide_beside_formed", lambda _own, formed: Form(formed[0].cluster_id)
+            bootstrap_protocol,
+            "_decide_with_cluster",
+            lambda _own, bootstrapped: Bootstrap(bootstrapped[0].cluster_id),
         ),
         killed_by=f"{_PROTOCOL}::test_lost_directories_never_make_two_clusters_nor_join_one",
     ),

@@ -17,9 +17,9 @@ _NODES = "simulation/nodes/test_comparison.py"
 
 MUTANTS = (
     Mutant(
-        "one_mismatch_starts_a_repair",
+        "one_mismatch_starts_a_resync",
         edited(CorruptionCheck._after_range, "return self._new_pass(state)", "pass"),
-        killed_by=f"{_NODES}::test_a_wrong_diagnosis_repairs_nothing",
+        killed_by=f"{_NODES}::test_a_wrong_diagnosis_resyncs_nothing",
     ),
     Mutant(
         "ranges_before_the_mismatch_count",
@@ -42,12 +42,12 @@ MUTANTS = (
     Mutant(
         "a_tie_has_a_winner",
         edited(CorruptionCheck._after_range, "self._is_conclusive(state, agreeing)", "True"),
-        killed_by=f"{_NODES}::test_no_node_is_repaired_if_all_are_corrupt[True]",
+        killed_by=f"{_NODES}::test_no_node_is_resynced_if_all_are_corrupt[True]",
     ),
     Mutant(
         "a_match_clears_a_mismatch",
         edited(CorruptionCheck._after_range, "state.mismatched.union(", "frozenset("),
-        killed_by=f"{_NODES}::test_a_corrupt_node_is_repaired_once[follower]",
+        killed_by=f"{_NODES}::test_a_corrupt_node_is_resynced_once[follower]",
     ),
     Mutant(
         "a_match_clears_a_dispute",
@@ -61,7 +61,7 @@ MUTANTS = (
     ),
     Mutant(
         "a_copy_inherits_no_suspicion",
-        edited(corruption_check._without_majority, "state.suspects | heirs", "state.suspects"),
+        edited(corruption_check._without_majority, "state.suspects | tainted", "state.suspects"),
         killed_by=f"{_UNIT}::test_a_suspect_and_its_copy_do_not_outvote_the_good_node",
     ),
     Mutant(
@@ -87,7 +87,7 @@ MUTANTS = (
     Mutant(
         "all_nodes_are_quarantined",
         edited(CorruptionCheck._update_quarantine, "is_suspect and can_others_serve", "is_suspect"),
-        killed_by=f"{_NODES}::test_no_node_is_repaired_if_all_are_corrupt[False]",
+        killed_by=f"{_NODES}::test_no_node_is_resynced_if_all_are_corrupt[False]",
     ),
     Mutant(
         "ranges_do_not_grow",
@@ -126,7 +126,7 @@ MUTANTS = (
     Mutant(
         "verdict_outlives_the_repair",
         edited(CorruptionCheck._is_suspect, "== self._snapshot_index", ">= 0"),
-        killed_by=f"{_UNIT}::test_a_repaired_node_ignores_the_verdict_in_its_snapshot",
+        killed_by=f"{_UNIT}::test_a_resynced_node_ignores_the_verdict_in_its_snapshot",
         failure="StateCorrupted",
     ),
     Mutant(

@@ -62,7 +62,7 @@ MUTANTS = (
     ),
     Mutant(
         "shutdown_cuts_off_slow_readers_early",
-        edited(Clients.drain, " + _PATIENCE_NS", " + _GRACE_NS"),
+        edited(Clients.drain, " + _CLOSE_TIMEOUT_NS", " + _GRACE_NS"),
         killed_by=f"{_SHUTDOWN}::test_a_client_has_five_seconds_to_read_its_last_replies",
     ),
 )

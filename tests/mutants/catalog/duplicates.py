@@ -32,7 +32,7 @@ MUTANTS = (
     Mutant(
         "rejection_expires_without_a_leader",
         edited(Listener.on_hello, "self.started.has_leader()", "True"),
-        killed_by="simulation/nodes/test_replacements.py::test_a_rejected_process_forms_no_second_quorum_in_a_partition",
+        killed_by="simulation/nodes/test_replacements.py::test_a_rejected_process_bootstraps_no_second_quorum_in_a_partition",
         failure="the duplicate has left its isolation",
     ),
     Mutant(

@@ -22,7 +22,7 @@ MUTANTS = (
     ),
     Mutant(
         "new_id_without_a_grace_period",
-        edited(Node._reopen_or_repair, "GRACE_NS", "0"),
+        edited(Node._reopen_or_rejoin, "GRACE_NS", "0"),
         killed_by=f"{_TESTS}::test_brief_read_errors_do_not_cost_a_node_its_id[log]",
     ),
     Mutant(

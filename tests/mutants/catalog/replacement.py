@@ -32,21 +32,21 @@ MUTANTS = (
         failure="AssertionError: the files are changed without a majority",
     ),
     Mutant(
-        "repair_only_empties_the_directory",
-        replaced(node.Node, "_repair", _empty_the_directory),
-        killed_by=f"{_TESTS}::test_a_damaged_replica_forms_no_cluster_with_empty_ones",
+        "rejoin_only_empties_the_directory",
+        replaced(node.Node, "_rejoin", _empty_the_directory),
+        killed_by=f"{_TESTS}::test_a_damaged_replica_bootstraps_no_cluster_with_empty_ones",
         failure="AssertionError: a second cluster is formed",
     ),
     Mutant(
         "old_nonce_is_reused",
         edited(rejoin.Rejoining.__init__, _NEW_NONCE, "salvage.identity.nonce"),
-        killed_by=f"{_TESTS}::test_a_repaired_replica_gets_a_new_id",
+        killed_by=f"{_TESTS}::test_a_rejoined_replica_gets_a_new_id",
         failure="AssertionError: the old id votes with an empty log",
     ),
     Mutant(
         "new_nonce_is_derived_from_the_old_one",
         edited(rejoin.Rejoining.__init__, _NEW_NONCE, "salvage.identity.nonce[::-1]"),
-        killed_by=f"{_TESTS}::test_a_copy_taken_during_a_repair_gets_another_id",
+        killed_by=f"{_TESTS}::test_a_copy_taken_during_a_rejoin_gets_another_id",
         failure="AssertionError: an id that has voted starts again with an empty log",
     ),
     Mutant(
@@ -88,25 +88,25 @@ MUTANTS = (
     Mutant(
         "saved_divergence_is_ignored",
         wrapped(node, "read_salvage", lambda read, path: replace(read(path), diverged="")),
-        killed_by=f"{_TESTS}::test_a_diverged_replica_does_not_repair_itself",
+        killed_by=f"{_TESTS}::test_a_diverged_replica_does_not_rejoin",
         failure="AssertionError: the mark is ignored",
     ),
     Mutant(
         "removed_replica_rejoins",
         edited(rejoin.Rejoining.__init__, "was_member=True", "was_member=False"),
-        killed_by=f"{_TESTS}::test_a_repair_does_not_bring_back_a_removed_replica",
+        killed_by=f"{_TESTS}::test_a_rejoin_does_not_bring_back_a_removed_replica",
         failure="AssertionError: a removed replica is back",
     ),
     Mutant(
-        "fourth_repair_in_a_day_is_allowed",
-        replaced(rejoin, "_REPAIRS_MAX", 4),
-        killed_by=f"{_TESTS}::test_a_fourth_repair_in_a_day_is_refused",
+        "fourth_rejoin_in_a_day_is_allowed",
+        replaced(rejoin, "_REJOINS_MAX", 4),
+        killed_by=f"{_TESTS}::test_a_fourth_rejoin_in_a_day_is_refused",
         failure="AssertionError: repairs never end",
     ),
     Mutant(
         "state_machine_is_not_reset",
         edited(ByteReplica._make_machine, "self._initial is None", "True"),
-        killed_by=f"{_TESTS}::test_a_repair_applies_no_command_twice",
+        killed_by=f"{_TESTS}::test_a_rejoin_applies_no_command_twice",
         failure="AssertionError: commands are applied twice",
     ),
 )

@@ -23,9 +23,9 @@ MUTANTS = (
         failure=": NotDone: .*damaged",
     ),
     Mutant(
-        "healing_discards_the_log",
+        "resync_discards_the_log",
         edited(snapshot.restore, "keeps_log = True", "keeps_log = False"),
-        killed_by=f"{_TESTS}::test_healing_keeps_the_entries_after_the_snapshot",
+        killed_by=f"{_TESTS}::test_resync_keeps_the_entries_after_the_snapshot",
         failure="AssertionError: an acknowledged write is lost",
     ),
 )

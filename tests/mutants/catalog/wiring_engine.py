@@ -54,7 +54,7 @@ MUTANTS = [
     ),
     # The node gives up what may be the only copy of acknowledged writes.
     Mutant(
-        "repair_does_not_report_the_last_committed_entry",
+        "rejoin_does_not_report_the_last_committed_entry",
         edited(Rejoining.__init__, "committed=salvage.committed,", ""),
         killed_by="simulation/test_replacement.py::test_the_only_copy_of_a_write_is_kept",
     ),

@@ -104,12 +104,12 @@ def test_cluster_is_bootstrapped_and_restarted_with_slow_lookups(cluster: Cluste
 
 def test_node_joins_with_slow_lookups(cluster: Cluster, names: NameServer) -> None:
     cluster.start_and_wait()
-    newcomer = cluster.followers()[0]
-    newcomer.kill()
+    joiner = cluster.followers()[0]
+    joiner.kill()
     with names.slow(_SLOW_SECONDS):
-        cluster.rejoin(newcomer)
-        voters = ",".join(str(each) for each in (1, 2, 3, 4) if each != newcomer.node_id)
-        cluster.wait_for(lambda: newcomer.raft().get("raft_voters") == voters, "the new node votes")
+        cluster.rejoin(joiner)
+        voters = ",".join(str(each) for each in (1, 2, 3, 4) if each != joiner.node_id)
+        cluster.wait_for(lambda: joiner.raft().get("raft_voters") == voters, "the new node votes")
         assert increment_at_each(cluster) == [1, 2, 3]
 
 

@@ -52,7 +52,7 @@ class Computation(Client):
     def __init__(
         self, node: NodeProcess, source: random.Random, recorder: Recorder, *, iterations: int, writes: bool
     ) -> None:
-        super().__init__("script", SCRIPTS, [node], source, recorder, patience_seconds=(ANSWER_SECONDS_MAX,))
+        super().__init__("script", SCRIPTS, [node], source, recorder, timeout_seconds=(ANSWER_SECONDS_MAX,))
         self._iterations = iterations
         self._writes = writes
 

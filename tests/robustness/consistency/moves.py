@@ -154,7 +154,7 @@ class Operator:
                 self._newest[shard.number] = move, now
                 self.note(f"seen: {_text_of(move)}")
             elif now - seen > _STUCK_SECONDS:
-                self._recorder.complaints.append(f"this move is stuck: {_text_of(move)}: {state.obstacle}")
+                self._recorder.complaints.append(f"this move is stuck: {_text_of(move)}: {state.blocker}")
         elif shard.number not in self._just_finished:
             await self._begin_move(shard, wire)
         return True

@@ -49,7 +49,7 @@ SETTINGS: Mapping[str, int | str] = {
     "flush_bytes_max": 32 << 10,
     "log_tail_bytes": 32 << 10,
     "log_cache_bytes_max": 32 << 10,
-    "auto_repair": False,  # a repair would hide that a crash has cost synced writes
+    "auto_rejoin": False,  # a repair would hide that a crash has cost synced writes
 }
 ELECTION_TIMEOUT_SECONDS = 0.3
 #: Clients: their name, their commands, their face, and their number.
@@ -222,9 +222,9 @@ class LocalFaults(Faults):
         self._begin(f"replace {role}", [victim])
         (port,) = await self._relay.open([self._cluster.newest_id + 1])
         target = self._source.choice([node for node in self._cluster.awake() if node is not victim])
-        newcomer = await asyncio.to_thread(self._cluster.start_newcomer, target, announce_peer_port=port)
-        self._relay.targets[newcomer.node_id] = newcomer.peer_port
-        command = ("RAFT", "REPLACE", old_id, "127.0.0.1", newcomer.port, "PEERPORT", port)
+        joiner = await asyncio.to_thread(self._cluster.start_joining_node, target, announce_peer_port=port)
+        self._relay.targets[joiner.node_id] = joiner.peer_port
+        command = ("RAFT", "REPLACE", old_id, "127.0.0.1", joiner.port, "PEERPORT", port)
 
         def is_accepted() -> bool:
             if (leader := self._cluster.leader()) is None:
@@ -236,7 +236,7 @@ class LocalFaults(Faults):
             return isinstance(reply, int) or "is not a voter" in str(reply)  # an earlier attempt has worked
 
         await asyncio.to_thread(self._cluster.wait_for, is_accepted, "the leader accepts the replacement")
-        await self._wait_until_taken_in(newcomer, int(old_id))
+        await self._wait_until_taken_in(joiner, int(old_id))
         # It restarts after its removal, so it may not handle SIGTERM yet.
         await asyncio.to_thread(victim.kill)
         self._cluster.nodes.remove(victim)

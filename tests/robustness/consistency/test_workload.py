@@ -29,7 +29,7 @@ def _used(
             node = NodeProcess(1, port, directory, CHECKOUT)
             node.standalone_port = port
             recorder, stop = Recorder(), asyncio.Event()
-            client = Client("c1", face, [node], random.Random(1), recorder, patience_seconds=(0.05,))
+            client = Client("c1", face, [node], random.Random(1), recorder, timeout_seconds=(0.05,))
             using = asyncio.create_task(client.run(stop))
             while not until(recorder):
                 await asyncio.sleep(0)
@@ -86,9 +86,7 @@ def test_a_closed_connection_leaves_outcomes_open_unless_loading_came_first(
             node = NodeProcess(1, 0, tmp_path, CHECKOUT)
             node.standalone_port = server.sockets[0].getsockname()[1]
             source = random.Random(1)
-            await Client("c1", STANDALONE, [node], source, recorder, patience_seconds=(SECONDS_MAX,)).run(
-                stop
-            )
+            await Client("c1", STANDALONE, [node], source, recorder, timeout_seconds=(SECONDS_MAX,)).run(stop)
 
     asyncio.run(scenario())
     assert set(recorder.figures.outcomes) == {("standalone", outcome)}

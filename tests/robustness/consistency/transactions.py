@@ -52,7 +52,7 @@ class _LedgerClient(Client):
                 replies.append(await wire.receive(deadline))
                 self._check_error(replies[-1])
         except NoAnswer as lost:
-            if isinstance(lost, Hang) and self._patience_seconds == self._patiences[-1]:
+            if isinstance(lost, Hang) and self._timeout_seconds == self._timeouts[-1]:
                 names = tuple(str(request[0]).encode() for request in requests)
                 self._recorder.on_hang(
                     Operation(self.name, self._number, self._node.node_id, self._face.name, names, sent_ns)

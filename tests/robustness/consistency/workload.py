@@ -32,7 +32,7 @@ _UNKNOWN = "UNKNOWN"
 _CLUSTER_ERRORS = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", _UNKNOWN})
 _PIPELINE_MAX = 5
 #: How long clients wait for replies. The last time is longer than a node may take.
-_PATIENCE_SECONDS = (0.3, 1.0, ANSWER_SECONDS_MAX)
+_TIMEOUT_SECONDS = (0.3, 1.0, ANSWER_SECONDS_MAX)
 _THINK_SECONDS = 0.012
 _IDLE_SECONDS = (0.1, 1.5)
 _IDLE_PART = 0.03
@@ -52,11 +52,11 @@ class Client:
         recorder: Recorder,
         *,
         draw: Draw = drawn_mixed,
-        patience_seconds: Sequence[float] = _PATIENCE_SECONDS,
+        timeout_seconds: Sequence[float] = _TIMEOUT_SECONDS,
     ) -> None:
         """`draw` returns its commands, unless the face is read-only.
 
-        The client draws its time limits from `patience_seconds`. No reply within the last one is an error of
+        The client draws its time limits from `timeout_seconds`. No reply within the last one is an error of
         the node.
         """
         self.name = name
@@ -66,16 +66,16 @@ class Client:
         self._source = source
         self._recorder = recorder
         self._draw = drawn_read if face.is_for_reads else draw
-        self._patiences = patience_seconds
+        self._timeouts = timeout_seconds
         #: The number of the connection, and the time limit for its replies.
         self._number = 0
-        self._patience_seconds = 0.0
+        self._timeout_seconds = 0.0
         self._slowness = 1.0
 
     def slow_down(self, factor: float) -> None:
         """Multiply the pauses between requests and between connections, and the short time limits."""
         self._slowness = factor
-        self._patiences = [min(factor * each, self._patiences[-1]) for each in self._patiences]
+        self._timeouts = [min(factor * each, self._timeouts[-1]) for each in self._timeouts]
 
     async def run(self, stop: asyncio.Event) -> None:
         """Use one connection after the other until told to stop."""
@@ -99,7 +99,7 @@ class Client:
     async def _open(self, wire: AsyncWire) -> None:
         """Open a connection. Raises NoAnswer."""
         self._number = self._recorder.next_connection()
-        self._patience_seconds = self._source.choice(self._patiences)
+        self._timeout_seconds = self._source.choice(self._timeouts)
         wire.send(self._face.opening)
         for command in self._face.opening:
             reply = await wire.receive(self._deadline())
@@ -143,7 +143,7 @@ class Client:
             try:
                 reply = reply_of(operation.command, await wire.receive(deadline))
             except NoAnswer as lost:
-                if isinstance(lost, Hang) and self._patience_seconds == self._patiences[-1]:
+                if isinstance(lost, Hang) and self._timeout_seconds == self._timeouts[-1]:
                     self._recorder.on_hang(operation)
                 record = self._recorder.refuse if is_loading else self._recorder.lose
                 for each in sent[place:]:
@@ -198,7 +198,7 @@ class Client:
         return [self._draw(self._source, self._recorder) for _ in range(count)]
 
     def _deadline(self) -> float:
-        return asyncio.get_running_loop().time() + self._patience_seconds
+        return asyncio.get_running_loop().time() + self._timeout_seconds
 
     async def _think(self, stop: asyncio.Event) -> None:
         is_idle = self._source.random() < _IDLE_PART

@@ -119,7 +119,7 @@ class Round:
         output = _output_of(self._victim, self._logged[self._victim])
         assert "Traceback" not in output, output
         if "[rejoined]" not in output:
-            return "healed" if "[state_healed]" in output else "unharmed"
+            return "resynced" if "[state_resynced]" in output else "unharmed"
         assert not self._file.startswith("state"), "the victim does not heal its state"
         assert output.count("[rejoined]") == 1, "the repair has not helped"
         root = self._victim.data_dir
@@ -127,7 +127,7 @@ class Round:
         for kept in root.glob("kept-*"):
             assert self._file == "IDENTITY", "old files are kept without a reason"
             shutil.rmtree(kept)  # later rounds would waste their damage on it
-        (root / "REPAIRS").unlink()  # each round stands for another day
+        (root / "REJOINS").unlink()  # each round stands for another day
         return "replaced"
 
     def _corrupt_source_of_copies(self, scenario: str) -> None:

@@ -32,7 +32,7 @@ _STEADY = ("pause", "cut", "transfer", "compute", "slow disk", "slow link", "fro
 #: The only kind that may cause a gap: all nodes drop their logs to make room.
 _GAP_KIND = "data fills disks"
 #: After more repairs in a day, a node asks its operator for another disk.
-_REPAIRS_MAX = 3
+_REJOINS_MAX = 3
 _BUSY_WRITES_COUNT = 5000
 _ALARM = re.compile(r"\[(state_damaged|state_lost|verified|repair|data_differ)\]|Traceback")
 
@@ -47,7 +47,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
         self._half_time = time.monotonic() + seconds / 2
         #: True once no fault ends a process any more.
         self.is_steady = False
-        self._repairs_counts = Counter[NodeProcess]()
+        self._rejoins_counts = Counter[NodeProcess]()
         #: How much of each node's log was searched for alarms.
         self._searched_bytes = Counter[NodeProcess]()
         del self._kinds["damaged log"]  # it needs an operator who restores the bit
@@ -97,7 +97,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
     async def _flip_in_log(self) -> None:
         """Flip a synced bit in the log of a killed node. The node must replace itself."""
         victim, role = await self._victim()
-        if self._repairs_counts[victim] == _REPAIRS_MAX:
+        if self._rejoins_counts[victim] == _REJOINS_MAX:
             return
         was = await asyncio.to_thread(self._cluster.wait_for, victim.raft, "the node tells its id")
         await asyncio.to_thread(victim.kill)
@@ -105,7 +105,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
         self._begin(f"kill {role}" if place is None else f"flipped bit in log {role}", [victim])
         victim.start()
         if place is not None:
-            self._repairs_counts[victim] += 1
+            self._rejoins_counts[victim] += 1
             await self._wait_until_taken_in(victim, int(was["raft_node_id"]))
             self.take_alarms(victim)
         self._recorder.end_fault()

@@ -168,7 +168,7 @@ async def _run(role: Role) -> None:
         place = {"address": role.addresses[role.position], "members": role.addresses}
         settings = {"storage": role.storage, "network": role.network, **place, **_TIMEOUTS, **_SMALL_LOG}
         # A repair would hide that a crash has damaged the log.
-        target = Replica(Ledger, directory / f"data-{role.position}", auto_repair=False, **settings)
+        target = Replica(Ledger, directory / f"data-{role.position}", auto_rejoin=False, **settings)
 
     async def note_leader(_term: int) -> None:
         with (directory / "leaders").open("a") as file:

@@ -20,7 +20,7 @@ from tests.support.cluster import NodeProcess
 from tests.support.wire import AsyncWire, Hang, NoAnswer, error_prefix
 
 #: Seconds without a reply after which a node counts as hanging. Far above all time limits of a node.
-PATIENCE_SECONDS: Final = 120.0
+TIMEOUT_SECONDS: Final = 120.0
 #: These would be drawn so often that the data would never grow.
 _LEFT_OUT: Final = frozenset({b"flushall", b"flushdb", b"swapdb"})
 _NEWEST_COUNT: Final = 5
@@ -70,7 +70,7 @@ class MixClient(ABC):
 
     async def _receive(self, wire: AsyncWire) -> object:
         """Return the next reply, and count it. Raises NoAnswer."""
-        reply = await wire.receive(asyncio.get_running_loop().time() + PATIENCE_SECONDS)
+        reply = await wire.receive(asyncio.get_running_loop().time() + TIMEOUT_SECONDS)
         self._tally[error_prefix(reply) or "reply"] += 1
         if "internal error" in str(reply)[:100]:
             self.complaints.append(f"{self.name}: {reply} to {self.newest[-1]}")

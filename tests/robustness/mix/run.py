@@ -14,7 +14,7 @@ from random import Random
 from typing import Final
 
 from tests.robustness.chaos.disks import SmallDisk
-from tests.robustness.mix.clients import PATIENCE_SECONDS, DocumentedClient, HeavyClient, MixClient
+from tests.robustness.mix.clients import TIMEOUT_SECONDS, DocumentedClient, HeavyClient, MixClient
 from tests.robustness.mix.drawing import KINDS
 from tests.robustness.options import Options, say
 from tests.support.cluster import Cluster, Host, NodeProcess
@@ -80,7 +80,7 @@ class Mix:
             stop.set()
             if not self._ended():
                 # By then each client has received its next reply, or reported that there was none.
-                await asyncio.wait(tasks, timeout=PATIENCE_SECONDS + _LOOK_SECONDS)
+                await asyncio.wait(tasks, timeout=TIMEOUT_SECONDS + _LOOK_SECONDS)
             for task in tasks:
                 task.cancel()
         return self._ended()

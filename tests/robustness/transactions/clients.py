@@ -220,7 +220,7 @@ class ListClient(CheckingClient):
                         self._on_error(reply)
                 self._on_reply(sent[pos], way, steps, reply)
         except Hang:
-            if self._patience_seconds == self._patiences[-1]:
+            if self._timeout_seconds == self._timeouts[-1]:
                 ways = tuple(way.encode() for way, _ in drafts)
                 self._recorder.on_hang(
                     Operation(self.name, self._number, node_id, self._face.name, ways, now_ns)

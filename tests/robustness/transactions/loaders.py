@@ -103,7 +103,7 @@ class Loader(CheckingClient):
         tag: bytes,
     ) -> None:
         """All keys begin with the hash tag `tag`. Only runs with shards have one, and they move its slot."""
-        super().__init__(name, face, nodes, source, recorder, patience_seconds=(ANSWER_SECONDS_MAX,))
+        super().__init__(name, face, nodes, source, recorder, timeout_seconds=(ANSWER_SECONDS_MAX,))
         self._keys = (f"{tag.decode()}{name}:{number}" for number in itertools.count(1))
         self._may_slot_move = bool(tag) and not face.is_standalone
         self._endings = itertools.cycle(source.sample(ENDINGS, len(ENDINGS)))

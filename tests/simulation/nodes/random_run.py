@@ -16,7 +16,7 @@ from random import Random
 from typing import Any, Final
 
 from raftkv.engine.health.reports import Priority
-from raftkv.engine.storage.directory import REPAIRS
+from raftkv.engine.storage.directory import REJOINS
 from raftkv.server.core.keyspace.slots import slot_of
 from tests.simulation.nodes.invariants import Invariants
 from tests.simulation.nodes.machine import Machine
@@ -74,9 +74,9 @@ async def _play(world: World, episodes_count: int) -> int:
     layout = random.choice(_LAYOUTS)
     cache = f"log_cache_bytes_max={random.choice((1, 4096))}"
     if len(layout) > 1:
-        groups = await world.form_shards(*layout, debug_sizes=cache)
+        groups = await world.bootstrap_shards(*layout, debug_sizes=cache)
     else:
-        groups = [await world.form(*layout, debug_sizes=cache)]
+        groups = [await world.bootstrap(*layout, debug_sizes=cache)]
     injectors = [FaultInjector(world, group) for group in groups]
     workload = Workload(world, groups)
     stop = asyncio.Event()
@@ -149,7 +149,7 @@ class FaultInjector:
     async def recover(self) -> None:
         await self._world.until_healthy(self._group, seconds=_RECOVERY_SECONDS)
         for machine in self._group:  # a run has more faults than a node repairs in a day
-            (machine.data_dir / REPAIRS).unlink(missing_ok=True)
+            (machine.data_dir / REJOINS).unlink(missing_ok=True)
 
     # -- episodes ---------------------------------------------------------------------------
 

@@ -26,9 +26,9 @@ UNLISTED = "is not in `members` on node"
 QUIET_SECONDS = 6
 
 
-async def form(world: World, names: str = "abc", **settings: object) -> list[Machine]:
+async def bootstrap(world: World, names: str = "abc", **settings: object) -> list[Machine]:
     """Return a cluster that has acknowledged a write, the leader first."""
-    group = await world.form(names, **settings)
+    group = await world.bootstrap(names, **settings)
     await world.write(group[0])
     return group
 
@@ -70,7 +70,7 @@ async def check_waiting(world: World, machines: Sequence[Machine], remedy: str) 
 
 @scenario
 async def test_a_wiped_leader_replaces_itself(world: World) -> None:
-    leader, *_ = group = await form(world)
+    leader, *_ = group = await bootstrap(world)
     start_empty(leader)
     await check_whole(world, group)
     assert leader.id == 4
@@ -94,7 +94,7 @@ async def test_a_node_is_wiped_during_the_bootstrap(world: World, step: str) -> 
 @pytest.mark.parametrize("step", ["learners", "outgoing"])
 @scenario
 async def test_a_replacement_is_interrupted(world: World, step: str, fault: str) -> None:
-    leader, wiped, _ = group = await form(world)
+    leader, wiped, _ = group = await bootstrap(world)
     start_empty(wiped)
     while not getattr(leader.membership, step):
         await world.event("members", on=leader)
@@ -108,7 +108,7 @@ async def test_a_replacement_is_interrupted(world: World, step: str, fault: str)
 @scenario
 async def test_a_wiped_node_does_not_vote_under_its_old_id(world: World) -> None:
     """With its old vote, it would elect the node that lacks the write."""
-    leader, wiped, behind = group = await form(world)
+    leader, wiped, behind = group = await bootstrap(world)
     behind.crash()
     await world.write(leader)
     leader.crash()
@@ -122,7 +122,7 @@ async def test_a_wiped_node_does_not_vote_under_its_old_id(world: World) -> None
 @scenario
 async def test_a_copy_of_a_waiting_directory_gets_a_new_id(world: World) -> None:
     """It has none of the votes and entries of the id that its original has got since."""
-    _, victim, _ = group = await form(world)
+    _, victim, _ = group = await bootstrap(world)
     start_empty(victim)
     await world.until(lambda: victim.identity and victim.identity.heard_of)
     copy = world.new_disk(victim.disk)
@@ -140,14 +140,14 @@ async def test_a_copy_of_a_waiting_directory_gets_a_new_id(world: World) -> None
 @pytest.mark.parametrize("names", ["abc", "abcde"])
 @scenario
 async def test_a_wiped_majority_waits_beside_the_leader(world: World, names: str) -> None:
-    wiped = (await form(world, names))[len(names) // 2 :]
+    wiped = (await bootstrap(world, names))[len(names) // 2 :]
     start_empty(*wiped)
     await check_waiting(world, wiped, NO_MAJORITY)
 
 
 @scenario
 async def test_two_wiped_nodes_wait_until_a_quorum_returns(world: World) -> None:
-    a, b, last = group = await form(world)
+    a, b, last = group = await bootstrap(world)
     last.crash()
     found_again = b.disk
     start_empty(a, b)
@@ -159,9 +159,9 @@ async def test_two_wiped_nodes_wait_until_a_quorum_returns(world: World) -> None
 
 
 @scenario
-async def test_wiped_nodes_with_an_outdated_list_form_no_second_cluster(world: World) -> None:
+async def test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster(world: World) -> None:
     """One of them was dialed by a member, and remembers that."""
-    group = await form(world, "abcde")
+    group = await bootstrap(world, "abcde")
     wiped = [world[name] for name in "abc"]
     for machine in wiped:
         machine.wipe()
@@ -180,7 +180,7 @@ async def test_wiped_nodes_with_an_outdated_list_form_no_second_cluster(world: W
 @scenario
 async def test_a_node_whose_old_volume_returns_rejoins(world: World, replaced_count: int) -> None:
     """With 3, each node has run without its volume, so the old one knows no id of the cluster."""
-    node, *_ = group = await form(world)
+    node, *_ = group = await bootstrap(world)
     volume = node.disk
     for machine in group[:replaced_count]:
         start_empty(machine)
@@ -190,10 +190,10 @@ async def test_a_node_whose_old_volume_returns_rejoins(world: World, replaced_co
     assert node.id == 4 + replaced_count
 
 
-@pytest.mark.parametrize("case", ["removed", "no auto_repair"])
+@pytest.mark.parametrize("case", ["removed", "no auto_rejoin"])
 @scenario
 async def test_an_old_volume_keeps_its_files_until_its_node_is_added(world: World, case: str) -> None:
-    leader, node, _ = group = await form(world, auto_repair=case == "removed")
+    leader, node, _ = group = await bootstrap(world, auto_rejoin=case == "removed")
     identity = node.identity
     volume = node.disk
     start_empty(node)
@@ -211,7 +211,7 @@ async def test_an_old_volume_keeps_its_files_until_its_node_is_added(world: Worl
 
 @scenario
 async def test_an_old_volume_joins_no_new_cluster_at_the_same_addresses(world: World) -> None:
-    node, *_ = group = await form(world)
+    node, *_ = group = await bootstrap(world)
     identity = node.identity
     volume = node.disk
     start_empty(*group)
@@ -224,7 +224,7 @@ async def test_an_old_volume_joins_no_new_cluster_at_the_same_addresses(world: W
 
 @scenario
 async def test_an_old_volume_cancels_a_replacement_in_progress(world: World) -> None:
-    leader, wiped, _ = group = await form(world)
+    leader, wiped, _ = group = await bootstrap(world)
     volume = wiped.disk
     start_empty(wiped)
     await world.until(lambda: leader.membership.learners, "there is a learner")
@@ -234,8 +234,8 @@ async def test_an_old_volume_cancels_a_replacement_in_progress(world: World) -> 
 
 
 @scenario
-async def test_without_auto_repair_an_old_copy_exits_and_never_votes_again(world: World) -> None:
-    leader, node, other = await form(world, auto_repair=False)
+async def test_without_auto_rejoin_an_old_copy_exits_and_never_votes_again(world: World) -> None:
+    leader, node, other = await bootstrap(world, auto_rejoin=False)
     node.is_supervised = False
     copy = world.new_disk(node.disk)
     await world.write(node, 3)
@@ -250,7 +250,7 @@ async def test_without_auto_repair_an_old_copy_exits_and_never_votes_again(world
 @scenario
 async def test_an_invitation_reaches_a_node_that_knows_no_remaining_member(world: World) -> None:
     """It was down at its removal."""
-    leader, unaware, other = await form(world)
+    leader, unaware, other = await bootstrap(world)
     unaware.crash()
     (d,) = world.start("d", "abc")
     await world.cli("member", "set", d.address, node=leader)
@@ -263,7 +263,7 @@ async def test_an_invitation_reaches_a_node_that_knows_no_remaining_member(world
 @pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
 @scenario
 async def test_a_removed_node_closes_its_connections_and_says_why(world: World, place: int) -> None:
-    group = await form(world)
+    group = await bootstrap(world)
     removed = group[place]
     wire = await removed.connect()
     await world.cli("member", "remove", removed.id, node=removed)
@@ -289,7 +289,7 @@ def check_refused(world: World, member: Machine, clones: Sequence[Machine]) -> N
 @scenario
 async def test_clones_do_not_replace_their_stopped_originals(world: World, count: int) -> None:
     """Two clones are a majority. They commit their own addresses, and dial the third original."""
-    group = await form(world)
+    group = await bootstrap(world)
     clones = [world.clone(each, name, members="xyz") for each, name in zip(group[:count], "xy", strict=False)]
     crash(*group[:count])
     for clone in clones:
@@ -309,7 +309,7 @@ async def test_clones_do_not_replace_their_stopped_originals(world: World, count
 
 @scenario
 async def test_a_node_that_clones_have_admitted_is_refused(world: World) -> None:
-    group = await form(world)
+    group = await bootstrap(world)
     clones = [world.clone(each, name, members="xyz") for each, name in zip(group, "xy", strict=False)]
     for clone in clones:
         clone.start()
@@ -325,7 +325,7 @@ async def test_a_node_that_clones_have_admitted_is_refused(world: World) -> None
 @scenario
 async def test_a_node_with_a_leader_accepts_no_unknown_member(world: World) -> None:
     """The clones have all been replaced, so nothing shows where the newest node comes from."""
-    group = await form(world)
+    group = await bootstrap(world)
     clones = [world.clone(each, name, members="vwxyz") for each, name in zip(group, "xy", strict=False)]
     for clone in clones:
         clone.start()
@@ -341,7 +341,7 @@ async def test_a_node_with_a_leader_accepts_no_unknown_member(world: World) -> N
 
 @scenario
 async def test_a_listed_clone_does_not_move_its_running_original(world: World) -> None:
-    leader, original, stopped = await form(world)
+    leader, original, stopped = await bootstrap(world)
     membership = leader.membership
     start_on(stopped, world.new_disk(original.disk))
     await asyncio.sleep(QUIET_SECONDS)
@@ -352,7 +352,7 @@ async def test_a_listed_clone_does_not_move_its_running_original(world: World) -
 @pytest.mark.parametrize(("place", "is_listed"), [(0, False), (1, False), (1, True)])
 @scenario
 async def test_adding_the_clone_of_a_running_member_fails(world: World, place: int, is_listed: bool) -> None:
-    leader, _, other = group = await form(world)
+    leader, _, other = group = await bootstrap(world)
     if is_listed:
         other.restart(members="abcx")
         await world.until_healthy(group)
@@ -371,7 +371,7 @@ async def test_adding_the_clone_of_a_running_member_fails(world: World, place: i
 
 @scenario
 async def test_a_renamed_member_that_answers_at_its_old_name_is_no_clone(world: World) -> None:
-    leader, renamed, _ = group = await form(world)
+    leader, renamed, _ = group = await bootstrap(world)
     world.network.names["x"] = renamed.ip
     renamed.restart(announce_host="x")
     await asyncio.sleep(3)
@@ -381,7 +381,7 @@ async def test_a_renamed_member_that_answers_at_its_old_name_is_no_clone(world: 
 
 @scenario
 async def test_a_follower_that_missed_all_changes_accepts_the_new_members_but_no_clone(world: World) -> None:
-    leader, other, away = await form(world)
+    leader, other, away = await bootstrap(world)
     away.crash()
     d, e = world.start("de", "abc")
     await world.cli("member", "set", away.address, d.address, e.address, node=leader)
@@ -398,7 +398,7 @@ async def test_a_follower_that_missed_all_changes_accepts_the_new_members_but_no
 
 @scenario
 async def test_a_learner_that_was_partitioned_during_all_changes_accepts_the_new_leader(world: World) -> None:
-    (old,) = await form(world, "a")
+    (old,) = await bootstrap(world, "a")
     learner, new = world.start("bc", "a")
     await world.cli("member", "add", "--learner", learner.address, node=old)
     await check_whole(world, [old], [learner])
@@ -417,7 +417,7 @@ async def test_a_learner_that_was_partitioned_during_all_changes_accepts_the_new
 
 @scenario
 async def test_a_member_moves_once_an_operator_adds_its_address(world: World) -> None:
-    leader, old, other = await form(world)
+    leader, old, other = await bootstrap(world)
     old.crash()
     moved = world.clone(old, "x")
     moved.start()
@@ -430,7 +430,7 @@ async def test_a_member_moves_once_an_operator_adds_its_address(world: World) ->
 
 @scenario
 async def test_nodes_keep_their_ids_at_other_listed_addresses(world: World) -> None:
-    group = await form(world)
+    group = await bootstrap(world)
     a, b, c = (world[name] for name in "abc")
     crash(a, b)
     start_on(a, b.mount(a.disk))
@@ -446,7 +446,7 @@ async def test_nodes_keep_their_ids_at_other_listed_addresses(world: World) -> N
 
 @scenario
 async def test_a_member_whose_name_gets_a_new_ip_needs_no_operator(world: World) -> None:
-    leader, old, other = await form(world)
+    leader, old, other = await bootstrap(world)
     old.crash()
     moved = world.clone(old, "x", announce_host=old.name)
     world.network.names[old.name] = moved.ip
@@ -457,7 +457,7 @@ async def test_a_member_whose_name_gets_a_new_ip_needs_no_operator(world: World)
 
 @scenario
 async def test_a_new_cluster_at_a_reused_address_waits(world: World) -> None:
-    leader, other, reused = await form(world)
+    leader, other, reused = await bootstrap(world)
     reused.settings["members"] = names = reused.name + "xy"
     start_empty(reused)
     await asyncio.sleep(3)
@@ -469,7 +469,7 @@ async def test_a_new_cluster_at_a_reused_address_waits(world: World) -> None:
 
 @scenario
 async def test_a_second_process_does_not_replace_a_running_member(world: World) -> None:
-    _, member, _ = group = await form(world)
+    _, member, _ = group = await bootstrap(world)
     (second,) = world.start("x", "abc", announce_host=member.name)
     world.network.names[member.name] = second.ip
     await check_waiting(world, [second], "which is running; give each node an address of its own")
@@ -479,7 +479,7 @@ async def test_a_second_process_does_not_replace_a_running_member(world: World) 
 
 @scenario
 async def test_a_replacement_waits_until_its_name_resolves_to_it(world: World) -> None:
-    leader, lost, other = await form(world)
+    leader, lost, other = await bootstrap(world)
     lost.crash()
     (new,) = world.start("x", "abc", announce_host=lost.name)
     await check_waiting(world, [new], "check the address and its name")
@@ -490,7 +490,7 @@ async def test_a_replacement_waits_until_its_name_resolves_to_it(world: World) -
 @scenario
 async def test_stale_names_do_not_lead_a_node_into_another_cluster(world: World) -> None:
     """As when the pods of two shards get each other's former IP addresses."""
-    leader, lost, _ = await form(world)
+    leader, lost, _ = await bootstrap(world)
     lost.crash()
     x, y = (world.add(name, "xy") for name in "xy")
     world.network.names |= {lost.name: x.ip, "y": leader.ip}
@@ -505,8 +505,8 @@ async def test_stale_names_do_not_lead_a_node_into_another_cluster(world: World)
 
 @scenario
 async def test_an_empty_node_waits_while_two_clusters_answer(world: World) -> None:
-    (a,) = await form(world, "a")
-    (b,) = await world.form("b")
+    (a,) = await bootstrap(world, "a")
+    (b,) = await world.bootstrap("b")
     for machine in (a, b):
         machine.restart(members=machine.name + "c")
         await world.leader([machine])
@@ -523,7 +523,7 @@ async def test_a_restored_directory_joins_no_existing_cluster(world: World) -> N
     await b.stop()
     with closing(DataDir.open(b.data_dir, None)) as data_dir:
         data_dir.save_identity(replace(b.identity, restored=bytes(16)))
-    (a,) = await form(world, "a")
+    (a,) = await bootstrap(world, "a")
     a.restart(members="ab")
     b.start()
     await check_waiting(world, [b], "would drop the data that was restored")
@@ -535,7 +535,7 @@ async def test_a_restored_directory_joins_no_existing_cluster(world: World) -> N
 @scenario
 async def test_only_the_list_of_the_leader_admits_a_node(world: World) -> None:
     """A shorter list removes nobody, and a node that it lacks still replaces itself."""
-    _, follower, _ = group = await form(world)
+    _, follower, _ = group = await bootstrap(world)
     follower.restart(members="abcd")
     (d,) = world.start("d", "abcd")
     await check_waiting(world, [d], UNLISTED)
@@ -548,7 +548,7 @@ async def test_only_the_list_of_the_leader_admits_a_node(world: World) -> None:
 
 @scenario
 async def test_a_wiped_learner_stays_a_learner(world: World) -> None:
-    group = await form(world)
+    group = await bootstrap(world)
     (d,) = world.start("d", "abcd")
     await world.cli("member", "add", "--learner", d.address, node=group[0])
     start_empty(d)
@@ -558,7 +558,7 @@ async def test_a_wiped_learner_stays_a_learner(world: World) -> None:
 @scenario
 async def test_member_set_scales_as_the_helm_chart_does(world: World) -> None:
     """The old pods keep their list until the new ones are ready, and volumes outlast their pods."""
-    three = await form(world)
+    three = await bootstrap(world)
     added = [world.add(name, "abcde") for name in "de"]
     for _ in range(2):
         job = world.spawn(

@@ -66,7 +66,7 @@ class Agent:
 
 async def backed_up(world: World, *options: str) -> Agent:
     """Return an agent whose archive has a snapshot, and a later segment that sets the key to "old"."""
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     agent = Agent(world, node, *options)
     await agent.write("first")
     await agent.write("old")
@@ -137,7 +137,7 @@ async def test_a_backup_is_reported_as_broken_until_a_snapshot_succeeds(world: W
 
 @scenario
 async def test_shards_that_all_lose_their_snapshots_get_a_common_restore_point(world: World) -> None:
-    (first,), _ = await world.form_shards("a", "b")
+    (first,), _ = await world.bootstrap_shards("a", "b")
     await world.cli("shard", "move", "0-99", "--to", "2", node=first)
     agent = Agent(world, first)
     await world.until(lambda: len(agent.objects("*/histories/*/snapshots/*")) == 2, "both snapshots")
@@ -156,7 +156,7 @@ async def test_shards_that_all_lose_their_snapshots_get_a_common_restore_point(w
 @pytest.mark.parametrize("fault", ["unreachable", "lost later", "clock"])
 @scenario
 async def test_a_fault_of_one_shard_breaks_the_backup_of_all(world: World, fault: str) -> None:
-    (first,), (second,) = await world.form_shards("a", "b")
+    (first,), (second,) = await world.bootstrap_shards("a", "b")
     agent = Agent(world, first)
     if fault == "unreachable":
         world.network.cut([agent.host], [second])
@@ -196,7 +196,7 @@ async def test_a_drill_does_not_mistake_a_fault_for_the_end_of_a_lease(world: Wo
 
 @scenario
 async def test_a_removed_shard_that_hangs_does_not_hold_up_the_agent(world: World) -> None:
-    (first,), (second,) = await world.form_shards("a", "b")
+    (first,), (second,) = await world.bootstrap_shards("a", "b")
     agent = Agent(world, first)
     await world.until(lambda: len(agent.objects("*/histories/*/snapshots/*")) == 2, "both snapshots")
     await world.cli("shard", "remove", "2", node=first)
@@ -218,7 +218,7 @@ async def test_an_outage_of_the_store_is_reported_and_not_mistaken_for_a_loss(wo
 
 @scenario
 async def test_an_agent_that_has_never_written_exits_and_is_reported(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     (world.path / "archive").touch()
     agent = Agent(world, node)
     agent.ready_file.touch()  # left by a killed predecessor
@@ -279,7 +279,7 @@ async def test_a_drill_does_not_write_to_the_archive_of_a_live_cluster(world: Wo
 @scenario
 async def test_a_restored_cluster_takes_over_from_one_without_quorum(world: World) -> None:
     """The old agent keeps running. When its cluster returns, that is the one that has to wait."""
-    survivor, lost = await world.form("ab")
+    survivor, lost = await world.bootstrap("ab")
     old = Agent(world, survivor)
     await old.write("old")
     old_id = (await world.status(survivor)).cluster_id

@@ -28,7 +28,7 @@ async def reply_of(wire: AsyncWire) -> Any:
 
 @scenario
 async def test_a_push_and_the_pop_that_it_unblocks_share_one_round_trip(world: World) -> None:
-    leader, *_ = await world.form()
+    leader, *_ = await world.bootstrap()
     worker = await send(leader, "BLPOP", "jobs", 0)
     producer = await leader.connect()
     world.network.delay_seconds = (0.05, 0.05)
@@ -42,7 +42,7 @@ async def test_a_push_and_the_pop_that_it_unblocks_share_one_round_trip(world: W
 @scenario
 async def test_an_element_that_is_popped_during_a_failover_is_delivered_once(world: World, fate: str) -> None:
     """The old leader has proposed a push and its pop, and learns their fate only from the new one."""
-    old, *others = await world.form()
+    old, *others = await world.bootstrap()
     first = await send(old, "BLPOP", "jobs", 0)
     second = await send(old, "BLPOP", "jobs", 0)
     world.network.cut(others, [old], is_one_way=fate == "committed")
@@ -60,7 +60,7 @@ async def test_an_element_that_is_popped_during_a_failover_is_delivered_once(wor
 
 @scenario
 async def test_a_slow_fsync_at_the_leader_stalls_no_read(world: World) -> None:
-    leader, follower, _ = await world.form()
+    leader, follower, _ = await world.bootstrap()
     await leader.call("SET", "key", "old")
     leader.disk.hang("sync")
     writer = await send(follower, "SET", "key", "new")
@@ -77,7 +77,7 @@ async def test_a_slow_fsync_at_the_leader_stalls_no_read(world: World) -> None:
 @pytest.mark.parametrize("cause", ["pause", "transfer"])
 @scenario
 async def test_a_deposed_leader_answers_no_failed_set_nx_from_stale_data(world: World, cause: str) -> None:
-    old, *others = await world.form()
+    old, *others = await world.bootstrap()
     await old.call("SET", "lock", "first")
     last_index = old.engine.group.core.last_index
     client = await send(old, "SET", "lock", "second", "NX")

@@ -37,7 +37,7 @@ def corrupt(node: Machine, row_key: bytes, row: bytes | None = b"wrong") -> None
 
 async def in_mid_pass(world: World, keys_count: int = 20) -> list[Machine]:
     """Return three nodes, the leader first, that have compared two ranges of several."""
-    group = await world.form()
+    group = await world.bootstrap()
     await group[0].call("MSET", *range(2 * keys_count))
     await world.until(lambda: state(group[0]).ranges_count == 2)
     return group
@@ -53,20 +53,20 @@ async def next_pass(world: World, node: Machine) -> Comparison:
     "position", [pytest.param(0, marks=pytest.mark.release), 1], ids=["leader", "follower"]
 )
 @scenario
-async def test_a_corrupt_node_is_repaired_once(world: World, position: int) -> None:
+async def test_a_corrupt_node_is_resynced_once(world: World, position: int) -> None:
     group = await in_mid_pass(world)
     corrupt(group[position], FIRST_ROW)
-    await world.until(lambda: world.logged("state_healed"), seconds=20)
+    await world.until(lambda: world.logged("state_resynced"), seconds=20)
     await world.until(lambda: len(state(group[2]).verified) == 3, seconds=20)
     await world.until_healthy(group)
     await world.check_equal(group)
-    assert [line.host for line in world.logged("state_healed")] == [group[position]]
+    assert [line.host for line in world.logged("state_resynced")] == [group[position]]
     assert world.logged("data_differ", text="will be replaced")
     assert world.logged("data_same")
 
 
 @scenario
-async def test_a_wrong_diagnosis_repairs_nothing(world: World) -> None:
+async def test_a_wrong_diagnosis_resyncs_nothing(world: World) -> None:
     leader, victim, _ = await in_mid_pass(world)
     corrupt(victim, LAST_ROW)
     await world.event("data_differ")
@@ -81,7 +81,7 @@ async def test_a_wrong_diagnosis_repairs_nothing(world: World) -> None:
 
 async def with_good_value(world: World) -> list[Machine]:
     """Return three nodes, the leader first, that have the key k on disk and in no cache."""
-    group = await world.form()
+    group = await world.bootstrap()
     await group[0].call("MSET", "k", "good", *range(80))
     await world.compact(group)
     for node in group:
@@ -164,7 +164,7 @@ async def test_a_node_and_its_snapshot_do_not_outvote_the_good_copy(world: World
 @scenario
 async def test_a_pass_gets_past_a_busy_stream(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(digests, "_DOUBLING_RANGES", 4)
-    leader, *_ = await world.form()
+    leader, *_ = await world.bootstrap()
     while state(leader).last_ranges_count < 4:  # the first pass may have begun before the stream
         assert state(leader).ranges_count < 40
         await leader.call("XADD", "s", "MAXLEN", 12, "*", "f", "x" * 5000)
@@ -212,7 +212,7 @@ async def test_the_only_good_copy_survives_faults_in_different_ranges(world: Wor
 
 @pytest.mark.parametrize("is_one_range", [True, False])
 @scenario
-async def test_no_node_is_repaired_if_all_are_corrupt(world: World, is_one_range: bool) -> None:
+async def test_no_node_is_resynced_if_all_are_corrupt(world: World, is_one_range: bool) -> None:
     group = await in_mid_pass(world)
     row_keys = [LAST_ROW] * 3 if is_one_range else [FIRST_ROW, b"\x02\x00\x20", LAST_ROW]
     for node, row_key in zip(group, row_keys, strict=True):

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 @scenario
 async def test_an_export_does_not_count_as_a_backup(world: World) -> None:
     """It would silence the alert for missing backups."""
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     assert node.server is not None
     await world.cli("export", world.path / "dump.rdb", "--node", node.address)
     assert node.server.backups.completed_s == 0, "counted"
@@ -24,7 +24,7 @@ async def test_an_export_does_not_count_as_a_backup(world: World) -> None:
 
 @scenario
 async def test_an_export_waits_while_the_only_node_sends_a_backup(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     await node.call("SET", "key", "value")
     agent = await node.connect()
     agent.send([("RAFT", "BACKUP", "BEGIN")])

@@ -29,7 +29,7 @@ async def pipeline(world: World, node: Machine, *commands: str) -> list[Any]:
 
 @scenario
 async def test_a_leader_reports_its_stalled_disk_and_completes_the_pending_write(world: World) -> None:
-    leader, *others = group = await world.form()
+    leader, *others = group = await world.bootstrap()
     assert await leader.call("CONFIG", "SET", "disk-stall-ms", 500) == b"OK"
     leader.disk.hang("sync")
     write = asyncio.create_task(pipeline(world, leader, "SET key value"))
@@ -45,7 +45,7 @@ async def test_a_leader_reports_its_stalled_disk_and_completes_the_pending_write
 
 @scenario
 async def test_writes_survive_successive_failovers(world: World) -> None:
-    leader, *_ = group = await world.form()
+    leader, *_ = group = await world.bootstrap()
     for _ in range(3):
         await world.write(leader)
         leader.crash()
@@ -60,7 +60,7 @@ async def test_writes_survive_successive_failovers(world: World) -> None:
 @scenario
 async def test_a_restart_of_all_nodes_loses_no_write_and_revives_no_key(world: World, end: str) -> None:
     """A restart replays the log with the times in its entries."""
-    leader, *_ = group = await world.form()
+    leader, *_ = group = await world.bootstrap()
     assert await pipeline(world, leader, "SET short 1 PX 50", "SET long 1 EX 1000") == [b"OK"] * 2
     await asyncio.sleep(0.1)
     assert await pipeline(world, leader, "GET short", "SET last 1") == [None, b"OK"]
@@ -82,7 +82,7 @@ async def test_a_restart_of_all_nodes_loses_no_write_and_revives_no_key(world: W
 @scenario
 async def test_without_a_quorum_requests_get_errors(world: World) -> None:
     """-UNKNOWN for proposed writes, otherwise errors that exclude an effect."""
-    leader, *others = group = await world.form(standalone_port=0, request_timeout_ms=2500)
+    leader, *others = group = await world.bootstrap(standalone_port=0, request_timeout_ms=2500)
     await world.write(leader)
     for node in others:
         node.crash()
@@ -105,7 +105,7 @@ async def test_without_a_quorum_requests_get_errors(world: World) -> None:
 
 @scenario
 async def test_the_last_follower_serves_nothing(world: World) -> None:
-    leader, last, other = await world.form(request_timeout_ms=2500)
+    leader, last, other = await world.bootstrap(request_timeout_ms=2500)
     await world.write(leader)
     leader.crash()
     other.crash()
@@ -117,7 +117,7 @@ async def test_the_last_follower_serves_nothing(world: World) -> None:
 
 @scenario
 async def test_a_paused_follower_delays_no_write_and_catches_up(world: World) -> None:
-    leader, paused, _ = group = await world.form()
+    leader, paused, _ = group = await world.bootstrap()
     paused.pause()
     start = world.now
     await world.write(leader, 60)
@@ -130,7 +130,9 @@ async def test_a_paused_follower_delays_no_write_and_catches_up(world: World) ->
 
 @pytest.mark.parametrize("first", [0, 6, 12])
 @scenario
-async def test_a_cluster_that_crashes_during_its_bootstrap_forms_later(world: World, first: int) -> None:
+async def test_a_cluster_that_crashes_during_its_bootstrap_completes_it_later(
+    world: World, first: int
+) -> None:
     group = [world.add(name, "abc") for name in "abc"]
     for life in range(2):
         for position, node in enumerate(group):
@@ -148,7 +150,7 @@ async def test_a_cluster_that_crashes_during_its_bootstrap_forms_later(world: Wo
 @scenario
 async def test_followers_with_a_lower_size_limit_accept_a_large_write(world: World) -> None:
     """Nodes adopt a higher `command_bytes_max` one by one. A refused entry would block all later writes."""
-    _, node, _ = group = await world.form(debug_sizes="command_bytes_max=1024")
+    _, node, _ = group = await world.bootstrap(debug_sizes="command_bytes_max=1024")
     node.restart(debug_sizes="command_bytes_max=4mb")
     await world.until_healthy(group)
     await world.cli("transfer-leader", "--to", node.id, node=node)

@@ -25,7 +25,7 @@ VALUE_BYTES: Final = MB // 4
 SETTINGS: Final = {"disk_free_min": "8mb", "flush_commands_max": 4}
 
 
-async def form(world: World) -> list[Machine]:
+async def bootstrap(world: World) -> list[Machine]:
     group = world.start("abc", **SETTINGS)
     for machine in group:
         machine.disk.total_bytes = 64 * MB  # an eighth of it is the node's reserve
@@ -69,7 +69,7 @@ async def check_recovery(world: World, group: list[Machine], keys_count: int) ->
 @pytest.mark.parametrize(("command", "first"), [("FLUSHALL", 0), ("DEL", 1)], ids=["all", "followers"])
 @scenario
 async def test_deleting_data_ends_the_refusals(world: World, command: str, first: int) -> None:
-    leader, *_ = group = await form(world)
+    leader, *_ = group = await bootstrap(world)
     await leave_free(group[first:], 24)
     count = 0
     while await put(world, leader, count):
@@ -95,7 +95,7 @@ async def test_deleting_data_ends_the_refusals(world: World, command: str, first
 async def test_a_leader_without_space_transfers_leadership_and_refuses_nothing(
     world: World, free_mb: int
 ) -> None:
-    leader, follower, _ = await form(world)
+    leader, follower, _ = await bootstrap(world)
     leader.disk.free_bytes = free_mb * MB
     for count in range(1, 50):
         assert await follower.call("INCR", "counter") == count
@@ -108,7 +108,7 @@ async def test_a_leader_without_space_transfers_leadership_and_refuses_nothing(
 async def test_a_shared_lack_of_space_changes_no_leader(
     world: World, free_mb: int, deletion_error: str
 ) -> None:
-    leader, *_ = group = await form(world)
+    leader, *_ = group = await bootstrap(world)
     term = leader.engine.group.core.current_term
     for machine in group:
         machine.disk.free_bytes = free_mb * MB
@@ -124,7 +124,7 @@ async def test_a_shared_lack_of_space_changes_no_leader(
 @pytest.mark.parametrize("first", [0, 1], ids=["all", "followers"])
 @scenario
 async def test_a_value_that_would_fill_a_majority_is_refused(world: World, first: int) -> None:
-    leader, *_ = group = await form(world)
+    leader, *_ = group = await bootstrap(world)
     await leave_free(group[first:], 11)
     assert not await put(world, leader, 0, 4 * MB)
     assert await put(world, leader, 0, 2 * MB)
@@ -140,7 +140,7 @@ async def test_a_value_that_would_fill_a_majority_is_refused(world: World, first
 @pytest.mark.parametrize("cause", ["one value", "many values", "snapshot"])
 @scenario
 async def test_a_follower_without_room_stays_up_until_a_snapshot_fits(world: World, cause: str) -> None:
-    leader, follower, _ = group = await form(world)
+    leader, follower, _ = group = await bootstrap(world)
     await leave_free([follower], 12)
     if cause == "one value":
         assert await put(world, leader, 0, 13 * MB)
@@ -162,7 +162,7 @@ async def test_a_follower_without_room_stays_up_until_a_snapshot_fits(world: Wor
 @scenario
 async def test_a_follower_drops_its_outdated_state_for_a_snapshot(world: World, crash: str) -> None:
     """If the leader crashes too, the third node needs the follower's vote, and must send it no entries."""
-    leader, follower, third = group = await form(world)
+    leader, follower, third = group = await bootstrap(world)
     assert await third.call("CONFIG", "SET", "log-tail-bytes", "1gb") == b"OK"
     count = await store(world, leader, 10)
     await world.compact([follower])
@@ -193,7 +193,7 @@ async def test_a_follower_drops_its_outdated_state_for_a_snapshot(world: World, 
 
 @scenario
 async def test_the_log_that_is_retained_for_a_failing_archive_fills_no_disk(world: World) -> None:
-    leader, *_ = group = await form(world)
+    leader, *_ = group = await bootstrap(world)
     host = world.add("agent", [])
     archive = host.disk.path / "archive"
     world.spawn("backup", archive, "--follow", node=leader, on=host)

@@ -32,7 +32,7 @@ async def mount_and_check_exit(world: World, machine: Machine, volume: Disk) -> 
 @pytest.mark.parametrize("names", ["a", "abc"])
 @scenario
 async def test_a_restart_after_a_late_mount_keeps_the_data(world: World, names: str) -> None:
-    group = await world.form(names)
+    group = await world.bootstrap(names)
     await world.write(group[0], 3)
     await world.compact(group)
     volumes = {machine: machine.wipe() for machine in group}
@@ -55,8 +55,8 @@ async def test_a_node_that_waits_to_join_exits(world: World) -> None:
 
 
 @scenario
-async def test_a_node_that_waits_for_a_repair_exits(world: World) -> None:
-    _, victim, _ = await world.form()
+async def test_a_node_that_waits_for_a_rejoin_exits(world: World) -> None:
+    _, victim, _ = await world.bootstrap()
     victim.crash()
     (victim.data_dir / "FORMAT").write_bytes(b"")
     world.isolate(victim)
@@ -67,9 +67,9 @@ async def test_a_node_that_waits_for_a_repair_exits(world: World) -> None:
 
 @pytest.mark.parametrize("file", ["LOCK", "NEXT_IDENTITY", "manifest", "STATE"])
 @scenario
-async def test_no_step_of_a_repair_reaches_the_volume(world: World, file: str) -> None:
+async def test_no_step_of_a_rejoin_reaches_the_volume(world: World, file: str) -> None:
     """The mount happens at startup, at the admission, or while a snapshot is received or installed."""
-    leader, victim, _ = group = await world.form()
+    leader, victim, _ = group = await world.bootstrap()
     await world.write(leader)
     await world.compact(group)
     victim.crash()

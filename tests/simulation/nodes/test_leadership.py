@@ -32,7 +32,7 @@ async def keep_writing(machine: Machine, seconds: int) -> None:
 async def test_only_a_fault_of_the_leader_alone_moves_leadership(
     world: World, fault: str, is_shared: bool
 ) -> None:
-    leader, *_ = group = await world.form()
+    leader, *_ = group = await world.bootstrap()
     term = leader.engine.group.core.current_term
     inject, seconds = FAULTS[fault]
     for machine in group if is_shared else [leader]:
@@ -52,7 +52,7 @@ async def test_only_a_fault_of_the_leader_alone_moves_leadership(
 @scenario
 async def test_a_stalled_leader_with_a_full_write_queue_is_replaced(world: World) -> None:
     """Nothing commits, because one follower needs a snapshot that the leader can't make."""
-    leader, follower, lagging = await world.form(
+    leader, follower, lagging = await world.bootstrap(
         debug_sizes="log_cache_bytes_max=1 uncommitted_bytes_max=1mb"
     )
     lagging.kill()
@@ -73,7 +73,7 @@ async def test_a_leader_with_frequent_fsync_spikes_yields_to_a_better_disk(
     world: World, is_shared: bool
 ) -> None:
     """Most fsyncs are fast, but most of the time goes to the others, and every commit waits for them."""
-    leader, follower, _ = group = await world.form(flush_commands_max=100_000)
+    leader, follower, _ = group = await world.bootstrap(flush_commands_max=100_000)
     for seconds in [0.001, 0.001, 1.2] * 9:
         for machine in group if is_shared else [leader]:
             machine.disk.slow(seconds, "sync")
@@ -85,7 +85,7 @@ async def test_a_leader_with_frequent_fsync_spikes_yields_to_a_better_disk(
 
 @scenario
 async def test_a_shared_slowdown_that_ends_last_at_the_leader_changes_no_leader(world: World) -> None:
-    leader, *followers = group = await world.form()
+    leader, *followers = group = await world.bootstrap()
     for machine in group:
         machine.disk.slow(0.3, "sync")
     await world.write(leader, 2)

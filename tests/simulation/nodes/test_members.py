@@ -22,7 +22,7 @@ async def test_members_are_added_replaced_and_removed_from_the_command_line(worl
     async def member(node: Machine, *words: object) -> Any:
         return json.loads((await world.cli("member", *words, "--json", node=node)).stdout)
 
-    leader, follower, lost = await world.form()
+    leader, follower, lost = await world.bootstrap()
     lost_id = lost.id
     d, e = world.start("de", leader.name)
     await until_logged(world, d, "is not in `members`")
@@ -43,9 +43,9 @@ async def test_members_are_added_replaced_and_removed_from_the_command_line(worl
 
 @scenario
 async def test_meet_and_forget_change_the_members(world: World) -> None:
-    (a,) = await world.form("a", standalone_port=0)
+    (a,) = await world.bootstrap("a", standalone_port=0)
     (b,) = world.start("b", "a", standalone_port=0, peer_port=9000)
-    await world.form("x")
+    await world.bootstrap("x")
     assert await a.call("CLUSTER", "MEET", "b", CLUSTER_PORT, 9000) == b"OK"
     await world.until_healthy([a, b])
     name = await b.call("CLUSTER", "MYID")
@@ -68,7 +68,7 @@ async def test_a_cluster_grows_shrinks_and_grows_again_on_the_same_directories(w
     async def voters_after_set(nodes: list[Machine]) -> list[int]:
         return [int(line.split()[1]) for line in (await member_set(nodes)).splitlines()]
 
-    leader, *_ = three = await world.form()
+    leader, *_ = three = await world.bootstrap()
     d, e = world.start("de", leader.name)
     five = [*three, d, e]
     await world.write(leader)
@@ -97,7 +97,7 @@ async def test_a_cluster_grows_shrinks_and_grows_again_on_the_same_directories(w
 @scenario
 async def test_a_learner_replaces_a_lost_voter(world: World) -> None:
     """Thesis §4. The learner keeps its id after a restart, and the voter learns of its removal."""
-    leader, other, lost = await world.form()
+    leader, other, lost = await world.bootstrap()
     lost_id = lost.id
     lost.crash()
     (d,) = world.start("d", leader.name)
@@ -116,7 +116,7 @@ async def test_a_learner_replaces_a_lost_voter(world: World) -> None:
 @scenario
 async def test_removed_nodes_stay_out_until_they_are_added_again(world: World) -> None:
     """One is down at its removal. It learns of that from the only remaining member."""
-    leader, unaware, aware = group = await world.form()
+    leader, unaware, aware = group = await world.bootstrap()
     await world.write(leader)
     unaware.crash()
     await world.cli("member", "set", leader.address, node=leader)
@@ -138,7 +138,7 @@ async def test_removed_nodes_stay_out_until_they_are_added_again(world: World) -
 
 @scenario
 async def test_a_cluster_grows_from_one_node_and_later_members_reach_one_that_has_moved(world: World) -> None:
-    (a,) = await world.form("a")
+    (a,) = await world.bootstrap("a")
     (b,) = world.start("b", "a")
     await world.write(a)
     await world.cli("member", "add", b.address, node=a)
@@ -162,7 +162,7 @@ async def test_a_cluster_grows_from_one_node_and_later_members_reach_one_that_ha
 
 @scenario
 async def test_a_node_with_the_client_address_of_a_member_says_why_it_waits(world: World) -> None:
-    await world.form("ab")
+    await world.bootstrap("ab")
     (stranger,) = world.start("x", "b", announce_host="a", peer_port=9000)
     await until_logged(world, stranger, "a:7001 is already the address of node 1")
 
@@ -189,7 +189,7 @@ async def test_a_waiting_node_tells_its_reason_only_with_the_password(world: Wor
 @scenario
 async def test_a_drain_waits_for_the_previous_node_unless_all_drain(world: World) -> None:
     """`tests/simulation/test_drain.py` has the races."""
-    first, second, third = group = await world.form()
+    first, second, third = group = await world.bootstrap()
     result = await world.cli("drain", node=first)
     assert result.stdout == f"{first.address} may stop: the leader has granted that for 60 s\n"
     await until_status_says(world, first, "follower, drained")

@@ -78,7 +78,7 @@ async def pause_with_stale_map(world: World, tool: Process, monkeypatch: pytest.
 
 @scenario
 async def test_writes_and_expiry_continue_during_a_merge_and_after_its_terminal_is_lost(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     archive = await lost_keys(world, node, LARGE_LIST, *SET_STRINGS)
     await node.call("SET", "list", "old", "PXAT", LATE_MS)
     tool = start_merge(world, node, archive)
@@ -101,7 +101,7 @@ async def test_writes_and_expiry_continue_during_a_merge_and_after_its_terminal_
 @pytest.mark.parametrize("fault", ["eviction", "expiry", "failover"])
 @scenario
 async def test_a_key_is_complete_after_a_fault_between_its_parts(world: World, fault: str) -> None:
-    leader, follower, _ = await world.form("abc")
+    leader, follower, _ = await world.bootstrap("abc")
     tool = start_merge(world, leader, await lost_keys(world, leader, LARGE_LIST))
     name = await pause_in_large_key(tool, leader)
     if fault == "eviction":
@@ -121,7 +121,7 @@ async def test_a_key_is_complete_after_a_fault_between_its_parts(world: World, f
 @pytest.mark.parametrize("number", [1, 4, 8])
 @scenario
 async def test_a_part_whose_reply_is_lost_is_not_added_twice(world: World, number: int) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     tool = start_merge(world, node, await lost_keys(world, node, LARGE_LIST))
     while node.server.executor.counts.calls[b"rename"] < number:
         assert tool.is_alive, tool.stderr.getvalue()
@@ -135,7 +135,7 @@ async def test_a_part_whose_reply_is_lost_is_not_added_twice(world: World, numbe
 
 @scenario
 async def test_a_key_that_a_client_creates_meanwhile_is_kept(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     tool = start_merge(world, node, await lost_keys(world, node, LARGE_LIST), "--keep-existing")
     await pause_in_large_key(tool, node)
     await node.call("RPUSH", "list", "new")
@@ -145,7 +145,7 @@ async def test_a_key_that_a_client_creates_meanwhile_is_kept(world: World) -> No
 
 @scenario
 async def test_a_blocked_client_wakes_only_for_the_complete_key(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     archive = await lost_keys(world, node, LARGE_LIST, ("PEXPIREAT", "list", LATE_MS))
     popping = asyncio.create_task(node.call("BRPOP", "list", 0))
     await output_of(world, start_merge(world, node, archive))
@@ -154,7 +154,7 @@ async def test_a_blocked_client_wakes_only_for_the_complete_key(world: World) ->
 
 @scenario
 async def test_expired_fields_are_left_out_and_replace_nothing(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     expiring = ("EX", 5, "FIELDS", len(ELEMENTS) // 2, *ELEMENTS)
     archive = await lost_keys(
         world,
@@ -173,7 +173,7 @@ async def test_expired_fields_are_left_out_and_replace_nothing(world: World) -> 
 
 @scenario
 async def test_keys_come_back_into_a_full_cache(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     archive = await lost_keys(world, node, LARGE_LIST, *SET_STRINGS)
     await node.call("CONFIG", "SET", "maxmemory", "1mb", "maxmemory-policy", "allkeys-lru")
     await routed(world, node, [("SET", f"cache:{number}", bytes(20_000)) for number in range(60)])
@@ -186,7 +186,7 @@ async def test_keys_come_back_into_a_full_cache(world: World) -> None:
 async def test_a_key_that_exceeds_maxmemory_leaves_nothing_behind(
     world: World, policy: str, advice: str
 ) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     archive = await lost_keys(world, node, LARGE_LIST)
     await node.call("SET", "list", 1)
     await node.call("CONFIG", "SET", "maxmemory", 15_000, "maxmemory-policy", policy)
@@ -198,7 +198,7 @@ async def test_a_key_that_exceeds_maxmemory_leaves_nothing_behind(
 
 @scenario
 async def test_a_missing_permission_leaves_the_old_value(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     archive = await lost_keys(world, node, ("RPUSH", "list", "a"), ("PEXPIREAT", "list", LATE_MS))
     await node.call("SET", "list", "old")
     documented = (
@@ -217,7 +217,7 @@ async def test_a_missing_permission_leaves_the_old_value(world: World) -> None:
 
 @scenario
 async def test_a_key_that_turns_out_to_be_unsupported_keeps_its_old_value(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     entries = [("XADD", key, "*", *ELEMENTS[:7979], bytes(300_000)) for key in ("fits", "wide", "wide")]
     archive = await lost_keys(world, node, *entries, ("XADD", "wide", "*", *ELEMENTS))
     await node.call("SET", "wide", "old")
@@ -230,11 +230,11 @@ async def test_a_key_that_turns_out_to_be_unsupported_keeps_its_old_value(world:
 async def test_keys_follow_slots_that_move_during_the_merge(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (source,) = await world.form("s")
+    (source,) = await world.bootstrap("s")
     keys = ["", "{", "}", "{}", "a{}{b}", "}a{", "{{a}}", "{a}b"]
     lists = [("RPUSH", key, *ELEMENTS) for key in keys]
     archive = await lost_keys(world, source, *lists, *SET_STRINGS, ("SELECT", 3), LARGE_LIST)
-    (first,), (second,) = await world.form_shards("a", "b", standalone_port=STANDALONE_PORT)
+    (first,), (second,) = await world.bootstrap_shards("a", "b", standalone_port=STANDALONE_PORT)
     tool = start_merge(world, second, archive)
     await pause_in_large_key(tool, first)
     tool.resume()
@@ -249,7 +249,7 @@ async def test_keys_follow_slots_that_move_during_the_merge(
 
 @scenario
 async def test_another_cluster_at_a_known_address_gets_no_keys(world: World) -> None:
-    leader, follower, _ = await world.form("abc")
+    leader, follower, _ = await world.bootstrap("abc")
     tool = start_merge(world, leader, await lost_keys(world, leader, LARGE_LIST, *SET_STRINGS))
     await pause_in_large_key(tool, leader)
     leader.kill()
@@ -263,9 +263,9 @@ async def test_another_cluster_at_a_known_address_gets_no_keys(world: World) -> 
 
 @scenario
 async def test_a_merge_outlives_a_removed_shard(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    (source,) = await world.form("s")
+    (source,) = await world.bootstrap("s")
     archive = await lost_keys(world, source, LARGE_LIST)
-    (first,), (second,) = await world.form_shards("a", "b")
+    (first,), (second,) = await world.bootstrap_shards("a", "b")
     await shard(world, first, "move", slot_of(b"list"), "--to", 2)
     tool = start_merge(world, first, archive)
     await pause_with_stale_map(world, tool, monkeypatch)

@@ -26,8 +26,8 @@ async def failure_at_start(world: World, node: Machine) -> str:
 
 
 @scenario
-async def test_a_node_on_an_old_copy_stays_out_until_it_may_repair_itself(world: World) -> None:
-    leader, old, other = group = await world.form(auto_repair=False)
+async def test_a_node_on_an_old_copy_stays_out_until_it_may_rejoin(world: World) -> None:
+    leader, old, other = group = await world.bootstrap(auto_rejoin=False)
     config = old.server.settings.config
     copy = world.new_disk(copy_of=old.disk)
     await world.write(old, 10)
@@ -35,16 +35,16 @@ async def test_a_node_on_an_old_copy_stays_out_until_it_may_repair_itself(world:
     old.mount(copy)
     assert "is an old copy" in await failure_at_start(world, old)
     assert world.logged("state_lost", on=old)
-    assert "or set auto_repair" in advice_on(old.failures[-1], config)
+    assert "or set auto_rejoin" in advice_on(old.failures[-1], config)
 
     # A new leader knows nothing of the loss.
-    leader.restart(auto_repair=True)
-    other.restart(auto_repair=True)
+    leader.restart(auto_rejoin=True)
+    other.restart(auto_rejoin=True)
     assert "is an old copy" in await failure_at_start(world, old)
     leader = await world.leader(group)
     assert await leader.call("GET", "writes") == b"10"
 
-    old.start(auto_repair=True)
+    old.start(auto_rejoin=True)
     await world.until_healthy(group)
     assert old.id != config.node_id
     await world.check_equal(group)
@@ -52,7 +52,7 @@ async def test_a_node_on_an_old_copy_stays_out_until_it_may_repair_itself(world:
 
 @scenario
 async def test_a_node_with_the_only_copy_of_acknowledged_writes_stops_and_keeps_them(world: World) -> None:
-    leader, old, absent = group = await world.form()
+    leader, old, absent = group = await world.bootstrap()
     copy = world.new_disk(copy_of=old.disk)
     absent.kill()
     await world.write(leader, 100)

@@ -19,9 +19,9 @@ from tests.support.wire import NoAnswer
 pytestmark = pytest.mark.slow
 
 
-async def formed(world: World, names: str = "abc", **settings: Any) -> list[Machine]:
+async def bootstrapped(world: World, names: str = "abc", **settings: Any) -> list[Machine]:
     """Return a cluster whose states have a table, the leader first."""
-    group = await world.form(names, **settings)
+    group = await world.bootstrap(names, **settings)
     await world.write(group[0], 3)
     await world.compact(group)
     for machine in group:
@@ -55,7 +55,7 @@ async def check_recovery(world: World, group: list[Machine], ids: set[int]) -> N
 @pytest.mark.parametrize(("seconds", "phase"), [(2, "running"), (30, "starting")])
 @scenario
 async def test_all_nodes_resume_after_read_errors(world: World, names: str, phase: str, seconds: int) -> None:
-    group = await formed(world, names)
+    group = await bootstrapped(world, names)
     for machine in group:
         machine.disk.fail("read")
         if phase == "starting":
@@ -71,7 +71,7 @@ async def test_all_nodes_resume_after_read_errors(world: World, names: str, phas
 @pytest.mark.parametrize("name", ["log", "IDENTITY"])
 @scenario
 async def test_brief_read_errors_do_not_cost_a_node_its_id(world: World, name: str) -> None:
-    _, victim, _ = group = await formed(world)
+    _, victim, _ = group = await bootstrapped(world)
     fail_reads(victim, name)
     victim.restart()
     await asyncio.sleep(5)
@@ -82,7 +82,7 @@ async def test_brief_read_errors_do_not_cost_a_node_its_id(world: World, name: s
 
 @scenario
 async def test_a_node_whose_log_returns_during_its_admission_keeps_its_id(world: World) -> None:
-    leader, victim, other = group = await formed(world)
+    leader, victim, other = group = await bootstrapped(world)
     other.kill()
     fail_reads(victim, "log")
     victim.restart()
@@ -97,7 +97,7 @@ async def test_a_node_whose_log_returns_during_its_admission_keeps_its_id(world:
 @scenario
 async def test_a_leader_that_can_not_read_its_log_verifies_it(world: World, is_lasting: bool) -> None:
     """If reads fail again soon after the verification, the node is replaced."""
-    victim, away, other = group = await formed(world)
+    victim, away, other = group = await bootstrapped(world)
     ids = {away.id, other.id, 4 if is_lasting else victim.id}
     for _ in range(1 + is_lasting):
         await world.until_healthy(group)
@@ -117,7 +117,7 @@ async def test_a_leader_that_can_not_read_its_log_verifies_it(world: World, is_l
 @pytest.mark.parametrize("pattern", ["log/*.log", "log/SYNCED", "FORMAT", "IDENTITY", "MEMBERS", "COMMITTED"])
 @scenario
 async def test_a_bad_sector_outside_the_state_leads_to_a_new_id(world: World, pattern: str) -> None:
-    leader, victim, other = group = await formed(world)
+    leader, victim, other = group = await bootstrapped(world)
     victim.kill()
     victim.disk.make_unreadable(max(victim.data_dir.glob(pattern)))
     victim.start()
@@ -127,14 +127,14 @@ async def test_a_bad_sector_outside_the_state_leads_to_a_new_id(world: World, pa
 
 @scenario
 async def test_a_node_with_a_bad_sector_in_its_state_votes_until_it_gets_a_snapshot(world: World) -> None:
-    leader, victim, other = group = await formed(world)
+    leader, victim, other = group = await bootstrapped(world)
     for machine in group:
         machine.kill()
     victim.disk.make_unreadable(max(victim.data_dir.glob("state/*.sst")))
     victim.start()
     await asyncio.sleep(20)
     leader.start()
-    await world.event("state_healed", on=victim)
+    await world.event("state_resynced", on=victim)
     other.start()
     await check_recovery(world, group, {1, 2, 3})
     assert victim.failures == []
@@ -142,7 +142,7 @@ async def test_a_node_with_a_bad_sector_in_its_state_votes_until_it_gets_a_snaps
 
 @scenario
 async def test_a_single_node_retries_a_bad_sector_ever_more_rarely(world: World) -> None:
-    (node,) = await formed(world, "a")
+    (node,) = await bootstrapped(world, "a")
     node.disk.make_unreadable(max(node.data_dir.glob("state/*.sst")))
     await read_state(node)
     await asyncio.sleep(20)
@@ -155,7 +155,7 @@ async def test_a_single_node_retries_a_bad_sector_ever_more_rarely(world: World)
 
 @scenario
 async def test_a_state_that_fails_again_after_its_verification_is_replaced(world: World) -> None:
-    _, victim, _ = group = await formed(world)
+    _, victim, _ = group = await bootstrapped(world)
     fail_reads(victim, "state")
     await read_state(victim)
     await check_recovery(world, group, {1, 2, 3})
@@ -164,7 +164,7 @@ async def test_a_state_that_fails_again_after_its_verification_is_replaced(world
 
 @scenario
 async def test_a_resumed_state_catches_up_from_the_entries_that_its_placeholder_stored(world: World) -> None:
-    leader, victim, other = await formed(world)
+    leader, victim, other = await bootstrapped(world)
     other.kill()
     victim.kill()
     table = max(victim.data_dir.glob("state/*.sst"))
@@ -183,7 +183,7 @@ async def test_a_resumed_state_catches_up_from_the_entries_that_its_placeholder_
 
 @scenario
 async def test_verification_does_not_clear_a_digest_mismatch(world: World) -> None:
-    _, victim, _ = group = await formed(world)
+    _, victim, _ = group = await bootstrapped(world)
     world.isolate(victim)
     for name in ("SUSPECT", "CORRUPT"):
         (victim.data_dir / "state" / name).write_text("its digest differs")
@@ -192,12 +192,12 @@ async def test_verification_does_not_clear_a_digest_mismatch(world: World) -> No
     assert not world.logged("verified")
     world.heal()
     await check_recovery(world, group, {1, 2, 3})
-    assert world.logged("state_healed", on=victim)
+    assert world.logged("state_resynced", on=victim)
 
 
 @scenario
 async def test_an_unreadable_state_does_not_hide_that_the_log_lost_entries(world: World) -> None:
-    leader, victim, _ = group = await formed(world)
+    leader, victim, _ = group = await bootstrapped(world)
     old_log = shutil.copytree(victim.data_dir / "log", world.path / "old-log")
     await world.write(leader)
     await world.check_equal(group)
@@ -216,7 +216,7 @@ async def test_an_unreadable_state_does_not_hide_that_the_log_lost_entries(world
 @pytest.mark.parametrize("moment", ["starts", "joined cluster", "offering snapshot", "received snapshot"])
 @scenario
 async def test_a_joining_node_survives_read_errors(world: World, moment: str) -> None:
-    leader, victim, other = group = await formed(world)
+    leader, victim, other = group = await bootstrapped(world)
     victim.wipe()
     victim.start()
     if moment != "starts":
@@ -229,7 +229,7 @@ async def test_a_joining_node_survives_read_errors(world: World, moment: str) ->
 
 @scenario
 async def test_the_only_intact_state_is_not_set_aside(world: World) -> None:
-    intact, *others = group = await formed(world)
+    intact, *others = group = await bootstrapped(world)
     fail_reads(intact, "log")
     for machine in others:
         machine.disk.make_unreadable(max(machine.data_dir.glob("state/*.sst")))
@@ -245,7 +245,7 @@ async def test_the_only_intact_state_is_not_set_aside(world: World) -> None:
 @scenario
 async def test_a_placeholder_knows_the_members_of_an_interrupted_install(world: World) -> None:
     """With outdated members it would count the wrong quorum."""
-    leader, victim, other = await formed(world)
+    leader, victim, other = await bootstrapped(world)
     victim.kill()
     (added,) = world.start("d", "abc")
     await world.cli("member", "add", "--learner", added.address, node=leader)
@@ -270,7 +270,7 @@ async def test_a_placeholder_knows_the_members_of_an_interrupted_install(world: 
 
 @scenario
 async def test_a_verification_that_can_not_run_does_not_report_corruption(world: World) -> None:
-    (node,) = group = await formed(world, "a")
+    (node,) = group = await bootstrapped(world, "a")
     node.is_supervised = True
     (node.data_dir / "state" / "SUSPECT").write_text("a read has failed")
 
@@ -290,7 +290,7 @@ async def test_a_verification_that_can_not_run_does_not_report_corruption(world:
 @scenario
 async def test_all_nodes_stop_during_read_errors_and_keep_their_ids(world: World) -> None:
     """The leader fails a read while it hands over. One follower is already retrying its files."""
-    leader, retrying, other = group = await formed(world)
+    leader, retrying, other = group = await bootstrapped(world)
     retrying.disk.fail("read")
     await read_state(retrying)
     await world.event(text="retries reading", on=retrying)
@@ -314,7 +314,7 @@ async def test_all_nodes_stop_during_read_errors_and_keep_their_ids(world: World
 @scenario
 async def test_a_node_that_waits_to_join_survives_read_errors(world: World) -> None:
     """It is admitted while they last."""
-    leader, victim, other = group = await formed(world)
+    leader, victim, other = group = await bootstrapped(world)
     ids = {leader.id, other.id, 4}
     other.kill()
     victim.wipe()

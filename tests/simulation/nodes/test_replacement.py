@@ -15,7 +15,7 @@ from tests.unit.engine.storage.states import flip_bit, largest_table
 
 pytestmark = pytest.mark.slow
 
-HEALED = "has replaced the damaged state"
+RESYNCED = "has replaced the damaged state"
 NO_MAJORITY = "start a majority of the voters"
 
 
@@ -35,13 +35,13 @@ def restart_with_corrupt_state(node: Machine, **settings: object) -> None:
 
 
 @scenario
-async def test_a_leader_heals_without_a_supervisor(world: World) -> None:
-    leader, other, _ = group = await world.form()
+async def test_a_leader_resyncs_without_a_supervisor(world: World) -> None:
+    leader, other, _ = group = await world.bootstrap()
     leader.is_supervised = False
     await fill(world, group, value_bytes=10_000)
     digest, _ = await other.call("RAFT", "DIGEST")
     await corrupt_and_read(leader)
-    await until_logged(world, leader, HEALED)
+    await until_logged(world, leader, RESYNCED)
     await world.until_healthy(group)
     assert (await leader.call("RAFT", "DIGEST"))[0] == digest
     await leader.stop()
@@ -50,18 +50,18 @@ async def test_a_leader_heals_without_a_supervisor(world: World) -> None:
 
 @scenario
 async def test_the_backup_of_a_damaged_node_comes_from_another_one(world: World) -> None:
-    _, node, _ = group = await world.form()
+    _, node, _ = group = await world.bootstrap()
     await fill(world, group, value_bytes=10_000)
     flip_bit(largest_table(node.data_dir / "state"))
     await world.cli("backup", world.path / "archive", node=node)
     await world.cli("backup", "verify", world.path / "archive")
-    await until_logged(world, node, HEALED)
+    await until_logged(world, node, RESYNCED)
 
 
 @scenario
 async def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strangers(world: World) -> None:
     """It has a copy of its users, which may be outdated."""
-    leader, node, _ = group = await world.form(standalone_port=0)
+    leader, node, _ = group = await world.bootstrap(standalone_port=0)
     await fill(world, group, value_bytes=100)
     assert await leader.call("ACL", "SETUSER", "default", "resetpass", ">secret") == b"OK"
     await world.until(lambda: b"default".hex() in (node.data_dir / "MEMBERS").read_text())
@@ -73,14 +73,14 @@ async def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strange
     assert await node.call("AUTH", "secret") == b"OK"
     assert error_prefix(await node.call("SHUTDOWN", password="secret")) == "LOADING"
     world.heal()
-    await until_logged(world, node, HEALED)
+    await until_logged(world, node, RESYNCED)
     assert error_prefix(await node.call("GET", "key:0")) == "NOAUTH"
     assert await node.call("AUTH", "secret") == b"OK"
 
 
 @scenario
 async def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(world: World) -> None:
-    leader, node, _ = group = await world.form(snapshot_rate_bytes_max="256kb")
+    leader, node, _ = group = await world.bootstrap(snapshot_rate_bytes_max="256kb")
     report = f"3 of 3 voters answer\nsurvives 1 more failure\nnode {node.id} is damaged"
     await fill(world, group, count=3)
     await corrupt_and_read(node)
@@ -97,7 +97,7 @@ async def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_kno
 async def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(
     world: World, settings: dict[str, int]
 ) -> None:
-    group, (d,) = await world.form_shards("abc", "d", snapshot_rate_bytes_max="256kb")
+    group, (d,) = await world.bootstrap_shards("abc", "d", snapshot_rate_bytes_max="256kb")
     leader, node, other = group
 
     async def is_unlisted() -> bool:
@@ -127,7 +127,7 @@ async def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(
 @scenario
 async def test_a_damaged_node_is_not_offered_as_a_replica(world: World) -> None:
     settings = {"standalone_port": 6379, "sentinel_port": 26379, "report_replicas": True}
-    leader, node, other = group = await world.form(snapshot_rate_bytes_max="256kb", **settings)
+    leader, node, other = group = await world.bootstrap(snapshot_rate_bytes_max="256kb", **settings)
     await fill(world, group, count=3)
     restart_with_corrupt_state(node)
     await world.until(
@@ -143,7 +143,7 @@ async def test_a_damaged_node_is_not_offered_as_a_replica(world: World) -> None:
 
 @scenario
 async def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     await fill(world, [node], value_bytes=10_000)
     table = largest_table(node.data_dir / "state")
     await corrupt_and_read(node)
@@ -158,7 +158,7 @@ async def test_a_sole_voter_stops_keeps_its_files_and_names_the_remedy(world: Wo
 
 @scenario
 async def test_a_node_with_a_damaged_log_waits_for_a_majority_and_replaces_itself(world: World) -> None:
-    victim, absent, _ = group = await world.form()
+    victim, absent, _ = group = await world.bootstrap()
     await world.write(victim)
     absent.crash()
     victim.crash()
@@ -186,7 +186,7 @@ async def test_a_node_with_a_damaged_log_waits_for_a_majority_and_replaces_itsel
 
 @scenario
 async def test_the_status_explains_a_wiped_node_that_waits_for_a_majority(world: World) -> None:
-    leader, wiped, other = group = await world.form(standalone_port=0, request_timeout_ms=1000)
+    leader, wiped, other = group = await world.bootstrap(standalone_port=0, request_timeout_ms=1000)
     await world.write(leader)
     other.crash()
     wiped.wipe()
@@ -204,7 +204,7 @@ async def test_the_status_explains_a_wiped_node_that_waits_for_a_majority(world:
 
 @scenario
 async def test_the_directory_of_another_node_id_is_refused(world: World) -> None:
-    await world.form("ab")
+    await world.bootstrap("ab")
     a = world["a"]
     a.crash()
     a.mount(world.new_disk(world["b"].disk))
@@ -218,7 +218,7 @@ async def test_the_directory_of_another_node_id_is_refused(world: World) -> None
 @scenario
 async def test_the_survivor_of_a_lost_majority_continues_alone(world: World) -> None:
     """It has its data and accepts writes and new nodes. It rejects a lost node that returns."""
-    lost, survivor, _ = group = await world.form()
+    lost, survivor, _ = group = await world.bootstrap()
     await world.write(lost, 3)
     await world.check_equal(group)
     for node in group:

@@ -25,7 +25,7 @@ def replaced_ids(node: Machine) -> list[int]:
 
 @scenario
 async def test_all_nodes_report_each_automatic_replacement(world: World) -> None:
-    leader, victim, _ = group = await world.form()
+    leader, victim, _ = group = await world.bootstrap()
     volume = victim.wipe()
     victim.start()
     await world.until_healthy(group)
@@ -52,7 +52,7 @@ async def test_all_nodes_report_each_automatic_replacement(world: World) -> None
 @scenario
 async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(world: World) -> None:
     world.password = "leaked"
-    leader, victim, _ = group = await world.form(requirepass="leaked")
+    leader, victim, _ = group = await world.bootstrap(requirepass="leaked")
     await leader.call("CONFIG", "SET", "requirepass", "fresh", password="leaked")
     world.password = "fresh"
 
@@ -85,7 +85,7 @@ async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(worl
 @scenario
 async def test_status_shows_the_progress_of_a_node_that_lacks_the_current_password(world: World) -> None:
     world.password = "leaked"
-    leader, victim, other = await world.form(requirepass="leaked", snapshot_rate_bytes_max=1 << 20)
+    leader, victim, other = await world.bootstrap(requirepass="leaked", snapshot_rate_bytes_max=1 << 20)
     await leader.call("CONFIG", "SET", "requirepass", "fresh", password="leaked")
     world.password = "fresh"
     await leader.call("SET", "large", world.random.randbytes(4 << 20), password="fresh")
@@ -101,7 +101,7 @@ async def test_status_shows_the_progress_of_a_node_that_lacks_the_current_passwo
 @pytest.mark.parametrize("position", [0, 1], ids=["leader", "follower"])
 @scenario
 async def test_a_clone_next_to_its_original_changes_nothing(world: World, position: int) -> None:
-    leader, _, peer = group = await world.form()
+    leader, _, peer = group = await world.bootstrap()
     original = group[position]
     clone = world.clone(original, "x", announce_host=original.name)
     await world.write(leader, 5)
@@ -132,7 +132,7 @@ async def start_rejected_copy(world: World, original: Machine, peers: list[Machi
 
 @scenario
 async def test_a_rejected_process_does_not_wait_for_a_peer_that_was_replaced(world: World) -> None:
-    leader, original, replaced = group = await world.form()
+    leader, original, replaced = group = await world.bootstrap()
     copy = await start_rejected_copy(world, original, [leader, replaced])
     replaced.wipe()
     replaced.start()
@@ -144,8 +144,8 @@ async def test_a_rejected_process_does_not_wait_for_a_peer_that_was_replaced(wor
 
 
 @scenario
-async def test_a_rejected_process_forms_no_second_quorum_in_a_partition(world: World) -> None:
-    leader, original, peer = group = await world.form()
+async def test_a_rejected_process_bootstraps_no_second_quorum_in_a_partition(world: World) -> None:
+    leader, original, peer = group = await world.bootstrap()
     (learner,) = world.start("d", "abc")
     await world.cli("member", "add", "--learner", learner.address, node=leader)
     await world.until_healthy(group, [learner])

@@ -31,9 +31,9 @@ async def until_logs_are_freed(world: World, group: list[Machine]) -> None:
     await world.until(lambda: all(each.disk.used_bytes("data/log") < MB for each in group), "the logs shrink")
 
 
-async def form_with_absent_follower(world: World) -> list[Machine]:
+async def bootstrap_with_absent_follower(world: World) -> list[Machine]:
     """Return a cluster with 10 MB of data. Its last node is down, and has missed 2 MB."""
-    group = await world.form(flush_bytes_max="256kb", disk_free_min="8mb")
+    group = await world.bootstrap(flush_bytes_max="256kb", disk_free_min="8mb")
     await store(world, group[0], 10)
     await until_logs_are_freed(world, group)
     await group[2].stop()
@@ -45,7 +45,7 @@ async def form_with_absent_follower(world: World) -> list[Machine]:
 
 @scenario
 async def test_the_log_is_retained_through_restarts_and_a_leader_change(world: World) -> None:
-    leader, follower, absent = group = await form_with_absent_follower(world)
+    leader, follower, absent = group = await bootstrap_with_absent_follower(world)
     for machine in (follower, leader):
         machine.restart()
         await asyncio.sleep(2)
@@ -62,14 +62,14 @@ async def test_the_log_is_retained_through_restarts_and_a_leader_change(world: W
 
 @scenario
 async def test_removing_the_absent_member_frees_the_log(world: World) -> None:
-    leader, follower, absent = await form_with_absent_follower(world)
+    leader, follower, absent = await bootstrap_with_absent_follower(world)
     await world.cli("member", "remove", absent.identity.node_id, node=leader)
     await until_logs_are_freed(world, [leader, follower])
 
 
 @scenario
 async def test_disks_that_fill_up_at_once_free_the_log_and_reject_no_write(world: World) -> None:
-    *running, absent = group = await form_with_absent_follower(world)
+    *running, absent = group = await bootstrap_with_absent_follower(world)
     for machine in running:
         machine.disk.leave_free(machine.engine.disks.space.free_bytes_min - MB // 2)
     await until_logs_are_freed(world, running)
@@ -83,7 +83,7 @@ async def test_disks_that_fill_up_at_once_free_the_log_and_reject_no_write(world
 @scenario
 async def test_corruption_in_the_retained_log_reaches_no_follower(world: World) -> None:
     """The leader finds it when the follower returns. The other node's copy serves instead."""
-    leader, _, absent = group = await form_with_absent_follower(world)
+    leader, _, absent = group = await bootstrap_with_absent_follower(world)
     database = leader.engine.disks.log_store.database
     outside(database.flush)
     table = max((leader.disk.path / "data/log").glob("*.sst"), key=lambda file: file.stat().st_size)
@@ -106,7 +106,7 @@ async def test_a_backup_holds_the_log_while_a_large_snapshot_is_verified(
     monkeypatch.setattr(copier, "_RENEWAL_SECONDS", 0.2)
     monkeypatch.setattr(source, "_BEGIN_SECONDS_MAX", 1)
     monkeypatch.setattr(source, "_BEGIN_BYTES_PER_SECOND", 10)
-    (node,) = await world.form("a", flush_commands_max=2)
+    (node,) = await world.bootstrap("a", flush_commands_max=2)
     await world.write(node)
     await world.compact([node])
     monkeypatch.setattr(snapshots, "verify_table", lambda *_, **__: time.sleep(3))

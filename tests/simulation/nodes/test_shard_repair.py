@@ -26,7 +26,7 @@ NEW = dict.fromkeys(KEYS, b"new")
 
 async def two_shards(world: World) -> tuple[Machine, Machine]:
     """Return two shards of one node and half of the slots each, with the values `OLD`."""
-    (first,), (second,) = await world.form_shards("a", "b")
+    (first,), (second,) = await world.bootstrap_shards("a", "b")
     await shard(world, first, "move", "8192-16383", "--to", 2)
     await set_all(world, first, OLD)
     return first, second
@@ -156,7 +156,7 @@ async def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(wor
 
 @scenario
 async def test_a_repair_names_a_refused_password_and_outlasts_the_copy_of_the_users(world: World) -> None:
-    (first,), (second,) = await world.form_shards("a", "b")
+    (first,), (second,) = await world.bootstrap_shards("a", "b")
     await shard(world, first, "move", "0-9", "--to", 2)
     assert await first.call("ACL", "SETUSER", "default", "-keys") == b"OK"
     second.wipe()

@@ -60,7 +60,7 @@ async def test_counters_are_exact_while_slots_move_and_leaders_crash(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 4000)
-    first, second = await world.form_shards("abc", "def")
+    first, second = await world.bootstrap_shards("abc", "def")
     tags = [f"{{{number}}}" for number in range(800) if slot_of(b"%d" % number) < 1024]
     ballast = {f"{tag}ballast": b"x" * 2000 for tag in tags}
     await set_all(world, first[0], ballast)
@@ -109,7 +109,7 @@ async def test_counters_are_exact_while_slots_move_and_leaders_crash(
 
 @scenario
 async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: World) -> None:
-    leader, follower, single = first = await world.form()
+    leader, follower, single = first = await world.bootstrap()
     for key, request in RENAMED.items():
         await single.call(*request)
         assert await single.call("RENAME", "old", key) == b"OK"
@@ -150,7 +150,7 @@ async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: Wo
             writers.create_task(push(name))
         await shard(world, follower, "init", "--yes")
         assert json.loads(await shard(world, follower, "init", "--json"))["is_done"]
-        second = await world.form("def", shard=2, first_shard=leader.address, standalone_port=0)
+        second = await world.bootstrap("def", shard=2, first_shard=leader.address, standalone_port=0)
         await until_listed(world, leader, "state", ["ok", "ok"])
         # The keys leave the slot of their first name behind, and then that follows them.
         await shard(world, leader, "move", ",".join(str(slot_of(key.encode())) for key in RENAMED), "--to", 2)
@@ -171,7 +171,7 @@ async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: Wo
 
 @scenario
 async def test_a_shard_advises_to_initialize_an_unsharded_cluster(world: World) -> None:
-    (first,) = await world.form("a")
+    (first,) = await world.bootstrap("a")
     (second,) = world.start("b", shard=2, first_shard=first.address, standalone_port=0)
     lines = await world.until(partial(world.logged, text="can't be asked", on=second))
     assert "run `raftkv shard init` there" in lines[0].text
@@ -179,7 +179,7 @@ async def test_a_shard_advises_to_initialize_an_unsharded_cluster(world: World) 
 
 @scenario
 async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world: World) -> None:
-    (first,) = await world.form("a")
+    (first,) = await world.bootstrap("a")
     assert "nothing was changed" in await shard(world, first, "init", "--dry-run")
     assert "has no shards yet" in await shard(world, first, "list", code=1)
     await shard(world, first, "init", "--yes")
@@ -200,7 +200,7 @@ async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world:
 
 @scenario
 async def test_a_move_takes_slots_from_several_shards_once(world: World) -> None:
-    (first,), _, _ = await world.form_shards("a", "b", "c")
+    (first,), _, _ = await world.bootstrap_shards("a", "b", "c")
     run = partial(shard, world, first)
     await run("move", "5461-16383", "--to", 2)
     await set_all(world, first, VALUES)
@@ -216,7 +216,7 @@ async def test_a_move_takes_slots_from_several_shards_once(world: World) -> None
 
 @scenario
 async def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(world: World) -> None:
-    (first,), (second,), _, (fourth,) = await world.form_shards("a", "b", "c", "d")
+    (first,), (second,), _, (fourth,) = await world.bootstrap_shards("a", "b", "c", "d")
     run = partial(shard, world, first)
     await set_all(world, first, VALUES)
     await until_keys_are_reported(world, second, 1)
@@ -262,7 +262,7 @@ async def status(world: World, node: Machine, *, code: int) -> str:
 
 @scenario
 async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world: World) -> None:
-    (first, _), (leader, survivor) = await world.form_shards("ab", "cd")
+    (first, _), (leader, survivor) = await world.bootstrap_shards("ab", "cd")
     await shard(world, first, "move", "8192-16383", "--to", 2)
     assert await leader.call("SET", "a", 1) == b"OK"
     text = await status(world, first, code=0)
@@ -316,7 +316,7 @@ async def test_status_says_that_a_new_shard_is_not_listed(world: World) -> None:
 
 @scenario
 async def test_cloned_shards_leave_their_running_originals_alone(world: World) -> None:
-    (a,), (b,) = await world.form_shards("a", "b")
+    (a,), (b,) = await world.bootstrap_shards("a", "b")
     await asyncio.sleep(2)
     listed = a.server.shards.map.shard_list
     x = world.clone(a, "x", members="x")

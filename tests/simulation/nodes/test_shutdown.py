@@ -47,7 +47,7 @@ async def count_until_closed(
 async def test_every_executed_write_is_answered(
     world: World, names: str, position: int, sync_seconds: float
 ) -> None:
-    group = await world.form(names)
+    group = await world.bootstrap(names)
     stopping = group[position]
     clients = [
         asyncio.create_task(count_until_closed(stopping, port, pipeline))
@@ -68,7 +68,7 @@ async def test_every_executed_write_is_answered(
 
 @scenario
 async def test_idle_and_blocked_clients_do_not_delay_a_shutdown(world: World) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     wires = []
     for request in ("PING", "BLPOP jobs 0", "XREAD BLOCK 0 STREAMS s 0", "WAIT 5 0", "SUBSCRIBE c", "MULTI"):
         wires.append(await node.connect())
@@ -82,7 +82,7 @@ async def test_idle_and_blocked_clients_do_not_delay_a_shutdown(world: World) ->
 @pytest.mark.parametrize("pause_seconds", [3, 60])
 @scenario
 async def test_a_client_has_five_seconds_to_read_its_last_replies(world: World, pause_seconds: int) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     value = bytes(8 << 20)
     assert await node.call("SET", "long", value) == b"OK"
     wire = await node.connect()
@@ -99,7 +99,7 @@ async def test_a_client_has_five_seconds_to_read_its_last_replies(world: World, 
 
 @scenario
 async def test_a_node_without_a_quorum_stops_within_its_request_timeout(world: World) -> None:
-    leader, *_ = await world.form()
+    leader, *_ = await world.bootstrap()
     wire = await leader.connect(CLUSTER_PORT)
     world.isolate(leader)
     wire.send([("INCR", "n")])

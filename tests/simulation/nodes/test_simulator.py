@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(("fault", "value"), [("kill", b"unsynced"), ("crash", b"synced")])
 @scenario
 async def test_only_a_crash_loses_unsynced_entries(world: World, fault: str, value: bytes) -> None:
-    (node,) = await world.form("a")
+    (node,) = await world.bootstrap("a")
     await node.call("SET", "key", "synced")
     node.disk.hang("sync")
     wire = await node.connect()
@@ -43,7 +43,7 @@ async def test_a_crash_can_come_between_writing_and_renaming_a_file(world: World
 
 @scenario
 async def test_the_supervisor_restarts_a_node_whose_fsync_failed(world: World) -> None:
-    leader, victim, _ = group = await world.form()
+    leader, victim, _ = group = await world.bootstrap()
     victim.disk.fail("sync")
     await world.write(leader)
     await world.until(lambda: victim.process is None)
@@ -54,7 +54,7 @@ async def test_the_supervisor_restarts_a_node_whose_fsync_failed(world: World) -
 
 @scenario
 async def test_a_paused_leader_is_replaced_but_a_briefly_starved_one_is_not(world: World) -> None:
-    leader, *others = group = await world.form()
+    leader, *others = group = await world.bootstrap()
     leader.starve()
     await asyncio.sleep(5)
     assert len(world.logged("leader")) <= len(group)
@@ -67,7 +67,7 @@ async def test_a_paused_leader_is_replaced_but_a_briefly_starved_one_is_not(worl
 
 @scenario
 async def test_a_wiped_node_gets_a_snapshot(world: World) -> None:
-    leader, victim, other = group = await world.form()
+    leader, victim, other = group = await world.bootstrap()
     await victim.stop()
     await world.write(leader)
     await world.compact([leader, other])
@@ -80,7 +80,7 @@ async def test_a_wiped_node_gets_a_snapshot(world: World) -> None:
 
 @scenario
 async def test_the_command_line_has_its_own_output_and_exit_code(world: World) -> None:
-    (first,), (second,) = await world.form_shards("a", "b")
+    (first,), (second,) = await world.bootstrap_shards("a", "b")
     result = await world.cli("status", "--json", node=second)
     assert len(json.loads(result.stdout)["shards"]) == 2
     first.kill()
@@ -90,7 +90,7 @@ async def test_the_command_line_has_its_own_output_and_exit_code(world: World) -
 
 @scenario
 async def test_the_watchdog_kills_a_node_whose_write_hangs(world: World) -> None:
-    leader, victim, _ = group = await world.form(loop_stall_ms=1000)
+    leader, victim, _ = group = await world.bootstrap(loop_stall_ms=1000)
     victim.disk.hang("write")
     await world.write(leader)
     await world.event("watchdog")
@@ -101,7 +101,7 @@ async def test_the_watchdog_kills_a_node_whose_write_hangs(world: World) -> None
 
 def test_drift_beyond_the_documented_bound_breaks_an_invariant() -> None:
     async def play(world: World) -> None:
-        leader, *others = group = await world.form()
+        leader, *others = group = await world.bootstrap()
         invariants = Invariants(leader.identity.cluster_id)
         for machine in group:
             machine.on_iteration = invariants.check

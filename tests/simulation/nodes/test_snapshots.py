@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 async def leave_one_behind(world: World, rate: str = "1mb") -> list[Machine]:
     """Return the leader, a follower, and a stopped follower that needs a snapshot of three 1 MB keys."""
-    leader, other, absent = group = await world.form(snapshot_rate_bytes_max=rate)
+    leader, other, absent = group = await world.bootstrap(snapshot_rate_bytes_max=rate)
     absent.crash()
     await fill(world, [leader, other], count=3)
     return group

@@ -92,7 +92,7 @@ async def test_the_cluster_version_rises_with_the_last_upgraded_node(
     world: World, releases: Releases, is_leader_first: bool
 ) -> None:
     """Until then, a node can go back to the older release or join with the newer one."""
-    group = await world.form()
+    group = await world.bootstrap()
     first, second, last = group if is_leader_first else reversed(group)
     workload = Workload(world, [group])
     assert await try_new_features(group) == {False}
@@ -119,11 +119,11 @@ async def test_the_cluster_version_rises_with_the_last_upgraded_node(
 
 
 @scenario
-async def test_the_cluster_version_waits_for_a_stopped_node_and_for_older_newcomers(
+async def test_the_cluster_version_waits_for_a_stopped_node_and_for_older_joining_nodes(
     world: World, releases: Releases
 ) -> None:
     """Once the version has risen, the older release can't join."""
-    away, *others = group = await world.form()
+    away, *others = group = await world.bootstrap()
     await away.stop()
     for node in others:
         await releases.install(world, node)

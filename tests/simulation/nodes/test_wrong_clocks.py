@@ -27,7 +27,7 @@ async def check_right_time(node: Machine) -> None:
 
 @scenario
 async def test_a_wrong_clock_of_the_leader_is_reported_and_has_no_effect(world: World) -> None:
-    leader, *_ = await world.form()
+    leader, *_ = await world.bootstrap()
     assert await leader.call("SET", "session", "v", "EX", 3600) == b"OK"
     leader.clock.error_seconds = DAY
     await check_right_time(leader)
@@ -43,7 +43,7 @@ async def test_the_time_can_be_set_back_after_all_clocks_were_ahead(world: World
     async def has_expired() -> bool:
         return await leader.call("GET", "session") is None
 
-    leader, *_ = group = await world.form()
+    leader, *_ = group = await world.bootstrap()
     assert await leader.call("SET", "session", "v", "EX", 3600) == b"OK"
     for node in group:
         node.clock.error_seconds = DAY

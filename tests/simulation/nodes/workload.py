@@ -22,7 +22,7 @@ TAG: Final = b"{a}"
 #: Requests cost most of the CPU time, so the clients send fewer than in a soak test.
 _SLOWNESS: Final = 20
 #: After `_SLOWNESS`, the time limits for a reply are 0.3 s, 2 s, and longer than a node may take.
-_PATIENCE_SECONDS: Final = (0.015, 0.1, 120)
+_TIMEOUT_SECONDS: Final = (0.015, 0.1, 120)
 
 
 class Workload:
@@ -46,7 +46,7 @@ class Workload:
             ListClient("lists 2", CLUSTER, nodes, source(), recorder, rounds),
         ]
         for client in clients:
-            client._patiences = _PATIENCE_SECONDS
+            client._timeouts = _TIMEOUT_SECONDS
             client.slow_down(_SLOWNESS)
         self._auditor = Auditor(CLUSTER, nodes, source(), recorder, rounds, world.path)
         self._stop = asyncio.Event()

@@ -113,20 +113,20 @@ class World:
             machine.start()
         return group
 
-    async def form(self, names: Iterable[str] = "abc", **settings: Any) -> list[Machine]:
+    async def bootstrap(self, names: Iterable[str] = "abc", **settings: Any) -> list[Machine]:
         """Start a cluster, and wait until it is healthy. Return its machines, the leader first."""
         group = self.start(names, **settings)
         await self.until_healthy(group)
         return sorted(group, key=lambda machine: not machine.is_leader)
 
-    async def form_shards(self, first: str, *others: str, **settings: Any) -> list[list[Machine]]:
-        """Start shards 1, 2 and so on, like `form`. Shard 1 has all slots."""
+    async def bootstrap_shards(self, first: str, *others: str, **settings: Any) -> list[list[Machine]]:
+        """Start shards 1, 2 and so on, like `bootstrap`. Shard 1 has all slots."""
         settings = {"standalone_port": 0} | settings
-        groups = [await self.form(first, **settings)]
+        groups = [await self.bootstrap(first, **settings)]
         await self.cli("shard", "init", "--yes", node=groups[0][0])
         addresses = ",".join(self[name].address for name in first)
         for number, names in enumerate(others, 2):
-            groups.append(await self.form(names, shard=number, first_shard=addresses, **settings))
+            groups.append(await self.bootstrap(names, shard=number, first_shard=addresses, **settings))
         return groups
 
     def new_disk(self, copy_of: Disk | None = None) -> Disk:

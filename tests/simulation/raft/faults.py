@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 #: Maximum number of running nodes in addition to the initial members, whether they are members or not.
-_NEWCOMERS_MAX = 3
+_JOINING_NODES_MAX = 3
 
 
 class Faults:
@@ -33,7 +33,7 @@ class Faults:
         self._weights = tuple(weight for _, weight in cluster.profile.fault_weights)
         self._has_ended = False
         self._partition_count = 0
-        self._nodes_max = len(cluster.nodes) + _NEWCOMERS_MAX
+        self._nodes_max = len(cluster.nodes) + _JOINING_NODES_MAX
 
     def begin(self) -> None:
         """Schedule the first fault. Each one schedules the next."""
@@ -252,12 +252,12 @@ class Faults:
         if len(self._nodes()) >= self._nodes_max:
             return
         replaces = self._rng.choice(self._cluster.voter_ids()) if self._rng.random() < 0.4 else NOBODY
-        newcomer = self._cluster.join()
+        joiner = self._cluster.join()
         change = AddMember(
-            f"host-{newcomer.node_id}".encode(),
+            f"host-{joiner.node_id}".encode(),
             is_staged=self._rng.random() < 0.8,
             replaces=replaces,
-            node_id=newcomer.node_id,
+            node_id=joiner.node_id,
         )
         self._ask_for(change, node)
 

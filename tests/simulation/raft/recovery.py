@@ -18,7 +18,7 @@ _SYNCS_MS_MAX = 4_000
 _TIMEOUTS_MAX = 16
 _SLOW_SYNCS_MAX = 16
 
-_PATIENCE_MS = 500
+_TIMEOUT_MS = 500
 _PAUSE_MS = 20
 
 
@@ -49,11 +49,11 @@ def require_recovery(cluster: Cluster) -> int:
 
 def require_changes(cluster: Cluster) -> None:
     """While there are no writes, add a voter, then remove the leader. Wait for each change to complete."""
-    newcomer = cluster.join()
+    joiner = cluster.join()
     _require_changed(
         cluster,
-        AddMember(b"", node_id=newcomer.node_id),
-        lambda: newcomer.node_id in cluster.ledger.membership.voters,
+        AddMember(b"", node_id=joiner.node_id),
+        lambda: joiner.node_id in cluster.ledger.membership.voters,
     )
     leader = cluster.leader()
     assert leader is not None, "a leader completed the change"
@@ -71,7 +71,7 @@ def _require_changed(cluster: Cluster, change: MembershipChange, is_made: Callab
         leader = cluster.leader()
         if leader is not None:
             leader.receive(Change(change))
-        if cluster.run_until(lambda: is_made() and _is_settled(cluster), within_ms=_patience_ms(cluster)):
+        if cluster.run_until(lambda: is_made() and _is_settled(cluster), within_ms=_timeout_ms(cluster)):
             return
     raise Violation(None, f"{change} was not completed, members are {cluster.ledger.membership}")
 
@@ -82,9 +82,9 @@ def _recovery_ms_max(cluster: Cluster) -> int:
     return _SYNCS_MS_MAX + _TIMEOUTS_MAX * profile.election_timeout_ms + slow_ms
 
 
-def _patience_ms(cluster: Cluster) -> int:
+def _timeout_ms(cluster: Cluster) -> int:
     """Return the time limit of a request. A write waits for the current fsync, then for its own."""
-    return _PATIENCE_MS + 4 * cluster.profile.fsync_base_ns_max // MILLISECOND
+    return _TIMEOUT_MS + 4 * cluster.profile.fsync_base_ns_max // MILLISECOND
 
 
 def _is_settled(cluster: Cluster) -> bool:
@@ -99,7 +99,7 @@ def _is_settled(cluster: Cluster) -> bool:
 
 def _require_served(cluster: Cluster, kind: OperationKind, node_id: int, deadline_ns: int) -> None:
     """Repeat a request until it succeeds or the node is no longer a member. Node 0 stands for the leader."""
-    patience_ms = _patience_ms(cluster)
+    timeout_ms = _timeout_ms(cluster)
     while cluster.timeline.ns < deadline_ns:
         if node_id and node_id not in cluster.ledger.membership.member_ids:
             return
@@ -109,7 +109,7 @@ def _require_served(cluster: Cluster, kind: OperationKind, node_id: int, deadlin
             payload = f"recovery-{cluster.timeline.ns}".encode() if kind is WRITE else b""
             operation = Operation(kind, payload)
             cluster.submit(target_id, operation)
-            cluster.run_until(lambda: operation.outcome is not Outcome.PENDING, within_ms=patience_ms)  # noqa: B023
+            cluster.run_until(lambda: operation.outcome is not Outcome.PENDING, within_ms=timeout_ms)  # noqa: B023
             if operation.outcome is Outcome.DONE:
                 return
         cluster.run_ms(_PAUSE_MS)

@@ -34,8 +34,8 @@ from raftkv.server.core.keyspace import layout
 from raftkv.server.sentinel.sentinel import Sentinel
 from raftkv.server.server import Server
 from tests.support.clock import DrivenClock
+from tests.support.driven.joining_node import JoiningNode
 from tests.support.driven.links import Copies, Links, NoBackups, ShardLinks
-from tests.support.driven.newcomer import Newcomer
 from tests.support.driven.parts import DrivenDisk, DrivenLoop, Socket, StallingRows
 from tests.support.wire import packed, replies_in
 
@@ -329,20 +329,20 @@ class Cluster:
             self.nodes[member.node_id] = Node(self, config, identity, seed)
         self._elapsed_ms = 0
         #: By peer address: nodes that have not joined yet.
-        self.newcomers: dict[Address, Newcomer] = {}
+        self.joiners: dict[Address, JoiningNode] = {}
 
-    def add_newcomer(self, port: int, *, nonce: bytes = b"a new directory!") -> Newcomer:
+    def add_joining_node(self, port: int, *, nonce: bytes = b"a new directory!") -> JoiningNode:
         """Add a node with an empty directory, which waits for an invitation."""
-        newcomer = Newcomer(self, Member(1, "127.0.0.1", port), nonce=nonce)
-        self.newcomers[newcomer.address] = newcomer
-        return newcomer
+        joiner = JoiningNode(self, Member(1, "127.0.0.1", port), nonce=nonce)
+        self.joiners[joiner.address] = joiner
+        return joiner
 
-    def admit(self, newcomer: Newcomer, admitted: Admitted) -> None:
+    def admit(self, joiner: JoiningNode, admitted: Admitted) -> None:
         """Replace an admitted newcomer by a real node with its new id."""
-        del self.newcomers[newcomer.address]
+        del self.joiners[joiner.address]
         node_id = admitted.node_id
         some = next(iter(self.nodes.values()))
-        member = replace(newcomer.member, node_id=node_id)
+        member = replace(joiner.member, node_id=node_id)
         config = replace(
             some.settings._start,
             node_id=node_id,
@@ -353,7 +353,7 @@ class Cluster:
             announce_port=0,
             announce_peer_port=0,
         )
-        identity = admitted_identity(newcomer.nonce, admitted)
+        identity = admitted_identity(joiner.nonce, admitted)
         node = self.nodes[node_id] = Node(self, config, identity, self._seed)
         node.clock.ns, node.clock.reference_ns = some.clock.ns, some.clock.reference_ns
 
@@ -420,8 +420,8 @@ class Cluster:
         self, address: Address, kind: int, request: bytes, *, sender: int | None = None
     ) -> bytes | str:
         """Return the answer to a question to a peer port, or the reason why there is none."""
-        if address in self.newcomers:
-            answer = self.newcomers[address].answers.get(kind)
+        if address in self.joiners:
+            answer = self.joiners[address].answers.get(kind)
             return answer(request) if answer else "this kind is not answered"
         for node in self.nodes.values():
             if (sender, node.node_id) in self.cut or node.is_stopped:
@@ -511,8 +511,8 @@ class Cluster:
             if is_tick:
                 self.greet()
             if self._elapsed_ms % 100 == 0:
-                for newcomer in list(self.newcomers.values()):
-                    newcomer.tick()
+                for joiner in list(self.joiners.values()):
+                    joiner.tick()
             self.settle()
             step_ms = min(10 - self._elapsed_ms % 10, end_ms - self._elapsed_ms)
             for node in self.nodes.values():
@@ -599,11 +599,11 @@ def with_learners() -> Cluster:
     cluster = three_nodes()
     cluster.tell_addresses()
     client = cluster[1].connect()
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     client.send("RAFT ADD LEARNER 127.0.0.1 7004")
     cluster.run_until(client.replies)
     cluster.cut.add((5, 1))
-    cluster.add_newcomer(7005, nonce=b"another new one!")
+    cluster.add_joining_node(7005, nonce=b"another new one!")
     client.send("RAFT REPLACE 3 127.0.0.1 7005")
     cluster.run_until(client.replies)
     cluster.run(200)

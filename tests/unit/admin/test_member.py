@@ -118,7 +118,7 @@ def test_the_leader_is_found_from_any_member() -> None:
     assert asyncio.run(ask()) == leader.rows
 
 
-def test_a_newcomer_is_watched_until_it_votes() -> None:
+def test_a_joining_node_is_watched_until_it_votes() -> None:
     """RAFT ADD, then RAFT MEMBERS repeatedly."""
     member = FakeMember(free_port_run(1))
     member.replies = [Error("TRYAGAIN a moment"), 4]
@@ -419,8 +419,8 @@ def test_bytes_of_an_address_that_are_no_text_are_left_to_the_node() -> None:
 
     async def work() -> None:
         async with connected(member) as cluster:
-            newcomer = Address("\udcff", 1)
-            await add(cluster, newcomer, 10_001, is_learner=False)
+            joiner = Address("\udcff", 1)
+            await add(cluster, joiner, 10_001, is_learner=False)
 
     with pytest.raises(AdminError, match="Invalid node address"):
         asyncio.run(work())

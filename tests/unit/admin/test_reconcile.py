@@ -48,7 +48,7 @@ def test_a_voter_is_removed_only_after_its_replacement_votes() -> None:
     cluster = three_nodes()
     cluster.tell_addresses()
     leader = cluster[1]
-    listed = [*leader.settings.config.members[:2], cluster.add_newcomer(7004).member]
+    listed = [*leader.settings.config.members[:2], cluster.add_joining_node(7004).member]
 
     def reconcile() -> None:
         asyncio.run(set_members(DrivenLeader(leader), listed, keeps_others=False))

@@ -398,7 +398,7 @@ def test_a_large_entry_is_not_sent_again_while_it_may_be_on_its_way() -> None:
         assert len(appends_to(node, 2)) == 1
 
 
-def test_the_patience_counts_from_the_oldest_append_under_way() -> None:
+def test_the_timeout_counts_from_the_oldest_append_under_way() -> None:
     """Raft §5.3: later messages don't restart the time limit of the lost one."""
     node = leader()
     for _ in range(2):

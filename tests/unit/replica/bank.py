@@ -13,7 +13,7 @@ from raftkv.replica import Locks, Refusal, Replica, Table, command
 from tests.support.ports import free_ports
 
 #: Only a test that hangs takes this long.
-PATIENCE_SECONDS = 120
+TIMEOUT_SECONDS = 120
 
 
 class Short(Refusal):
@@ -48,7 +48,7 @@ def on_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., N
         unseen: list[object] = []
         with asyncio.Runner() as runner:
             runner.get_loop().set_exception_handler(lambda _loop, context: unseen.append(context))
-            runner.run(asyncio.wait_for(test(*args, **kwargs), PATIENCE_SECONDS))
+            runner.run(asyncio.wait_for(test(*args, **kwargs), TIMEOUT_SECONDS))
         assert unseen == []
 
     return run

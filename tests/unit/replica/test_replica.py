@@ -345,12 +345,12 @@ async def test_wrong_arguments_are_named(tmp_path: Path, arguments: dict[str, An
 @pytest.mark.parametrize(
     ("name", "text"),
     [
-        ("a.toml", 'directory = "D"\naddress = "A"\nmembers = ["A"]\nauto_repair = false\nbatch_wait_ms = 3'),
+        ("a.toml", 'directory = "D"\naddress = "A"\nmembers = ["A"]\nauto_rejoin = false\nbatch_wait_ms = 3'),
         (
             "a.yaml",
-            "replica:\n directory: D\n address: A\n members: ['A']\n auto_repair: no\n batch_wait_ms: 3",
+            "replica:\n directory: D\n address: A\n members: ['A']\n auto_rejoin: no\n batch_wait_ms: 3",
         ),
-        ("a.ini", "[replica]\ndirectory = D\naddress = A\nmembers = A,\nauto_repair = no\nbatch_wait_ms = 3"),
+        ("a.ini", "[replica]\ndirectory = D\naddress = A\nmembers = A,\nauto_rejoin = no\nbatch_wait_ms = 3"),
     ],
 )
 @on_a_loop

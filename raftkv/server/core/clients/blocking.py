@@ -190,16 +190,18 @@ async def _try_write(task: Task, args: list[bytes]) -> Reply:
     """
     context = task.context
     session = task.session
-    patience_ms = context.config.request_timeout_ms // 2
+    attempt_timeout_ms = context.config.request_timeout_ms // 2
     while True:
-        deadline_ms = max(context.group.now_ms(), context.executor.log_time_ms) + patience_ms
+        deadline_ms = max(context.group.now_ms(), context.executor.log_time_ms) + attempt_timeout_ms
         attempt = Transaction([Call(session.db, args)], deadline_ms=deadline_ms)
-        reply = await task.submit(attempt.command(), wait_ms_min=patience_ms)
+        reply = await task.submit(attempt.command(), wait_ms_min=attempt_timeout_ms)
         if reply is not TOO_LATE:
             return reply
         if session.connection.has_ended:
             return NULL_ARRAY
-        patience_ms = max(patience_ms, min(2 * patience_ms + 1, context.config.busy_ms_max))
+        attempt_timeout_ms = max(
+            attempt_timeout_ms, min(2 * attempt_timeout_ms + 1, context.config.busy_ms_max)
+        )
 
 
 async def _try_read(

@@ -25,7 +25,7 @@ from raftkv.server.core.session.session import SentinelView, Session
 from raftkv.server.core.status import ClientBuffers
 
 #: Time that clients have to take their last replies when the node stops.
-_PATIENCE_NS: Final = 5_000_000_000
+_CLOSE_TIMEOUT_NS: Final = 5_000_000_000
 #: Time for which a stopping node still runs queued writes, and waits for clients to stop sending.
 _GRACE_NS: Final = 1_000_000_000
 #: Time without input after which a client has stopped sending.
@@ -129,7 +129,7 @@ class Clients:
             connection.drain()
         began_ns = busy_ns = now_ns = self.context.clock.now_ns()
         busy_end_ns = began_ns + self.context.config.busy_ms_max * 1_000_000
-        while self._connections and now_ns < min(busy_ns, busy_end_ns) + _PATIENCE_NS:
+        while self._connections and now_ns < min(busy_ns, busy_end_ns) + _CLOSE_TIMEOUT_NS:
             is_busy = any(each.client.owes_replies for each in self._connections.values())
             drained = {each: each.input_bytes for each in self._connections.values() if each.is_drained}
             await asyncio.sleep(_QUIET_SECONDS)

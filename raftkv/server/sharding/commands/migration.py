@@ -156,8 +156,8 @@ def on_getslotmigrations(shards: Shards, session: Session, _args: list[bytes]) -
     moves = []
     if table.outgoing is not None:
         state = b"failover-granted" if table.outgoing.is_released else b"replicating"
-        _, obstacle = shards.move_progress()
-        moves.append(describe(table.outgoing.move, state, obstacle))
+        _, blocker = shards.move_progress()
+        moves.append(describe(table.outgoing.move, state, blocker))
     for ended in reversed(table.ended):
         state = {"": b"success", CANCELLED: b"cancelled"}.get(ended.failure, b"failed")
         moves.append(describe(ended.move, state, ended.failure))

@@ -42,9 +42,9 @@ class ClusterView(Struct):
     is_leader: bool
     shards: list[ShardState]
     #: The rows sent so far in the shard's outgoing move. Only the leader knows this, and the move's
-    #: `obstacle`.
+    #: `blocker`.
     sent_rows_count: int
-    obstacle: str
+    blocker: str
     #: By number: what the removal of a shard waits for. Only shard 1 knows that exactly.
     leaving: dict[int, str]
     removed: tuple[int, ...]

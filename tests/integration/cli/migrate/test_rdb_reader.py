@@ -34,11 +34,11 @@ def file_of(*records: bytes, header: bytes = b"REDIS0014") -> bytes:
     return data + checksum_of(data)
 
 
-def steps_of(data: bytes, last: Step = _START, obstacles: list[str] | None = None) -> list[Step]:
+def steps_of(data: bytes, last: Step = _START, blockers: list[str] | None = None) -> list[Step]:
     reader = RdbReader(io.BytesIO(data), "dump.rdb", Limits(_STRING_BYTES_MAX, 80 << 20))
     list(reader.verify())
-    noted = [] if obstacles is None else obstacles
-    return list(snapshot_steps(reader, last, has_functions=True, on_obstacle=noted.append, on_rounding=print))
+    noted = [] if blockers is None else blockers
+    return list(snapshot_steps(reader, last, has_functions=True, on_blocker=noted.append, on_rounding=print))
 
 
 def apply_command(batch: list[Step], number: int) -> list[bytes]:
@@ -88,9 +88,9 @@ def test_the_data_of_any_module_is_passed_over() -> None:
     module = b"\x81" + bytes.fromhex("3016e5a2898bc404")
     items = b"\1\5\2\x40\xff\3" + bytes(4) + b"\4" + bytes(8) + b"\5\2ab\0"
     data = file_of(b"\xf7" + module + items, b"\7\1b" + module + items, b"\xf3\1meta" + items, b"\0\1k\1v")
-    obstacles: list[str] = []
-    assert [step.command for step in steps_of(data, obstacles=obstacles)] == [[b"SET", b"k", b"v"], []]
-    assert obstacles == [
+    blockers: list[str] = []
+    assert [step.command for step in steps_of(data, blockers=blockers)] == [[b"SET", b"k", b"v"], []]
+    assert blockers == [
         "the key 'b' (database 0, offset 9) can't be imported: raftkv lacks the module type MBbloomLx"
     ]
 
@@ -125,9 +125,9 @@ def test_hostile_lengths_allocate_nothing() -> None:
     for value in (b"\0\1k" + endless, b"\2\1k" + endless, b"\x15\1k" + endless, b"\0\1k" + bomb(1000, 10)):
         with pytest.raises(CorruptFile, match=r"at offset \d+, in the key 'k'"):
             steps_of(file_of(value))
-    obstacles: list[str] = []
-    steps_of(file_of(b"\0\1k" + bomb(1, 1 << 31)), obstacles=obstacles)
-    assert "a string of 2147483648 bytes" in obstacles[0]
+    blockers: list[str] = []
+    steps_of(file_of(b"\0\1k" + bomb(1, 1 << 31)), blockers=blockers)
+    assert "a string of 2147483648 bytes" in blockers[0]
 
 
 @pytest.mark.needs_tool("redis-server-8.8", "valkey-server")

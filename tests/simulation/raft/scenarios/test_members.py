@@ -25,9 +25,9 @@ def test_a_new_member_catches_up_in_an_idle_group() -> None:
     """A node is added while there are no writes. It receives all entries, and becomes a voter."""
     stage = Stage()
     leader = stage.elect()
-    newcomer = stage.add_learner(leader, is_staged=True)
+    joiner = stage.add_learner(leader, is_staged=True)
     stage.require(
-        lambda: newcomer.node_id in stage.ledger.membership.voters and not stage.ledger.membership.is_joint,
+        lambda: joiner.node_id in stage.ledger.membership.voters and not stage.ledger.membership.is_joint,
         "a new member receives nothing while there are no writes",
     )
 

@@ -144,7 +144,7 @@ def verdict_against_node_1(cluster_id: bytes) -> Comparison:
     )
 
 
-def test_a_repaired_node_ignores_the_verdict_in_its_snapshot(cluster: Cluster) -> None:
+def test_a_resynced_node_ignores_the_verdict_in_its_snapshot(cluster: Cluster) -> None:
     verdict = verdict_against_node_1(cluster.cluster_id)
     cluster[1].disk.directory.installed = EntryId(1, 2)
     cluster[1].executor.digest_to_compare = digests.PendingDigest(verdict)
@@ -215,7 +215,7 @@ def test_a_cluster_stays_idle_until_something_is_written(
 
 
 @pytest.mark.slow
-def test_the_default_settings_repair_a_node_within_two_minutes() -> None:
+def test_the_default_settings_resync_a_node_within_two_minutes() -> None:
     cluster = three_nodes()
     put(cluster, 3, LAST_ROW)
     with pytest.raises(StateCorrupted):

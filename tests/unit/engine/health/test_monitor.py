@@ -297,7 +297,7 @@ def add_learner(cluster: Cluster, port: int = 7004) -> None:
     """Add another node as a learner."""
     node_count = len(cluster.nodes)
     cluster.tell_addresses()
-    cluster.add_newcomer(port, nonce=b"of learner  %d" % port)
+    cluster.add_joining_node(port, nonce=b"of learner  %d" % port)
     cluster[1].connect().send(f"RAFT ADD LEARNER 127.0.0.1 {port} PEERPORT {port + 10_000}")
     cluster.run_until(lambda: len(cluster.nodes) > node_count)
 

@@ -17,7 +17,7 @@ from raftkv.raft.membership import Membership, initial_membership
 from raftkv.server.core.config.settings import ServerConfig
 
 ONE, TWO, THREE = (Member(number, "127.0.0.1", 7000 + number) for number in (1, 2, 3))
-NEWCOMER = Member(4, "10.0.0.4", 7004, "10.1.0.4", 9004)
+JOINING_NODE = Member(4, "10.0.0.4", 7004, "10.1.0.4", 9004)
 
 
 def address_book_of(membership: Membership) -> tuple[AddressBook, list[Membership]]:
@@ -35,8 +35,8 @@ def membership_of(*members: Member) -> Membership:
 
 
 def test_a_place_comes_back_as_it_was() -> None:
-    place = encode_address(NEWCOMER, b"n" * 16)
-    assert decode_address(4, place) == NEWCOMER
+    place = encode_address(JOINING_NODE, b"n" * 16)
+    assert decode_address(4, place) == JOINING_NODE
     assert nonce_in(place) == b"n" * 16
 
 
@@ -115,13 +115,13 @@ def test_a_move_to_a_taken_address_trades_the_two(moved: Member, other: Member) 
     }
 
 
-def test_newcomers_come_with_their_address_and_leavers_keep_theirs() -> None:
+def test_joining_nodes_come_with_their_address_and_leavers_keep_theirs() -> None:
     """Removed members are told so for some time."""
     address_book, in_force = address_book_of(initial_membership((1, 2, 3)))
-    place = encode_address(NEWCOMER, b"n")
+    place = encode_address(JOINING_NODE, b"n")
     in_force.append(Membership((1, 2), learners=(4,), addresses=((4, place),), newest_id=4))
     address_book.refresh()
-    assert address_book.members == (ONE, TWO, NEWCOMER)
+    assert address_book.members == (ONE, TWO, JOINING_NODE)
     assert address_book.peer_addresses(frozenset({2, 3, 4})) == {
         2: ("127.0.0.1", 17002),
         3: ("127.0.0.1", 17003),
@@ -134,7 +134,7 @@ def test_a_stranger_of_this_cluster_is_answered_where_he_says_that_he_is() -> No
     address_book, in_force = address_book_of(initial_membership((1, 2, 3)))
     address_book.note_peer_address(4, ("10.1.0.9", 9009))
     assert address_book.peer_addresses(frozenset())[4] == ("10.1.0.9", 9009)
-    place = encode_address(NEWCOMER, b"n")
+    place = encode_address(JOINING_NODE, b"n")
     in_force.append(Membership((1, 2, 3), learners=(4,), addresses=((4, place),), newest_id=4))
     address_book.refresh()
     assert address_book.peer_addresses(frozenset({4}))[4] == ("10.1.0.9", 9009)

@@ -64,7 +64,7 @@ def answer_at(cluster: Cluster, node_id: int, request: Join, *, replaces: int = 
     ],
     ids=str,
 )
-def test_what_no_newcomer_says_closes_its_connection(changes: dict[str, object]) -> None:
+def test_what_no_joining_node_says_closes_its_connection(changes: dict[str, object]) -> None:
     """The log has empty nonces for initial members, so a request with one must not be taken for theirs."""
     cluster = told_cluster()
     with pytest.raises(ProtocolError, match=r"join request|invalid address|invalid join"):
@@ -72,7 +72,7 @@ def test_what_no_newcomer_says_closes_its_connection(changes: dict[str, object])
     assert cluster[1].core.membership.learners == ()
 
 
-def test_a_newcomer_that_asks_again_is_the_same_one() -> None:
+def test_a_joining_node_that_asks_again_is_the_same_one() -> None:
     """Its nonce identifies it. It is admitted once, with one id, and gets the addresses of the others."""
     cluster = told_cluster()
     assert isinstance(answer_at(cluster, 1, join()), RetryLater)
@@ -102,7 +102,7 @@ def test_another_change_is_waited_for_and_a_wrong_one_is_refused_for_good() -> N
     )
 
 
-def test_an_address_of_a_member_is_no_newcomers() -> None:
+def test_an_address_of_a_member_is_denied_to_joining_nodes() -> None:
     """One of the two could not be reached. A node may have the address of the one that it replaces."""
     cluster = told_cluster()
     at_third = {"host": "127.0.0.1", "port": 7003, "peer_host": "127.0.0.1", "peer_port": 17004}
@@ -176,12 +176,12 @@ def test_an_invited_member_says_whose_it_is() -> None:
             admission.on_invited(garbage)
 
 
-def test_a_newcomer_at_the_address_of_a_learner_inherits_the_voter_that_it_was_to_replace() -> None:
+def test_a_joining_node_at_the_address_of_a_learner_inherits_the_voter_that_it_was_to_replace() -> None:
     """One entry does both, so that a new leader can't find the learner gone and its task forgotten."""
     cluster = told_cluster()
     address = {"host": "127.0.0.1", "port": 7004, "peer_host": "127.0.0.1", "peer_port": 17004}
     answer_at(cluster, 1, join(**address), replaces=3)
-    cluster.add_newcomer(7004, nonce=NONCE[::-1])
+    cluster.add_joining_node(7004, nonce=NONCE[::-1])
     again = join(**address, nonce=NONCE[::-1])
     cluster.run_until(lambda: isinstance(ask(cluster, 1, again), Admitted))
     membership = cluster[1].core.membership

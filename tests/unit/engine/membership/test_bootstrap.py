@@ -17,8 +17,8 @@ from raftkv.engine.config.settings import EngineConfig
 from raftkv.engine.membership.bootstrap import (
     Survey,
     agree_on_restore,
-    answers_of_formed,
     become_member,
+    bootstrap_handler_of,
     open_identity,
 )
 from raftkv.engine.membership.bootstrap_protocol import cluster_id_of, decode_report, encode_report
@@ -99,9 +99,9 @@ class InitialMembers(Net):
         for node_id in node_ids:
             node = await self.listen(node_id, port=self.addresses[node_id][1])
             node.peers.update(self.addresses)
-            self.tasks[node_id] = asyncio.get_running_loop().create_task(self.form(node_id))
+            self.tasks[node_id] = asyncio.get_running_loop().create_task(self.bootstrap_node(node_id))
 
-    async def form(self, node_id: int) -> bytes:
+    async def bootstrap_node(self, node_id: int) -> bytes:
         """Run the steps of a node's start."""
         disk = self.disks[node_id]
         config = config_of(node_id, self.configured.get(node_id, self.members()))
@@ -121,7 +121,7 @@ class InitialMembers(Net):
         await asyncio.gather(task, return_exceptions=True)
         await self.nodes[node_id].transport.close()
 
-    async def formed(self, *node_ids: int) -> bytes:
+    async def bootstrapped(self, *node_ids: int) -> bytes:
         """Wait until these nodes have formed a cluster. Return its id."""
         found = {await self.tasks[node_id] for node_id in node_ids}
         assert found == {self.disks[node_id].saved.cluster_id for node_id in node_ids}
@@ -142,13 +142,13 @@ def with_cluster(request: pytest.FixtureRequest) -> WithCluster:
     return partial(run_with, request.param, InitialMembers)
 
 
-def test_three_empty_nodes_form_one_cluster(with_cluster: WithCluster) -> None:
+def test_three_empty_nodes_bootstrap_one_cluster(with_cluster: WithCluster) -> None:
     """A new cluster starts when all its configured members report an empty directory."""
 
     async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         await cluster.launch(1, 2, 3)
-        cluster_id = await cluster.formed(1, 2, 3)
+        cluster_id = await cluster.bootstrapped(1, 2, 3)
         nonces = tuple((node_id, cluster.disks[node_id].saved.nonce) for node_id in (1, 2, 3))
         assert cluster_id == cluster_id_of(nonces)
 
@@ -164,24 +164,24 @@ def test_a_cluster_begins_at_the_lowest_cluster_version_of_its_initial_members(
         await cluster.prepare()
         cluster.cluster_versions = {1: 4, 2: 3, 3: 5}
         await cluster.launch(1, 2, 3)
-        await cluster.formed(1, 2, 3)
+        await cluster.bootstrapped(1, 2, 3)
         assert [cluster.disks[node_id].saved.cluster_version for node_id in (1, 2, 3)] == [3, 3, 3]
 
     with_cluster(body)
 
 
-def test_a_single_member_forms_at_once(with_cluster: WithCluster) -> None:
+def test_a_single_member_bootstraps_at_once(with_cluster: WithCluster) -> None:
     """It does not wait for other nodes."""
 
     async def body(cluster: InitialMembers) -> None:
         await cluster.prepare(1)
         await cluster.launch(1)
-        await cluster.formed(1)
+        await cluster.bootstrapped(1)
 
     with_cluster(body)
 
 
-def test_two_of_three_form_nothing_and_say_whom_they_wait_for(with_cluster: WithCluster) -> None:
+def test_two_of_three_bootstrap_nothing_and_say_whom_they_wait_for(with_cluster: WithCluster) -> None:
     """A majority is not enough, because the third node could belong to another cluster."""
 
     async def body(cluster: InitialMembers) -> None:
@@ -191,7 +191,7 @@ def test_two_of_three_form_nothing_and_say_whom_they_wait_for(with_cluster: With
         await eventually(lambda: cluster.reasons.count(reason) >= 4)
         assert [cluster.disks[node_id].saved.agreed for node_id in (1, 2)] == [(), ()]
         await cluster.launch(3)
-        await cluster.formed(1, 2, 3)
+        await cluster.bootstrapped(1, 2, 3)
 
     with_cluster(body)
 
@@ -199,7 +199,7 @@ def test_two_of_three_form_nothing_and_say_whom_they_wait_for(with_cluster: With
 @pytest.mark.sampled
 @pytest.mark.parametrize("is_saved", [False, True])
 @pytest.mark.parametrize("save", [1, 2, 3])
-def test_a_node_that_loses_power_at_any_save_ends_formed(
+def test_a_node_that_loses_power_at_any_save_ends_bootstrapped(
     with_cluster: WithCluster, save: int, is_saved: bool
 ) -> None:
     """Save 1 is the nonce, save 2 the agreement, and save 3 the cluster id."""
@@ -212,7 +212,7 @@ def test_a_node_that_loses_power_at_any_save_ends_formed(
             await cluster.tasks[2]
         await cluster.stop(2)
         await cluster.launch(2)
-        await cluster.formed(1, 2, 3)
+        await cluster.bootstrapped(1, 2, 3)
 
     with_cluster(body)
 
@@ -224,28 +224,28 @@ def test_a_late_node_joins_what_it_agreed_to_from_one_peer(with_cluster: WithClu
         await cluster.prepare()
         cluster.disks[2].power_loss = (3, False)
         await cluster.launch(1, 2, 3)
-        cluster_id = await cluster.formed(1, 3)
+        cluster_id = await cluster.bootstrapped(1, 3)
         with pytest.raises(PowerLoss):
             await cluster.tasks[2]
         await cluster.stop(2)
         await cluster.stop(3)
         await cluster.launch(2)
-        assert await cluster.formed(2) == cluster_id
+        assert await cluster.bootstrapped(2) == cluster_id
 
     with_cluster(body)
 
 
-def test_a_restarted_formed_node_asks_nobody(with_cluster: WithCluster) -> None:
+def test_a_restarted_bootstrapped_node_asks_nobody(with_cluster: WithCluster) -> None:
     """It has saved the id of its cluster."""
 
     async def body(cluster: InitialMembers) -> None:
         await cluster.prepare()
         await cluster.launch(1, 2, 3)
-        cluster_id = await cluster.formed(1, 2, 3)
+        cluster_id = await cluster.bootstrapped(1, 2, 3)
         for node_id in (1, 2, 3):
             await cluster.stop(node_id)
         await cluster.launch(1)
-        assert await cluster.formed(1) == cluster_id
+        assert await cluster.bootstrapped(1) == cluster_id
         await cluster.launch(2)
         request = encode_report(cluster.disks[2].saved)
         answer = decode_report(await cluster.nodes[2].transport.request_from(cluster.addresses[1], request))
@@ -294,7 +294,7 @@ def test_a_node_learns_from_being_asked() -> None:
 
     async def main() -> None:
         open_identity(disk, config_of(1, members), nonce=b"1" * 16)
-        forming = asyncio.get_running_loop().create_task(
+        bootstrapping = asyncio.get_running_loop().create_task(
             become_member(config_of(1, members), disk, port, random=random.Random(1), on_waiting=[].append)
         )
         await eventually(lambda: port.answer is not None)
@@ -302,16 +302,16 @@ def test_a_node_learns_from_being_asked() -> None:
         assert decode_report(port.answer(encode_report(peer))).agreed == ()
         await eventually(lambda: disk.saved.agreed)
         port.answer(encode_report(replace(peer, agreed=disk.saved.agreed)))
-        assert (await forming).cluster_id == cluster_id_of(((1, b"1" * 16), (2, b"2" * 16)))
+        assert (await bootstrapping).cluster_id == cluster_id_of(((1, b"1" * 16), (2, b"2" * 16)))
 
     run_on("asyncio", main())
 
 
-def test_a_real_directory_keeps_what_was_formed(tmp_path: Path) -> None:
+def test_a_real_directory_keeps_what_was_bootstrapped(tmp_path: Path) -> None:
     """`DataDir` stores the cluster id, the nonce and the members."""
     members = ((1, "a:1"),)
 
-    async def form(nonce: bytes) -> bytes | None:
+    async def bootstrap_node(nonce: bytes) -> bytes | None:
         data_dir = DataDir.open(tmp_path / "node", 1)
         try:
             open_identity(data_dir, config_of(1, members), nonce=nonce)
@@ -324,31 +324,33 @@ def test_a_real_directory_keeps_what_was_formed(tmp_path: Path) -> None:
 
     async def main() -> None:
         expected = cluster_id_of(((1, b"1" * 16),))
-        assert [await form(b"1" * 16), await form(b"2" * 16)] == [expected, expected]
+        assert [await bootstrap_node(b"1" * 16), await bootstrap_node(b"2" * 16)] == [expected, expected]
 
     run_on("asyncio", main())
 
 
-FORMED = Identity(1, ((1, "a:1"), (2, "b:1")), b"1" * 16, ((1, b"1" * 16), (2, b"2" * 16)), bytes(16))
+BOOTSTRAPPED = Identity(1, ((1, "a:1"), (2, "b:1")), b"1" * 16, ((1, b"1" * 16), (2, b"2" * 16)), bytes(16))
 
 
 def test_the_list_no_longer_changes_the_identity_of_a_member() -> None:
     """Only the log has the current members."""
-    disk = Disk(FORMED)
-    assert open_identity(disk, config_of(3, ((2, "c:1"), (3, "a:1"))), nonce=b"") == disk.saved == FORMED
+    disk = Disk(BOOTSTRAPPED)
+    assert (
+        open_identity(disk, config_of(3, ((2, "c:1"), (3, "a:1"))), nonce=b"") == disk.saved == BOOTSTRAPPED
+    )
 
 
 def test_members_may_change_before_anything_is_agreed() -> None:
     """The operator corrects a list that the nodes have refused."""
-    disk = Disk(replace(FORMED, agreed=(), cluster_id=None))
-    three = (*FORMED.members, (3, "c:1"))
+    disk = Disk(replace(BOOTSTRAPPED, agreed=(), cluster_id=None))
+    three = (*BOOTSTRAPPED.members, (3, "c:1"))
     assert open_identity(disk, config_of(1, three), nonce=b"").members == three
 
 
-def test_a_formed_node_answers_reports_only() -> None:
+def test_a_bootstrapped_node_answers_reports_only() -> None:
     """Any other message closes the connection."""
-    answer = answers_of_formed(FORMED)
-    assert decode_report(answer(encode_report(FORMED))) == FORMED
+    answer = bootstrap_handler_of(BOOTSTRAPPED)
+    assert decode_report(answer(encode_report(BOOTSTRAPPED))) == BOOTSTRAPPED
     with pytest.raises(ProtocolError):
         answer(b"garbage")
 
@@ -372,7 +374,7 @@ class RestoringMembers(InitialMembers):
         index = index or self.newest_index
         return index, index.to_bytes(16)
 
-    async def form(self, node_id: int) -> bytes:
+    async def bootstrap_node(self, node_id: int) -> bytes:
         if self.disks[node_id].identity is None:
             own = Identity(node_id, self.members(), self.random.randbytes(16), restoring=0)
             config = config_of(node_id, self.members())
@@ -382,7 +384,7 @@ class RestoringMembers(InitialMembers):
                 )
                 await eventually(lambda: self.may_restore[node_id] and node_id not in self.stuck)
             self.disks[node_id].save_identity(replace(survey.own, restoring=None))
-        return await super().form(node_id)
+        return await super().bootstrap_node(node_id)
 
     def has_said(self, text: str) -> bool:
         return any(text in reason for reason in self.reasons)
@@ -393,7 +395,7 @@ async def the_archive_grows(cluster: RestoringMembers) -> None:
     await cluster.launch(1, 2, 3)
     await eventually(lambda: all(disk.identity for disk in cluster.disks.values()))
     assert {disk.saved.restored for disk in cluster.disks.values()} == {(1).to_bytes(16)}, "unsafe restore"
-    await cluster.formed(1, 2, 3)
+    await cluster.bootstrapped(1, 2, 3)
 
 
 async def the_last_member_is_down(cluster: RestoringMembers) -> None:
@@ -418,7 +420,7 @@ async def a_node_crashes_during_its_restore(cluster: RestoringMembers) -> None:
     cluster.stuck = set()
     cluster.newest_index = 0
     await cluster.launch(2)
-    await cluster.formed(1, 2)
+    await cluster.bootstrapped(1, 2)
 
 
 @pytest.mark.parametrize(

@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from raftkv.engine.membership.bootstrap_protocol import (
     Agree,
     Blocked,
+    Bootstrap,
     Choose,
     Decision,
-    Enter,
-    Form,
+    JoinCluster,
     Restore,
     Wait,
     cluster_id_of,
@@ -51,7 +51,7 @@ def identity(node_id: int, state: str) -> Identity:
         "empty": empty,
         "agreed": replace(empty, agreed=AGREED),
         "agreed before": replace(empty, agreed=AGREED_BEFORE),
-        "formed": replace(empty, agreed=AGREED, cluster_id=cluster_id_of(AGREED)),
+        "bootstrapped": replace(empty, agreed=AGREED, cluster_id=cluster_id_of(AGREED)),
         "formed before": replace(empty, agreed=AGREED_BEFORE, cluster_id=cluster_id_of(AGREED_BEFORE)),
         "formed, wrong id": replace(empty, agreed=AGREED, cluster_id=bytes(16)),
         "other members": replace(empty, members=MEMBERS[:2]),
@@ -65,7 +65,7 @@ PEER_STATES = (
     "empty",
     "agreed",
     "agreed before",
-    "formed",
+    "bootstrapped",
     "formed before",
     "formed, wrong id",
     "other members",
@@ -75,20 +75,20 @@ PEER_STATES = (
 
 def expected(own: str, peers: set[str]) -> type[Decision]:
     """Return the expected decision. The first matching rule counts."""
-    if own == "empty" and len(peers & {"formed", "formed before", "formed, wrong id"}) == 1:
-        return Enter
-    if own == "agreed" and "formed" in peers:
-        return Form
-    if peers & {"formed", "formed before", "formed, wrong id", "other members", "other address"}:
+    if own == "empty" and len(peers & {"bootstrapped", "formed before", "formed, wrong id"}) == 1:
+        return JoinCluster
+    if own == "agreed" and "bootstrapped" in peers:
+        return Bootstrap
+    if peers & {"bootstrapped", "formed before", "formed, wrong id", "other members", "other address"}:
         # One that agreed to the lost directory joins what was formed with it.
-        return Form if own == "agreed before" and "formed before" in peers else Blocked
+        return Bootstrap if own == "agreed before" and "formed before" in peers else Blocked
     if "absent" in peers:
         return Wait
     if "agreed before" in peers | {own}:
         return Blocked
     if own == "empty":
         return Agree
-    return Form if peers == {"agreed"} else Wait
+    return Bootstrap if peers == {"agreed"} else Wait
 
 
 @pytest.mark.parametrize("own", OWN_STATES)
@@ -103,7 +103,7 @@ def test_each_combination_of_reports_has_its_decision(own: str, second: str, thi
     assert type(decision) is expected(own, {second, third})
     if isinstance(decision, Agree):
         assert decision.agreed == AGREED
-    if isinstance(decision, Form):
+    if isinstance(decision, Bootstrap):
         assert decision.cluster_id == cluster_id_of(identity(1, own).agreed)
 
 
@@ -113,14 +113,14 @@ def test_a_single_member_needs_nobody() -> None:
     agree = decide(own, {})
     assert agree == Agree(((1, nonce(1)),), 1)
     own = dataclasses.replace(own, agreed=((1, nonce(1)),))
-    assert decide(own, {}) == Form(cluster_id_of(own.agreed))
+    assert decide(own, {}) == Bootstrap(cluster_id_of(own.agreed))
 
 
 @pytest.mark.parametrize(
     ("changes", "peers", "reason"),
     [
-        ({}, ("formed", "formed before"), "stop the nodes of the wrong cluster"),
-        ({"restored": bytes(16)}, ("formed", "formed"), "would drop the data that was restored"),
+        ({}, ("bootstrapped", "formed before"), "stop the nodes of the wrong cluster"),
+        ({"restored": bytes(16)}, ("bootstrapped", "bootstrapped"), "would drop the data that was restored"),
         ({"heard_of": bytes(16)}, ("empty", "empty"), "but no listed member answers; start the members"),
         ({"node_id": 0}, ("empty", "empty"), "this node is not in `members`"),
         ({"agreed": AGREED}, ("formed before", "empty"), "has agreed to form another one"),
@@ -153,10 +153,10 @@ def test_another_list_of_members_is_named() -> None:
     )
 
 
-def test_a_list_that_changed_after_the_agreement_forms_nothing() -> None:
+def test_a_list_that_changed_after_the_agreement_bootstraps_nothing() -> None:
     """The agreed nodes and the configured ones must be the same voters."""
     own = dataclasses.replace(identity(1, "agreed"), members=(*MEMBERS, (4, "d:1")))
-    reports = {node_id: identity(node_id, "formed") for node_id in (2, 3)}
+    reports = {node_id: identity(node_id, "bootstrapped") for node_id in (2, 3)}
     assert isinstance(decide(own, reports), Blocked)
 
 
@@ -257,7 +257,7 @@ class World:
     def save(self, process: Process, decision: Decision) -> None:
         if isinstance(decision, Agree):
             process.disk = dataclasses.replace(process.disk, agreed=decision.agreed)
-        elif isinstance(decision, Form):
+        elif isinstance(decision, Bootstrap):
             process.disk = dataclasses.replace(process.disk, cluster_id=decision.cluster_id)
 
     def crash(self, process: Process) -> None:
@@ -292,8 +292,8 @@ class World:
             assert older.agreed in ((), disk.agreed), "a directory agreed twice"
             assert older.cluster_id in (None, disk.cluster_id), "a cluster id changed"
             self.directories[disk.nonce] = disk
-        formed = [disk for disk in self.directories.values() if disk.cluster_id is not None]
-        for disk in formed:
+        bootstrapped = [disk for disk in self.directories.values() if disk.cluster_id is not None]
+        for disk in bootstrapped:
             assert (disk.node_id, disk.nonce) in disk.agreed, "an emptied node joined"
             for _, other in disk.agreed:
                 assert self.directories[other].agreed == disk.agreed, "formed without everybody's agreement"
@@ -316,16 +316,16 @@ class World:
 SEEDS = range(by_effort(quick=20, ci=300, release=900))
 
 
-def test_honest_nodes_end_formed_whenever_they_crash() -> None:
+def test_honest_nodes_end_bootstrapped_whenever_they_crash() -> None:
     """At any point, also between saving and reporting."""
     for seed in SEEDS:
         world = World(seed)
         for _ in range(seed % 150):
             world.step(wipe_share=0.0)
         world.settle()
-        formed = {process.disk.cluster_id for process in world.nodes.values()}
-        assert len(formed) == 1, f"seed {seed}"
-        assert None not in formed, f"seed {seed}"
+        bootstrapped = {process.disk.cluster_id for process in world.nodes.values()}
+        assert len(bootstrapped) == 1, f"seed {seed}"
+        assert None not in bootstrapped, f"seed {seed}"
 
 
 def test_lost_directories_never_make_two_clusters_nor_join_one() -> None:
@@ -345,7 +345,7 @@ def test_nodes_of_two_clusters_that_reach_each_other_never_mix_them() -> None:
             world.step(wipe_share=0.01)
 
 
-def test_initial_members_hold_the_same_data_or_form_no_cluster() -> None:
+def test_initial_members_hold_the_same_data_or_bootstrap_no_cluster() -> None:
     """The data of an initial member that is empty, or was restored from another backup, would be lost."""
     first, second = b"1" * 16, b"2" * 16
     for own, other in ((first, b""), (b"", first), (first, second)):
@@ -358,7 +358,7 @@ def test_initial_members_hold_the_same_data_or_form_no_cluster() -> None:
         assert "restore the same moment for every initial member" in decision.reason
 
 
-def test_initial_members_of_one_backup_form_a_cluster() -> None:
+def test_initial_members_of_one_backup_bootstrap_a_cluster() -> None:
     """They have equal data, like empty ones."""
     directories = {
         node_id: dataclasses.replace(identity(node_id, "empty"), restored=b"1" * 16) for node_id in (1, 2, 3)

@@ -72,7 +72,7 @@ def test_an_invited_node_becomes_a_learner_then_a_voter() -> None:
     """RAFT ADD returns the id when the node is a member. It votes after it has caught up (thesis §4.2.1)."""
     cluster = told_cluster()
     cluster[1].ask("SET a 1")
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004") == 4
     cluster.run_until(lambda: cluster[1].core.committed_membership.voters == (1, 2, 3, 4))
     assert roles_at(cluster[1]) == {1: b"leader", 2: b"voter", 3: b"voter", 4: b"voter"}
@@ -84,7 +84,7 @@ def test_an_invited_node_becomes_a_learner_then_a_voter() -> None:
 def test_a_learner_stays_one_until_it_is_promoted() -> None:
     """RAFT ADD LEARNER, RAFT PROMOTE."""
     cluster = told_cluster()
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT ADD LEARNER 127.0.0.1 7004 PEERPORT 17004") == 4
     cluster.run(1000)
     assert roles_at(cluster[1])[4] == b"learner"
@@ -100,7 +100,7 @@ def test_a_learner_stays_one_until_it_is_promoted() -> None:
 def test_who_has_not_caught_up_is_not_promoted() -> None:
     """A voter that lacks many entries would delay commits (thesis §4.2.1)."""
     cluster = told_cluster()
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT ADD LEARNER 127.0.0.1 7004") == 4
     cluster.isolate(4)
     cluster.run(1000)
@@ -111,7 +111,7 @@ def test_a_replacement_votes_and_the_replaced_goes_in_one_step() -> None:
     """RAFT REPLACE: the number of voters never changes."""
     cluster = told_cluster()
     cluster.isolate(3)
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT REPLACE 3 127.0.0.1 7004") == 4
     assert members_at(cluster[1])[4]["replaces"] == 3
     cluster.run_until(lambda: cluster[1].core.committed_membership.voters == (1, 2, 4))
@@ -123,7 +123,7 @@ def test_a_replacement_votes_and_the_replaced_goes_in_one_step() -> None:
 def test_adding_a_member_again_tells_its_id() -> None:
     """A client that got no reply repeats the command."""
     cluster = told_cluster()
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004") == 4
     cluster.run(500)
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004") == 4
@@ -134,7 +134,7 @@ def test_adding_a_member_again_tells_its_id() -> None:
 def test_meet_takes_a_voter_in_too() -> None:
     """redis CLUSTER MEET, with the cluster bus port."""
     cluster = told_cluster()
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     assert ask(cluster[1], "CLUSTER MEET 127.0.0.1 1 17004") == b"OK"
     cluster.run_until(lambda: 4 in cluster[1].core.committed_membership.voters)
 
@@ -152,7 +152,7 @@ def test_a_node_that_is_not_admitted_is_refused() -> None:
     cluster = told_cluster()
     client = cluster[1].connect()
     cluster[1].set(requirepass="password")
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     client.send("RAFT ADD 127.0.0.1 7004")
     assert str(reply_of(cluster, client)) == (
         "ERR this cluster has a password: set cluster_secret_file on its nodes before adding new ones"
@@ -163,8 +163,8 @@ def test_a_node_that_is_not_admitted_is_refused() -> None:
 def test_a_node_that_never_comes_is_not_waited_for_longer_than_a_request() -> None:
     """request_timeout_ms. The result is then unknown."""
     cluster = told_cluster()
-    newcomer = cluster.add_newcomer(7004)
-    newcomer.tick = lambda: None  # type: ignore[method-assign]  # it hangs
+    joiner = cluster.add_joining_node(7004)
+    joiner.tick = lambda: None  # type: ignore[method-assign]  # it hangs
     assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004").startswith("UNKNOWN the change was started")
 
 

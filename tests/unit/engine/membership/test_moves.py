@@ -55,7 +55,7 @@ def check_whole(cluster: Cluster, ports: dict[int, int]) -> None:
 
 def join(cluster: Cluster, port: int) -> int:
     """Add a new node by an invitation of the leader. Return its id."""
-    newcomer = cluster.add_newcomer(port, nonce=b"directory of%4d" % port)
+    joiner = cluster.add_joining_node(port, nonce=b"directory of%4d" % port)
     leader = cluster.leader
     assert leader is not None
     client = leader.connect()
@@ -63,7 +63,7 @@ def join(cluster: Cluster, port: int) -> int:
     cluster.run(2000)
     (node_id,) = client.replies()
     assert isinstance(node_id, int), node_id
-    assert newcomer.address not in cluster.newcomers
+    assert joiner.address not in cluster.joiners
     return node_id
 
 

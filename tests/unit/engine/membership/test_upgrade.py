@@ -83,7 +83,7 @@ def test_only_the_serving_leader_raises_the_cluster_version() -> None:
 def test_a_node_that_joined_may_wait_for_its_first_entry() -> None:
     """Before that, its membership is empty."""
     cluster = cluster_at_version_1()
-    cluster.admit(cluster.add_newcomer(7104), Admitted(4, cluster.cluster_id, []))
+    cluster.admit(cluster.add_joining_node(7104), Admitted(4, cluster.cluster_id, []))
     look(cluster[4])
     assert cluster[4].executor.cluster_version == 1
 

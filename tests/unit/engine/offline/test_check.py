@@ -398,7 +398,7 @@ def test_leftovers_are_notes(copy: Path) -> None:
     assert len(report.notes) == 2
 
 
-def unformed(path: Path, *, restored: bytes) -> Path:
+def without_cluster(path: Path, *, restored: bytes) -> Path:
     """Create the directory of an initial member before the bootstrap, with a log and without a state."""
     data_dir = DataDir.open(path, 2)
     data_dir.save_identity(replace(IDENTITY, agreed=(), cluster_id=None, restored=restored))
@@ -409,15 +409,17 @@ def unformed(path: Path, *, restored: bytes) -> Path:
 
 def test_beginning_that_was_cut_off_is_no_damage(tmp_path: Path) -> None:
     """The log is created before the state. Nothing can be lost before the cluster is formed."""
-    report = check_fully(unformed(tmp_path / "data", restored=b""), nobody, check_rows)
+    report = check_fully(without_cluster(tmp_path / "data", restored=b""), nobody, check_rows)
     assert report.findings == []
     assert report.notes == ["its cluster is not formed yet"]
 
 
 @pytest.mark.parametrize("lost", ["log", "state"])
-def test_loss_of_what_was_restored_is_damage_before_a_cluster_is_formed(tmp_path: Path, lost: str) -> None:
+def test_loss_of_what_was_restored_is_damage_before_a_cluster_is_bootstrapped(
+    tmp_path: Path, lost: str
+) -> None:
     """The node refuses to start as well, instead of creating them anew."""
-    path = unformed(tmp_path / "data", restored=b"r" * 16)
+    path = without_cluster(tmp_path / "data", restored=b"r" * 16)
     KvStore(path / "state", create=True).close()
     shutil.rmtree(path / lost)
     report = check_fully(path, nobody, check_rows)

@@ -32,7 +32,7 @@ from raftkv.engine.storage.state.incoming import FileRange
 from tests.support.clock import MILLISECOND, DrivenClock
 
 TICK_NS = 10 * MILLISECOND
-LIMITS = TransferLimits(window_chunks=4, chunk_bytes=64, rate_bytes=0, silence_ms=100, abandon_ms=2000)
+LIMITS = TransferLimits(window_chunks=4, chunk_bytes=64, rate_bytes=0, retry_ms=100, abandon_ms=2000)
 
 Files = dict[str, bytes]
 

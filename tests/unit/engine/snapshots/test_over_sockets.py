@@ -17,7 +17,7 @@ from tests.unit.engine.snapshots.rig import Disk, Files, Jobs, MemorySource
 from tests.unit.engine.transport.loopback import LOOPS, Net, Node, eventually, run_with
 
 #: The default window and chunk size. A broken connection is noticed at once.
-LIMITS = TransferLimits(silence_ms=50)
+LIMITS = TransferLimits(retry_ms=50)
 
 
 class Ends:

@@ -24,7 +24,7 @@ from tests.unit.engine.snapshots.rig import LIMITS, TICK_NS, Incoming, MemorySou
 
 SOURCE = MemorySource({"a": bytes(range(200)), "b": b"x" * 170})
 OTHER = MemorySource({"c": b"y" * 10})
-SILENCE_TICKS = LIMITS.silence_ms * MILLISECOND // TICK_NS
+RETRY_TICKS = LIMITS.retry_ms * MILLISECOND // TICK_NS
 ABANDON_TICKS = LIMITS.abandon_ms * MILLISECOND // TICK_NS
 
 
@@ -117,7 +117,7 @@ def test_a_chunk_that_overtook_another_one_waits_for_it() -> None:
     for place, length in ((64, 64), (192, 8), (128, 64)):
         follower.answer("a", place, length)
     assert not follower.disk.waiting
-    follower.rig.pass_time(SILENCE_TICKS)
+    follower.rig.pass_time(RETRY_TICKS)
     assert follower.wants() == [("a", 0, 64)]
     follower.answer("a", 0)
     follower.disk.run()
@@ -205,7 +205,7 @@ def test_a_damaged_chunk_is_not_written_and_asked_for_again_after_a_while() -> N
     follower.hear(make_chunk(SOURCE.snapshot_id, "a", 0, b"short"))
     assert not follower.disk.waiting
     assert follower.said() == []
-    follower.rig.pass_time(SILENCE_TICKS)
+    follower.rig.pass_time(RETRY_TICKS)
     assert ("a", 0, 64) in follower.wants()
     follower.answer("a", 0)
     follower.disk.run()
@@ -222,7 +222,7 @@ def test_what_does_not_come_is_asked_for_again_less_and_less_often() -> None:
         if wants := follower.wants():
             assert wants == asked
             ticks.append(tick)
-    assert ticks == [SILENCE_TICKS * each for each in (1, 3, 7, 15)]
+    assert ticks == [RETRY_TICKS * each for each in (1, 3, 7, 15)]
 
 
 def test_a_slow_rate_is_waited_for() -> None:
@@ -291,10 +291,10 @@ def test_a_chunk_that_comes_makes_the_pauses_short_again() -> None:
     """The chunk shows that the leader is reachable."""
     follower = Follower()
     follower.fetching()
-    follower.rig.pass_time(SILENCE_TICKS)
+    follower.rig.pass_time(RETRY_TICKS)
     assert len(follower.wants()) == 4
     follower.answer("a", 0)
-    follower.rig.pass_time(SILENCE_TICKS)
+    follower.rig.pass_time(RETRY_TICKS)
     assert len(follower.wants()) == 3
 
 

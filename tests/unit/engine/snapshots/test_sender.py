@@ -15,7 +15,7 @@ from tests.unit.engine.snapshots.rig import LIMITS, TICK_NS, Link, MemorySource,
 
 SOURCE = MemorySource({"a": bytes(range(200)), "b": b"x" * 70})
 OTHER = MemorySource({"c": b"y" * 10})
-SILENCE_TICKS = LIMITS.silence_ms * MILLISECOND // TICK_NS
+RETRY_TICKS = LIMITS.retry_ms * MILLISECOND // TICK_NS
 ABANDON_TICKS = LIMITS.abandon_ms * MILLISECOND // TICK_NS
 
 
@@ -54,13 +54,13 @@ def test_an_offer_is_repeated_only_after_a_silence() -> None:
     """The offer may have been lost, or the follower was restarted."""
     rig = offered()
     assert kinds(rig) == ["Offer"]
-    rig.pass_time(SILENCE_TICKS - 1)
+    rig.pass_time(RETRY_TICKS - 1)
     assert kinds(rig) == []
     rig.pass_time(1)
     assert kinds(rig) == ["Offer"]
-    rig.pass_time(SILENCE_TICKS - 1)
+    rig.pass_time(RETRY_TICKS - 1)
     rig.deliver_message(2, 1, KeepAlive(SOURCE.snapshot_id, 5))
-    rig.pass_time(SILENCE_TICKS - 1)
+    rig.pass_time(RETRY_TICKS - 1)
     assert kinds(rig) == []
     assert rig.senders[1].progress()[2].bytes_done == 5
 

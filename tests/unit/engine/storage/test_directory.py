@@ -29,7 +29,7 @@ from tests.unit.engine.storage.installing import IDENTITY
 NONCE = bytes(range(16))
 MEMBERS = ((1, "127.0.0.1:17001"), (2, "127.0.0.1:17002"))
 NEW = Identity(1, MEMBERS, NONCE)
-FORMED = Identity(1, MEMBERS, NONCE, ((1, NONCE), (2, bytes(16))), b"c" * 16)
+BOOTSTRAPPED = Identity(1, MEMBERS, NONCE, ((1, NONCE), (2, bytes(16))), b"c" * 16)
 
 
 def refusal_of(path: Path, node_id: int = 1) -> str:
@@ -55,11 +55,11 @@ def test_a_new_directory_has_no_identity_and_a_format(tmp_path: Path) -> None:
 def test_the_identity_saved_last_is_found_again(tmp_path: Path) -> None:
     directory = DataDir.open(tmp_path, 1)
     directory.save_identity(NEW)
-    directory.save_identity(FORMED)
-    assert directory.identity == FORMED
+    directory.save_identity(BOOTSTRAPPED)
+    assert directory.identity == BOOTSTRAPPED
     directory.close()
     directory = DataDir.open(tmp_path, 1)
-    assert directory.identity == FORMED
+    assert directory.identity == BOOTSTRAPPED
     directory.close()
 
 
@@ -175,7 +175,7 @@ def test_node_that_failed_before_it_had_an_identity_leaves_room_for_a_restore(
 
 
 @pytest.mark.parametrize("leftovers", [["LOCK"], ["LOCK", "FORMAT.new"], ["LOCK", "RESTORING.new"]])
-def test_a_crash_while_the_directory_is_made_is_no_obstacle(tmp_path: Path, leftovers: list[str]) -> None:
+def test_a_crash_while_the_directory_is_made_is_harmless(tmp_path: Path, leftovers: list[str]) -> None:
     for name in leftovers:
         (tmp_path / name).write_text("ra")
     directory = DataDir.open(tmp_path, 1)
@@ -192,18 +192,18 @@ def test_a_directory_that_cannot_be_read_is_a_storage_failure(tmp_path: Path) ->
 @pytest.mark.parametrize(
     "other",
     [
-        Identity(2, MEMBERS, NONCE, cluster_id=FORMED.cluster_id),
-        Identity(1, MEMBERS, bytes(16), cluster_id=FORMED.cluster_id),
+        Identity(2, MEMBERS, NONCE, cluster_id=BOOTSTRAPPED.cluster_id),
+        Identity(1, MEMBERS, bytes(16), cluster_id=BOOTSTRAPPED.cluster_id),
         Identity(1, MEMBERS, NONCE, cluster_id=b"d" * 16),
         NEW,
     ],
 )
 def test_a_directory_keeps_its_node_nonce_and_cluster(tmp_path: Path, other: Identity) -> None:
     directory = DataDir.open(tmp_path, 1)
-    directory.save_identity(FORMED)
+    directory.save_identity(BOOTSTRAPPED)
     with pytest.raises(AssertionError):
         directory.save_identity(other)
-    assert directory.identity == FORMED
+    assert directory.identity == BOOTSTRAPPED
     directory.close()
 
 
@@ -241,17 +241,17 @@ def test_a_crash_anywhere_in_a_save_leaves_the_old_or_the_new(
     directory.save_identity(NEW)
     calls = crash_after(calls_before, monkeypatch)
     with pytest.raises(_Crash):
-        directory.save_identity(FORMED)
+        directory.save_identity(BOOTSTRAPPED)
     monkeypatch.undo()
     assert calls == ["fsync", "replace", "fsync"][:calls_before]
     directory.close()
     directory = DataDir.open(tmp_path, 1)
-    assert directory.identity == (FORMED if "replace" in calls else NEW)
+    assert directory.identity == (BOOTSTRAPPED if "replace" in calls else NEW)
     directory.close()
 
 
 @pytest.mark.parametrize("calls_before", range(4))
-def test_a_crash_anywhere_while_a_directory_is_made_is_no_obstacle(
+def test_a_crash_anywhere_while_a_directory_is_made_is_harmless(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls_before: int
 ) -> None:
     """The new directory's name is synced, then FORMAT is written."""
@@ -298,7 +298,7 @@ def test_a_damaged_identity_is_refused_or_unchanged(
     """After a flipped bit or a cut, the result is the same identity or the documented exception."""
     path = tmp_path_factory.mktemp("node")
     directory = DataDir.open(path, 1)
-    directory.save_identity(FORMED)
+    directory.save_identity(BOOTSTRAPPED)
     directory.close()
     content = bytearray((path / "IDENTITY").read_bytes())
     position = data.draw(st.integers(0, len(content) - 1))
@@ -312,7 +312,7 @@ def test_a_damaged_identity_is_refused_or_unchanged(
     except DataDirRefused as error:
         refused = error
     else:
-        assert directory.identity == FORMED
+        assert directory.identity == BOOTSTRAPPED
         directory.close()
         return
     assert "IDENTITY" in refused.reason

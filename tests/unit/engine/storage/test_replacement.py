@@ -91,7 +91,7 @@ def test_each_step_is_durable_before_the_next(tmp_path: Path) -> None:
         save_next_identity(tmp_path, NEW, [1])
         start(tmp_path)
     assert [call for call, _ in itertools.groupby(each for each in calls if "unlink" not in each)] == [
-        *replaced("REPAIRS"),
+        *replaced("REJOINS"),
         *replaced("NEXT_IDENTITY"),
         *replaced("replaced.new/FORMAT"),
         *(f"rename {name} replaced.new/{name}" for name in ("IDENTITY", "LOST", *DATABASES)),

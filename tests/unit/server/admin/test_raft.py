@@ -33,7 +33,7 @@ from tests.support.wire import error_prefix
 def test_a_node_is_invited_at_the_given_peer_port(words: str) -> None:
     cluster = three_nodes()
     cluster.tell_addresses()
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     client = cluster[1].connect()
     assert client.ask(f"RAFT {words} 127.0.0.1 9 peerport 17004") == []
     cluster.run_until(lambda: client.owes_nothing)

@@ -303,7 +303,7 @@ def test_meet_and_forget_begin_a_change() -> None:
     """redis CLUSTER MEET, FORGET: the reply comes when the change is complete."""
     cluster = three_nodes()
     cluster.tell_addresses()
-    cluster.add_newcomer(7004)
+    cluster.add_joining_node(7004)
     client = cluster[1].connect()
     assert client.ask("CLUSTER MEET 127.0.0.1 7004", f"CLUSTER FORGET {N3.upper()}") == []
     cluster.run_until(lambda: client.owes_nothing)

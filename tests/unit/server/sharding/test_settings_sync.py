@@ -392,7 +392,7 @@ def test_a_new_shard_only_answers_probes() -> None:
 def test_an_empty_node_of_an_old_shard_says_that_it_is_catching_up() -> None:
     shards = Shards(2, nodes_count=1, **QUICK)
     shards[2].tell_addresses()
-    shards[2].add_newcomer(7202)
+    shards[2].add_joining_node(7202)
     shards[2].cut.add((1, 2))
     shards[2][1].connect().send("RAFT ADD 127.0.0.1 7202")
     shards[2].run_until(lambda: 2 in shards[2].nodes)

@@ -253,7 +253,7 @@ def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
     shards[2][1].admission.is_initial_member = False  # the newcomer gets this node's settings
     shards[2][1].set(shard=setting, first_shard=first_shard)
     shards[2].tell_addresses()
-    shards[2].add_newcomer(7202)
+    shards[2].add_joining_node(7202)
     shards[2].cut.add((1, 2))
     shards[2][1].connect().send("RAFT ADD 127.0.0.1 7202")
     shards[2].run_until(lambda: 2 in shards[2].nodes)

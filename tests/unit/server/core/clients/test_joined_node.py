@@ -30,7 +30,7 @@ def joined(requirepass: str = "leaked", **settings: Any) -> Cluster:
     ask(admin, "AUTH leaked", "SET card 1", "CONFIG SET requirepass interim")
     ask(admin, "SET card 2")
     assert ask(admin, "CONFIG SET requirepass fresh") == [""]
-    cluster.add_newcomer(7002)
+    cluster.add_joining_node(7002)
     cluster.cut.add((1, 2))
     admin.send("RAFT ADD LEARNER 127.0.0.1 7002")
     cluster.run_until(lambda: 2 in cluster.nodes)

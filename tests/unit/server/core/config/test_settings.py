@@ -61,7 +61,7 @@ OTHER_VALUES = {
     "busy_ms_max": "60000",
     "clock_drift_percent": "10",
     "cluster_version_max": "1",
-    "auto_repair": "false",
+    "auto_rejoin": "false",
     "request_timeout_ms": "1000",
     "leader_wait_ms": "500",
     "batch_wait_ms": "0.5",

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tests.support.driven.cluster import Cluster
 
 
-class Newcomer:
+class JoiningNode:
     """A node until it is admitted."""
 
     def __init__(self, cluster: Cluster, member: Member, *, nonce: bytes) -> None:
