@@ -1,6 +1,6 @@
 # The documentation as a web site: `make docs`. The pages are plain Markdown, so they can be read without it.
 site_name: raftkv
-site_description: A durable, linearizable key-value store that any Redis client can talk to
+site_description: A durable, strongly consistent key-value store that speaks the Redis protocol
 # Links name files, so the site also works without a web server.
 use_directory_urls: false
 

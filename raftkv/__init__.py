@@ -1,11 +1,14 @@
-"""raftkv: a durable, linearizable key-value store behind Redis's protocol.
+"""raftkv: a durable, linearizable key-value store that speaks the Redis protocol.
 
-It is a Raft library, a replication engine, and two products on that engine. In reading order:
+It consists of a Raft library, a replication engine, and two products built on the engine. In reading order:
 
     raft/       the Raft algorithm without I/O
-    engine/     a replicated, ordered row store that knows nothing of Redis
+    engine/     a replicated, ordered row store that is independent of Redis
     replica/    the library, which replicates the state of a Python program
     server/     the Redis server
+    admin/      the cluster client; member and shard management
+    backup/     continuous backup and point-in-time recovery
+    migrate/    import from Redis, and export to it
     cli/        the command line
 
 A package imports only those above it, and `server` and `replica` do not import each other. The docstring of
@@ -18,7 +21,7 @@ __version__ = "0.1.0"
 
 
 def unsupported_reason() -> str:
-    """Return why raftkv can't run on this system or Python, and what to do. Empty if it can.
+    """Return why raftkv cannot run on this system or Python version, or "" if it can.
 
     The Makefile and setup.py also call this, so this file must work on any Python 3 without dependencies.
     """
@@ -26,7 +29,7 @@ def unsupported_reason() -> str:
         return "raftkv does not run on Windows. Use WSL 2 or Docker; see docs/operate/install.md."
     if sys.implementation.name != "cpython" or not (3, 11) <= sys.version_info < (3, 15):
         return (
-            "raftkv needs CPython 3.11 to 3.14, for which its dependencies have wheels. You can install one"
+            "raftkv requires CPython 3.11 to 3.14. You can install a supported version"
             " with `uv python install 3.13`. Then use `make run PYTHON=python3.13` or `python3.13 -m venv`."
         )
     return ""

@@ -6,7 +6,7 @@ from raftkv import unsupported_reason
 
 
 def main() -> None:
-    """Run the command line. Ctrl-C ends it without a traceback, also while its modules are being imported."""
+    """Run the command line. Ctrl-C exits without a traceback, even during the imports."""
     if reason := unsupported_reason():
         raise SystemExit(reason)
     try:

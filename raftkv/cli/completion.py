@@ -1,7 +1,7 @@
 """Completes commands and options in bash, zsh and fish.
 
-At each Tab, the shell's script runs `raftkv complete -- WORDS`. If that prints nothing, the shell offers
-files. typer's own script is not used, because it ignores the first Tab if zsh loads it from `fpath`.
+On each Tab, the completion script runs `raftkv complete -- WORDS`, and falls back to file names if that
+prints nothing. typer's own script is not used, because it ignores the first Tab if zsh loads it from `fpath`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ complete -c raftkv -f -a '(__raftkv)'
 
 
 def completions(root: Click, words: Sequence[str]) -> list[str]:
-    """Return the candidates for the last of the `words` after "raftkv". That word may be empty."""
+    """Return the completions of the last word, which may be empty. `words` excludes the program name."""
     *before, current = words
     is_help = before[:1] == ["help"]
     command = root

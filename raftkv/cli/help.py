@@ -1,7 +1,7 @@
-"""Lays out the help pages of the commands, and the two topics of `raftkv help`.
+"""Formats the command help pages, and the two topics of `raftkv help`.
 
-A page is made from the command's docstring, which ends with its examples. Options that many commands
-share name a topic as their `rich_help_panel`. A page only refers to that topic, so it fits on two screens.
+A page is generated from the command's docstring, which ends with examples. Options shared by many commands
+set `rich_help_panel` to a topic. A page only refers to that topic, so that it fits on two screens.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from raftkv.cli.options import CONNECTION, DEFAULT_PORT, NODE_VARIABLE
 from raftkv.engine.config.settings import ConfigError
 from raftkv.server.core.config.sources import SETTINGS
 
-#: A command, parameter, context or formatter of click. typer keeps these classes private.
+#: A click command, parameter, context or formatter. typer keeps these classes private.
 Click = Any
 
 SETTINGS_TOPIC: Final = "settings"
-#: The name of the command that a `DefaultGroup` runs if no other one is named.
+#: The command that a `DefaultGroup` runs if no subcommand is given.
 DEFAULT_COMMAND: Final = "run"
 _WIDTH: Final = 79
-_EXIT_CODES: Final = "Exit codes: 0 done, 1 failed, 2 the command line or a setting is wrong."
-#: The paragraph that stands for the options of each topic.
+_EXIT_CODES: Final = "Exit codes: 0 success, 1 failure, 2 invalid arguments or configuration."
+#: For each topic, the paragraph that is shown instead of its options.
 TOPICS: Final = {
-    CONNECTION: f"Name the cluster with -u or --node (HOST:PORT or a redis:// URL), with -h and -p, or in"
-    f" {NODE_VARIABLE}. For logins and TLS, see `raftkv help connection`.",
-    SETTINGS_TOPIC: "Each setting is an option too; see `raftkv help settings`.",
+    CONNECTION: f"Specify the cluster with -u or --node (HOST:PORT or a redis:// URL), with -h and -p, or in"
+    f" {NODE_VARIABLE}. For authentication and TLS, see `raftkv help connection`.",
+    SETTINGS_TOPIC: "Every setting can be passed as an option; see `raftkv help settings`.",
 }
 _COMMON_SETTINGS: Final = (
     *("bind", "port", "standalone_port", "sentinel_port", "http_port", "members", "announce_host"),
@@ -66,18 +66,18 @@ class DefaultGroup(Group):
 
 
 def default_of(command: Click) -> Click:
-    """Return the command that runs if no subcommand is named."""
+    """Return the default command of a `DefaultGroup`, or `command` itself if it is not one."""
     return command.commands[DEFAULT_COMMAND] if isinstance(command, DefaultGroup) else command
 
 
 def subcommands_of(command: Click) -> dict[str, Click]:
-    """Return the visible commands of a group by their names. Other commands have none."""
+    """Return the visible subcommands of a group by name; empty for a plain command."""
     commands = command.commands if isinstance(command, TyperGroup) else {}
     return {name: each for name, each in commands.items() if not each.hidden and name != DEFAULT_COMMAND}
 
 
 def help_text(root: Click, words: Sequence[str]) -> str:
-    """Return the output of `raftkv help` with these words. Raises ConfigError."""
+    """Return the output of `raftkv help WORDS`. Raises ConfigError for an unknown command or topic."""
     if words and words[0] == SETTINGS_TOPIC:
         return _settings_page("_".join(words[1:]))
     if words and words[0] == CONNECTION:
@@ -86,7 +86,7 @@ def help_text(root: Click, words: Sequence[str]) -> str:
     for word in words:
         command = subcommands_of(command).get(word)
         if command is None:
-            raise ConfigError(f"there is no command or topic {' '.join(words)!r}; see `raftkv help`")
+            raise ConfigError(f"unknown command or topic {' '.join(words)!r}; see `raftkv help`")
     return _page_of(command, " ".join(["raftkv", *words]))
 
 
@@ -125,11 +125,11 @@ def _page_of(command: Click, path: str) -> str:
 def _connection_page(command: Click) -> str:
     return _joined(
         _wrapped(
-            "All commands that talk to a cluster have these options. Any client port of any member will do."
-            " Of several nodes, those that are down are skipped."
+            "These options apply to all commands that connect to a cluster. You can use any client port of"
+            " any member. If you list several nodes, unreachable ones are skipped."
             f" The default is {NODE_VARIABLE}, or else 127.0.0.1 with RAFTKV_PORT or {DEFAULT_PORT}."
         ),
-        "A URL is redis://[USER:PASSWORD@]HOST[:PORT], or rediss://... for TLS.",
+        "URLs have the form redis://[USER:PASSWORD@]HOST[:PORT]. Use rediss:// for TLS.",
         _table([_row_of(each) for each in command.params if each.rich_help_panel == CONNECTION]),
         _examples(
             "raftkv status -h db1 -p 6379",
@@ -140,17 +140,17 @@ def _connection_page(command: Click) -> str:
 
 
 def _settings_page(word: str) -> str:
-    """Describe the settings that have `word` in a name, or "all". Without a word, list the common ones."""
+    """Describe the settings whose names contain `word`. "all" selects all, and "" the common ones."""
     visible = [each for each in SETTINGS if not each.is_hidden]
     if not word:
         return _joined(
             _wrapped(
-                "Each setting is a key of the TOML file, an environment variable and an option: data_dir,"
-                " RAFTKV_DATA_DIR and --data-dir are the same. Options win over the environment, and the"
-                " environment over the file. Most clusters need only these:"
+                "Every setting can be given in the TOML file, as an environment variable or as an option:"
+                " for example data_dir, RAFTKV_DATA_DIR or --data-dir. Options override the environment,"
+                " which overrides the file. Most clusters need only these settings:"
             ),
             _table([(each.flag, each.help) for each in visible if each.key in _COMMON_SETTINGS]),
-            "Add a part of a name, or `all`, for other settings, defaults and ranges.",
+            "For other settings, defaults and ranges, pass part of a name, or `all`.",
             _examples("raftkv help settings tls", "raftkv help settings all"),
         )
     entries = []
@@ -161,7 +161,7 @@ def _settings_page(word: str) -> str:
             text = _wrapped(f"{setting.help}: {setting.kind.allowed}{default}", "    ")
             entries.append(f"{setting.flag}, {setting.environment_name}\n{text}")
     if not entries:
-        raise ConfigError(f"no setting has {word!r} in its name; see `raftkv help settings all`")
+        raise ConfigError(f"no setting matches {word!r}; see `raftkv help settings all`")
     return _joined("\n".join(entries))
 
 
@@ -174,7 +174,7 @@ def _row_of(parameter: Click) -> tuple[str, str]:
     if parameter.default:
         text += f" Default: {parameter.default}."
     if parameter.envvar:
-        text += f" Variable: {parameter.envvar}."
+        text += f" Environment: {parameter.envvar}."
     return f"{flags} {parameter.metavar or ''}".strip(), text
 
 
@@ -184,7 +184,7 @@ def _table(rows: Sequence[tuple[str, str]]) -> str:
 
 
 def _wrapped(text: str, start: str = "") -> str:
-    """Wrap a paragraph, whose lines all begin in the column after `start`."""
+    """Wrap a paragraph with a hanging indent. `start` is the prefix of the first line."""
     indent = " " * len(start)
     return textwrap.fill(text, _WIDTH, initial_indent=start, subsequent_indent=indent, break_on_hyphens=False)
 

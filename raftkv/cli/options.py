@@ -1,4 +1,4 @@
-"""Command-line options that several commands share: the nodes of the cluster, the login, and TLS."""
+"""Command-line options that several commands share: cluster endpoints, credentials and TLS."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ _Result = TypeVar("_Result")
 _Command = Callable[..., None]
 _cached_signature = functools.cache(inspect.signature)
 
-#: The password for commands that talk to a node. `_SETTING_VARIABLE`, the node's own setting, is used if this
-#: is not set, for example by `raftkv status` in a node's container.
+#: The password for commands that connect to a node. It defaults to `_SETTING_VARIABLE`, the node's own
+#: setting, so that `raftkv status` works inside a node's container.
 PASSWORD_VARIABLE = "RAFTKV_PASSWORD"
 _SETTING_VARIABLE = "RAFTKV_REQUIREPASS"
 USER_VARIABLE = "RAFTKV_USER"
 #: The first port of `raftkv up`. The other commands look for a node there by default.
 DEFAULT_PORT = 7001
-#: The default of --node. With TLS, a node's certificate may lack 127.0.0.1.
+#: The default for --node. Useful with TLS, where a node's certificate may not include 127.0.0.1.
 NODE_VARIABLE = "RAFTKV_NODE"
 #: The group of options that `raftkv help connection` describes.
 CONNECTION = "connection"
@@ -56,27 +56,27 @@ def given_password(*, password: str | None, path: Path | None, environ: Mapping[
         path = Path(environ[f"{_SETTING_VARIABLE}_FILE"])
         password = None
     if password is not None:
-        raise ConfigError("can't be given with --password", source="--password-file")
+        raise ConfigError("cannot be used with --password", source="--password-file")
     try:
         text = path.read_text(encoding="utf-8", errors="surrogateescape")
     except OSError as failure:
-        raise ConfigError(f"can't be read: {failure.strerror}", source=str(path)) from None
+        raise ConfigError(f"cannot be read: {failure.strerror}", source=str(path)) from None
     line, _, _ = text.partition("\n")
     if not line:
-        raise ConfigError("has no password in its first line", source=str(path))
+        raise ConfigError("must contain the password on its first line", source=str(path))
     return line
 
 
 def ask_for_confirmation(phrase: str) -> bool:
-    """Have the user type a phrase before something that can't be undone. Return True if they did."""
+    """Prompt the user to type `phrase` before an irreversible action. Return True if they confirmed."""
     if not sys.stdin.isatty():
-        sys.stderr.write("raftkv: use --yes to confirm, because there is no terminal to ask on\n")
+        sys.stderr.write("raftkv: standard input is not a terminal; use --yes to confirm\n")
         return False
     return input(f"\nType '{phrase}' to continue: ").strip() == phrase
 
 
 def _default_node(environ: Mapping[str, str]) -> str:
-    """Return the default of --node. In a node's container, that is the node itself."""
+    """Return the default for --node. Inside a node's container, this is the local node."""
     port_text = environ.get("RAFTKV_PORT", "")
     # Kubernetes sets this variable to a URL if a Service is named raftkv.
     is_port = port_text.isdecimal() and port_text != "0"
@@ -93,62 +93,60 @@ def _tls_option(name: str, text: str, metavar: str | None = "FILE") -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterOptions:
-    """The options of each command that talks to a cluster. Most have the names of redis-cli.
+    """The options of every command that connects to a cluster. Most are named as in redis-cli.
 
-    The properties raise ConfigError.
+    The properties raise ConfigError for invalid or conflicting options.
     """
 
     nodes: Annotated[
         list[str] | None,
         _option(
-            "-u", "--node", metavar="NODE", help="HOST:PORT or a URL. For several, repeat it or use commas."
+            "-u", "--node", metavar="NODE", help="HOST:PORT or a URL. Can be repeated or comma-separated."
         ),
     ] = field(default=None, repr=False)
-    host: Annotated[
-        str | None, _option("-h", "--host", metavar="HOST", help="Replaces the default node's host.")
-    ] = None
+    host: Annotated[str | None, _option("-h", "--host", metavar="HOST", help="Host to connect to.")] = None
     port: Annotated[
         int | None,
-        _option("-p", "--port", min=1, max=65535, metavar="PORT", help="Replaces the default node's port."),
+        _option("-p", "--port", min=1, max=65535, metavar="PORT", help="Port to connect to."),
     ] = None
     user: Annotated[
-        str, _option("--user", metavar="NAME", help=f"The user to log in as. Variable: {USER_VARIABLE}.")
+        str, _option("--user", metavar="NAME", help=f"ACL username. Environment: {USER_VARIABLE}.")
     ] = ""
     password: Annotated[
         str | None,
         _option(
             "--password",
             metavar="TEXT",
-            help=f"The nodes' password. The process list shows it, so prefer {PASSWORD_VARIABLE}, "
-            "--password-file, or the question on a terminal.",
+            help=f"Password. It is visible in the process list, so prefer {PASSWORD_VARIABLE}, "
+            "--password-file or the interactive prompt.",
         ),
     ] = field(default=None, repr=False)
     password_path: Annotated[
         Path | None,
-        _option("--password-file", metavar="FILE", help="A file whose first line is the password."),
+        _option("--password-file", metavar="FILE", help="Read the password from this file's first line."),
     ] = None
     uses_tls: Annotated[
-        bool, _tls_option("tls", "Connect with TLS. Without --cacert, trust the CAs of the system.", None)
+        bool, _tls_option("tls", "Connect with TLS. Uses the system CAs unless --cacert is given.", None)
     ] = False
-    cacert: Annotated[str, _tls_option("cacert", "Connect with TLS, and trust the CAs in this file.")] = ""
-    cert: Annotated[str, _tls_option("cert", "Connect with TLS, and show the certificate in this file.")] = ""
-    key: Annotated[str, _tls_option("key", "The private key of --cert, unless that file has it.")] = ""
+    cacert: Annotated[str, _tls_option("cacert", "CA bundle to verify the server. Implies --tls.")] = ""
+    cert: Annotated[str, _tls_option("cert", "Client certificate for mTLS. Implies --tls.")] = ""
+    key: Annotated[str, _tls_option("key", "Private key, if the --cert file does not include it.")] = ""
 
-    #: By user. A command that connects several times asks only once, and reads a pipe only once.
+    #: Cached by user, so that a command that reconnects prompts (or reads a pipe) only once.
     _passwords: dict[str, str] = field(default_factory=dict, init=False, repr=False)
 
     @property
     def has_address(self) -> bool:
-        """True if the command line itself names a node."""
+        """True if a node was specified on the command line, rather than in the environment."""
         return bool(self.nodes or self.host is not None or self.port)
 
     @functools.cached_property
     def _named(self) -> tuple[list[Address], Url]:
-        """The addresses in --node or in the environment, and the URL whose login and TLS apply to all."""
+        """The addresses from --node or the environment, and the URL with their shared credentials."""
         if self.host == "":
             raise ConfigError("must not be empty", source="--host")
         if self.nodes and (self.host or self.port):
-            raise ConfigError("can't be given with --host or --port", source="--node")
+            raise ConfigError("cannot be used with --host or --port", source="--node")
         source = "--node" if self.nodes else "environment"
         addresses = []
         urls = []
@@ -165,7 +163,7 @@ class ClusterOptions:
 
     @property
     def addresses(self) -> list[Address]:
-        """The named nodes in their order, at least one."""
+        """The addresses to connect to, in the given order and without duplicates. Never empty."""
         named, _ = self._named
         host = (self.host or "").strip("[]")
         changed = (Address(host or each.host, self.port or each.port, self.tls) for each in named)
@@ -173,7 +171,7 @@ class ClusterOptions:
 
     @functools.cached_property
     def tls(self) -> ssl.SSLContext | None:
-        """The context for connections, or None without TLS."""
+        """The client TLS context, or None if TLS is disabled."""
         _, url = self._named
         files = {"cacert": self.cacert, "cert": self.cert, "key": self.key} | url.tls_files
         return client_context(**files) if self.uses_tls or url.has_tls or any(files.values()) else None
@@ -185,10 +183,10 @@ class ClusterOptions:
         needs_one_group: bool = False,
         starting_nodes: Sequence[Address] = (),
     ) -> _Result:
-        """Run `work` with a client of the cluster, and display its progress. Raises AdminError.
+        """Run `work` with a cluster client, and display its progress. Raises AdminError.
 
-        For `needs_one_group`, see `ClusterClient.select_node`. With `starting_nodes`, the client tries those
-        too, and waits even if no node is running yet.
+        For `needs_one_group`, see `ClusterClient.select_node`. If `starting_nodes` are given, the client
+        also tries those addresses, and waits even if no node is running yet.
         """
         from raftkv.admin.cluster import ClusterClient
 
@@ -209,9 +207,9 @@ class ClusterOptions:
         return self.with_login(lambda login: asyncio.run(run_as(login)))
 
     def with_login(self, run: Callable[[Login], _Result]) -> _Result:
-        """Return `run(login)`. If a node needs a password and none was given, ask for one on the terminal.
+        """Return `run(login)`. If a password is required but was not given, prompt for it and retry.
 
-        `run` is then called again. Raises ConfigError, PasswordRefused.
+        Raises ConfigError, PasswordRefused.
         """
         _, url = self._named
         user = self.user or url.user or os.environ.get(USER_VARIABLE, "default")
@@ -227,7 +225,7 @@ class ClusterOptions:
             if given or not sys.stdin.isatty():
                 raise
             address = refusal.address
-        self._passwords[user] = getpass(f"Password of {address}: ")
+        self._passwords[user] = getpass(f"Password for {address}: ")
         return run(Login(user, self._passwords[user]))
 
 
@@ -235,9 +233,9 @@ class ClusterOptions:
 class Options(ClusterOptions):
     """The options of the commands that manage members and shards."""
 
-    is_json: Annotated[bool, typer.Option("--json", help="Write one JSON value.")] = False
+    is_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False
     timeout_s: Annotated[
-        float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Give up after this time.")
+        float, typer.Option("--timeout", min=0.1, metavar="SECONDS", help="Timeout for the operation.")
     ]
 
 

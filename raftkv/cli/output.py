@@ -21,7 +21,7 @@ _LINE_SECONDS: Final = 5.0
 
 
 def write_result(text: str, value: object, *, is_json: bool) -> None:
-    """Write `value` for --json, else `text`."""
+    """Print `value` as JSON if `is_json` is set, and `text` otherwise."""
     sys.stdout.write(f"{json.dumps(value, indent=2) if is_json else text}\n")
 
 
@@ -47,8 +47,8 @@ class ProgressDisplay(Reporter):
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        #: Created now, because root may be unable to import rich once it has dropped its privileges. Started
-        #: by the first progress, so that it does not overwrite a password prompt.
+        #: Created eagerly, because rich may be unreadable after root has dropped its privileges. Started on
+        #: the first update, so that it does not overwrite a password prompt.
         self._bars = _new_bars() if sys.stderr.isatty() else None
         self._bar_ids: dict[str, TaskID] = {}
         #: Unfinished task -> when it began, or when its last line was written.

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from inspect import Parameter
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -28,14 +28,11 @@ from raftkv.server.core.config.sources import (
     read_toml,
 )
 
-if TYPE_CHECKING:
-    pass
-
 
 def with_settings(command: Callable[..., None]) -> Callable[..., None]:
-    """Add an option for each setting to `command`, which gets their texts, or None, as `**texts`.
+    """Add an option for each setting to `command`, which receives the raw strings, or None, as `**texts`.
 
-    `config_from` parses the texts, as it does for environment variables.
+    `config_from` parses them in the same way as environment variables.
     """
     signature = inspect.signature(command, eval_str=True)
     own = [each for each in signature.parameters.values() if each.kind is not Parameter.VAR_KEYWORD]
@@ -50,7 +47,7 @@ def _setting_parameters() -> list[Parameter]:
         setting.key: typer.Option(setting.flag, rich_help_panel=SETTINGS_TOPIC, hidden=setting.is_hidden)
         for setting in SETTINGS
     }
-    # `config_from` refuses these, and names the setting to use.
+    # `config_from` rejects these options, and suggests the setting to use instead.
     options |= {key: typer.Option(hidden=True) for key in DERIVED_FROM}
     return [
         Parameter(key, Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[str | None, option])
@@ -73,7 +70,7 @@ def warn_of_foreign_variables() -> None:
 
 
 def config_of(path: Path | None, texts: Mapping[str, str | None]) -> ServerConfig:
-    """Read the configuration of `serve` or `restore`, with the options of `with_settings`."""
+    """Load the configuration from the file, the environment and the options. Raises ConfigError."""
     flags = {key: text for key, text in texts.items() if text is not None}
     return config_from(
         table_in(path), settings_environment(), flags, table_name=str(path), default_memory=default_memory()
@@ -84,4 +81,4 @@ def table_in(path: Path | None) -> dict[str, object]:
     try:
         return {} if path is None else read_toml(path.read_bytes(), name=str(path))
     except OSError as failure:
-        raise ConfigError(f"can't be read: {failure.strerror}", source=str(path)) from None
+        raise ConfigError(f"cannot be read: {failure.strerror}", source=str(path)) from None

@@ -1,4 +1,4 @@
-"""Lets a command clean up when it is asked to end."""
+"""Lets a command clean up when it receives a termination signal."""
 
 from __future__ import annotations
 

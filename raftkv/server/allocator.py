@@ -1,7 +1,7 @@
-"""Makes glibc's allocator give freed memory back to the system. With other C libraries it does nothing.
+"""Makes glibc's allocator return freed memory to the system. Does nothing with other C libraries.
 
-By default, glibc may keep freed blocks of up to 32 MB, separately for each thread. The copies of a few
-values of 16 MB then exhaust a node of 512 MB.
+By default, glibc may keep freed blocks of up to 32 MB per thread. Copies of a few 16 MB values can then
+exhaust the memory of a 512 MB node.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 
 from raftkv.engine.system import open_memory_gauge
 
-#: Options of mallopt: the size from which a block gets its own mapping, and the free end that a heap keeps.
+#: mallopt parameters: the minimum size of an mmap allocation, and the free space kept at the top of a heap.
 _M_MMAP_THRESHOLD: Final = -3
 _M_TRIM_THRESHOLD: Final = -1
 
@@ -30,9 +30,9 @@ class Allocator:
             self._libc.mallopt(_M_TRIM_THRESHOLD, 8 << 20)
 
     def on_second(self) -> None:
-        """Return free pages to the system while the process uses over two fifths of its memory.
+        """Return free pages to the system while the process uses over 40 % of its memory limit.
 
-        A large write needs the rest, and can't reuse the gaps between small blocks.
+        A large write needs the remaining memory, and cannot reuse the gaps between small blocks.
         """
         used_bytes = self._resident_bytes()
         has_changed = abs(used_bytes - self._trimmed_bytes) > self._memory // 64

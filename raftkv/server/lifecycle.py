@@ -1,6 +1,6 @@
 """Runs a Redis server on an engine `Node`: builds the `Server`, opens the client ports, and stops both.
 
-Nothing here affects the whole process, so a simulation can run many servers. `main` adds that part.
+This module has no process-wide effects, so a simulation can run many servers. Those effects are in `main`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _CLIENT_PORT_KEYS: Final = (
     *("tls_port", "tls_standalone_port", "tls_sentinel_port"),
 )
 
-#: Serves a node's HTTP port while its context lasts; see `raftkv.server.http.server`.
+#: A context manager that serves a node's HTTP port; see `raftkv.server.http.server`.
 ServeHttp = Callable[["RunningNode"], AbstractAsyncContextManager[None]]
 
 
@@ -54,8 +54,8 @@ class RunningNode:
         on_failure: Callable[[BaseException], object],
         config_path: Path | None = None,
     ) -> None:
-        """`on_failure` is that of `Application`. `config_path` is the file that CONFIG REWRITE writes."""
-        #: The settings at the start.
+        """`on_failure` handles fatal engine errors. `config_path` is the file that CONFIG REWRITE writes."""
+        #: The startup configuration.
         self.config = config
         self.environment = environment
         self.secrets = ServerSecrets(config)
@@ -71,10 +71,10 @@ class RunningNode:
         self._waiting_ports = WaitingPorts(config, self.secrets, self._ports)
 
     async def run(self, serve_http: ServeHttp | None = None) -> None:
-        """Serve until `stop`. Raises DataDirRefused, StorageFailure, RestartNeeded, OSError."""
+        """Run the node until `stop`. Raises DataDirRefused, StorageFailure, RestartNeeded, OSError."""
         config = self.config
         log.info(
-            "raftkv %s starts, data in %s",
+            "starting raftkv %s, data directory %s",
             __version__,
             config.data_dir,
             extra={"event": "start", "release": __version__},
@@ -105,7 +105,7 @@ class RunningNode:
         log.info("stopped", extra={"event": "stop"})
 
     def stop(self) -> None:
-        """Begin a graceful shutdown, at whose end `run` returns."""
+        """Start a graceful shutdown. `run` returns when it is complete."""
         self._stop.set()
 
     async def _start(self, node: Node, serve_http: ServeHttp | None) -> None:
@@ -129,7 +129,7 @@ class RunningNode:
         self.reports = Reporter(server.probe, samples if config.http_port else None)
 
     async def _listen(self, server: Server, port: int, bound: BoundPort) -> None:
-        """Accept clients on `bound`. `port` decides the kind of client, and the use of TLS."""
+        """Accept clients on `bound`. `port` determines the client type and whether TLS is used."""
         config = self.config
         is_standalone = port in (config.standalone_port, config.tls_standalone_port)
         is_tls = port in (config.tls_port, config.tls_standalone_port, config.tls_sentinel_port)
@@ -140,12 +140,14 @@ class RunningNode:
             sentinel=sentinel,
             current_context=lambda: self.secrets.certificates.clients if is_tls else None,
         )
-        kind = "Sentinel clients" if sentinel else "clients" + " without cluster support" * is_standalone
+        kind = (
+            "Sentinel clients" if sentinel else "standalone clients" if is_standalone else "cluster clients"
+        )
         clients = "TLS " * is_tls + kind
         log.info("accepting %s at %s", clients, join_address(config.bind, port))
 
     async def _unless_stopped(self, startup: Coroutine[None, None, None]) -> bool:
-        """Run the startup, which may wait for long. Return False if the node is told to stop first."""
+        """Run `startup`, which may wait indefinitely. Cancel it and return False if `stop` comes first."""
         task = asyncio.create_task(startup)
         stopped = asyncio.create_task(self._stop.wait())
         await asyncio.wait((task, stopped), return_when=asyncio.FIRST_COMPLETED)
@@ -171,7 +173,7 @@ class RunningNode:
         return settings
 
     def _make_engine(self, settings: RuntimeSettings, resources: Resources) -> Engine:
-        assert isinstance(settings, ServerSettings), "they come from `_make_settings`"
+        assert isinstance(settings, ServerSettings), "the settings come from `_make_settings`"
         node_id = settings.config.node_id
         backups = Backups(
             node_id, disks=resources.disks, clock=resources.clock, worker=resources.snapshots.outgoing

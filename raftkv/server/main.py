@@ -1,7 +1,7 @@
 """Runs one server as a process: sets up logging, signals and the watchdog, and returns the exit code.
 
-A bug or a failed disk ends the process at once, because the node could no longer guarantee its answers.
-After corruption that it can repair, the process starts itself again.
+A bug or a disk failure terminates the process immediately, because its replies could no longer be trusted.
+After recoverable corruption, the process restarts itself.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ from raftkv.server.systemd import Notifier
 
 log = logging.getLogger(__name__)
 
-#: Nanoseconds between two checks whether the watchdog needs other secrets or peers.
+#: Interval for sending changed secrets and peers to the watchdog.
 _SETUP_NS: Final = 100_000_000
 #: Replaces `_SETUP_NS` while the node is idle.
 _IDLE_SETUP_NS: Final = 1_000_000_000
 
-#: They stay pending during a restart, until the new program has its handlers.
+#: These signals are blocked during a restart, until the new program has installed its handlers.
 _HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 #: No full collections: with 600,000 keys in the cache each one stopped the loop for 0.17 s. Objects that are
@@ -86,7 +86,7 @@ def run_node(
     watchdog = Watchdog(config)
     if parent_pid is not None:
         exit_with_parent(parent_pid)
-    load_commands(config)  # refuse a bad module now, and not only once the cluster is formed
+    load_commands(config)  # reject an invalid module now, rather than after the bootstrap
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     gc.set_threshold(*_GC_THRESHOLDS)
 
@@ -104,7 +104,7 @@ def run_node(
         if advice := advice_on(failure, config):
             log.critical("%s", advice)
     except OSError as failure:
-        log.critical("can't start: %s", failure, extra={"event": "fatal"})
+        log.critical("failed to start: %s", failure, extra={"event": "fatal"})
     return 1
 
 
@@ -130,7 +130,7 @@ class _NodeProcess(RunningNode):
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)
 
     def _on_stop_signal(self, *_: object) -> None:
-        """Record the signal at once, because a restart may come before the event loop's next callback."""
+        """Record the signal immediately, because a restart may precede the next event loop callback."""
         self._is_signaled = True
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self.stop)
@@ -197,15 +197,15 @@ class _NodeProcess(RunningNode):
 def _start_again(
     reason: RestartNeeded, watchdog: Watchdog, is_stopping: Callable[[], bool] = lambda: False
 ) -> NoReturn:
-    """Restart the node by `exec` of the same command line, so that the start repairs its data.
+    """Restart the node by `exec` of the same command line, so that startup recovery runs.
 
-    For the data and the clients this is like a crash. The process id stays, so no supervisor is needed.
-    If the node `is_stopping`, for example right after its removal, exit and leave the rest to the next start.
+    For the data and the clients, this looks like a crash. The pid is unchanged, so no supervisor is needed.
+    If the node `is_stopping`, for example right after its removal, exit and leave recovery to the next start.
     """
     if isinstance(reason, StateCorrupted):
-        log_before_exit(log.error, "the node starts again: %s", reason, extra={"event": "state_damaged"})
+        log_before_exit(log.error, "restarting the node: %s", reason, extra={"event": "state_corrupt"})
     else:
-        log_before_exit(log.warning, "the node starts again: %s", reason)
+        log_before_exit(log.warning, "restarting the node: %s", reason)
     try:
         watchdog.close()
         signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED_SIGNALS)
@@ -217,41 +217,39 @@ def _start_again(
 
 
 def _die(error: BaseException) -> NoReturn:
-    """Exit at once, from any thread, without sending anything more. The files on disk stay consistent."""
+    """Log `error` and exit immediately, without sending any more messages. Safe to call from any thread."""
     is_about_data = isinstance(error, RowStoreFailure | DataDirRefused | RestartNeeded | HistoryDiverged)
     if is_about_data or isinstance(error, ClockBroken | UnknownClusterVersion):
-        log_before_exit(log.critical, "the node stops: %s", error, extra={"event": "fatal"})
+        log_before_exit(log.critical, "stopping the node: %s", error, extra={"event": "fatal"})
     else:
         log_before_exit(
-            log.critical, "the node stops because of a bug", exc_info=error, extra={"event": "fatal"}
+            log.critical, "stopping the node because of a bug", exc_info=error, extra={"event": "fatal"}
         )
     os._exit(1)
 
 
 def _config_that_fits(config: ServerConfig) -> ServerConfig:
-    """Reduce the client limit to the number of files that the system allows (redis adjustOpenFilesLimit)."""
+    """Lower `clients_max` to fit the open file limit (redis adjustOpenFilesLimit)."""
     capacity = client_capacity(config.clients_max)
     if capacity == config.clients_max:
         return config
-    log.warning(
-        "the limit of open files (ulimit -n) lowers maxclients to %d from %d", capacity, config.clients_max
-    )
+    log.warning("the open file limit (ulimit -n) lowers maxclients to %d from %d", capacity, config.clients_max)
     return replace(config, clients_max=capacity)
 
 
 def advice_on(failure: StorageFailure | DataDirRefused, config: ServerConfig) -> str:
-    """Return advice for an operator whose node can't start; empty if the reason is not damaged data."""
+    """Return recovery instructions for a startup failure, or "" if it is not caused by data loss."""
     if not is_data_loss(failure):
         return ""
     path = config.data_dir
-    check = f"This node must not vote with damaged data. `raftkv check {path}` shows the damage."
+    check = f"This node must not vote with corrupt data. Run `raftkv check {path}` for details."
     if not config.other_members:
         return (
-            f"{check} If the cluster has other nodes, list them in `members`. Otherwise move the directory's"
-            f" content away, and restore a backup: `raftkv restore URL --data-dir {path}`"
+            f"{check} If the cluster has other nodes, list them in `members`. Otherwise, move the directory"
+            f" contents aside and restore a backup: `raftkv restore URL --data-dir {path}`"
         )
     return (
-        f"{check} Move the directory's content away{'' if config.auto_rejoin else ', or set auto_rejoin'},"
-        " and start the node again. This needs a majority of the nodes; without one, see"
-        " docs/operate/troubleshooting.md"
+        f"{check} Move the directory contents aside{'' if config.auto_rejoin else ', or set auto_rejoin'},"
+        " and restart the node. This requires a quorum; if quorum is lost, see"
+        " docs/operate/disaster-recovery.md"
     )

@@ -1,4 +1,4 @@
-"""Joins the core and the features: their commands in `build_table`, and their objects in `Server`."""
+"""Wires the features to the core: their commands in `build_table`, and their objects in `Server`."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ from raftkv.server.smallest_node import SmallestNodeTracker
 
 
 def build_table() -> CommandTable:
-    """Return a new table of the commands of the core and of all features."""
+    """Return a new command table with all built-in commands."""
     return CommandTable(_built_in_commands())
 
 
 @cache
 def _built_in_commands() -> tuple[CommandSpec, ...]:
-    """Specs are immutable, so all tables of a process share them."""
+    """Return the specs of all built-in commands. They are immutable, so all tables share them."""
     return join_commands(
         *CORE_COMMANDS,
         *json.COMMANDS,
@@ -85,7 +85,7 @@ def _built_in_commands() -> tuple[CommandSpec, ...]:
 
 
 def load_commands(config: ServerConfig) -> CommandTable:
-    """Return the built-in commands, and those of the setting `command_modules`. Raises ConfigError."""
+    """Return the built-in commands plus those from `command_modules`. Raises ConfigError."""
     return with_modules(build_table(), config)
 
 
@@ -119,7 +119,7 @@ class Server(CoreServer):
             timed=observer.timed,
         )
         super().__init__(settings, resources, table, features, request_stop=request_stop)
-        config = settings.config  # the core has added the cluster's values
+        config = settings.config  # now includes the cluster-wide settings
         self.backups = backups
 
         self.pubsub.add_publish_listener(self.shards.publisher.publish)
@@ -210,22 +210,22 @@ class Server(CoreServer):
         self._smallest_node.on_second(self.status())
 
     def unready_reason(self) -> str:
-        """Return why clients should not be sent to this node now, or "" if they may be."""
+        """Return why this node is not ready for client traffic, or "" if it is ready."""
         if self.is_stopping:
             return "stopping"
         if self.settings.config.node_id not in self._group.core.membership.member_ids:
             return "not a member"
         health = self.engine.health.status()
         if health.corruption:
-            return "state damaged"
+            return "state corrupt"
         if not self._group.applier.is_state_readable:
-            return "data differs"
+            return "quarantined"
         if self._group.leader_id == NOBODY:
             return "no leader"
         if health.is_commit_stalled:
-            return "nothing is committed"
+            return "commits stalled"
         if self.shards.is_restored:
             return "waiting for raftkv shard repair"
         if self.shards.awaits_first_copy:
-            return "waiting for the users of shard 1"
+            return "waiting for ACL users from shard 1"
         return "" if self._group.is_current else "catching up"

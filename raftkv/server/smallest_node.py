@@ -1,11 +1,11 @@
-"""Stores which node of the cluster has the least memory, so that all nodes use one limit for values.
+"""Tracks the node with the least memory, so that all nodes apply the same value size limit.
 
-Nodes report their memory when they connect, and shards pass that on in their reports. The leader stores the
-smallest node like a setting of the cluster. With shards, the leader of shard 1 does. If all nodes have the
-same memory, nothing is stored.
+Nodes report their memory when they connect, and shards include it in their reports. The leader (of shard 1,
+if sharded) stores the smallest node as a cluster-wide setting, unless all nodes have the same memory.
 
-A smaller node is never refused, because the cluster may need its vote. It lowers the limit instead. The limit
-only rises while all nodes are connected: a missing one may be small, and has to store every write later.
+A smaller node is never rejected, because the cluster may need its vote; it lowers the limit instead. The
+limit only increases while all nodes are connected, because a disconnected node may be small and still has to
+store every write when it returns.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class SmallestNodeTracker:
         self._is_writing = False
 
     def find(self, status: NodeStatus) -> SmallestNode | None:
-        """Return the node with the least memory, as far as this node knows. None if all have the same."""
+        """Return the known node with the least memory, or None if all nodes have the same amount."""
         nodes = self._nodes(status)
         known = [each for each in nodes if each.memory >= MEMORY_MIN]
         stored = self._node.settings.smallest_node
@@ -38,7 +38,7 @@ class SmallestNodeTracker:
         return min(known) if len({each.memory for each in known}) > 1 else None
 
     def _nodes(self, status: NodeStatus) -> list[SmallestNode]:
-        """Return the name and the memory of each node of all shards. Unconnected nodes have the memory 0."""
+        """Return the name and memory of every node in all shards. Disconnected nodes report 0 bytes."""
         shards = self._shards
         suffix = f" of shard {shards.number}" if shards.number else ""
         nodes = [SmallestNode(each.memory, f"node {each.node_id}{suffix}") for each in status.members]
@@ -51,9 +51,9 @@ class SmallestNodeTracker:
         return nodes
 
     def on_second(self, status: NodeStatus) -> None:
-        """As the leader, store which node has the least memory, if that has changed.
+        """On the leader, store which node has the least memory, if that has changed.
 
-        If the write fails, the next call repeats it.
+        A failed write is retried by the next call.
         """
         node = self._node
         ownership = node.keyspace.ownership

@@ -1,4 +1,4 @@
-"""Tells systemd that the node is ready, what it waits for, and that it stops (sd_notify(3))."""
+"""Reports readiness, status and shutdown to systemd (sd_notify(3))."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Notifier:
         self._is_failing = False
 
     def ready(self, status: str) -> None:
-        """Report that the start is complete, with a text for `systemctl status`. It may be repeated."""
+        """Report that startup is complete, with a line for `systemctl status`. May be called repeatedly."""
         self._send(f"READY=1\nSTATUS={status}")
 
     def stopping(self) -> None:
@@ -36,5 +36,5 @@ class Notifier:
             self._is_failing = False
         except OSError as failure:
             if not self._is_failing:
-                log.warning("can't notify systemd: %s", failure)
+                log.warning("failed to notify systemd: %s", failure)
             self._is_failing = True

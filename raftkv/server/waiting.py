@@ -1,7 +1,7 @@
-"""Tells `raftkv status` what a node waits for, while the node is not a member of a cluster.
+"""Lets `raftkv status` show why a node has not joined a cluster yet.
 
-Such a node has no data and no users. It answers only RAFT INFO, MEMBERS and DRAIN, and closes the connection
-at any other command, so that clients try another node.
+Such a node has no data and no ACL users. It replies only to RAFT INFO, MEMBERS and DRAIN, and closes the
+connection on any other command, so that clients try another node.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftkv.server.core.config.secrets import ServerSecrets
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.resp.parser import GuardedParser, RequestLimits
 
-#: The ports stay closed during a shorter wait, which is part of every first start.
+#: The ports open only after this delay, because every bootstrap involves a short wait.
 _DELAY_SECONDS: Final = 2.0
 #: Beyond this number, the oldest connection is closed.
 _CONNECTIONS_MAX: Final = 16
@@ -25,21 +25,21 @@ _ANSWERED: Final = ((b"RAFT", b"INFO"), (b"RAFT", b"MEMBERS"), (b"RAFT", b"DRAIN
 
 
 class WaitingPorts:
-    """Listens on the cluster ports during a long wait. The server takes them over after `aclose`."""
+    """Listens on the cluster ports while a node waits to join. The server takes them over after `aclose`."""
 
     def __init__(self, config: ServerConfig, secrets: ServerSecrets, ports: dict[int, BoundPort]) -> None:
-        """`ports` has the ports for clients, by number."""
+        """`ports` maps each client port number to its bound socket."""
         self._config = config
         self._secrets = secrets
         self._ports = ports
         self._reason = ""
         self._opening_time = asyncio.get_running_loop().time() + _DELAY_SECONDS
         self._acceptors: list[Acceptor] = []
-        #: The newest connections, open or closed.
+        #: The most recent connections, open or closed.
         self._transports: list[asyncio.Transport] = []
 
     def on_waiting(self, reason: str) -> None:
-        """Note the current reason, and open the ports once the wait is long. Raises OSError."""
+        """Record why the node is waiting, and open the ports after `_DELAY_SECONDS`. Raises OSError."""
         self._reason = " ".join(reason.split())
         if not self._acceptors and asyncio.get_running_loop().time() >= self._opening_time:
             for port in filter(None, (self._config.port, self._config.tls_port)):
@@ -62,9 +62,10 @@ class WaitingPorts:
             self._transports.pop(0).abort()
 
     def reason_for(self, password: bytes, host: str) -> str:
-        """Return the reason for a client. It names other nodes, so the client needs `requirepass`.
+        """Return why the node is waiting, or a generic message if the client is not authorized.
 
-        Without that setting the cluster may still have users, so only clients on this machine are told.
+        The reason names other nodes, so it requires `requirepass`. Without that setting, only loopback
+        clients get it, because the cluster may still have ACL users.
         """
         config = self._secrets.with_password(self._config)
         if config.requirepass:
@@ -74,7 +75,7 @@ class WaitingPorts:
             )
         else:
             may_know = is_loopback(host)
-        return self._reason if may_know else "its log has the reason"
+        return self._reason if may_know else "see its log for the reason"
 
     async def aclose(self) -> None:
         """Stop accepting, and close all connections."""
@@ -94,11 +95,11 @@ class _Connection(asyncio.Protocol):
         self._parser = GuardedParser(limits=RequestLimits())
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        self._transport = cast(asyncio.Transport, transport)  # uvloop transports do not subclass it
         self._ports.add(self._transport)
 
     def data_received(self, data: bytes) -> None:
-        """Answer and close. `raftkv status` does not wait for a reply to its AUTH, as other clients do."""
+        """Reply and close. Unlike other clients, `raftkv status` pipelines AUTH with its request."""
         requests = self._parser.read(data)
         if requests and tuple(word.upper() for word in requests[-1][:2]) in _ANSWERED:
             password = requests[0][-1] if requests[0][0].upper() == b"AUTH" else b""

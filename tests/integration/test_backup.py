@@ -184,7 +184,7 @@ def test_backup_needs_the_password(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_count=1, settings={"requirepass": "secret"}) as cluster:
         cluster.start()
         cluster.wait_for(lambda: "leader in term" in cluster.node(1).log_text() or None, "a leader")
-        cluster.wait_for(lambda: "accepting clients at" in cluster.node(1).log_text(), "the port")
+        cluster.wait_for(lambda: "accepting cluster clients at" in cluster.node(1).log_text(), "the port")
         cluster.wait_for(lambda: "WRONGPASS" in str(cluster.node(1).ask("AUTH", "wrong")), "the users")
         node = f"127.0.0.1:{cluster.node(1).port}"
         told = raftkv("backup", "--node", node, "b", cwd=tmp_path)

@@ -72,6 +72,6 @@ def test_printed_commands_do_not_lead_to_a_redis_on_the_default_port(tmp_path: P
     """
     assert output_of(redis + _START + script, tmp_path) == ["b'hello'", "hello", "0"]
     assert [line.partition(" ")[2] for line in (tmp_path / "up.log").read_text().splitlines()[:2]] == [
-        "no standalone ports: port 6379 is taken; choose others with --standalone-port",
+        "no standalone ports: port 6379 is in use; choose another with --standalone-port",
         "no Sentinel ports: they need standalone ports",
     ]

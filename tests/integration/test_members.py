@@ -57,7 +57,7 @@ def test_a_removed_node_stops_cleanly_while_it_restarts(cluster: Cluster) -> Non
         "member", "remove", str(node.node_id), "--node", f"127.0.0.1:{leader.port}", cwd=cluster.directory
     )
     assert result.returncode == 0, result.stderr
-    cluster.wait_for(lambda: "the node starts again" in node.log_text(), "the node restarts")
+    cluster.wait_for(lambda: "restarting the node" in node.log_text(), "the node restarts")
     node.signal(signal.SIGHUP)
     assert node.terminate() == 0
 
@@ -75,8 +75,8 @@ def test_a_drained_node_with_a_damaged_log_is_replaced_only_with_auto_rejoin(clu
     node.environment = {"RAFTKV_AUTO_REJOIN": "no"}
     node.start()
     assert node.wait_for_end() == 1
-    assert f"`raftkv check {node.data_dir}` shows the damage" in node.log_text()
-    assert "start the node again" in node.log_text()
+    assert f"`raftkv check {node.data_dir}` for details" in node.log_text()
+    assert "restart the node" in node.log_text()
 
     node.environment = {}
     node.start()

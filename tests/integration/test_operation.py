@@ -48,7 +48,7 @@ def test_a_failed_notification_is_logged_once_and_sent_again(
     notifier = Notifier()
     notifier.ready("a")
     notifier.ready("a")
-    assert caplog.messages == ["can't notify systemd: [Errno 2] No such file or directory"]
+    assert caplog.messages == ["failed to notify systemd: [Errno 2] No such file or directory"]
     with listening_at("notify") as systemd:
         notifier.ready("a")
         notifier.ready("a")
@@ -78,7 +78,7 @@ def test_a_joining_node_logs_its_id_once_it_has_one(tmp_path: Path) -> None:
     """Every line is JSON."""
     with Cluster(tmp_path, node_count=1, settings={"log_format": "json"}) as cluster:
         node = cluster.join(cluster.start_and_wait())
-        wait_until(lambda: "accepting clients" in node.log_text(), "it has joined")
+        wait_until(lambda: "accepting cluster clients" in node.log_text(), "it has joined")
         assert node.terminate() == 0
         first, *_, last = map(json.loads, node.log_text().splitlines())
         assert [(line["event"], line["node"]) for line in (first, last)] == [("start", None), ("stop", 2)]

@@ -40,7 +40,7 @@ def test_http_reports_the_damage_and_reveals_no_requests(tmp_path: Path) -> None
         node.start()
         cluster.wait_for(lambda: node.raft().get("raft_state") == "corrupt", "the start")
         ready = fetch(node.http_port, "GET", "/readyz")
-        assert (ready.status, ready.body) == (503, b"state damaged\n")
+        assert (ready.status, ready.body) == (503, b"state corrupt\n")
         # It can't tell who may read the requests of the other nodes' clients.
         console = fetch(node.http_port, "GET", "/v1/console").json
         assert console.keys() & {"user", "slow", "events"} == {"user"}

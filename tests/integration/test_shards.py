@@ -70,7 +70,7 @@ def test_up_spreads_the_slots_once(tmp_path: Path) -> None:
         return [row["slots"] for row in json.loads(run("list", "--json"))]
 
     with running(tmp_path / "data", port, *arguments) as up:
-        up.line_with("Stop with Ctrl-C")
+        up.line_with("Press Ctrl-C")
         assert slots() == [[[0, 5460]], [[5461, 10921]], [[10922, 16383]]]
         for number in range(100):
             assert up.client().set(f"key{number}", number)
@@ -81,7 +81,7 @@ def test_up_spreads_the_slots_once(tmp_path: Path) -> None:
         )
         assert up.stop() == 0
     with running(tmp_path / "data", port, *arguments) as up:
-        up.line_with("Stop with Ctrl-C")
+        up.line_with("Press Ctrl-C")
         expected = [[[0, 5399]], [[5471, 10921]], [[5400, 5470], [10922, 16383]]]
         wait_until(lambda: slots() == expected, "the map")
         client = up.client()
@@ -102,21 +102,21 @@ def test_up_adds_shards_to_a_cluster_with_data_and_leaves_removed_ones_out(tmp_p
         return RedisCluster(host="127.0.0.1", port=port, password="secret")
 
     with running(directory, port, *options) as up:
-        up.line_with("Stop with Ctrl-C")
+        up.line_with("Press Ctrl-C")
         client().mset_nonatomic({key: key for key in KEYS})
     with running(directory, port, *options, "--shards", "2") as up:
         up.line_with("`raftkv shard init` makes them shard 1")
         assert Redis(port=port + 3, password="secret").get(KEYS[0]) == KEYS[0].encode()
         shard("init", "--yes")
     with running(directory, port, *options, "--shards", "3") as up:
-        up.line_with("shard 1 has 16384, shard 2 has 0, shard 3 has 0; `raftkv shard rebalance` spreads them")
+        up.line_with("shard 1 has 16384, shard 2 has 0, shard 3 has 0; run `raftkv shard rebalance`")
         shard("rebalance", "--weight", "1=30")
         shard("remove", "2", "--weight", "3=30")
-        up.line_with("shard 2 was removed; its nodes stop")
+        up.line_with("shard 2 was removed; stopping its nodes")
     with running(directory, port, *options) as up:
         up.line_with(f"Use --nodes 1 --shards 3 --port {port}")
     with running(directory, port, *options, "--shards", "3") as up:
-        up.line_with("Of the slots, shard 1 has 15360, shard 3 has 1024")
+        up.line_with("Slots: shard 1 has 15360, shard 3 has 1024")
         assert not any("node 2 started" in line for line in up.seen)
         assert client().mget_nonatomic(KEYS) == [key.encode() for key in KEYS]
 

@@ -42,7 +42,7 @@ def test_cluster_serves_stops_cleanly_and_recovers(tmp_path: Path) -> None:
     with running(tmp_path / "data", port, "--http-port", str(http_port)) as up:
         up.line_with("the cluster is ready")
         up.line_with(f"Console            http://127.0.0.1:{http_port}/")
-        up.line_with("Stop with Ctrl-C")
+        up.line_with("Press Ctrl-C")
         status = up.wait_until_whole()
         assert [fetch(http_port + place, "GET", "/livez").status for place in range(3)] == [200] * 3
         assert f"  redis-cli -c -p {port}" in up.seen
@@ -60,7 +60,7 @@ def test_cluster_serves_stops_cleanly_and_recovers(tmp_path: Path) -> None:
         wait_for_end([node["pid"] for node in status["nodes"]])
     shutil.rmtree(tmp_path / "data" / "node1")
     with running(tmp_path / "data", port) as again:
-        again.line_with("Stop with Ctrl-C")
+        again.line_with("Press Ctrl-C")
         wait_until(lambda: again.status()["voters"] == [2, 3, 4], "node 1 has replaced its former self")
         assert not any("was removed" in line for line in again.seen)
         assert again.client().get("greeting") == b"hello"
@@ -103,7 +103,7 @@ def test_status_shows_the_addresses_for_applications_and_the_usage(tmp_path: Pat
     sentinel = [f"127.0.0.1:{port + 6 + place}" for place in range(3)]
     addresses = {"standalone": standalone, "sentinel": sentinel}
     with running(tmp_path / "data", port, *map(str, options), "--no-restart") as up:
-        up.line_with("Stop with Ctrl-C")
+        up.line_with("Press Ctrl-C")
         Redis(port=port + 3).mset({"a": 1, "b": 2})
         Redis(port=port + 3, db=5).set("c", 3)
 
@@ -218,7 +218,7 @@ def test_cluster_with_a_password_is_watched_and_asked(tmp_path: Path) -> None:
     command = ("status", "--port", str(port), "--json")
     with running(tmp_path / "data", port, RAFTKV_REQUIREPASS="s3cret") as up:
         up.line_with("the cluster is ready")
-        up.line_with("Stop with Ctrl-C")
+        up.line_with("Press Ctrl-C")
         assert f"  redis-cli -c -p {port} --askpass" in up.seen
         assert "s3cret" not in "\n".join(up.seen)
         assert oct((tmp_path / "data" / "node1.toml").stat().st_mode & 0o777) == "0o600"
@@ -253,7 +253,7 @@ def test_nodes_share_a_secret_that_up_makes_and_reload_it(tmp_path: Path) -> Non
         assert all((directory / f"node{node_id}").stat().st_mode & 0o777 == 0o700 for node_id in (1, 2, 3))
         secret.write_text("another-secret-of-this-cluster\n")
         up.process.send_signal(signal.SIGHUP)
-        up.line_with("SIGHUP: the nodes read cluster_secret again")
+        up.line_with("SIGHUP: reloading secrets on all nodes")
         for node_id in (1, 2, 3):
             log = directory / f"node{node_id}.log"
             wait_until(lambda log=log: log.read_text().count("cluster_secret: 1 in use") == 2, "it is read")

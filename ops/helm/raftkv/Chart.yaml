@@ -1,6 +1,6 @@
 apiVersion: v2
 name: raftkv
-description: A durable, linearizable key-value store that any Redis client can talk to
+description: A durable, strongly consistent key-value store that speaks the Redis protocol
 version: 0.1.0
 appVersion: 0.1.0
 # The pods are numbered from 1, which is a stable feature since this version.

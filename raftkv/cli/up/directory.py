@@ -2,8 +2,8 @@
 
 It contains:
 
-    cluster.json   the nodes, shards and ports; other ones are refused later, except for more shards
-    slots.spread   with --shards: exists once each shard has got its share of the slots
+    cluster.json   the nodes, shards and ports; fixed after the first start, except that shards can be added
+    slots.spread   with --shards: created once the slots have been distributed
     up.lock        locked while a `raftkv up` uses the directory
     cluster.secret the nodes' cluster_secret, created at the first start; nodes that join later need it too
     node1.toml     node 1's configuration, written at every start
@@ -35,9 +35,9 @@ _LOCK_FILE = "up.lock"
 _SECRET_FILE = "cluster.secret"
 _FORMAT = 1
 
-#: The settings for ports that a cluster can do without, with their uses. Each has an option.
+#: The optional port settings and their purposes. Each has a command-line option.
 OPTIONAL_PORTS = {"standalone_port": "standalone clients", "sentinel_port": "Sentinel", "http_port": "HTTP"}
-#: The settings for ports with TLS. They can only be given for a cluster of one node.
+#: The TLS port settings. They are only allowed for a single-node cluster.
 TLS_PORTS = ("tls_port", "tls_standalone_port", "tls_sentinel_port")
 
 
@@ -47,7 +47,7 @@ class NeededPort:
 
     number: int
     node_id: int
-    #: Such as "peers".
+    #: What the port is for, such as "peers".
     use: str
     #: The option of `raftkv up` that changes it.
     option: str
@@ -58,23 +58,23 @@ class NeededPort:
 
 @dataclass(frozen=True, slots=True)
 class ClusterShape:
-    """The nodes and ports of a cluster. Between starts, shards may be added, and optional ports change."""
+    """The topology of a local cluster. Between runs, shards may be added and optional ports may change."""
 
-    #: At least 1, in each shard.
+    #: Nodes per shard; at least 1.
     nodes: int
-    #: Node 1's port for cluster clients. The other nodes have the next ones. Peer ports are 10000 higher.
+    #: Node 1's cluster port. The other nodes use consecutive ports. Peer ports are 10000 higher.
     port: int
-    #: Node 1's ports by key of `OPTIONAL_PORTS`. The other nodes have the next ones. Missing or 0: none.
+    #: Node 1's optional ports, keyed like `OPTIONAL_PORTS`. A port that is missing or 0 is disabled.
     optional_ports: Mapping[str, int] = field(default_factory=dict, compare=False)
-    #: The highest number of a shard, or 0 if there are none. Shard 1 has the first nodes, and so on.
+    #: The highest shard number, or 0 if unsharded. Shard 1 has the first nodes, and so on.
     shards: int = 0
     #: The shards that `raftkv shard remove` has removed. Their nodes don't run.
     removed: frozenset[int] = frozenset()
-    #: True if the first nodes have run without shards. Only `raftkv shard init` makes them shard 1.
+    #: True if the cluster was created without shards. Only `raftkv shard init` turns it into shard 1.
     began_unsharded: bool = False
 
     def groups(self) -> dict[int, tuple[Member, ...]]:
-        """Return the members of each Raft group, by the number of its shard, or by 1."""
+        """Return the members of each Raft group by shard number. An unsharded cluster has the key 1."""
         return {
             number: tuple(
                 Member(place + 1, HOST, self.port + place)
@@ -89,7 +89,7 @@ class ClusterShape:
         return tuple(member for group in self.groups().values() for member in group)
 
     def last_node_with(self, key: str) -> int:
-        """Return the id of the last node with a kind of optional port. Only HTTP is for all shards."""
+        """Return the id of the last node with this optional port. Only HTTP extends beyond shard 1."""
         return self.nodes * max(1, self.shards) if key == "http_port" else self.nodes
 
     def port_of(self, key: str, node_id: int) -> int:
@@ -116,7 +116,7 @@ class ClusterShape:
 
 
 def continued_shape(path: Path, wanted: ClusterShape) -> ClusterShape:
-    """Add to a shape what a cluster directory knows about its shards. Raises ConfigError if it is damaged."""
+    """Return `wanted` merged with the shards saved in cluster.json. Raises ConfigError if that is corrupt."""
     try:
         saved = _read_cluster_file(path / _CLUSTER_FILE)
     except (FileNotFoundError, NotADirectoryError):
@@ -131,10 +131,10 @@ def continued_shape(path: Path, wanted: ClusterShape) -> ClusterShape:
 
 
 class ClusterDir:
-    """A cluster directory, locked until `close` or the end of the process."""
+    """A cluster directory, locked until `close` is called or the process exits."""
 
     def __init__(self, path: Path, shape: ClusterShape) -> None:
-        """Create and lock the directory. Raises ConfigError if it has another shape, DataDirRefused."""
+        """Create and lock the directory. Raises ConfigError on a topology mismatch, or DataDirRefused."""
         self.path = path
         self.shape = shape
         refuse_development_format(self.data_path(1))
@@ -168,9 +168,9 @@ class ClusterDir:
         return self.path / f"node{node_id}"
 
     def save_shape(self) -> None:
-        """Write cluster.json. The directory accepts no other shape after that, so do all checks before.
+        """Write cluster.json. This fixes the topology, so validate it first.
 
-        The file is written atomically. If the process dies before, the directory still counts as empty.
+        The file is written atomically. If the process dies earlier, the directory still counts as empty.
         """
         unfinished = self.path / _UNFINISHED_FILE
         shape = self.shape
@@ -188,7 +188,7 @@ class ClusterDir:
         unfinished.replace(self.path / _CLUSTER_FILE)
 
     def remove_shard(self, number: int) -> None:
-        """Never start the nodes of a shard again. Their data stays."""
+        """Mark a shard as removed, so that its nodes are not started again. Their data is kept."""
         self.shape = replace(self.shape, removed=self.shape.removed | {number})
         self.save_shape()
 
@@ -206,7 +206,7 @@ class ClusterDir:
             path.write_text(text, encoding="utf-8")
 
     def config_texts(self, environ: Mapping[str, str], settings: Mapping[str, str]) -> dict[int, str]:
-        """Return each node's configuration. `environ` (RAFTKV_*) and `settings` (texts by key) are for all.
+        """Return each node's TOML configuration. `environ` (RAFTKV_*) and `settings` apply to all nodes.
 
         Raises ConfigError for an invalid setting, and for one that `raftkv up` chooses itself.
         """
@@ -226,7 +226,7 @@ class ClusterDir:
                 "cluster_secret_file": str(self.secret_path.absolute()),
                 "members": [{"id": each.node_id, "host": each.host, "port": each.port} for each in members],
             }
-            # With the setting shard, the first nodes would serve nothing until `raftkv shard init`.
+            # With `shard` set, the original nodes would be unavailable until `raftkv shard init`.
             if number > 1 or (self.shape.shards and not self.shape.began_unsharded):
                 table |= {
                     "shard": number,
@@ -237,7 +237,7 @@ class ClusterDir:
                     options = ", ".join(["--nodes", "--port", *map(option_of, OPTIONAL_PORTS)])
                     raise ConfigError(f"is set by raftkv up from {options} and --dir", key=setting.key)
                 if setting.key in TLS_PORTS and len(self.shape.members()) > 1:
-                    raise ConfigError("can't be the same for several nodes on one machine", key=setting.key)
+                    raise ConfigError("cannot be shared by several nodes on one machine", key=setting.key)
             table["memory"] = f"{memory >> 20}mb"  # unless it is given
             config = config_from(table, environ, settings)
             table.update({setting.key: getattr(config, setting.key) for setting in given})
@@ -245,7 +245,7 @@ class ClusterDir:
         return texts
 
     def _take_lock(self) -> None:
-        """Lock with os.lockf. The lock ends with the process, and child processes do not inherit it."""
+        """Lock the directory. The lock is released on exit, and child processes do not inherit it."""
         try:
             os.lockf(self._lock, os.F_TLOCK, 0)
         except OSError:
@@ -257,7 +257,7 @@ class ClusterDir:
         os.write(self._lock, f"{os.getpid()}\n".encode())
 
     def _check_shape(self) -> None:
-        """Compare cluster.json with the shape. If there is no such file, the directory must be empty."""
+        """Check that cluster.json matches the topology. Without that file, the directory must be empty."""
         try:
             saved = _read_cluster_file(self.path / _CLUSTER_FILE)
         except FileNotFoundError:
@@ -298,7 +298,7 @@ def toml_text(table: Mapping[str, object]) -> str:
 
 
 def _read_cluster_file(path: Path) -> ClusterShape:
-    """Raises FileNotFoundError, or ConfigError if the file is damaged or of a newer format."""
+    """Parse cluster.json. Raises FileNotFoundError, or ConfigError if it is corrupt or too new."""
     data = path.read_bytes()
     try:
         stored = json.loads(data)
@@ -312,4 +312,4 @@ def _read_cluster_file(path: Path) -> ClusterShape:
             began_unsharded=bool(stored.get("began_unsharded")),
         )
     except (ValueError, KeyError, TypeError) as fault:
-        raise ConfigError(f"{path} is damaged: {fault!r}") from None
+        raise ConfigError(f"{path} is corrupt: {fault!r}") from None

@@ -1,6 +1,6 @@
 """Chooses the default ports of `raftkv up`, and checks that the nodes can listen on their ports.
 
-A port that the user asked for must be available. Default ports are left out if they are not, because a Redis
+An explicitly requested port must be available. Default ports are skipped if they are in use, because Redis
 often runs on the same machine.
 """
 
@@ -22,10 +22,10 @@ _HTTP_PORT_OFFSET = 1000
 
 
 def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tuple[ClusterShape, list[str]]:
-    """Add the optional ports that `shape` does not mention, each kind for all nodes or for none.
+    """Fill in defaults for the optional ports that `shape` leaves unset, for all nodes or for none.
 
-    `reserved` are further ports of the nodes. Return the new shape, and a line for each kind that was left
-    out. Raises ConfigError if `shape` has Sentinel ports, and there are no standalone ports for them to name.
+    `reserved` lists other ports that the nodes use. Return the new topology, and a notice for each kind of
+    port that was skipped. Raises ConfigError if there are Sentinel ports but no standalone ports.
     """
     defaults = (
         ("standalone_port", STANDALONE_PORT, "no standalone ports"),
@@ -33,9 +33,8 @@ def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tup
         ("http_port", shape.port + _HTTP_PORT_OFFSET, "no console"),
     )
     notices: list[str] = []
-    if (
-        shape.shards and not shape.began_unsharded
-    ):  # a newcomer would try them first, but they lack database 0
+    # New users would try the standalone ports first, but with shards those do not serve database 0.
+    if shape.shards and not shape.began_unsharded:
         shape = replace(shape, optional_ports={"standalone_port": 0, **shape.optional_ports})
     for key, first, loss in defaults:
         if key in shape.optional_ports:
@@ -47,7 +46,7 @@ def with_default_ports(shape: ClusterShape, *, reserved: Collection[int]) -> tup
         own = {*reserved, *(port.number for port in shape.ports())}
         for number in range(first, first + shape.last_node_with(key)):
             if number in own or _bind_failure(number) or _is_used_on_ipv6(number):
-                notices.append(f"{loss}: port {number} is taken; choose others with {option_of(key)}")
+                notices.append(f"{loss}: port {number} is in use; choose another with {option_of(key)}")
                 break
         else:
             shape = replace(shape, optional_ports={**shape.optional_ports, key: first})
@@ -63,7 +62,7 @@ def refuse_impossible(shape: ClusterShape) -> None:
     seen: set[int] = set()
     for port in shape.ports():
         if port.number > PORT_MAX or port.number in seen:
-            reason = f"is above {PORT_MAX}" if port.number > PORT_MAX else "is needed twice"
+            reason = f"is above {PORT_MAX}" if port.number > PORT_MAX else "is assigned twice"
             raise ConfigError(f"{port} {reason}. Choose another {port.option}")
         seen.add(port.number)
 
@@ -74,12 +73,13 @@ def refuse_busy_ports(shape: ClusterShape) -> None:
         if failure := _bind_failure(port.number):
             choice = "--port (and --dir)" if port.option == "--port" else port.option
             raise ConfigError(
-                f"{port} is not available: {failure.strerror}. Stop its user, or choose another {choice}"
+                f"{port} is not available: {failure.strerror}."
+                f" Stop the process that is using it, or choose another {choice}"
             )
 
 
 def _is_used_on_ipv6(number: int) -> bool:
-    """True if a server listens on ::1. Clients of `localhost` would reach that one instead of a node."""
+    """True if another server listens on this port on ::1, where it would receive clients of `localhost`."""
     failure = _bind_failure(number, "::1")
     return failure is not None and failure.errno == errno.EADDRINUSE
 

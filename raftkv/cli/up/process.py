@@ -16,16 +16,16 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-#: Delay before a restart. It doubles with each death in a row.
+#: Restart backoff. It doubles with each consecutive crash.
 RESTART_SECONDS_MIN = 0.5
 RESTART_SECONDS_MAX = 30.0
-#: A node that ran for longer than this starts again with the shortest delay.
+#: The backoff is reset after a node has run for this long.
 STEADY_SECONDS = 30.0
 #: A node that runs for longer than this after SIGTERM is killed.
 STOP_SECONDS_MAX = 15.0
 #: Number of log lines shown when a node dies.
 LAST_LINES_SHOWN = 5
-#: Size from which a log is rotated.
+#: Size at which a log is rotated.
 LOG_BYTES_MAX = 10 << 20
 
 #: Exit code of `raftkv serve` for an invalid configuration.
@@ -40,7 +40,7 @@ class NodeProcess:
     def __init__(
         self, node_id: int, config_path: Path, log_path: Path, *, restart: bool, say: Callable[[str], None]
     ) -> None:
-        """`say` gets lines to print, for example when the node starts or dies."""
+        """`say` is called with each event to print, for example when the node starts or dies."""
         self._node_id = node_id
         self._config_path = config_path
         self._log_path = log_path
@@ -63,12 +63,12 @@ class NodeProcess:
                 await self._end(process)
                 return
             deaths_in_row = 1 if time.monotonic() - began > STEADY_SECONDS else deaths_in_row + 1
-            # Restarting does not help against an invalid configuration.
+            # Restarting cannot fix an invalid configuration.
             stays_down = not self._restart or process.returncode == EXIT_USAGE
             delay = None if stays_down else restart_delay(deaths_in_row)
             what_next = "not restarted" if delay is None else f"restarted after {delay:g} s"
             self.note = f"{how_it_ended(process.returncode)}, {what_next}"
-            self._say(f"node {self._node_id} died: {self.note}; the end of its log:")
+            self._say(f"node {self._node_id} died: {self.note}; last log lines:")
             for line in last_lines(self._log_path):
                 self._say(f"  | {line}")
             if delay is None:
@@ -80,11 +80,11 @@ class NodeProcess:
         self._stopping.set()
 
     def reload(self) -> None:
-        """Make the node read its cluster_secret again."""
+        """Make the node reload its secrets (SIGHUP)."""
         self._signal(signal.SIGHUP)
 
     def write_stacks(self) -> None:
-        """Make the node write the stacks of its threads to its log."""
+        """Make the node dump its thread stacks to its log (SIGUSR2)."""
         self._signal(signal.SIGUSR2)
 
     def kill(self) -> None:
@@ -108,11 +108,11 @@ class NodeProcess:
             self._has_rotation_failed = False
         except OSError as failure:
             if not self._has_rotation_failed:
-                self._say(f"can't rotate {path}: {failure.strerror}")
+                self._say(f"failed to rotate {path}: {failure.strerror}")
             self._has_rotation_failed = True
 
     async def _start(self) -> asyncio.subprocess.Process:
-        # Without -P, a folder in the working directory could hide a package, such as raftkv itself.
+        # Without -P, a subdirectory of the working directory could shadow a package, such as raftkv itself.
         command = (sys.executable, "-P", "-m", "raftkv", "serve", "--config", str(self._config_path))
         with self._log_path.open("ab") as log:
             process = await asyncio.create_subprocess_exec(
@@ -124,7 +124,7 @@ class NodeProcess:
                 stderr=log,
                 # All settings are in the file.
                 env={name: text for name, text in os.environ.items() if not name.startswith("RAFTKV_")},
-                # Only `raftkv up` gets the signal of Ctrl-C in the terminal. It then stops the nodes.
+                # Ctrl-C must reach only `raftkv up`, which then stops the nodes.
                 start_new_session=True,
             )
         self._process = process
@@ -146,7 +146,7 @@ class NodeProcess:
         self._say(f"node {node_id} stopped ({how_it_ended(process.returncode)})")
 
     async def _until_stopping(self, work: Coroutine[Any, Any, object]) -> None:
-        """Await `work`, or until `stop` is called."""
+        """Wait until `work` completes or `stop` is called, whichever comes first."""
         tasks = (asyncio.ensure_future(work), asyncio.ensure_future(self._stopping.wait()))
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -161,12 +161,12 @@ class NodeProcess:
 
 
 def restart_delay(deaths_in_row: int) -> float:
-    """Return the seconds to wait before a restart. `deaths_in_row` begins with 1."""
+    """Return the restart backoff in seconds after this many consecutive crashes (1 or more)."""
     return min(RESTART_SECONDS_MAX, RESTART_SECONDS_MIN * 2.0 ** min(deaths_in_row - 1, 16))
 
 
 def how_it_ended(returncode: int) -> str:
-    """Describe an exit code. A negative one stands for a signal."""
+    """Describe a process's exit status. A negative `returncode` means that a signal killed it."""
     if returncode >= 0:
         return f"exit code {returncode}"
     try:

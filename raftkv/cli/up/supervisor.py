@@ -39,9 +39,9 @@ from raftkv.server.monitoring.verdict import REFUSAL_MARKS, GroupStatus, NodeSum
 from raftkv.server.sharding.state.table import count_slots
 from raftkv.server.sharding.state.views import ClusterView
 
-#: Interval at which the nodes are asked for their status.
+#: Status polling interval.
 POLL_SECONDS = 0.5
-#: Time for each step of spreading the slots. After it, the status is shown, and the rest is tried again.
+#: Timeout for one attempt to distribute the slots. The status is refreshed between attempts.
 _SPREAD_SECONDS = 20
 _ANSWER_SECONDS = 5
 
@@ -49,7 +49,7 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class Screen:
-    """The output: lines with their time and, on a terminal, a live status table below them."""
+    """Prints timestamped events and, on a terminal, a live status table below them."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -57,7 +57,7 @@ class Screen:
         self.live = Live(console=console, auto_refresh=False, transient=True) if console.is_terminal else None
 
     def say(self, line: str) -> None:
-        """Write a line with the time of day in front."""
+        """Print a line with a timestamp."""
         self.show(f"{time.strftime('%H:%M:%S')} {line}")
 
     def show(self, text: str) -> None:
@@ -74,7 +74,7 @@ class Supervisor:
     """Runs the nodes of an opened cluster directory until it is stopped."""
 
     def __init__(self, directory: ClusterDir, config: ServerConfig, *, restart: bool, screen: Screen) -> None:
-        """`config` is that of any node. Raises ConfigError if its password file can't be read."""
+        """`config` may be any node's configuration. Raises ConfigError if its password file is unreadable."""
         self._directory = directory
         self._config = config
         self._login = Login(
@@ -128,7 +128,7 @@ class Supervisor:
         return 0 if self._stop.is_set() else 1
 
     async def _watch(self) -> None:
-        """Ask the nodes for their status repeatedly. Print changes, and once how to use the cluster."""
+        """Poll the nodes and print status changes. Print connection instructions once the cluster is up."""
         before: dict[int, GroupStatus] = {}
         has_advised = False
         while True:
@@ -140,12 +140,12 @@ class Supervisor:
             now = dict(zip(groups, await asyncio.gather(*map(self._status_of, groups.values())), strict=True))
             answering = [node.id for node in now[1].nodes if node.reachable]
             if shape.shards and answering and await self._maybe_stop_removed_shards(answering[0]):
-                continue  # their answers would look like an outage
+                continue  # the status of removed shards would look like an outage
             for number, status in now.items():
                 for line in changes(before.get(number), status):
                     self._screen.say(f"shard {number}: {line}" if shape.shards else line)
             notes = {node_id: node.note for node_id, node in self._nodes.items() if node.note}
-            # A majority may serve before node 1 has started. The advice waits for the node that it names.
+            # A quorum may exist before node 1 is up. Wait for the node that the instructions refer to.
             usable = [node for node in now[1].nodes if node.suffrage != "removed" and node.id not in notes]
             is_serving = all(each.serves_reads for each in now.values()) and usable and usable[0].reachable
             if is_serving and not has_advised and await self._maybe_prepare_shards(usable[0].id, now):
@@ -160,7 +160,7 @@ class Supervisor:
     async def _status_of(self, addresses: Mapping[int, Address]) -> GroupStatus:
         """Return the status of a group, with a row for exactly these nodes.
 
-        A node that has replaced its former self has a new id. Its row keeps the number of its files.
+        A node that rejoined as a replacement has a new id, but its row keeps the number in its file names.
         """
         with ClusterClient(addresses.values(), login=self._login) as cluster:
             found = await collect_reports(cluster)
@@ -168,7 +168,7 @@ class Supervisor:
             self._on_waiting(reason)
         status = judge(found.reports, found.refusals)
         by_id = {node.id: node for node in status.nodes}
-        by_address = {node.address: node for node in status.nodes}  # the newest member at each
+        by_address = {node.address: node for node in status.nodes}  # the latest member at each address
         leader = status.leader
         nodes = []
         for node_id, address in addresses.items():
@@ -192,7 +192,7 @@ class Supervisor:
             self._screen.say(text)
 
     async def _maybe_prepare_shards(self, node_id: int, groups: Mapping[int, GroupStatus]) -> bool:
-        """Spread the slots of a new cluster, through a node of shard 1. Return True once it is ready."""
+        """Distribute the slots of a new cluster via a node of shard 1. Return True once all are ready."""
         directory = self._directory
         shape = directory.shape
         if not shape.shards:
@@ -205,26 +205,26 @@ class Supervisor:
                 with cluster:
                     await moves.spread(cluster, shape.shards)
             except AdminError as failure:
-                self._screen.say(f"the slots are not spread yet: {failure}")
+                self._screen.say(f"slots are not distributed yet: {failure}")
                 return False
             directory.spread_path.touch()
         if (first := await self._shards_at(node_id)) is None:
             if shape.began_unsharded:
-                self._screen.say("the first nodes own all slots; `raftkv shard init` makes them shard 1")
+                self._screen.say("the original nodes own all slots; `raftkv shard init` makes them shard 1")
             return shape.began_unsharded
 
         def slots_in(state: ClusterView | None) -> dict[int, SlotRanges]:
             return {shard.number: shard.slots for shard in state.shards if not shard.failure} if state else {}
 
-        # Clients take the map from any node.
+        # Clients may fetch the slot map from any node.
         node_ids = [node.id for group in groups.values() for node in group.nodes if node.reachable]
         states = await asyncio.gather(*map(self._shards_at, self._addresses.keys() & node_ids))
         slots = slots_in(first)
         if not slots.keys() >= groups.keys() or any(slots_in(state) != slots for state in states):
             return False
         counts = ", ".join(f"shard {number} has {count_slots(each)}" for number, each in slots.items())
-        hint = "; `raftkv shard rebalance` spreads them" * (not all(slots.values()))
-        self._screen.say(f"the shards are ready. Of the slots, {counts}{hint}")
+        hint = "; run `raftkv shard rebalance` to distribute them" * (not all(slots.values()))
+        self._screen.say(f"the shards are ready. Slots: {counts}{hint}")
         return True
 
     async def _maybe_stop_removed_shards(self, node_id: int) -> bool:
@@ -233,13 +233,13 @@ class Supervisor:
         removed = sorted(groups.keys() & state.removed) if state else []
         for number in removed:
             self._directory.remove_shard(number)
-            self._screen.say(f"shard {number} was removed; its nodes stop, and will not be started again")
+            self._screen.say(f"shard {number} was removed; stopping its nodes permanently")
             for member in groups[number]:
                 self._nodes[member.node_id].stop()
         return bool(removed)
 
     async def _shards_at(self, node_id: int) -> ClusterView | None:
-        """Return the shards as a node sees them. None if it does not answer, or is not a shard yet."""
+        """Return a node's view of the shards. None if it is unreachable or not sharded yet."""
         node = self._addresses[node_id]
         with ClusterClient([node], login=self._login) as cluster, contextlib.suppress(AdminError):
             reply = await cluster.on_node(node, "RAFT", "SHARDS", seconds_max=_ANSWER_SECONDS)
@@ -247,12 +247,12 @@ class Supervisor:
         return None
 
     def _on_reload_signal(self) -> None:
-        self._screen.say("SIGHUP: the nodes read cluster_secret again")
+        self._screen.say("SIGHUP: reloading secrets on all nodes")
         for node in self._nodes.values():
             node.reload()
 
     def _on_stacks_signal(self) -> None:
-        self._screen.say("SIGUSR2: the nodes write their stacks to their logs")
+        self._screen.say("SIGUSR2: dumping thread stacks to the node logs")
         for node in self._nodes.values():
             node.write_stacks()
 
@@ -271,8 +271,8 @@ def run_up(
 ) -> int:
     """Run a cluster until it is stopped. Raises ConfigError before any node starts.
 
-    Optional ports that `shape` does not mention get their defaults. `environ` (RAFTKV_*) and `settings`
-    (texts by key, which override them) are for every node.
+    Optional ports that `shape` leaves unset get their defaults. `environ` (RAFTKV_*) and `settings` apply to
+    all nodes, and `settings` takes precedence.
     """
     shape = continued_shape(path, shape)
     refuse_impossible(shape)
@@ -294,9 +294,9 @@ def run_up(
 
 
 def advice(shape: ClusterShape, config: ServerConfig, node_id: int) -> str:
-    """Return the cluster's addresses, and commands to paste into a shell. They ask for the password.
+    """Return connection instructions: the cluster's endpoints, and commands to paste into a shell.
 
-    `config` is that of any node. The commands connect to the node `node_id`, and only to ports that it has.
+    The commands connect to node `node_id`, and prompt for the password if `config` requires one.
     """
     has_password = bool(config.requirepass or config.requirepass_file)
     port = shape.port + node_id - 1
@@ -348,7 +348,7 @@ def advice(shape: ClusterShape, config: ServerConfig, node_id: int) -> str:
     )
     if DURABILITY_WARNING:
         lines += ["", f"Warning: {DURABILITY_WARNING}."]
-    lines += ["", "Stop with Ctrl-C. The next start continues with the same data.", ""]
+    lines += ["", "Press Ctrl-C to stop. The data is kept for the next start.", ""]
     return "\n".join(f"  {line}".rstrip() for line in lines)
 
 

@@ -227,7 +227,7 @@ class CoreServer:
             return "waiting for a leader"
         if self.is_corrupt or not self._group.core.last_applied:
             return "waiting for the leader's data"
-        return "waiting for the users of shard 1" if self._group.is_current else "applying the log"
+        return "waiting for ACL users from shard 1" if self._group.is_current else "applying the log"
 
     @property
     def is_corrupt(self) -> bool:

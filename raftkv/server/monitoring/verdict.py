@@ -295,7 +295,7 @@ def _summary_of(
         reachable=address in refusals,
         refusal=refusals.get(address),
         suffrage=member.suffrage if is_member else "removed",
-        corruption="its log has the reason" if member.is_corrupt else None,
+        corruption="see its log for the reason" if member.is_corrupt else None,
         zone=member.zone or None,
         has_other_data=member.has_other_data,
         snapshot_percent=member.snapshot_percent,

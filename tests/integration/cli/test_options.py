@@ -131,7 +131,7 @@ def test_a_file_without_a_password_is_refused(tmp_path: Path) -> None:
     path.write_text("\n")
     with pytest.raises(ConfigError, match="has no password in its first line"):
         given_password(password=None, path=path, environ={})
-    with pytest.raises(ConfigError, match="can't be given with --password"):
+    with pytest.raises(ConfigError, match="cannot be used with --password"):
         given_password(password="x", path=path, environ={})
 
 
@@ -167,7 +167,7 @@ def test_on_a_terminal_it_is_asked_for() -> None:
             command = status_with_input(places[1], theirs)
             os.close(theirs)
             assert command.stderr is not None, "it is piped"
-            prompt = f"Password of {places[1]}: "
+            prompt = f"Password for {places[1]}: "
             # Input before the prompt is dropped.
             assert await asyncio.to_thread(command.stderr.read, len(prompt)) == prompt
             os.write(ours, b"secret\n")

@@ -112,7 +112,7 @@ class Stage(ABC):
     def false_alarms(self, node: NodeProcess) -> list[str]:
         """Return the log lines about damage that no fault has caused. Nodes heal, so only logs show it."""
         return [
-            line for line in node.log_text().splitlines() if "[state_damaged]" in line or "[verified]" in line
+            line for line in node.log_text().splitlines() if "[state_corrupt]" in line or "[verified]" in line
         ]
 
     def check_stored_rows(self, recorder: Recorder) -> None:

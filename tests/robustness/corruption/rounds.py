@@ -56,7 +56,7 @@ _ELECTION_SECONDS = 5.0
 _WRITES_COUNT = 40
 #: How often the victim may stop, or be found damaged, in one round.
 _ATTEMPTS_MAX = 4
-_ALARM = re.compile(r".*(\[(state_damaged|state_lost|verified|repair|fatal)\]|Traceback).*")
+_ALARM = re.compile(r".*(\[(state_corrupt|state_lost|verified|repair|fatal)\]|Traceback).*")
 
 
 class Round:
@@ -163,7 +163,7 @@ class Round:
             if has_leader and self._clients.maybe_check_all(self._absent):
                 return True
             # A victim with a damaged state can't help if the absent node needs a snapshot.
-            is_corrupt = self._has_logged("state_damaged")
+            is_corrupt = self._has_logged("state_corrupt")
             return (is_corrupt and time.monotonic() > deadline) or self._has_logged("repair")
 
         self._cluster.wait_for(is_decided, "the two nodes serve, or the victim asks for a new id")

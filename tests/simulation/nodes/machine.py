@@ -239,8 +239,8 @@ class Machine(Host):
         self.failures.append(error)
         if not (isinstance(error, RestartNeeded) and self.should_run):
             _die(error)
-        event = "state_damaged" if isinstance(error, StateCorrupted) else "restart"
-        log.warning("the node starts again: %s", error, extra={"event": event})
+        event = "state_corrupt" if isinstance(error, StateCorrupted) else "restart"
+        log.warning("restarting the node: %s", error, extra={"event": event})
         process.exit(_EXEC)
 
     def _on_exit(self) -> None:

@@ -273,7 +273,7 @@ async def test_a_removed_node_closes_its_connections_and_says_why(world: World, 
     assert world.now < deadline, "its clients wait for a leader"
     await check_waiting(world, [removed], "add it as a member again")
     result = await world.cli("member", "list", node=removed, code=1)
-    assert "its log has the reason" in result.stderr
+    assert "see its log for the reason" in result.stderr
 
 
 # -- clones, and followers that have missed changes --

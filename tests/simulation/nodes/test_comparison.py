@@ -74,7 +74,7 @@ async def test_a_wrong_diagnosis_resyncs_nothing(world: World) -> None:
     assert (await next_pass(world, leader)).verified == {1, 2, 3}
     assert not state(leader).differing
     await asyncio.sleep(0.5)
-    assert not world.logged("state_damaged")
+    assert not world.logged("state_corrupt")
     assert await victim.call("GET", 0) == b"1"
     await world.write(victim)
 
@@ -117,7 +117,7 @@ async def test_an_outvoted_leader_neither_serves_nor_spreads_its_value(world: Wo
         await asyncio.sleep(0.05)
     assert await append == 5
     assert await other.call("GET", "k") == b"good!"
-    assert not world.logged("state_damaged")
+    assert not world.logged("state_corrupt")
 
 
 @scenario
@@ -135,7 +135,7 @@ async def test_a_suspect_serves_nothing_even_after_a_crash(world: World) -> None
             victim.start()
             await asyncio.sleep(1)
             assert await rejects_reads(victim)
-        assert victim.server.unready_reason() == "data differs"
+        assert victim.server.unready_reason() == "quarantined"
         await until_status_says(world, victim, "DATA DIFFER")
     await world.until(lambda: world.logged("data_same"), seconds=20)
     assert await victim.call("GET", "k") == b"good"
@@ -207,7 +207,7 @@ async def test_the_only_good_copy_survives_faults_in_different_ranges(world: Wor
     await good.stop()
     await world.leader([leader, other])
     await world.write(other)
-    assert not world.logged("state_damaged")
+    assert not world.logged("state_corrupt")
 
 
 @pytest.mark.parametrize("is_one_range", [True, False])
@@ -222,7 +222,7 @@ async def test_no_node_is_resynced_if_all_are_corrupt(world: World, is_one_range
         assert (result.differing, result.corrupt, result.verified) == ({1, 2, 3}, set(), set())
     assert not await rejects_reads(group[0])
     await world.write(group[0])
-    assert not world.logged("state_damaged")
+    assert not world.logged("state_corrupt")
 
 
 @scenario

@@ -63,7 +63,7 @@ async def check_recovery(world: World, group: list[Machine], keys_count: int) ->
     for machine in group:
         assert await machine.call("DBSIZE") == keys_count + 1
         assert [failure for failure in machine.failures if DROPPED_TEXT not in str(failure)] == []
-    assert world.logged("state_damaged") == []
+    assert world.logged("state_corrupt") == []
 
 
 @pytest.mark.parametrize(("command", "first"), [("FLUSHALL", 0), ("DEL", 1)], ids=["all", "followers"])

@@ -182,7 +182,7 @@ async def test_a_waiting_node_tells_its_reason_only_with_the_password(world: Wor
 
     assert b"waiting for node 2" in await answer(b"AUTH sesame\r\nRAFT INFO\r\n")
     for login in (b"", b"AUTH wrong\r\n"):
-        assert await answer(login + b"RAFT INFO\r\n") == b"-NOTMEMBER its log has the reason\r\n"
+        assert await answer(login + b"RAFT INFO\r\n") == b"-NOTMEMBER see its log for the reason\r\n"
     assert await answer(b"GET key\r\n") == b""
 
 

@@ -95,7 +95,7 @@ def test_tls_applies_to_all_nodes(parse: Parse) -> None:
     [
         ("-u ''", "must be HOST:PORT"),
         ("-h ''", "must not be empty"),
-        ("-u a:1 -p 2", "can't be given with --host or --port"),
+        ("-u a:1 -p 2", "cannot be used with --host or --port"),
         ("-u me:secret@a", "must be HOST:PORT"),
         ("-u http://:secret@a", "must be redis://"),
         ("-u redis://:secret@a/3", "must not name a database"),

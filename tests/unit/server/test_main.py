@@ -24,8 +24,8 @@ def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
     """The directory itself may be a mount point."""
     advice = advice_on(CORRUPTION, OF_THREE)
     assert "`raftkv check /data/2`" in advice
-    assert "Move the directory's content away" in advice
-    assert "start the node again" in advice
+    assert "Move the directory contents aside" in advice
+    assert "restart the node" in advice
 
 
 def test_damaged_log_of_a_single_node_is_restored() -> None:

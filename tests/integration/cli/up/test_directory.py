@@ -49,7 +49,7 @@ def test_busy_port_that_was_asked_for_is_an_error(tmp_path: Path, option: str, o
     with socket.create_server(("127.0.0.1", port + offset)):
         assert refusal(tmp_path, *options) == (
             f"raftkv: port {port + offset}, which node 2 needs for {use}, is not available: "
-            f"Address already in use. Stop its user, or choose another {option}"
+            f"Address already in use. Stop the process that is using it, or choose another {option}"
         )
 
 

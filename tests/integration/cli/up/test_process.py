@@ -76,7 +76,7 @@ def test_wrong_configuration_is_shown_and_not_started_again(tmp_path: Path) -> N
     assert node.note == f"exit code {EXIT_USAGE}, not restarted"
     assert said[0].startswith("node 3 started (pid ")
     assert said[1:] == [
-        "node 3 died: exit code 2, not restarted; the end of its log:",
+        "node 3 died: exit code 2, not restarted; last log lines:",
         f"  | raftkv: {config_path}: there is no setting 'prot'; did you mean 'port'?",
     ]
 
@@ -122,5 +122,5 @@ def test_a_large_log_is_rotated_while_the_node_writes_to_it(tmp_path: Path) -> N
         older.rmdir()
         node.rotate_log()
         log.write(b"next\n")
-    assert said == [f"can't rotate {path}: Is a directory"]
+    assert said == [f"failed to rotate {path}: Is a directory"]
     assert (older.stat().st_size, path.read_bytes()) == (LOG_BYTES_MAX, b"next\n")

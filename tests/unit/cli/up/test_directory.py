@@ -21,7 +21,7 @@ PASSWORDS = st.text(st.characters(exclude_categories=["Cs"]) | st.sampled_from("
 def test_damaged_cluster_file_is_refused(tmp_path: Path, text: str) -> None:
     """Otherwise it could start as another cluster."""
     (tmp_path / "cluster.json").write_text(text)
-    with pytest.raises(ConfigError, match=r"cluster\.json is damaged"):
+    with pytest.raises(ConfigError, match=r"cluster\.json is corrupt"):
         ClusterDir(tmp_path, ClusterShape(nodes=3, port=7001))
 
 

@@ -42,13 +42,13 @@ def test_ports_that_were_turned_off_are_not_mentioned(first: int) -> None:
 
 def test_one_taken_port_leaves_its_kind_out(first: int) -> None:
     with socket.create_server(("127.0.0.1", first + 4)):
-        notice = f"no standalone ports: port {first + 4} is taken; choose others with --standalone-port"
+        notice = f"no standalone ports: port {first + 4} is in use; choose another with --standalone-port"
         assert chosen(first) == ([0, 0, first + 10], [notice, NO_SENTINEL])
     with socket.create_server(("127.0.0.1", first + 5)):
-        notice = f"no Sentinel ports: port {first + 5} is taken; choose others with --sentinel-port"
+        notice = f"no Sentinel ports: port {first + 5} is in use; choose another with --sentinel-port"
         assert chosen(first) == ([first, 0, first + 10], [notice])
     with socket.create_server(("127.0.0.1", first + 12)):
-        notice = f"no console: port {first + 12} is taken; choose others with --http-port"
+        notice = f"no console: port {first + 12} is in use; choose another with --http-port"
         assert chosen(first) == ([first, first + 5, 0], [notice])
 
 

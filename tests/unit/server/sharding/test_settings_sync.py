@@ -386,7 +386,7 @@ def test_a_new_shard_only_answers_probes() -> None:
     probes = "PING", "AUTH default secret", "INFO raft", "CLUSTER NODES", "RAFT MEMBERS", "RAFT SHARDS"
     assert not any(isinstance(reply, str) for reply in ask(shards, new, *probes))
     assert ask(shards, new, "READONLY", "CLIENT TRACKING ON") == [b"OK"] * 2
-    assert new.server.unready_reason() == "waiting for the users of shard 1"
+    assert new.server.unready_reason() == "waiting for ACL users from shard 1"
 
 
 def test_an_empty_node_of_an_old_shard_says_that_it_is_catching_up() -> None:
