@@ -32,8 +32,8 @@ TOPICS: Final = {
     SETTINGS_TOPIC: "Every setting can be passed as an option; see `raftkv help settings`.",
 }
 _COMMON_SETTINGS: Final = (
-    *("bind", "port", "standalone_port", "sentinel_port", "http_port", "members", "announce_host"),
-    *("data_dir", "memory", "requirepass_file", "cluster_secret_file"),
+    *("bind", "port", "standalone_port", "sentinel_port", "http_port", "peer_port", "members"),
+    *("announce_host", "data_dir", "memory", "requirepass_file", "cluster_secret_file"),
 )
 
 
@@ -110,6 +110,8 @@ def _page_of(command: Click, path: str) -> str:
         [(name, default_of(each).help.partition(".")[0]) for name, each in subcommands.items()]
     )
     rows = [_row_of(each) for each in visible if each.rich_help_panel not in TOPICS]
+    if command.name == "serve":
+        rows += _common_settings()
     topics = {each.rich_help_panel for each in visible}
     return _joined(
         " ".join(usage),
@@ -149,7 +151,7 @@ def _settings_page(word: str) -> str:
                 " for example data_dir, RAFTKV_DATA_DIR or --data-dir. Options override the environment,"
                 " which overrides the file. Most clusters need only these settings:"
             ),
-            _table([(each.flag, each.help) for each in visible if each.key in _COMMON_SETTINGS]),
+            _table(_common_settings()),
             "For other settings, defaults and ranges, pass part of a name, or `all`.",
             _examples("raftkv help settings tls", "raftkv help settings all"),
         )
@@ -163,6 +165,11 @@ def _settings_page(word: str) -> str:
     if not entries:
         raise ConfigError(f"no setting matches {word!r}; see `raftkv help settings all`")
     return _joined("\n".join(entries))
+
+
+def _common_settings() -> list[tuple[str, str]]:
+    """Return the flag and description of each setting that most clusters need."""
+    return [(each.flag, each.help) for each in SETTINGS if each.key in _COMMON_SETTINGS]
 
 
 def _row_of(parameter: Click) -> tuple[str, str]:

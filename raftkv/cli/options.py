@@ -38,6 +38,8 @@ _SETTING_VARIABLE = "RAFTKV_REQUIREPASS"
 USER_VARIABLE = "RAFTKV_USER"
 #: The first port of `raftkv up`. The other commands look for a node there by default.
 DEFAULT_PORT = 7001
+#: The default port of Redis clients.
+STANDALONE_PORT = 6379
 #: The default for --node. Useful with TLS, where a node's certificate may not include 127.0.0.1.
 NODE_VARIABLE = "RAFTKV_NODE"
 #: The group of options that `raftkv help connection` describes.

@@ -14,6 +14,7 @@ from typing import Annotated
 import typer
 
 from raftkv.cli.help import SETTINGS_TOPIC
+from raftkv.cli.options import STANDALONE_PORT
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.config.values import FROM_ENVIRONMENT, SECRET_VARIABLE
 from raftkv.server.core.config.memory import default_memory
@@ -27,6 +28,9 @@ from raftkv.server.core.config.sources import (
     kubernetes_variables,
     read_toml,
 )
+
+#: A setting with one of these words in its key configures the network.
+_NETWORK_WORDS = frozenset(("port", "bind", "members", "tls"))
 
 
 def with_settings(command: Callable[..., None]) -> Callable[..., None]:
@@ -47,6 +51,8 @@ def _setting_parameters() -> list[Parameter]:
         setting.key: typer.Option(setting.flag, rich_help_panel=SETTINGS_TOPIC, hidden=setting.is_hidden)
         for setting in SETTINGS
     }
+    # --dir is the name in redis-server and `raftkv up`.
+    options["data_dir"] = typer.Option("--data-dir", "--dir", rich_help_panel=SETTINGS_TOPIC)
     # `config_from` rejects these options, and suggests the setting to use instead.
     options |= {key: typer.Option(hidden=True) for key in DERIVED_FROM}
     return [
@@ -70,11 +76,17 @@ def warn_of_foreign_variables() -> None:
 
 
 def config_of(path: Path | None, texts: Mapping[str, str | None]) -> ServerConfig:
-    """Load the configuration from the file, the environment and the options. Raises ConfigError."""
+    """Load the configuration from the file, the environment and the options. Raises ConfigError.
+
+    Without a file or any network setting, the node also listens on 127.0.0.1:6379, so that a bare `redis-cli`
+    works. A node whose network is configured never gets a plaintext port that its operator did not expect.
+    """
     flags = {key: text for key, text in texts.items() if text is not None}
-    return config_from(
-        table_in(path), settings_environment(), flags, table_name=str(path), default_memory=default_memory()
-    )
+    environ = settings_environment()
+    given = [each.key for each in SETTINGS if each.key in flags or each.environment_name in environ]
+    if path is None and all(_NETWORK_WORDS.isdisjoint(key.split("_")) for key in given):
+        flags["standalone_port"] = str(STANDALONE_PORT)
+    return config_from(table_in(path), environ, flags, table_name=str(path), default_memory=default_memory())
 
 
 def table_in(path: Path | None) -> dict[str, object]:

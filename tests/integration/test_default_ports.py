@@ -1,4 +1,4 @@
-"""`raftkv up` and its clients without any option, in a network namespace where the default ports are free."""
+"""`raftkv up`, `raftkv serve` and clients without options, in a namespace where default ports are free."""
 
 from __future__ import annotations
 
@@ -57,6 +57,17 @@ print(sentinel.master_for("mymaster").incr("visits"))'
     raftkv backup archive >> up.log 2>&1  # its progress goes to stderr
     """
     assert output_of(_START + script, tmp_path) == ["1", "2", "3"]
+
+
+def test_bare_serve_answers_bare_redis_cli(tmp_path: Path) -> None:
+    script = """
+    raftkv serve > up.log 2>&1 &
+    until redis-cli PING > /dev/null 2>&1; do kill -0 $!; sleep 0.1; done
+    redis-cli MSET a 1 b 2
+    redis-cli SELECT 1
+    raftkv status > /dev/null
+    """
+    assert output_of(script, tmp_path) == ["OK", "OK"]
 
 
 @pytest.mark.needs_tool("redis-server")

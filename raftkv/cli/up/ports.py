@@ -11,12 +11,12 @@ import socket
 from collections.abc import Collection
 from dataclasses import replace
 
+from raftkv.cli.options import STANDALONE_PORT
 from raftkv.cli.up.directory import HOST, ClusterShape, option_of
 from raftkv.engine.config.addresses import PORT_MAX
 from raftkv.engine.config.settings import ConfigError
 
-#: Where clients look for Redis and for Sentinel by default.
-STANDALONE_PORT = 6379
+#: The default port of Sentinel clients.
 SENTINEL_PORT = 26379
 _HTTP_PORT_OFFSET = 1000
 

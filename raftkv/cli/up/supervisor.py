@@ -24,10 +24,10 @@ from raftkv.admin.cluster import ClusterClient, decode_reply
 from raftkv.admin.connection import Address, AdminError, Login
 from raftkv.admin.shards import moves
 from raftkv.admin.status import collect_reports
-from raftkv.cli.options import DEFAULT_PORT
+from raftkv.cli.options import DEFAULT_PORT, STANDALONE_PORT
 from raftkv.cli.status import changes, table_of
 from raftkv.cli.up.directory import HOST, TLS_PORTS, ClusterDir, ClusterShape, continued_shape
-from raftkv.cli.up.ports import STANDALONE_PORT, refuse_busy_ports, refuse_impossible, with_default_ports
+from raftkv.cli.up.ports import refuse_busy_ports, refuse_impossible, with_default_ports
 from raftkv.cli.up.process import NodeProcess
 from raftkv.engine.system import DURABILITY_WARNING
 from raftkv.engine.transport.certificates import read_password

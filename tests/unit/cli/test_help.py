@@ -50,6 +50,11 @@ def test_the_option_and_the_command_show_the_same(capsys: pytest.CaptureFixture[
         assert outputs[0] == outputs[1] != ""
 
 
+def test_serve_lists_the_common_settings() -> None:
+    flags = set(re.findall(r"^  (--\S+)", help_text(ROOT, ["serve"]), re.MULTILINE))
+    assert flags >= {"--config", "--port", "--standalone-port", "--sentinel-port", "--members", "--data-dir"}
+
+
 def test_every_setting_is_described() -> None:
     text = " ".join(help_text(ROOT, ["settings", "all"]).split())
     for setting in SETTINGS:
