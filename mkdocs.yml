@@ -24,6 +24,7 @@ nav:
       - use/differences.md
       - use/applications.md
       - use/shards.md
+      - use/testing.md
   - Operate:
       - operate/install.md
       - operate/sizing.md

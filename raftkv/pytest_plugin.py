@@ -1,24 +1,55 @@
-"""The plugin for pytest: runs each `async def` test with the fixture `simulation`, once for each seed.
+"""The pytest plugin: fixtures that start real nodes, and the `simulation` fixture for the library.
 
-pytest loads it in every project that has raftkv installed. So it is outside of `raftkv.replica`, and imports
-the library only for a test that uses the fixture.
+An `async def` test that uses `simulation` runs once per seed. pytest loads this plugin in every project that
+has raftkv installed, so the fixtures import their implementations lazily.
 """
 
 from __future__ import annotations
 
 import inspect
 import shlex
-from collections.abc import Generator
+import socket
+from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
 if TYPE_CHECKING:
     from raftkv.replica.testing import Simulation
+    from raftkv.testing import LocalCluster, LocalNode
 
 _SEEDS_COUNT: Final = 10
 #: A test has this parameter only if its `simulation` is ours, and not a project's fixture of the same name.
 _SEED: Final = "raftkv_seed"
+
+
+@pytest.fixture(scope="session")
+def raftkv_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNode]:
+    """A single raftkv node on free ports, shared by all tests of the session."""
+    from raftkv.testing import LocalCluster
+
+    with LocalCluster(tmp_path_factory.mktemp("raftkv"), nodes=1) as cluster:
+        yield cluster.nodes[0]
+
+
+@pytest.fixture
+def raftkv_url(raftkv_node: LocalNode) -> str:
+    """The redis:// URL of a raftkv node. All keys are deleted before each test."""
+    with socket.create_connection((raftkv_node.host, raftkv_node.port), timeout=60) as connection:
+        connection.sendall(b"FLUSHALL\r\n")
+        reply = connection.recv(1024)
+    if reply != b"+OK\r\n":
+        pytest.fail(f"FLUSHALL failed with {reply!r}; did an earlier test reconfigure the shared node?")
+    return raftkv_node.url
+
+
+@pytest.fixture
+def raftkv_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """A new three-node raftkv cluster on free ports. Call `kill_leader()` to test a failover."""
+    from raftkv.testing import LocalCluster
+
+    with LocalCluster(tmp_path_factory.mktemp("raftkv")) as cluster:
+        yield cluster
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -29,7 +60,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
-        "markers", f"raftkv_seeds(count): the seeds of a simulation (default {_SEEDS_COUNT})"
+        "markers", f"raftkv_seeds(count): number of simulation seeds (default {_SEEDS_COUNT})"
     )
 
 
@@ -48,7 +79,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture
 def simulation(raftkv_seed: int) -> Simulation:
-    """Replicas of raftkv that crash and are cut apart, in virtual time."""
+    """A deterministic simulation of library replicas, with crashes and partitions, in virtual time."""
     from raftkv.replica.testing import Simulation
 
     return Simulation(raftkv_seed)

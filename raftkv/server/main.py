@@ -233,7 +233,9 @@ def _config_that_fits(config: ServerConfig) -> ServerConfig:
     capacity = client_capacity(config.clients_max)
     if capacity == config.clients_max:
         return config
-    log.warning("the open file limit (ulimit -n) lowers maxclients to %d from %d", capacity, config.clients_max)
+    log.warning(
+        "the open file limit (ulimit -n) lowers maxclients to %d from %d", capacity, config.clients_max
+    )
     return replace(config, clients_max=capacity)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.packaging.containers import output_of
+from tests.packaging.examples import examples_of
 from tests.packaging.wheels import check_server, check_wheel
 from tests.support.cluster import CHECKOUT
 from tests.support.ports import free_ports
@@ -61,8 +62,18 @@ def test_wheel_has_every_file_of_the_package(source: Path, wheel: Path) -> None:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == files
 
 
-def test_cluster_runs_after_pip_install(wheel: Path, tmp_path: Path) -> None:
+def test_cluster_and_pytest_fixtures_work_after_pip_install(wheel: Path, tmp_path: Path) -> None:
     check_wheel(wheel, tmp_path)
+    python = tmp_path / "venv/bin/python"
+    output_of(
+        UV, "pip", "install", "--python", python, "-c", CHECKOUT / "requirements.lock", "pytest", "redis"
+    )
+    examples = examples_of(CHECKOUT / "docs/use/testing.md", "python")
+    module = tmp_path / "test_application.py"
+    module.write_text("\n".join(block.code for block in examples))
+    assert f"{len(examples)} passed" in output_of(
+        "env", "-u", "PYTHONPATH", python, "-P", "-m", "pytest", module
+    )
 
 
 @pytest.mark.parametrize("python", PYTHONS)

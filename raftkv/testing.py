@@ -1,0 +1,107 @@
+"""Runs real raftkv nodes on loopback, for the tests of an application.
+
+The fixtures in `raftkv.pytest_plugin` are built on `LocalCluster`, which also works without pytest. To test
+code that embeds the library, use the simulator in `raftkv.replica.testing` instead.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, Self
+
+__all__ = ["LocalCluster", "LocalNode"]
+
+_HOST: Final = "127.0.0.1"
+#: Generous, because CI machines are often overloaded.
+_TIMEOUT_SECONDS: Final = 60
+_POLL_SECONDS: Final = 0.02
+
+
+class LocalNode:
+    """One `raftkv serve` process of a `LocalCluster`. It keeps its ports and data across restarts."""
+
+    def __init__(self, data_dir: Path, log_path: Path, ports: Sequence[int]) -> None:
+        self.host = _HOST
+        #: `port` is the standalone port, which behaves like a single Redis server.
+        self.port, self.cluster_port, self.sentinel_port, self.http_port, self.peer_port = ports
+        self.url = f"redis://{self.host}:{self.port}"
+        self.log_path = log_path
+        self._data_dir = data_dir
+        #: None while the node is stopped.
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def __repr__(self) -> str:
+        return f"<LocalNode {self.url}>"
+
+    def kill(self) -> None:
+        """Kill the node with SIGKILL, and wait for it to exit. Does nothing if it is already stopped."""
+        process = self._process
+        self._process = None
+        if process is not None:
+            process.kill()
+            process.wait()
+
+    def _start(self, options: Sequence[str]) -> None:
+        command = [
+            # Without -P, a subdirectory of the working directory could shadow a package.
+            *(sys.executable, "-P", "-m", "raftkv", "serve", *options),
+            f"--data-dir={self._data_dir}",
+            f"--port={self.cluster_port}",
+            f"--standalone-port={self.port}",
+            f"--sentinel-port={self.sentinel_port}",
+            f"--http-port={self.http_port}",
+            f"--peer-port={self.peer_port}",
+            f"--exit-with-parent={os.getpid()}",
+        ]
+        # The developer's environment may configure a real cluster.
+        environ = {name: text for name, text in os.environ.items() if not name.startswith("RAFTKV_")}
+        with self.log_path.open("ab") as log:
+            self._process = subprocess.Popen(
+                command, env=environ, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            )
+
+    def _passes(self, path: str) -> bool:
+        """True if the HTTP health check at `path` succeeds. Raises RuntimeError if the node has crashed."""
+        if (process := self._process) is None:
+            return False
+        if (code := process.poll()) is not None:
+            raise RuntimeError(f"a raftkv node exited with code {code}\n{self._log_tail()}")
+        try:
+            with closing(HTTPConnection(self.host, self.http_port, timeout=5)) as connection:
+                connection.request("GET", path)
+                return connection.getresponse().status == HTTPStatus.OK
+        except (OSError, HTTPException):
+            return False
+
+    def _log_tail(self) -> str:
+        lines = self.log_path.read_text(encoding="utf-8", errors="replace").splitlines()
+        return "\n  ".join([f"Last lines of {self.log_path}:", *lines[-10:]])
+
+
+class LocalCluster:
+    """A cluster on free loopback ports. As a context manager, it kills its nodes on exit.
+
+    The nodes also stop if this process dies. Methods that wait raise TimeoutError after 60 seconds, or
+    RuntimeError if a node exits unexpectedly. Both errors quote the node logs.
+    """
+
+    def __init__(self, directory: str | Path, nodes: int = 3, **settings: object) -> None:
+        """Start the nodes, and wait until all of them are ready.
+
+        `directory` receives their data and logs. `settings` apply to all nodes, for example
+        `maxmemory="100mb"`. Raises ValueError if `nodes` is below 1.
+        """
+        directory = Path(directory).absolute()
+        if nodes < 1:
+            raise ValueError(f"a cluster needs at least 1 node, not {nodes}")
