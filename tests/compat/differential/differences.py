@@ -165,7 +165,7 @@ def _stores_into_store(exchange: Exchange) -> bool:
 
 
 def _has_a_long_pattern(exchange: Exchange) -> bool:
-    return exchange.ours.text == b"ERR the pattern is longer than 4096 bytes"
+    return exchange.ours.text == b"ERR pattern is longer than 4096 bytes"
 
 
 #: These apply only against Redis 7.0, because raftkv follows 7.2.

@@ -1,4 +1,4 @@
-"""Lists the commands of the core. `raftkv.server.server.build_table` adds those of the features."""
+"""Lists the core commands. `raftkv.server.server.build_table` adds the commands of the feature packages."""
 
 from __future__ import annotations
 

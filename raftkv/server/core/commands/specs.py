@@ -1,7 +1,7 @@
 """Builds the entries of the command table: commands, subcommands, and container commands such as CLIENT.
 
-The documentation for COMMAND and HELP is in `docs.json`, by name (`get`, `client|id`). It is read when a
-client first asks for it.
+The documentation for COMMAND and HELP is in `docs.json`, keyed by command name (`get`, `client|id`). The file
+is loaded on first use.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Argument(msgspec.Struct, frozen=True):
     name: str
     #: string, integer, double, key, pattern, unix-time, pure-token, oneof or block.
     type: str
-    #: The word that precedes the value. A pure-token is only this word.
+    #: The keyword that precedes the value. A pure-token consists of only this keyword.
     token: str = ""
     #: optional, multiple, multiple_token.
     flags: tuple[str, ...] = ()
@@ -47,7 +47,7 @@ class Argument(msgspec.Struct, frozen=True):
 
 
 class CommandDocs(msgspec.Struct, frozen=True):
-    """The documentation of one command."""
+    """The documentation of one command, as returned by COMMAND DOCS."""
 
     summary: str = ""
     #: The Redis version that introduced the command.
@@ -72,12 +72,12 @@ def read_docs() -> dict[str, CommandDocs]:
 
 
 def docs_of(name: bytes) -> CommandDocs:
-    """Return the documentation of a command. It is empty if the file has none."""
+    """Return the documentation of the command `name`, which is empty if `docs.json` has no entry for it."""
     return read_docs().get(name.decode(), CommandDocs())
 
 
 def help_of(name: bytes) -> Iterator[str]:
-    """Return the two lines of HELP about a subcommand: its syntax and its summary."""
+    """Yield the two HELP lines for a subcommand: its syntax and its summary."""
     docs = docs_of(name)
     yield " ".join((name.partition(b"|")[2].decode().upper(), *map(_syntax, docs.arguments)))
     yield f"    {docs.summary}"
@@ -101,7 +101,7 @@ def _syntax(argument: Argument) -> str:
     return f"[{text.removeprefix('(').removesuffix(')')}]" if "optional" in argument.flags else text
 
 
-# Commands with one key: the names are the flags of the key.
+# Key specs for single-key commands, named after their key flags.
 RO_KEY: Final = KeySpec(1, 1, 1, ("RO",))
 RO_ACCESS_KEY: Final = KeySpec(1, 1, 1, ("RO", "access"))
 RW_UPDATE_KEY: Final = KeySpec(1, 1, 1, ("RW", "update"))
@@ -127,7 +127,7 @@ def command(
     `flags` and `categories` are Redis's command flags and ACL categories, separated by spaces. The flags
     decide whether the command runs as a write, as a read or locally, and imply most categories (redis
     setImplicitACLCategories). A write must name its keyspace `event` with the class letter, such as
-    b"l:ltrim". It passes None if it has no event, or if its handler reports the events.
+    b"l:ltrim". Pass None if it has no event, or if its handler reports the events.
     """
     words = frozenset(flags.split())
     acl_categories = {"fast" if "fast" in words else "slow", *categories.split()}
@@ -156,7 +156,7 @@ def command(
 def unsupported(
     name: str, arity: int, reason: str, flags: str = "", categories: str = "", keys: KeySpec = NO_KEYS
 ) -> CommandSpec:
-    """Return the spec of a command that always answers with the reason why it is not supported."""
+    """Return the spec of a command that always replies with a "not supported" error that gives `reason`."""
     reply = Error(f"ERR {name.replace('|', ' ').upper()} is not supported: {reason}")
     return command(name, arity, lambda _session, _args: reply, flags, categories, keys=keys)
 
@@ -192,7 +192,7 @@ def container(
 def join_commands(*specs: CommandSpec) -> tuple[CommandSpec, ...]:
     """Return the top-level commands among `specs`.
 
-    A subcommand among them, such as `raft|shard`, is added to its parent command. So a feature can extend a
+    A subcommand such as `raft|shard` is added to its parent command instead, so that a feature can extend a
     command that another feature declares.
     """
     added: defaultdict[bytes, list[CommandSpec]] = defaultdict(list)
@@ -213,7 +213,7 @@ def _with_subcommands(parent: CommandSpec, added: Iterable[CommandSpec]) -> Comm
     *others, help_spec = parent.subcommands.values()
     others += added
     names = [each.name for each in (*others, help_spec)]
-    assert len(set(names)) == len(names), f"two subcommands of {parent.name!r} have the same name"
+    assert len(set(names)) == len(names), f"duplicate subcommand name in {parent.name!r}"
     specs = (*others, replace(help_spec, handler=partial(_on_help, parent.name, names)))
     return replace(parent, subcommands={each.name.partition(b"|")[2]: each for each in specs})
 
@@ -224,4 +224,4 @@ def _on_help(parent: bytes, names: list[bytes], _session: Session, _args: list[b
 
 
 def _never_called(_session: Session, _args: list[bytes]) -> Reply:
-    raise AssertionError("called a command that only has subcommands")
+    raise AssertionError("container command called without a subcommand")

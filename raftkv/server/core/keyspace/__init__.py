@@ -1,13 +1,13 @@
 """The keyspace: keys with typed values and expiry times, stored as rows of the engine's ordered row store.
 
 Start with `Keyspace` in `keyspace`, through which command handlers get, set and delete keys. A key expires in
-`Keyspace.find`, and `expiry` finds the expired keys that nobody reads. `layout` draws the rows, and `pages`
-the stored form of collections. `cache` keeps the `records` of keys in memory, and `opened` the collections
-that a script uses.
+`Keyspace.find`, and `expiry` finds expired keys that are never accessed. `layout` defines the row format, and
+`pages` the storage format of collections. `cache` keeps key `records` in memory, and `opened` holds the
+collections that a script is using.
 
 `scan` iterates over keys, `glob` matches their names, and `databases` maps database numbers for SWAPDB.
 `watch` and `events` report changes, for WATCH and for keyspace notifications. `sizes` measures the data for
-`maxmemory`. `slots` computes hash slots, and `ownership` tells which of them a shard serves.
+`maxmemory`. `slots` computes hash slots, and `ownership` tracks which slots a shard serves.
 
 Invariants: a key's row, its expiry rows and the counters change in the same log entry. Keys expire by the
 *log time*, the timestamp of the last entry, so all nodes agree on which keys exist.

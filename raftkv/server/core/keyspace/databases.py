@@ -1,7 +1,7 @@
-"""Maps each database that clients select to a physical database: the number in the keys of its rows.
+"""Maps the database numbers that clients select to physical databases: the numbers used in row keys.
 
-The two numbers are equal until SWAPDB swaps two databases. A swap changes four rows at most, however many
-keys there are.
+The two numbers are equal until SWAPDB swaps two databases. A swap changes at most four rows, regardless of the
+number of keys.
 
 Invariant: `_moved` equals the `db map` rows. A database that maps to itself has no such row.
 """
@@ -32,7 +32,7 @@ class DatabaseMap:
         return self._moved.get(database, database)
 
     def database_at(self, physical_db: int) -> int:
-        """Return the number by which clients select the database that is stored as `physical_db`."""
+        """Return the client-visible number of the database that is stored as `physical_db`."""
         for database, moved_to in self._moved.items():
             if moved_to == physical_db:
                 return database
@@ -45,7 +45,7 @@ class DatabaseMap:
         self._put(second, physical_of_first)
 
     def reload(self) -> None:
-        """Read the mapping from storage again, after something other than `swap` has changed it."""
+        """Reload the database mapping from storage, after something other than `swap` changed it."""
         first = bytes((layout.DB_MAP,))
         end = bytes((layout.DB_MAP + 1,))
         self._moved = {row_key[1]: row[0] for row_key, row in self._rows.scan(first, end)}

@@ -1,4 +1,4 @@
-"""The exceptions of the keyspace. `executor.calls` turns most of them into error replies."""
+"""Keyspace exceptions. `executor.calls` turns most of them into error replies."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from raftkv.engine.storage.row_store import LimitExceeded
 
 
 class ReadsDueKey(Exception):
-    """A read has met a key that has expired by this node's clock, but not by the last log entry's time.
+    """A read found a key that has expired by this node's clock, but not by the last log entry's timestamp.
 
-    The read is repeated after the next entry. Otherwise a later write could find the key alive again.
+    The read is retried after the next entry, because otherwise a later write could still see the key as live.
     """
 
 
 class WrongType(Exception):
-    """The key holds a value of another type."""
+    """The key holds a different type of value than the command expects (WRONGTYPE)."""
 
 
 class StringTooLong(Exception):
-    """The string would be longer than `bulk_bytes_max`."""
+    """A command would create a string longer than `bulk_bytes_max`."""
 
 
 class TooSlow(LimitExceeded):
-    """A command has passed its deadline. Blocking the node any longer could cost it the leadership."""
+    """A command exceeded its deadline. Blocking the node any longer could trigger a leader election."""

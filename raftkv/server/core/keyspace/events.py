@@ -1,9 +1,9 @@
-"""Collects the keyspace notifications of one entry.
+"""Collects the keyspace notifications for one log entry.
 
 An event is written as `class:name`, such as `l:lpush`. Its class is the letter of `notify-keyspace-events`
-that enables it. Most writes declare one event, which each changed key reports. If the event depends on the
-arguments or on the data, the handler calls `Keyspace.notify`. In both cases, the changed rows tell where
-`new` and `del` have to be added.
+that enables it. Most writes declare one event, which is emitted for each changed key. If the event depends on
+the arguments or the data, the handler calls `Keyspace.notify`. In both cases, the `new` and `del` events are
+derived from the changed rows.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ DEL: Final = b"g:del"
 #: A command reports this when it stores a whole value. It is dropped if the key was missing, and followed by
 #: `type_changed` if the key had another type.
 OVERWRITTEN: Final = b"o:overwritten"
-#: The endings of the declared events that imply `OVERWRITTEN`.
+#: Suffixes of the declared events that imply `OVERWRITTEN`.
 _OVERWRITING: Final = (b"$:set", b"store")
-#: The classes of the collections that are deleted with their last element.
+#: Event classes of the collection types that are deleted when they become empty.
 _COLLECTION_CLASSES: Final = b"hlsz"
-#: The classes of generic and string commands. If one of them deletes a key, the key reports only `del`.
+#: Event classes of generic and string commands. If such a command deletes a key, only `del` is emitted.
 _WHOLE_KEY_CLASSES: Final = b"g$"
-#: Memory of an event besides its key.
+#: Memory overhead of an event, excluding its key.
 _EVENT_BYTES: Final = 128
 
 
-#: Name, database, key, and the letters K and E of `notify-keyspace-events`, as far as they were set.
-#: Entries carry it as a list.
+#: Event name, database, key, and whichever of the `notify-keyspace-events` flags K and E were set.
+#: Log entries encode it as a list.
 Event = tuple[bytes, int, bytes, bytes]
 
 
 def messages_of(event: Event) -> list[list[bytes]]:
-    """Return the messages to publish for an event, each as channel and text."""
+    """Return the pub/sub messages for a keyspace event, each as [channel, payload]."""
     name, db, key, channels = event
     messages = []
     if b"K" in channels:
@@ -58,31 +58,31 @@ class Events:
         self._classes = flags.replace(b"A", b"g$lshzxetd")
         self._channels = bytes([letter for letter in b"KE" if letter in flags])
         self._added = added
-        #: By row key: the kind of the key before this command. ABSENT if it had expired.
+        #: Row key -> the key's type before this command. ABSENT if it had expired.
         self._old_kinds: dict[bytes, int] = {}
-        #: Event, database and key of each call of `notify` by the running command.
+        #: The event, database and key of each `notify` call by the running command.
         self._notified: list[tuple[bytes, int, bytes]] = []
 
     def begin_command(self) -> None:
-        """Start collecting keyspace events for a new command: forget the previous one's keys and events."""
+        """Start collecting keyspace events for a new command, discarding the previous command's state."""
         self._old_kinds.clear()
         self._notified.clear()
 
     def notify(self, event: bytes, db: int, key: bytes) -> None:
-        """Remember a keyspace event that the running command reports. `end_command` emits it."""
+        """Buffer a keyspace event from the running command until `end_command` emits it."""
         self._notified.append((event, db, key))
 
     def end_command(self, declared: bytes | None, databases: DatabaseMap) -> None:
         """Emit the keyspace events of the write command that has just run, in Redis's order.
 
-        If the handler has not called `notify`, each changed key reports `declared`, the event of the
+        If the handler did not call `notify`, each changed key emits `declared`, the event in the
         command's spec. `new` and `del` are added for created and emptied keys. Raises TooLarge.
         """
         if declared is None and not self._notified:
             return
         created: set[tuple[int, bytes]] = set()
         deleted: set[tuple[int, bytes]] = set()
-        # By database and key: the old and the new kind.
+        # (database, key) -> (old type, new type)
         kinds: dict[tuple[int, bytes], tuple[int, int]] = {}
         usual_events = []
         for row_key in self._rows.undo:
@@ -91,7 +91,7 @@ class Events:
             row = self._rows.puts[row_key]
             existed = self._old_kinds.get(row_key) != ABSENT
             exists = row is not None
-            if not (existed or exists):  # removing the row of an expired key is no change
+            if not (existed or exists):  # removing an expired key's row does not count as a change
                 continue
             db = databases.database_at(row_key[1])
             key = row_key[KEY_OFFSET:]
@@ -127,7 +127,7 @@ class Events:
                 self.add(DEL, db, key)
 
     def on_change(self, db: int, record: Record, now_ms: int) -> None:
-        """Note the old kind of a changed key, and emit `expired` if its old value had expired.
+        """Record the old type of a changed key, and emit `expired` if its old value had expired.
 
         `record` must still hold the key's old state. Raises TooLarge.
         """

@@ -1,6 +1,6 @@
 """Maintains the two indexes that sort keys by expiry time, and finds the expired keys in them.
 
-The table `expires` lists the keys that have a TTL. The table `fields` lists the hashes with expiring fields.
+The `expires` table lists the keys that have a TTL. The `fields` table lists the hashes with expiring fields.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from raftkv.server.core.keyspace.ownership import Ownership
 #: Limit for the total length of the keys that `Expiries.due` returns. The last key may exceed it.
 DUE_BYTES_MAX: Final = 256 << 10
 
-#: How far a scan of the index looks into the future at first.
+#: Initial lookahead of an index scan.
 _AHEAD_MS_MIN: Final = 100
 
 _ROW_KEY: Final = itemgetter(0)
 
 #: Sort key of `expires` rows: the row key without table and database, which begins with the expiry time.
 _due_order: Final = itemgetter(slice(2, None))
-#: Sorts behind every expiry time.
+#: Sorts after every expiry time.
 _NEVER: Final = b"\xff" * 8
 
 
@@ -61,10 +61,10 @@ class Expiries:
 
         `physical_dbs` must name all databases that have rows in this index.
 
-        RocksDB visits tombstones one by one, so the scan is bounded on both sides. It begins at the earliest
-        known expiry. It ends soon after `time_ms`, because each renewed key has left a tombstone in the
-        future, and each short-lived key would cause another visit. A scan that finds nothing doubles the
-        distance, so an idle node scans ever more rarely.
+        RocksDB visits tombstones one by one, so the scan is bounded on both sides. It starts at the earliest
+        known expiry. It ends soon after `time_ms`, because every TTL refresh leaves a tombstone in the
+        future, which would be revisited for each short-lived key. A scan that finds nothing doubles the
+        lookahead, so an idle node scans less and less often.
         """
         due: dict[int, list[bytes]] = {}
         if time_ms.to_bytes(8, "big") < self._first[:8]:

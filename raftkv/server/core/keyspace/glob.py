@@ -2,9 +2,9 @@
 
     *  any bytes    ?  one byte    [a-c], [^x]  a class    \\x  x itself
 
-Between two stars, the leftmost match is as good as any other. So it is final (an atomic group), and a hostile
-pattern such as a*a*a*a*b cannot cause backtracking. Still, a part between stars may be tried at every
-position of a name; see `matching_work`.
+Between two stars, the leftmost match is as good as any other, so it is matched as an atomic group. A malicious
+pattern such as a*a*a*a*b therefore cannot cause backtracking. However, a segment between stars may still be
+tried at every position of a name; see `matching_work`.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Final
 
 from raftkv.server.core.resp.replies import CommandError, Error
 
-#: Longest pattern that clients may use. Compiling takes up to 25 us per byte, without a pause.
+#: Maximum pattern length. Compiling blocks the node for up to 25 us per byte.
 GLOB_BYTES_MAX: Final = 4096
-#: Comparisons of bytes that one match may need. They take about 0.2 s, without a pause.
+#: Maximum byte comparisons per match, which block the node for about 0.2 s.
 _WORK_MAX: Final = 128 << 20
 _SPECIAL: Final = re.compile(rb"[*?[\\]")
 
@@ -31,7 +31,7 @@ def matching_work(pattern: bytes) -> Callable[[bytes], int]:
 
     def work_of(name: bytes) -> int:
         if per_byte * len(name) > _WORK_MAX:
-            raise CommandError(Error(f"ERR the pattern is too complex for a name of {len(name)} bytes"))
+            raise CommandError(Error(f"ERR pattern is too complex for a name of {len(name)} bytes"))
         return per_byte * len(name)
 
     return work_of
@@ -43,7 +43,7 @@ def literal_prefix(pattern: bytes) -> bytes:
 
 
 def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
-    """Return an expression whose `fullmatch` matches like the pattern (redis stringmatchlen).
+    """Compile a glob `pattern` into a regular expression for use with `fullmatch` (redis stringmatchlen).
 
     Raises CommandError if the pattern is too long.
     """
@@ -51,14 +51,14 @@ def compile_glob(pattern: bytes) -> re.Pattern[bytes]:
 
 
 def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
-    """Return a pattern as the text of a regular expression.
+    """Translate a glob `pattern` into regular expression source.
 
-    To compile it without DOTALL, pass a line break as `stop`. Then no star matches a line break.
+    To compile the result without DOTALL, pass a newline as `stop`, so that `*` never matches a newline.
 
     Raises CommandError if the pattern is too long.
     """
     if len(pattern) > GLOB_BYTES_MAX:
-        raise CommandError(Error(f"ERR the pattern is longer than {GLOB_BYTES_MAX} bytes"))
+        raise CommandError(Error(f"ERR pattern is longer than {GLOB_BYTES_MAX} bytes"))
     if len(pattern) > 1 and not pattern.strip(b"*"):
         return b".+"  # in Redis, several stars need at least one byte, unlike a single star
     expression, *others = _chunks_of(pattern)
@@ -66,10 +66,10 @@ def glob_expression(pattern: bytes, stop: bytes = b"") -> bytes:
         text = b"".join(chunk)
         if chunk[0].startswith((b".", b"[", b"(")):
             expression.append(b"(?>.*?%b)" % text)
-        else:  # skipping to the piece's first byte is faster than trying each position
+        else:  # skipping to the chunk's first byte is faster than trying each position
             expression.append(b"[^%b%b]*+" % (chunk[0], stop))
             expression.append(text if len(chunk) == 1 else b"(?>.*?%b)" % text)
-    if others:  # the last piece is compared only once, with the end of the name
+    if others:  # the last chunk is compared only once, with the end of the name
         tail = others[-1]
         expression.append(b".{%d,}+(?<=%b)" % (len(tail), b"".join(tail)) if tail else b".*+")
     return b"".join(expression)

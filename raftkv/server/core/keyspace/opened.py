@@ -9,7 +9,7 @@
 Invariants:
 * Collections are open only while a script runs, and only in the selected database.
 * An open collection is not empty. Its key's row exists, with the right type and expiry. Only the value and
-  the pages may be outdated: a collection is written at once when it is created, emptied or replaced.
+  the pages may be stale: a collection is written immediately when it is created, emptied or replaced.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ class OpenCollections:
 
     def __init__(self) -> None:
         self.by_key: dict[bytes, Closable] = {}
-        #: True while a command runs that may leave collections open.
+        #: True while the running command may leave collections open.
         self.may_open = False
-        #: All are closed when `Keyspace.work` exceeds this.
+        #: All collections are closed when `Keyspace.work` exceeds this.
         self.work_end = 0
 
     def close(self, key: bytes) -> None:
-        """If the script holds the collection at `key` in memory, write its changes and forget it.
+        """If the script holds the collection at `key` in memory, write its changes and release it.
 
         Raises TooLarge, TooSlow.
         """
@@ -45,7 +45,7 @@ class OpenCollections:
             collection.close()
 
     def close_all(self) -> None:
-        """Write the changes of all collections, and forget them. Raises TooLarge, TooSlow."""
+        """Write the changes of all open collections, and release them. Raises TooLarge, TooSlow."""
         collections = self.by_key
         self.by_key = {}
         for collection in collections.values():

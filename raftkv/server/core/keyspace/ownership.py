@@ -1,7 +1,7 @@
-"""Tells which hash slots a shard serves, and computes with ranges of slots.
+"""Tracks which hash slots a shard serves, and provides set operations on slot ranges.
 
 During and after a slot migration, a shard may also store keys of slots that it does not serve. Such keys can
-be incomplete or outdated, so they are hidden from clients. Only `sharding.state` touches them.
+be incomplete or stale, so they are hidden from clients. Only `sharding.state` accesses them.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from msgspec import msgpack
 
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 
-#: Sorted ranges [first, end) of slots, which neither overlap nor touch.
+#: Sorted slot ranges [first, end), neither overlapping nor adjacent.
 SlotRanges = tuple[tuple[int, int], ...]
 
-#: This shard keeps the list of all shards, the users and settings, and the databases 1 to 15.
+#: The shard that stores the shard list, the users and settings, and databases 1 to 15.
 FIRST_SHARD: Final = 1
 
 ALL_SLOTS: Final[SlotRanges] = ((0, SLOT_COUNT),)
@@ -36,7 +36,7 @@ def mask_of(ranges: Iterable[tuple[int, int]], *, without: SlotRanges = ()) -> b
 
 
 def union(*parts: Iterable[tuple[int, int]]) -> SlotRanges:
-    """Merge several lists of hash slot ranges into one. The given ranges may overlap, and have any order."""
+    """Merge several lists of hash slot ranges into one. The input may be unsorted and may overlap."""
     return minus((each for part in parts for each in part), ())
 
 
@@ -75,20 +75,20 @@ class Ownership:
         has_table: bool = True,
         repair_reason: str = "",
     ) -> None:
-        #: The shard's number, by its slot table or else by the setting `shard`.
+        #: The shard number, taken from the slot table or else from the `shard` setting.
         self.shard = shard
         self.is_first_shard = shard == FIRST_SHARD
-        #: False in a group that only has the setting `shard`. It may replace a shard whose data is lost.
+        #: False if the group has the `shard` setting but no slot table. It may be replacing a lost shard.
         self.has_table = has_table
-        #: Why the shard waits for a repair, such as "was restored or recovered". "" if it does not.
+        #: Why the shard requires a repair, such as "was restored or recovered". "" if it does not.
         self.repair_reason = repair_reason
-        #: True while the shard serves nothing because it waits for a repair, as after a restore from a
+        #: True while the shard is unavailable pending a repair, for example after a restore from a
         #: backup; see `sharding.state.repair`.
         self.is_restored = bool(repair_reason)
-        #: False if the shard serves nothing, in any database.
+        #: False if the shard serves no keys in any database.
         self.is_serving = has_table and not repair_reason
         self.ranges = ranges if self.is_serving else ()
-        #: The number that the row keys of database 0 carry. The other databases are not sharded.
+        #: The physical number of database 0. The other databases are not sharded.
         self.physical_db = physical_db
         self._mask = mask_of(self.ranges)
 

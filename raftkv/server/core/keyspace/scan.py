@@ -1,4 +1,4 @@
-"""Iterates over the keys of a database, in the order of their rows: by slot, then by hash."""
+"""Iterates over the keys of a database in storage order: by slot, then by hash."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from raftkv.server.core.keyspace.ownership import Ownership
 from raftkv.server.core.keyspace.pages import string_head_of
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 
-#: A scan reports keys without the wanted prefix together, once their rows have this size. Each row counts
-#: with `_SKIPPED_ROW_BYTES` more than it has, so that a step of a long read ends after a few hundred.
+#: A scan yields one placeholder per this many bytes of keys that do not match the prefix. Each skipped row is
+#: charged an extra `_SKIPPED_ROW_BYTES`, so that a read step ends after a few hundred rows.
 _SKIPPED_BYTES_MAX: Final = 128 << 10
 _SKIPPED_ROW_BYTES: Final = 4 << 10
 #: RANDOMKEY stops looking ahead at a row above this size, to bound its memory.
@@ -31,14 +31,14 @@ class KeyScans:
     physical_db: int
     now_ms: int
     ownership: Ownership | None = None
-    #: Iterators leave out the keys that don't begin with this. One ABSENT item stands for several of them.
+    #: Iterators skip keys without this prefix, and yield one ABSENT item per batch of skipped keys.
     prefix: bytes = b""
 
     def view(self, db_cache: DatabaseCache, index: int, *, joins: bool) -> Callable[[bytes], Found]:
         """Return a function that looks up a key's (value, type, size) in a snapshot taken now.
 
         The function uses the records of `db_cache` that are not newer than the log entry `index`. With
-        `joins`, it also reads the rows of long strings.
+        `joins`, it also reads large strings in full.
         """
         find = self.pending.view()
         buckets = db_cache.buckets
@@ -67,14 +67,14 @@ class KeyScans:
         return look_up
 
     def all_keys(self) -> Iterator[Found]:
-        """Return the keys of this database and their types, in the order of their rows, as of this call.
+        """Iterate over (key, type, size) for all keys in storage order, using a snapshot taken now.
 
-        Expired keys are included as ABSENT, because callers that work in slices count every row.
+        Expired keys are included as ABSENT, because time-sliced callers must account for every row.
         """
         return self._keys_in(self.pending.scan(*layout.db_range(layout.KEYS, self.physical_db)))
 
     def first_hidden_slot(self, first: int) -> int:
-        """Return the lowest slot from `first` on that the shard does not serve, or SLOT_COUNT if none."""
+        """Return the lowest slot at or after `first` that the shard does not serve, or SLOT_COUNT if none."""
         ownership = self.ownership
         if ownership is None or ownership.physical_db != self.physical_db or first >= SLOT_COUNT:
             return SLOT_COUNT
@@ -83,7 +83,7 @@ class KeyScans:
     def scan(
         self, cursor: int, count: int, has_space: Callable[[int], bool], *, end_slot: int = SLOT_COUNT
     ) -> tuple[Iterator[Found], ScanCursor]:
-        """Return an iterator of the keys of a SCAN reply from `cursor` on, and a holder of the next cursor.
+        """Return an iterator over the keys for one SCAN reply, starting at `cursor`, and the next cursor.
 
         The iterator reads a snapshot taken now. It yields (key, type, size), with the type ABSENT for an
         expired key. It ends after `count` keys, or when `has_space` returns False for a key's size in bytes,
@@ -94,7 +94,7 @@ class KeyScans:
         first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = cursor >> 32
         key_hash = cursor & 0xFFFFFFFF
-        # A client can send a cursor that it did not get from us, with a slot that does not exist.
+        # A client can send a made-up cursor with a slot that does not exist.
         first = layout.keys_from(self.physical_db, slot, key_hash) if slot < SLOT_COUNT else end
         if end_slot < SLOT_COUNT:
             end, _ = layout.slot_range(self.physical_db, end_slot)
@@ -102,10 +102,11 @@ class KeyScans:
         return self._keys_in(page_of(self.pending.scan(first, end), count, has_space, position)), position
 
     def keys_from_anywhere(self, drawn: int, count: int) -> Iterator[Found]:
-        """Return keys and their types from a random key on, as of this call: `count` live ones, or else all.
+        """Iterate over (key, type, size) from a random position, for RANDOMKEY, using a snapshot taken now.
 
-        The random number `drawn` selects a slot, and a hash within the next slot that has keys. So the
-        probability of a slot or key is proportional to the gap in front of it.
+        The result has at least `count` live keys, if that many exist. The random number `drawn` selects a
+        slot, and a hash within the next non-empty slot, so the probability of a slot or key is proportional
+        to the gap before it.
         """
         first, end = layout.db_range(layout.KEYS, self.physical_db)
         slot = drawn % SLOT_COUNT
@@ -130,7 +131,7 @@ class KeyScans:
         return self._keys_in(chain.from_iterable([self.pending.scan(*part) for part in parts]))
 
     def keys_in_slots(self, slots: range) -> Iterator[Found]:
-        """Return the keys of consecutive slots and their types, ABSENT for expired ones, as of this call."""
+        """Iterate over (key, type, size) for `slots`, using a snapshot taken now. Expired keys are ABSENT."""
         first, _ = layout.slot_range(self.physical_db, slots[0])
         _, end = layout.slot_range(self.physical_db, slots[-1])
         return self._keys_in(self.pending.scan(first, end))
@@ -159,7 +160,7 @@ class KeyScans:
 
 
 class ScanCursor:
-    """The cursor of the next SCAN call. It is set once the page has been consumed."""
+    """Holds the cursor for the next SCAN call, which is set once the key iterator is exhausted."""
 
     __slots__ = ("next",)
 
@@ -173,9 +174,9 @@ def page_of(
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the rows for one SCAN reply from `stored`, then set `position` to the next cursor.
 
-    The reply ends after `count` rows, or when `has_space` refuses the size of a key. Rows with the same slot
-    and hash stay together, because these two form the cursor. The cursor of a next row is never 0, because a
-    row with slot 0 and hash 0 is always in the first reply.
+    The reply ends after `count` rows, or when `has_space` rejects the size of a key. Rows with the same slot
+    and hash stay together, because these two form the cursor. The cursor is never 0 while rows remain,
+    because a row with slot 0 and hash 0 is always in the first reply.
     """
     last = b""
     for taken, row in enumerate(stored):

@@ -1,8 +1,8 @@
-"""Measures the size of the data, which `maxmemory` bounds.
+"""Tracks the dataset size that `maxmemory` limits.
 
-The size of a key follows from its `keys` row alone; see `size_of`. So the keyspace counts it where it changes
-that row, whatever the command or the type is. A deleted collection stops counting at once, although lazy free
-removes its pages later. Otherwise evicting one would seem to free nothing, and more keys would be evicted.
+A key's size is derived from its `keys` row alone (see `size_of`), so the keyspace updates the total whenever
+that row changes, regardless of command or type. A deleted collection is subtracted immediately, although lazy
+free removes its pages later. Otherwise evicting it would appear to free nothing, causing further evictions.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from raftkv.server.core.keyspace.pages import first_expiry_of, paged_bytes_of
 #: An `expires` or `fields` row is this much longer than the row key of its key.
 EXPIRY_BYTES: Final = 8
 
-#: The selected physical database, and the sizes of all others that are not empty. It is never changed.
+#: The selected physical database, and the sizes of all other non-empty databases. Never mutated.
 Split = tuple[int, Mapping[int, int]]
 
 
 def size_of(row_key: bytes, kind: int, expires_ms: int, value: bytes) -> int:
-    """Return the size of an existing key: its row, its pages, and its rows in the tables of expiry times."""
+    """Return the size in bytes of an existing key: its row, its pages, and its expiry index rows."""
     expiries_count = bool(expires_ms) + bool(first_expiry_of(kind, value))
     expiries_bytes = expiries_count * (len(row_key) + EXPIRY_BYTES)
     return len(row_key) + VALUE_OFFSET + len(value) + paged_bytes_of(kind, value) + expiries_bytes
 
 
 class DataSizes:
-    """The data size of each database at the leader. The sizes are stored at the end of each log entry.
+    """The data size of each database on the leader. The sizes are stored at the end of each log entry.
 
     A write changes only `total_bytes`. The size of the selected database is that total minus the sizes of the
     other databases, which are in `split`. Both fields hold immutable values, so a write is undone by
@@ -38,7 +38,7 @@ class DataSizes:
     __slots__ = ("split", "total_bytes")
 
     def __init__(self, sizes: Mapping[int, int]) -> None:
-        """Start from `sizes`, the bytes of each physical database, with database 0 selected."""
+        """Initialize from `sizes`, the size in bytes of each physical database, with database 0 selected."""
         self.total_bytes = sum(sizes.values())
         self.split = _split(sizes, 0)
 
@@ -51,9 +51,9 @@ class DataSizes:
             self.split = _split(self.by_physical_db(), physical_db)
 
     def restore(self, total_bytes: int, split: Split) -> None:
-        """Reset the data sizes to values that were saved before a write, because the write is undone.
+        """Roll the data sizes back to the values that were saved before a write.
 
-        `split` tells how `total_bytes` was divided among the databases. The same database stays selected.
+        `split` records how `total_bytes` was divided among the databases. The same database stays selected.
         """
         selected = self.split[0]
         self.total_bytes = total_bytes

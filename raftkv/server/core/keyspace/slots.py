@@ -9,9 +9,9 @@ from typing import Final
 
 SLOT_COUNT: Final = 16384
 
-#: `in` finds a number in bytes ten times faster than it finds bytes of length 1.
+#: Searching bytes with `in` is ten times faster for an int than for a one-byte string.
 _BRACE: Final = ord("{")
-#: The halves of the tags of `tag_of`, by their slots. Two of them reach every slot.
+#: Slot -> two-byte half of a hash tag, for `tag_of`. Pairs of halves cover every slot.
 _TAG_HALVES: Final = MappingProxyType(
     {crc_hqx(half, 0) & 16383: half for half in map(bytes, product(b"@ABCDEFGHIJKLMNO", repeat=2))}
 )
@@ -41,4 +41,4 @@ def tag_of(slot: int) -> bytes:
     for first in _TAG_HALVES.values():
         if second := _TAG_HALVES.get(slot ^ slot_of(first + b"\0\0")):
             return first + second
-    raise AssertionError(f"there is no slot {slot}")
+    raise AssertionError(f"invalid slot {slot}")

@@ -1,4 +1,4 @@
-"""Tells WATCH, blocked clients and client-side caching which keys the applied entries have changed.
+"""Notifies WATCH, blocked clients and client-side caching of the keys that applied log entries changed.
 
 The keys are taken from the changed rows, so command handlers need not report anything.
 """
@@ -18,28 +18,28 @@ from raftkv.server.core.keyspace.ownership import SlotRanges, mask_of
 from raftkv.server.core.keyspace.pages import first_expiry_of
 from raftkv.server.core.keyspace.slots import slot_of
 
-#: Gets the database, the key, and False if the key was only deleted. It may have been missing before.
+#: Called with the database, the key, and False if the key was only deleted (it may not have existed).
 KeyListener = Callable[[int, bytes, bool], None]
 
-#: Memory of a watched or awaited key besides its name.
+#: Memory overhead of a key that a client watches or blocks on, excluding its name.
 KEY_BYTES: Final = 700
-#: Each client may use this much even on a full node, so that a greedy one can't lock out the others.
+#: Each client may use this much even at the memory limit, so that one client cannot starve the others.
 _GRANTED_BYTES: Final = 4 << 10
-#: Keys that one commit may change before all keys count as changed.
+#: If one commit changes more keys than this, all keys are treated as changed.
 _CHANGED_COUNT_MAX: Final = 32_768
-#: Number and length of the keys that may expire in one commit before all keys count as changed.
+#: The same limit for the number and total length of the keys that expire in one commit.
 _EXPIRED_COUNT_MAX: Final = 16_384
 _EXPIRED_BYTES_MAX: Final = 4 << 20
-#: The same for hashes with due fields. It is lower, because each commit visits them again.
+#: The same limit for hashes with expired fields. It is lower, because every commit revisits them.
 _DUE_HASHES_COUNT_MAX: Final = 1024
-#: Size of the rows that a node reads to name the keys of moved slots, before all keys count as changed.
+#: The same limit for the size of the rows that are read to list the keys in migrated slots.
 _MOVED_BYTES_MAX: Final = 4 << 20
 
 
 class MovedSlots:
-    """The slots that a shard has gained or lost in the entries that were just stored.
+    """The slots that a shard gained or lost in the log entries that were just applied.
 
-    This node does not see the other shard's writes to these slots. So all their keys count as changed, for
+    This node does not see the other shard's writes to these slots, so all their keys count as changed for
     WATCH, blocked clients and client-side caching.
     """
 
@@ -50,11 +50,11 @@ class MovedSlots:
         self._changes = changes
 
     def select(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Return the keys that are in these slots."""
+        """Return the subset of `keys` that hash to the migrated slots."""
         return [key for key in keys if self._mask[slot_of(key)]]
 
     def read_keys(self) -> set[bytes] | None:
-        """Return the keys in the moved slots, to invalidate them in clients' caches. None if too many.
+        """Return the keys in the migrated slots for client-side cache invalidation, or None if too many.
 
         Keys that `KeyListeners.changed_keys` reports for the same entries are left out.
         """
@@ -76,28 +76,28 @@ class MovedSlots:
 
 
 class KeyListeners:
-    """The callbacks that are told of changed keys, for WATCH, blocked clients and client-side caching.
+    """A registry of key change callbacks, used by WATCH, blocked clients and client-side caching.
 
-    A listener must not read the keyspace while it is called.
+    A listener must not read the keyspace from within its callback.
     """
 
     def __init__(self, bytes_max: int) -> None:
-        #: The limit of `size_bytes`.
+        #: Upper limit for `size_bytes`.
         self._bytes_max = bytes_max
-        #: By key: the listeners, each with its database.
+        #: Key -> its (database, listener) pairs.
         self.by_key: dict[bytes, dict[tuple[int, KeyListener], None]] = {}
         #: Listeners for FLUSHDB, FLUSHALL and SWAPDB. Each gets a dict of the changed databases, with False
         #: for a database that was only emptied.
         self.of_databases: dict[Callable[[dict[int, bool]], None], None] = {}
-        #: Gets the results of `changed_keys` at each commit.
+        #: Called with the result of `changed_keys` on each commit.
         self.of_all_keys: Callable[[set[bytes] | None, bool], None] | None = None
         self._of_moved_slots: Callable[[MovedSlots], None] | None = None
         #: Memory of all watched and awaited keys. `Watch` and `BlockedKeys` add their shares.
         self.size_bytes = 0
-        #: Number of clients that watch keys, and the sum of their numbers of keys.
+        #: Number of clients that watch keys, and the total number of keys that they watch.
         self.watching_count = 0
         self.watched_count = 0
-        #: No hash has a due field from before this time. Scans begin here, to skip the deleted rows.
+        #: No hash still holds a field that expired before this time. Scans start here to skip tombstones.
         self._first_due_field_ms = 0
 
     def has_space(self, keys: list[bytes], own_bytes: int = 0) -> bool:
@@ -109,7 +109,7 @@ class KeyListeners:
         return own_bytes + new_bytes <= _GRANTED_BYTES or self.size_bytes + new_bytes <= self._bytes_max
 
     def count_watched(self, old_count: int, new_count: int) -> None:
-        """Record for INFO that the number of one client's watched keys has changed."""
+        """Update the INFO counters when a client goes from `old_count` to `new_count` watched keys."""
         self.watching_count += min(new_count, 1) - min(old_count, 1)
         self.watched_count += new_count - old_count
 
@@ -122,7 +122,7 @@ class KeyListeners:
             del self.by_key[key]
 
     def notify(self, keyspace: Keyspace, changes: Layer, set_and_removed: Sequence[bytes]) -> None:
-        """Call the listeners of the keys that an entry has changed."""
+        """Call the listeners of the keys and databases that a log entry's `changes` affect."""
         by_key = self.by_key
         database_at = keyspace.database_map.database_at
         keys: dict[tuple[int, bytes], bool] = {}
@@ -154,7 +154,7 @@ class KeyListeners:
         self._of_moved_slots = listener
 
     def notify_moved(self, moved: MovedSlots) -> None:
-        """Report that all keys of some slots have changed, including the missing ones."""
+        """Notify listeners that all keys in the migrated slots changed, including keys that do not exist."""
         for key in moved.select(self.by_key):
             for db, listener in list(self.by_key.get(key, ())):
                 if db == 0:
@@ -167,7 +167,7 @@ class KeyListeners:
         self.size_bytes += size_bytes
 
     def notify_all(self) -> None:
-        """Report that all keys have changed, because a snapshot has arrived or the shard has stopped."""
+        """Notify listeners that all keys changed, because a snapshot was installed or the shard stopped."""
         self._first_due_field_ms = 0
         if self.of_all_keys:
             self.of_all_keys(None, False)
@@ -178,17 +178,16 @@ class KeyListeners:
     def changed_keys(
         self, keyspace: Keyspace, changes: Layer, before_ms: int
     ) -> tuple[set[bytes] | None, bool]:
-        """Find the keys to invalidate in clients' caches, after the row `changes` were stored.
+        """Find the keys to invalidate in client-side caches after `changes` were applied.
 
         Return the set of keys, or None for all keys, and True if expiry is among the causes. The set includes
-        the keys that have expired since `before_ms`, the log's time before the changes, and hashes with
-        expired fields. Reads already treat expired data as missing, although only a later log entry deletes
-        it.
+        keys that expired since `before_ms`, the log time before the changes, and hashes with expired fields,
+        because reads treat expired data as missing even before a later log entry deletes it.
         """
         keys = set()
         now_ms = keyspace.due_ms
         ownership = keyspace.ownership
-        if layout.SLOT_TABLE_ROW in changes.puts:  # the hashes of an arrived slot were skipped so far
+        if layout.SLOT_TABLE_ROW in changes.puts:  # hashes in newly owned slots were skipped until now
             self._first_due_field_ms = 0
         for row_key in changes.puts:
             if row_key[0] == layout.KEYS and not (ownership and ownership.hides(row_key)):
@@ -199,8 +198,8 @@ class KeyListeners:
             self._first_due_field_ms = min(self._first_due_field_ms, now_ms)
             return keys, False
         expired = _due_within(keyspace, layout.EXPIRES, before_ms + 1, _EXPIRED_COUNT_MAX)
-        # The table has only the first expiry of each hash. So a hash counts as changed at every commit, until
-        # its due fields are removed: further ones may have expired meanwhile.
+        # The index holds only the earliest expiry of each hash, and more fields may have expired since then.
+        # A hash therefore counts as changed on every commit until its expired fields are removed.
         hashes = _due_within(keyspace, layout.FIELDS, self._first_due_field_ms, _DUE_HASHES_COUNT_MAX)
         if expired is None or hashes is None:
             return None, True
@@ -242,7 +241,7 @@ class Guard(Struct, array_like=True):
     key: bytes
     #: 0 if the key does not exist.
     version: int
-    #: The log time if it is a hash with due fields, else 0. Fields expire before the version shows it.
+    #: The log time if the key is a hash with expired fields, else 0. The version changes only on removal.
     due_at_ms: int = 0
 
 
@@ -281,12 +280,12 @@ class Watch:
     entries.
 
     Second, the leader finds later changes by comparing each key with its state at WATCH, called its guard.
-    Guards come from committed data: if an uncommitted entry is lost, another leader can give a key another
-    value of the same version.
+    Guards come from committed data, because if an uncommitted entry is lost, a new leader can give the key a
+    different value with the same version.
 
     Third, that comparison misses a key that was created and deleted again, so the leader also checks its
-    history of deletions. The history holds only hashes of keys, so a match may be false. After a match, the
-    node submits EXEC again unless it has seen a change itself.
+    deletion history. The history holds only key hashes, so a match may be a false positive. After a match,
+    the node resubmits EXEC unless it has observed a change itself.
     """
 
     def __init__(self, listeners: KeyListeners) -> None:
@@ -306,7 +305,7 @@ class Watch:
             self._listeners.add(keyspace.db, key, self._on_change)
 
     def _on_change(self, db: int, key: bytes, was_set: bool) -> None:
-        # The removal of a key that had expired before WATCH is no change.
+        # Removing a key that had expired before WATCH does not count as a change.
         if was_set or self.guards[db, key].version:
             # The other keys stay until `end`: one write can break many watches with thousands of keys each.
             self.is_broken = True

@@ -1,4 +1,4 @@
-"""The value types of Redis, as command handlers see them: objects that read and change the rows of one key.
+"""The Redis data types used by command handlers: objects that read and modify the rows of one key.
 
 Start with `collections`, which has hashes, sets, sorted sets and lists. A *small* collection is one encoded
 page of elements in its key's row. A *large* one is a B+ tree of pages, in `btree`. `elements` and

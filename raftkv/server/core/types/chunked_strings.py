@@ -1,6 +1,6 @@
-"""Reads and changes parts of strings. A long string is cut into chunks when a part of it first changes.
+"""Reads and writes byte ranges of strings. A large string is split into chunks on its first partial update.
 
-Later changes write only their chunks and the row of the key; see `pages.StringHead` for the format. Commands
+Later updates write only the affected chunks and the key's row; see `pages.StringHead` for the format. Commands
 that replace the whole value, such as SET, store it in one row again.
 """
 
@@ -31,7 +31,7 @@ class StringValue:
         self._keyspace = keyspace
         self._key = key
         self.exists = record is not None
-        #: The content of a string that is in one row. For a long string, it is empty until it is needed.
+        #: The content of an unchunked string. For a large string, it is loaded on first use.
         self._whole = record.value if record and record.kind == STRING else b""
         self._head = string_head_of(record.value) if record and record.kind == LONG_STRING else None
         self.length = self._head.size_bytes if self._head else len(self._whole)
@@ -39,7 +39,7 @@ class StringValue:
         self.changed: dict[int, bytes] = {}
 
     def read(self, first: int, end: int) -> bytes:
-        """Return the bytes of [first, end) that are within the string."""
+        """Return the byte range [first, end) of the string, truncated to its length."""
         end = min(end, self.length)
         if first >= end:
             return b""
@@ -51,7 +51,7 @@ class StringValue:
         return b"".join(map(self._chunk, numbers))[skipped : skipped + end - first]
 
     def write(self, offset: int, part: bytes) -> None:
-        """Put `part` at `offset`. Zero bytes fill a gap before it. Raises StringTooLong."""
+        """Write `part` at `offset`, zero-padding any gap before it. Raises StringTooLong."""
         end = offset + len(part)
         self.length = max(self.length, end)
         self._keyspace.check_length(end)
@@ -79,7 +79,7 @@ class StringValue:
         if head is None:
             keyspace.set_string(self._key, self._whole, KEEP_EXPIRY, is_edit=True)
             return
-        if not head.prefix:  # it has just been cut into chunks
+        if not head.prefix:  # the string was just split into chunks
             keyspace.drop_pages_of(self._key)
             head.prefix = keyspace.new_prefix(self._key)
         head.size_bytes = self.length
@@ -94,5 +94,5 @@ class StringValue:
         return self._whole
 
     def _chunk(self, number: int) -> bytes:
-        assert self._head is not None, "the string is in one row"
+        assert self._head is not None, "string is not chunked"
         return self.changed.get(number) or self._head.chunk(number, self._keyspace.get_page)

@@ -1,8 +1,8 @@
-"""Reads, adds and pops single elements, which is what most commands on collections do.
+"""Fast paths for the most common collection commands, which read, add or pop a single element.
 
-A small collection that stays small is edited in its row, for half of what opening it costs. The functions
-for many commands open a collection once for all consecutive commands on its key. They may stop early, and
-return one reply for each command that they ran.
+A small collection that stays small is edited directly in its row, at half the cost of opening it. The bulk
+functions open a collection once for all consecutive commands on its key. They may stop early, and return one
+reply for each command that they ran.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftkv.server.core.types.collections import (
     SortedSet,
 )
 
-#: `Keyspace.work` after which the functions for many commands stop, so that the entry can end.
+#: `Keyspace.work` after which the bulk functions stop, so that the log entry can be completed.
 _WORK_MAX: Final = 1 << 20
 _NEW: Final = bytes((LISTPACK,))
 
@@ -71,7 +71,7 @@ def get_element(
 ) -> Any:
     """Return the value of a field or member, or None if it does not exist.
 
-    `kind` is the class of the collection at `key`. With `peeks`, a long value is not read, and the result is
+    `kind` is the class of the collection at `key`. With `peeks`, a large value is not read, and the result is
     its `Reference`. Raises WrongType, ReadsDueKey.
     """
     if key in keyspace.opened.by_key:
@@ -111,7 +111,7 @@ def set_element(
         return before
     record = find_collection(kind, keyspace, key)
     is_hash = kind is Hash
-    # Only a short element can leave the encoding as it is. Parsing a word as a number takes 5 microseconds.
+    # Only a short element can leave the encoding unchanged. Parsing a non-numeric name takes 5 microseconds.
     is_short = max(len(name), len(value) if is_hash else 0) <= LISTPACK_ELEMENT_BYTES_MAX
     may_be_integer = kind is Set and name < b":"  # the character after the digits
     is_integer = may_be_integer and parse_integer(name) is not None
@@ -151,7 +151,7 @@ def set_elements(
     names: Sequence[bytes],
     values: Sequence[Any],
 ) -> list[Any]:
-    """Run many HSETs, SADDs or ZADDs of one element. Return 1 for each new element, else 0.
+    """Run a batch of single-element HSETs, SADDs or ZADDs. Return 1 for each new element, else 0.
 
     Command i sets `names[i]` of `keys[i]` to `values[i]`. The result is shorter than `keys` if the work limit
     ends the run early. Raises WrongType, TooLarge.
@@ -201,7 +201,7 @@ def push_items(is_left: bool, keyspace: Keyspace, key: bytes, items: Sequence[by
 
 
 def push_each(is_left: bool, keyspace: Keyspace, keys: Sequence[bytes], items: Sequence[bytes]) -> list[Any]:
-    """Run many LPUSHes or RPUSHes of one item. Return each new length.
+    """Run a batch of single-item LPUSHes or RPUSHes. Return the list length after each push.
 
     Command i pushes `items[i]` to `keys[i]`. The result is shorter than `keys` if the work limit ends the run
     early. Raises WrongType, TooLarge.

@@ -1,4 +1,4 @@
-"""Positions and distances on the Earth, for the geo commands.
+"""Geohash encoding, distances and search areas for the GEO commands.
 
 A grid of depth n has 2**n columns and rows. The number of a cell interleaves the bits of its column and row,
 so the finer cells within it have consecutive numbers. The score of a position is its cell at depth 26.
@@ -13,7 +13,7 @@ from typing import Final
 #: Longitude and latitude in degrees.
 Coordinates = tuple[float, float]
 
-# The figures of Redis.
+# The same constants as in Redis.
 LONGITUDE_MAX: Final = 180.0
 LATITUDE_MAX: Final = 85.05112878
 _EARTH_RADIUS_M: Final = 6372797.560856
@@ -27,7 +27,7 @@ _DEGREE: Final = pi / 180
 
 
 def meters_between(first: Coordinates, second: Coordinates) -> float:
-    """Return the distance by the haversine formula."""
+    """Return the great-circle distance between two positions in meters, using the haversine formula."""
     start = first[1] * _DEGREE
     end = second[1] * _DEGREE
     if first[0] == second[0]:
@@ -79,7 +79,7 @@ _NEIGHBORS: Final = ((0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), 
 
 @dataclass(slots=True)
 class Bounds:
-    """A rectangle of the finest grid, which tests a score much faster than decoding its position would.
+    """A bounding box on the finest geohash grid. Testing a score against it is much faster than decoding it.
 
     The fields are the outermost columns and rows, with their bits spread out as in the number of a cell.
     """
@@ -104,7 +104,7 @@ class Area:
     is_box: bool = False
 
     def meters_to(self, position: Coordinates) -> float | None:
-        """Return the distance of a position from the center. None if it is outside."""
+        """Return the distance in meters from the center to `position`, or None if it is outside the area."""
         center = self.center
         corner = center[0], position[1]
         is_outside_of_box = self.is_box and (
@@ -116,7 +116,7 @@ class Area:
         return meters if self.is_box or meters <= self.east_m else None
 
     def bounds(self) -> Bounds:
-        """Return a rectangle of the finest grid that contains the whole area."""
+        """Return a bounding box on the finest geohash grid that contains the whole search area."""
         longitude, latitude = self.center
         north = self.north_m / _EARTH_RADIUS_M / _DEGREE
         # By the haversine formula, longitudes can differ most at the latitude that is nearest to a pole.
@@ -129,7 +129,7 @@ class Area:
     def score_ranges(self) -> list[tuple[int, int]]:
         """Return the sorted set score ranges [first, end) of up to nine geohash cells that cover the area.
 
-        The cells are the same as in Redis, because they decide the order of an unsorted reply, and which
+        The cells are the same as in Redis, because they determine the order of an unsorted reply, and which
         matches COUNT ANY returns.
         """
         longitude, latitude = self.center

@@ -1,8 +1,8 @@
 """Adds, parses and formats floating-point numbers exactly as Redis does on x86-64.
 
-There, C's long double has a mantissa of 64 bits. On other CPUs it has 53 or 113 bits, and Redis itself gives
-other results. This module computes with integers, so all CPUs give the same bytes. Exact decimals would
-differ from Redis: for 1000.1 + 0 it returns 1000.09999999999999998.
+On x86-64, C's long double has a 64-bit mantissa. On other CPUs it has 53 or 113 bits, and Redis returns
+different results. This module uses integer arithmetic, so the output is identical on all CPUs. Exact decimal
+arithmetic would not match Redis, which returns 1000.09999999999999998 for 1000.1 + 0.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from decimal import Decimal
 from fractions import Fraction
 from typing import Final
 
-#: Texts of this length and above are not numbers (redis MAX_LONG_DOUBLE_CHARS).
+#: Strings of this length or longer are not valid numbers (redis MAX_LONG_DOUBLE_CHARS).
 TEXT_BYTES_END: Final = 5 * 1024
 
 _MANTISSA_BITS: Final = 64
 #: All finite numbers are below 2 to the power of this.
 _EXPONENT_END: Final = 16384
-#: Exponent of the last bit of the smallest numbers, which have fewer bits.
+#: Exponent of the least significant bit of subnormal numbers.
 _EXPONENT_MIN: Final = -16445
 #: Numbers beyond these powers of ten are infinite or zero. Larger powers would take too long to compute.
 _TEN_EXPONENT_MAX: Final = 4940
 _TEN_EXPONENT_MIN: Final = -4960
-#: Larger exponents in a text are reduced to this. The text has too few digits to compensate for it.
+#: Larger exponents in the input are clamped to this. The input has too few digits to compensate for it.
 _WRITTEN_EXPONENT_MAX: Final = 100_000
 
-#: Maximum number of digits after the point (redis ld2string).
+#: Maximum number of decimal places (redis ld2string).
 _DIGITS: Final = 17
 
-# No part can match where its neighbour does, so a text that is not a number is refused in one pass.
+# Adjacent parts never match the same character, so invalid input is rejected in one pass.
 _DECIMAL: Final = re.compile(rb"([+-]?)([0-9]*)(?:\.([0-9]*))?(?:[eE]([+-]?[0-9]+))?")
 _HEXADECIMAL: Final = re.compile(rb"([+-]?)0[xX]([0-9a-fA-F]*)(?:\.([0-9a-fA-F]*))?(?:[pP]([+-]?[0-9]+))?")
 _INFINITE_WORD: Final = re.compile(rb"[+-]?inf(inity)?", re.IGNORECASE)
@@ -38,7 +38,7 @@ _INFINITE_WORD: Final = re.compile(rb"[+-]?inf(inity)?", re.IGNORECASE)
 
 @dataclass(slots=True)
 class LongDouble:
-    """The number mantissa * 2**exponent."""
+    """An emulated x86-64 long double with the value mantissa * 2**exponent."""
 
     #: Invariant: between -2**64 and 2**64.
     mantissa: int
@@ -76,7 +76,7 @@ def parse_long_double(text: bytes) -> LongDouble | None:
         return ZERO
     read = _read_decimal if base == 10 else _read_hexadecimal
     number = read(digits, _read_exponent(exponent), len(fraction))
-    # A number so small that it becomes zero is out of range too, as in Redis.
+    # A number that underflows to zero is also out of range, as in Redis.
     if number is INFINITE or not number.mantissa:
         return None
     return LongDouble(-number.mantissa, number.exponent) if sign == b"-" else number
@@ -99,7 +99,7 @@ def add(first: LongDouble, second: LongDouble) -> LongDouble | None:
 
 
 def format_long_double(number: LongDouble) -> bytes:
-    """Format a finite number with up to 17 digits after the point (redis ld2string, LD_STR_HUMAN)."""
+    """Format a finite number with up to 17 decimal places (redis ld2string, LD_STR_HUMAN)."""
     scaled = abs(number.mantissa) * 10**_DIGITS
     if number.exponent >= 0:
         scaled <<= number.exponent
@@ -145,7 +145,7 @@ def _read_hexadecimal(digits: bytes, exponent: int, fraction_count: int) -> Long
 
 
 def _rounded(numerator: int, denominator: int) -> LongDouble:
-    """Return the number nearest to a positive fraction, ties to even, or INFINITE if it is too large."""
+    """Round a positive fraction to the nearest long double, ties to even. Return INFINITE on overflow."""
     exponent = numerator.bit_length() - denominator.bit_length() - _MANTISSA_BITS
     # The fraction divided by 2**exponent has 64 or 65 bits before the point.
     if exponent < 0:

@@ -1,17 +1,17 @@
-"""Reads or changes one element of an encoded page, mostly without decoding the others; see `Tree.patch`.
+"""Reads or modifies one element of an encoded page, usually without decoding the rest; see `Tree.patch`.
 
 The result is the same as after decoding, changing and encoding the page, which takes twice as long. A page of
 a hash, set or sorted set is a MessagePack map:
 
     page     header with the number of elements | name | value | name | value ...
-    string   C4 | length 1 | bytes          or, from 256 bytes on, C5 | length 2 | bytes
+    string   C4 | length 1 | bytes          or, for 256 bytes and more, C5 | length 2 | bytes
     value    a string in a hash, C3 in a set, CB | score 8 in a sorted set
 
-If a search does not find an encoded name, the element is missing. A match proves less, because it may lie
-inside another name or value. But in most pages the byte C4 only occurs where a string begins, and counting
-shows that. Other pages are decoded.
+If a byte search does not find an encoded name, the element is missing. A match can be a false positive inside
+another name or value. In most pages, however, the byte C4 occurs only at the start of a string, which is
+verified by counting it. All other pages are decoded.
 
-Each function takes a page's row and its number of elements. An edit returns the new ones, and a result.
+Each function takes an encoded page and its element count. An edit returns the new page, count, and a result.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LONG: Final = 0xC5
 #: Longer rows may hold strings that begin with C6 and a length of 4 bytes.
 _ROW_BYTES_MAX: Final = 1 << 16
 _PACKED_SCORE_BYTES: Final = 9
-#: The headers of maps, by their number of elements. A page has far fewer than 256.
+#: MessagePack map headers, indexed by element count. A page has far fewer than 256 elements.
 _HEADERS: Final = tuple(b"%c" % (0x80 + count) if count < 16 else b"\xde\0%c" % count for count in range(256))
 
 

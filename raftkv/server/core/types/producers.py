@@ -1,6 +1,6 @@
-"""Remembers the messages that producers have added to a stream, so that XADD IDMP can detect a retry.
+"""Tracks the messages that producers added to a stream, so that XADD IDMP can deduplicate retries.
 
-Each message has three elements in the stream's tree `messages`:
+Each message has three elements in the stream's `messages` tree:
 
     key                              array               purpose
     ------------------------------   -----------------   -----------------------------------
@@ -22,14 +22,14 @@ from raftkv.server.core.types.stream_records import ID, ID_BYTES
 from raftkv.server.core.types.streams import BEHIND, Stream, name_key
 
 _SERIAL_BYTES: Final = 8
-#: Expired messages that a new one removes. Any number above 1 makes them disappear in the end.
+#: Number of expired messages removed per new message. Any value above 1 eventually removes them all.
 _REMOVED_MAX: Final = 4
 
 
 class Producers:
-    """The message ids that one stream remembers for each producer, so that XADD IDMP can detect a retry.
+    """The idempotent IDs that one stream retains for each producer, so that XADD IDMP can detect a retry.
 
-    Messages expire by the time `now_ms`. After a change, the caller saves the stream.
+    Expiry is evaluated at `now_ms`. After a change, the caller must save the stream.
     """
 
     def __init__(self, stream: Stream, now_ms: int) -> None:
@@ -39,7 +39,7 @@ class Producers:
         self._first_id = ID.pack(max(0, now_ms + 1 - 1000 * stream.counters.message_duration_s), 0)
 
     def entry_of(self, producer: bytes, message: bytes) -> bytes | None:
-        """Return the id of the stream entry that `producer` has added under the idempotency id `message`.
+        """Return the id of the stream entry that `producer` added under the idempotent ID `message`.
 
         Return None if that message is unknown or has expired.
         """
@@ -47,9 +47,9 @@ class Producers:
         return entry_id if found and (entry_id := unpack(found)[0]) >= self._first_id else None
 
     def add(self, producer: bytes, message: bytes, entry_id: bytes) -> None:
-        """Remember that `producer` has added the entry `entry_id` under the idempotency id `message`.
+        """Record that `producer` added the entry `entry_id` under the idempotent ID `message`.
 
-        If the producer then has too many remembered messages, its oldest one is forgotten.
+        If this exceeds the per-producer limit, the producer's oldest message is dropped.
         """
         for element in list(self._map.elements(self._expired()[:_REMOVED_MAX])):
             self._forget(*unpack(element[1 + ID_BYTES + _SERIAL_BYTES :]))
@@ -75,11 +75,11 @@ class Producers:
         return range(self._map.rank_of(b"t"), self._map.rank_of(b"t" + self._first_id))
 
     def messages_count(self) -> int:
-        """Return how many unexpired idempotency ids of XADD IDMP the stream remembers, over all producers."""
+        """Return the number of unexpired idempotent IDs in the stream, across all producers."""
         return self._map.tree.count - self._expired().stop
 
     def are_active(self) -> Iterator[bool]:
-        """Yield one flag per producer of XADD IDMP: True if its newest idempotency id has not expired."""
+        """Yield one flag per XADD IDMP producer: True if its latest idempotent ID has not expired."""
         ranks = self._map.tagged(b"p")
         rank = ranks.start
         while rank < ranks.stop:

@@ -1,4 +1,4 @@
-"""The stored records of a stream besides its entries: counters, groups, consumers and deliveries."""
+"""The stored metadata of a stream: counters, consumer groups, consumers and deliveries."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ZERO_ID: Final = bytes(ID_BYTES)
 MAX_ID: Final = b"\xff" * ID_BYTES
 #: The `time_ms` of a pending entry that XNACK has released.
 RELEASED: Final = -1
-#: Sorts deliveries: their time, counted from RELEASED, and their serial number.
+#: Sort key of a delivery: its time relative to RELEASED, and its serial number.
 TIME_KEY: Final = struct.Struct(">QQ")
 
 
@@ -28,10 +28,10 @@ class StreamCounters(Struct, array_like=True, omit_defaults=True, gc=False):
     added_count: int = 0
     tags_count: int = 0
     serials_count: int = 0
-    #: For XADD IDMP: how long messages are remembered, and how many for each producer.
+    #: For XADD IDMP: how long messages are retained, and how many per producer.
     message_duration_s: int = 100
     messages_max: int = 100
-    #: Number of messages that were ever remembered, and of retries that were detected.
+    #: Total number of messages ever recorded, and of duplicates detected.
     messages_count: int = 0
     duplicates_count: int = 0
 
@@ -43,7 +43,7 @@ class ConsumerGroup(Struct, array_like=True, gc=False):
     last_id: bytes
     #: Number of entries that were ever added up to `last_id`. None if that is not known.
     read_count: int | None
-    #: True if `by_time` has its pending entries. Only groups that use XREADGROUP CLAIM pay for that tree.
+    #: True if `by_time` indexes its pending entries. Only groups that use XREADGROUP CLAIM pay for the index.
     is_sorted_by_time: bool = False
 
     @property
@@ -55,7 +55,7 @@ class ConsumerGroup(Struct, array_like=True, gc=False):
 class Consumer(Struct, array_like=True, gc=False):
     name: bytes
     tag: bytes
-    #: When it last asked for entries, and when it last got some (-1: never).
+    #: Time of the last read attempt, and of the last successful read (-1 for never).
     seen_ms: int
     active_ms: int = -1
 
@@ -67,7 +67,7 @@ class Delivery(Struct, array_like=True, gc=False):
     consumer_tag: bytes
     time_ms: int
     count: int
-    #: Orders the deliveries of one millisecond. `Stream.deliver` sets it.
+    #: Orders deliveries within the same millisecond. Set by `Stream.deliver`.
     serial: int = 0
 
     def idle_ms(self, now_ms: int) -> int:

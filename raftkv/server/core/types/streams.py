@@ -1,4 +1,4 @@
-"""Streams and their consumer groups, as command handlers see them.
+"""The stream data type for command handlers: entries, consumer groups and pending entries lists.
 
 A stream always has a `Head`, so it is copied and deleted like a large collection. The head's `roots` are four
 to six trees, followed by the `StreamCounters`. Each tree sorts bytes: a key followed by a MessagePack array.
@@ -13,12 +13,12 @@ to six trees, followed by the `StreamCounters`. Each tree sorts bytes: a key fol
     by_time   group's tag | time_key     empty
     messages  see `producers`
 
-The last two get their roots when they are first used.
+The last two trees are created on first use.
 
 An id has 16 bytes: milliseconds and sequence number. A tag is a serial number in MessagePack. A consumer's
 tag begins with its group's tag, so a group is one range in each tree.
 
-Invariant: no key is a prefix of another key. So keys alone determine the order, and the separators in a
+Invariant: no key is a prefix of another key, so keys alone determine the order, and the separators in a
 tree's inner nodes hold no part of an array. Replacing an array never moves its element.
 """
 
@@ -121,14 +121,13 @@ class OrderedMap:
 def name_key(tag: bytes, name: bytes) -> bytes:
     """Return the B+ tree key for a `name`, such as a consumer's: the prefix `tag`, the name, two zero bytes.
 
-    Zero bytes in the name are escaped. So keys with the same `tag` sort by name, and none is a prefix of
-    another.
+    Zero bytes in the name are escaped, so keys with the same `tag` sort by name and are prefix-free.
     """
     return b"%b%b\0\0" % (tag, name.replace(b"\0", b"\0\1"))
 
 
 class Stream(List):
-    """A list of entries whose ids rise. Unlike other collections, it exists even if it is empty."""
+    """A Redis stream: a list of entries with increasing ids. Unlike other collections, it can be empty."""
 
     KIND = layout.STREAM
     _ORDER = BY_BYTES
@@ -136,12 +135,12 @@ class Stream(List):
 
     def __init__(self, keyspace: Keyspace, key: bytes, *, value: bytes | None = None) -> None:
         super().__init__(keyspace, key, value=value)
-        assert self.tree.rows is not None, "a stream has no head"
+        assert self.tree.rows is not None, "stream head is missing"
         self._rows = self.tree.rows
         self.exists = bool(self._rows.head.prefix)
         self.entries = OrderedMap(self.tree)
         counters = self._rows.head.roots[-1]
-        assert isinstance(counters, bytes), "a stream has no counters"
+        assert isinstance(counters, bytes), "stream counters are missing"
         self.counters = StreamCounters(*unpack(counters))
         #: The maps that this command has opened, by the positions of their roots.
         self._maps = {0: self.entries}
@@ -245,7 +244,7 @@ class Stream(List):
 
     def behind(self, entry_id: bytes) -> range:
         """Return the positions of the stream entries whose ids are greater than `entry_id`."""
-        if entry_id >= self.counters.last_id:  # readers that have caught up need no page
+        if entry_id >= self.counters.last_id:  # no page read is needed for a reader that has caught up
             return range(0)
         return range(self.entries.rank_of(entry_id + BEHIND), len(self))
 
@@ -378,7 +377,7 @@ class Stream(List):
     def deliver(self, group: ConsumerGroup, entry_id: bytes, delivery: Delivery) -> None:
         """Record `entry_id` as pending in `group`, for the consumer that `delivery` names.
 
-        If the entry was pending for another consumer, that consumer loses it.
+        If the entry was pending for another consumer, its ownership is transferred.
         """
         before = self.delivery(group, entry_id)
         delivery.serial = self.new_serial()
@@ -393,7 +392,7 @@ class Stream(List):
             self.owned.put(delivery.consumer_tag + entry_id)
 
     def release(self, group: ConsumerGroup, entry_id: bytes, count: int) -> None:
-        """Make an entry pending without a consumer, so that any consumer can claim it at once."""
+        """Mark an entry as pending without an owner, so that any consumer can claim it immediately."""
         self.deliver(group, entry_id, Delivery(b"", group.nobody.tag, RELEASED, count))
 
     def acknowledge(self, group: ConsumerGroup, entry_id: bytes) -> bool:
@@ -415,7 +414,7 @@ class Stream(List):
         return delivery
 
     def sort_by_time(self, group: ConsumerGroup) -> None:
-        """Index the pending entries of `group` by delivery time, unless that was done before.
+        """Index the pending entries of `group` by delivery time, unless they are already indexed.
 
         XREADGROUP CLAIM needs this index. The caller must then store the group with `put_group`.
         """
@@ -427,7 +426,7 @@ class Stream(List):
     def delivered_until(self, group: ConsumerGroup, time_ms: int) -> range:
         """Find the pending entries of `group` that were delivered by `time_ms`, or released by XNACK.
 
-        Return their positions in `by_time`, the index by delivery time.
+        Return their positions in `by_time`, the delivery time index.
         """
         if time_ms < 0:
             return range(0)
@@ -435,7 +434,7 @@ class Stream(List):
         return range(self.by_time.rank_of(group.tag), self.by_time.rank_of(end))
 
     def oldest_delivery_ms(self, group: ConsumerGroup) -> int | None:
-        """Return the earliest time in the group's index by delivery time. None if the index is empty."""
+        """Return the earliest time in the group's delivery time index, or None if the index is empty."""
         if not (ranks := self.delivered_until(group, INT64_MAX)):
             return None
         shifted_ms: int = TIME_KEY.unpack_from(self.by_time.at(ranks.start), len(group.tag))[0]
@@ -445,7 +444,7 @@ class Stream(List):
         """Return up to `count` ids of pending entries that were delivered by `time_ms`, oldest first.
 
         Entries that XNACK has released are included. Entries that were deleted from the stream are skipped.
-        They stay pending, as in Redis, but leave the index by delivery time, so they are skipped only once.
+        They stay pending, as in Redis, but leave the delivery time index, so they are skipped only once.
         """
         ranks = self.delivered_until(group, time_ms)
         ids: list[bytes] = []
@@ -500,11 +499,11 @@ class Stream(List):
     def _is_pending(self, groups: list[ConsumerGroup], entry_id: bytes) -> bool:
         return any(group.tag + entry_id in self.pending for group in groups)
 
-    # -- the progress of a group ------------------------------------------------------------
-    # The tree could always give the exact lag. But clients expect Redis's figures, including its nulls.
+    # -- consumer group progress ------------------------------------------------------------
+    # The tree could always give the exact lag, but clients expect the same values as in Redis, even nulls.
 
     def advance(self, group: ConsumerGroup, entry_id: bytes) -> None:
-        """Make `entry_id`, the next unread entry, the last delivered id of `group`, and count it as read."""
+        """Advance the last delivered id of `group` to `entry_id`, its next unread entry, and count it."""
         if group.read_count is None or group.last_id < self.first_id or self._has_gap_from(group.last_id):
             group.read_count = self._added_up_to(entry_id)
         else:
@@ -522,7 +521,7 @@ class Stream(List):
         return None if read_count is None else added_count - read_count
 
     def _has_gap_from(self, entry_id: bytes) -> bool:
-        """True if XDEL has left a gap among the entries, at this id or a higher one."""
+        """True if XDEL left a gap in the stream at or after `entry_id`."""
         deleted_id = self.counters.deleted_id
         return entry_id <= deleted_id and ZERO_ID < self.first_id <= deleted_id
 
@@ -530,7 +529,7 @@ class Stream(List):
         """Return how many entries were ever added to the stream up to `entry_id`, or None if unknown.
 
         The number is known for the stream's last id. If XDEL has left no gaps, it is also known for ids up to
-        that of the first entry.
+        the first entry's id.
         """
         added_count = self.counters.added_count
         last_id = self.counters.last_id

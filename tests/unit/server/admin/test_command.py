@@ -210,7 +210,7 @@ def test_getkeysandflags_tells_what_is_done_to_the_keys() -> None:
 def test_a_long_pattern_is_refused() -> None:
     """Every loop has a limit."""
     assert ask(open_session(), "COMMAND", "LIST", "FILTERBY", "PATTERN", "*a" * 2049) == Error(
-        "ERR the pattern is longer than 4096 bytes"
+        "ERR pattern is longer than 4096 bytes"
     )
 
 

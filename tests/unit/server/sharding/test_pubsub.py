@@ -226,5 +226,7 @@ def test_the_standalone_port_has_channels_of_all_shards_but_no_shard_channels() 
     assert client.ask("SELECT 1", "PUBLISH news 1") == [b"OK", 0]
     client.send("SSUBSCRIBE t", "SPUBLISH t 1", "EVAL return(redis.call('SPUBLISH','t','1')) 0")
     shards.run(50)
-    assert ["shard channels only on" in reply for reply in texts(client.replies())] == [True] * 3
+    assert ["shard channels require the cluster port" in reply for reply in texts(client.replies())] == [
+        True
+    ] * 3
     assert messages(listener) == [b"1"]

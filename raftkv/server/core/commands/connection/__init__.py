@@ -1,8 +1,8 @@
-"""The commands that concern a client's connection, pub/sub or the settings, and use no stored keys.
+"""Connection, pub/sub and configuration commands, which do not access stored keys.
 
-Each handler gets the client's Session, and runs on the node that the client is connected to.
+Each handler receives the client's Session and runs on the node that the client is connected to.
 
-Start with `connection`: PING, HELLO, AUTH, SELECT, MULTI and similar commands. `client` has CLIENT, and
-`tracking` its subcommands for client-side caching. `pubsub` has SUBSCRIBE, PUBLISH and PUBSUB. `config` has
-CONFIG GET and CONFIG SET.
+Start with `connection`: PING, HELLO, AUTH, SELECT, MULTI and similar commands. `client` implements CLIENT,
+and `tracking` its client-side caching subcommands. `pubsub` implements SUBSCRIBE, PUBLISH and PUBSUB, and
+`config` implements CONFIG GET and CONFIG SET.
 """

@@ -1,6 +1,6 @@
-"""CLIENT: names, describes and controls connections.
+"""The CLIENT command, which names, inspects and controls client connections.
 
-Handlers change the client's own Session, or ask the node to act on other connections.
+Handlers modify the client's own Session, and act on other connections through the node.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from raftkv.server.core.session.auth import find_user
 from raftkv.server.core.session.session import ReplyMode, Session
 from raftkv.server.core.session.subscriptions import CHANNEL, PATTERN, SHARD
 
-#: Redis's types of clients (redis getClientTypeByName). Only the first two exist here.
+#: Redis client types (redis getClientTypeByName). Only the first two exist in raftkv.
 _CLIENT_TYPES = (b"normal", b"pubsub", b"master", b"primary", b"replica", b"slave")
 
 _NO_SUCH_CLIENT = Error("ERR No such client")
@@ -43,24 +43,24 @@ _REPLY_MODES = {b"on": ReplyMode.ON, b"off": ReplyMode.OFF, b"skip": ReplyMode.S
 _BAD_CLIENT_NAME = Error("ERR Client names cannot contain spaces, newlines or special characters.")
 #: All visible ASCII characters.
 _PLAIN = bytes(range(0x21, 0x7F))
-#: Maximum length of a client's name, and of its library's name and version. No buffer limit counts them.
+#: Maximum length of a client name, library name or library version. No buffer limit covers them.
 _NAME_BYTES_MAX = 1024
 
 
 def check_name(name: bytes, error: Error = _BAD_CLIENT_NAME) -> None:
-    """Check a client's name, or its library's name or version (redis validateClientName).
+    """Validate a client name, library name or library version (redis validateClientName).
 
     Raises CommandError if `name` is too long. Raises CommandError with `error` if `name` has anything but
     visible ASCII characters, which would break the format of CLIENT LIST.
     """
     if len(name) > _NAME_BYTES_MAX:
-        raise CommandError(Error(f"ERR a client's name or version has at most {_NAME_BYTES_MAX} bytes"))
+        raise CommandError(Error(f"ERR client name or version must be at most {_NAME_BYTES_MAX} bytes"))
     if name.translate(None, _PLAIN):
         raise CommandError(error)
 
 
 def on_setname(session: Session, args: list[bytes]) -> Reply:
-    """Set the connection's name. An empty name removes it."""
+    """CLIENT SETNAME: set the connection name, or remove it if the argument is empty."""
     check_name(args[2])
     session.name = args[2]
     return OK
@@ -71,7 +71,7 @@ def on_getname(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_setinfo(session: Session, args: list[bytes]) -> Reply:
-    """Set the name or the version of the client's library (redis CLIENT SETINFO)."""
+    """CLIENT SETINFO: set the name or version of the client library."""
     attribute = args[2].lower()
     value = args[3]
     if attribute not in (b"lib-name", b"lib-ver"):
@@ -86,7 +86,7 @@ def on_setinfo(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_capa(session: Session, args: list[bytes]) -> Reply:
-    """valkey CLIENT CAPA: record whether the client announces the capability `redirect`.
+    """valkey CLIENT CAPA: record whether the client announces the `redirect` capability.
 
     Only the CAPA filter of CLIENT LIST and CLIENT KILL uses the flag. Routing does not depend on it.
     """
@@ -95,7 +95,7 @@ def on_capa(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_list(session: Session, args: list[bytes]) -> Reply:
-    """Describe all connections, or those that match all filters, one per line."""
+    """CLIENT LIST: return one line for each connection that matches all given filters."""
     now_ms = session.node.now_us() // 1000
     options = args[2:]
     if (
@@ -104,7 +104,7 @@ def on_list(session: Session, args: list[bytes]) -> Reply:
         and _FILTERS.isdisjoint(map(bytes.lower, options[1:]))
     ):
         client_ids = [integer_of(option, Error("ERR Invalid client ID")) for option in options[1:]]
-        chosen = list(session.node.sessions(client_ids))  # in the order of the request, with repetitions
+        chosen = list(session.node.sessions(client_ids))  # in request order, including duplicates
     else:
         chosen = _select(session, options, kills=False)
     lines = {other: describe(other, now_ms) + b"\n" for other in set(chosen)}
@@ -118,7 +118,7 @@ def on_info(session: Session, _args: list[bytes]) -> Reply:
 
 
 def describe(session: Session, now_ms: int) -> bytes:
-    """Return the line of CLIENT LIST for one connection (redis catClientInfoString).
+    """Return the CLIENT LIST line for one connection (redis catClientInfoString).
 
     Fields that have no meaning in raftkv are constant. This function must be fast: CLIENT LIST may call it
     for ten thousand clients while no other command runs.
@@ -144,7 +144,7 @@ def describe(session: Session, now_ms: int) -> bytes:
 
 
 def note_denial(session: Session, denial: Denial, user_name: bytes) -> None:
-    """Record in ACL LOG that a command or login of this client was denied."""
+    """Add an ACL LOG entry for a denied command or a failed authentication attempt by this client."""
     now_ms = session.node.now_us() // 1000
     context = b"multi" if session.queued else b"toplevel"
     session.node.users.note(denial, context, user_name, now_ms, describe(session, now_ms))
@@ -169,7 +169,7 @@ def _flags_of(session: Session) -> str:
 
 #: True for the connections that a filter selects.
 _Condition = Callable[[Session], bool]
-#: The filters that match a text. Each function returns that text for a connection. None matches nothing.
+#: Filters that compare a string. Each function returns that string for a connection. None never matches.
 _TEXT_FILTERS: Final[dict[bytes, Callable[[Session], bytes | None]]] = {
     b"addr": lambda other: other.connection.address.encode(),
     b"laddr": lambda other: other.connection.local_address.encode(),
@@ -193,8 +193,8 @@ def _select(session: Session, words: list[bytes], *, kills: bool) -> list[Sessio
     """Return the connections that match all filters in `words`.
 
     `kills` is True for CLIENT KILL, and False for CLIENT LIST. If a filter is repeated, the last value
-    counts, as in Redis. Repeated ID and NOT-ID filters add up, as in Valkey. The exception is ID in CLIENT
-    KILL, which would then close more connections than Redis does.
+    wins, as in Redis. Repeated ID and NOT-ID filters accumulate, as in Valkey. The exception is ID in CLIENT
+    KILL, where accumulating would close more connections than Redis does.
     """
     conditions: dict[bytes, _Condition] = {}
     ids: dict[bytes, set[int]] = {}
@@ -234,7 +234,7 @@ def _select(session: Session, words: list[bytes], *, kills: bool) -> list[Sessio
 def _read_condition(session: Session, name: bytes, value: bytes) -> _Condition:
     """Return a predicate on connections for one filter of CLIENT LIST or CLIENT KILL.
 
-    If `name` begins with `not-`, the caller has to negate the predicate.
+    If `name` starts with `not-`, the caller must negate the predicate.
     """
     kind = name.removeprefix(b"not-")
     shown = printable(name).upper()
@@ -271,7 +271,7 @@ def _read_condition(session: Session, name: bytes, value: bytes) -> _Condition:
 
 
 def on_kill(session: Session, args: list[bytes]) -> Reply:
-    """Close the connection with an address, or those that match all filters (redis CLIENT KILL)."""
+    """CLIENT KILL: close the connection from the given address, or all connections that match the filters."""
     is_old_form = len(args) == 3
     chosen = _select(session, [b"addr", args[2], b"skipme", b"no"] if is_old_form else args[2:], kills=True)
     for other in chosen:
@@ -309,7 +309,7 @@ def parse_timeout_ms(text: bytes, now_ms: int) -> int:
 
 
 def read_waitaof_counts(args: list[bytes]) -> tuple[int, int]:
-    """Return the numbers of local disks and of replicas that WAITAOF waits for. Raises CommandError."""
+    """Parse the numlocal and numreplicas arguments of WAITAOF. Raises CommandError if they are invalid."""
     local_count = integer_of(args[1])
     if not 0 <= local_count <= 1:
         raise refusal("value is out of range, value must between 0 and 1")
@@ -317,7 +317,7 @@ def read_waitaof_counts(args: list[bytes]) -> tuple[int, int]:
 
 
 def on_pause(session: Session, args: list[bytes]) -> Reply:
-    """Suspend this node's clients for some milliseconds: all their commands, or only writes."""
+    """CLIENT PAUSE: suspend all client commands on this node, or only writes, for the given time."""
     check_count(args, 4)
     mode = args[3].lower() if len(args) == 4 else b"all"
     if mode not in (b"all", b"write"):
@@ -332,7 +332,7 @@ def on_unpause(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_unblock(session: Session, args: list[bytes]) -> Reply:
-    """Unblock another client's command. Return 0 if there was none (redis CLIENT UNBLOCK)."""
+    """CLIENT UNBLOCK: unblock another client. Return 1, or 0 if that client was not blocked."""
     check_count(args, 4)
     reason = args[3].lower() if len(args) == 4 else b"timeout"
     if reason not in (b"timeout", b"error"):

@@ -1,6 +1,6 @@
 """CONFIG and RAFT CONFIG: show and change the settings of a running node; see `core.config.runtime`.
 
-A change has two steps. First the leader stores the cluster-wide settings, by running the write that
+A change takes two steps. First the leader stores the cluster-wide settings by running the write that
 `replicated_change` returns. Then the handler runs on the client's node, and changes the per-node settings.
 """
 
@@ -26,13 +26,13 @@ from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Erro
 from raftkv.server.core.session.auth import default_user, with_passwords
 from raftkv.server.core.session.session import Session
 
-#: The internal commands with which the leader changes cluster-wide settings; see `executor.cluster_settings`.
-#: STORE_SETTINGS takes pairs of name and value, and RESET_SETTINGS takes names.
+#: Internal commands that change cluster-wide settings on the leader; see `executor.cluster_settings`.
+#: STORE_SETTINGS takes name-value pairs, and RESET_SETTINGS takes names.
 STORE_SETTINGS: Final = b"\x00store-settings"
 RESET_SETTINGS: Final = b"\x00reset-settings"
 
-_PATTERNS_TOO_LONG = Error(f"ERR the patterns together are longer than {GLOB_BYTES_MAX} bytes")
-#: Bytes that make a word a pattern instead of a name.
+_PATTERNS_TOO_LONG = Error(f"ERR total pattern length exceeds {GLOB_BYTES_MAX} bytes")
+#: An argument that contains one of these bytes is a glob pattern rather than a name.
 _GLOB_BYTES = b"*?[\\"
 
 _Value = TypeVar("_Value")
@@ -43,7 +43,7 @@ _STANDALONE: Final = {"cluster-enabled": b"no", "databases": b"%d" % DATABASE_CO
 
 
 def on_get(session: Session, args: list[bytes]) -> Reply:
-    """Return the parameters whose names match any of the glob patterns."""
+    """CONFIG GET: return the parameters whose names match any of the given glob patterns."""
     return {word: _value_of(session, name) for word, name in _matching(_NAMES, args[2:]).items()}
 
 
@@ -76,8 +76,8 @@ def _matching(values: dict[bytes, _Value], args: list[bytes]) -> dict[bytes, _Va
 def replicated_change(session: Session, args: list[bytes]) -> list[bytes] | None:
     """Return the internal command that replicates the cluster-wide part of CONFIG SET or RAFT CONFIG RESET.
 
-    The leader must run that command before the request's handler runs. None if the request changes no
-    cluster-wide setting, or is invalid: the handler reports the error then.
+    The leader must run that command before the request's handler runs. Return None if the request changes no
+    cluster-wide setting, or if it is invalid, in which case the handler reports the error.
     """
     try:
         if args[0].lower() == b"config":
@@ -125,19 +125,19 @@ def on_raft_config(session: Session, args: list[bytes]) -> Reply:
     """RAFT CONFIG: show where each setting's value comes from, reset it, or override it on this node.
 
     RAFT CONFIG [GET pattern ...]        ->  name, scope, value and source of each setting
-    RAFT CONFIG RESET name ...           ->  deletes the cluster's values, so that each node uses its own
-    RAFT CONFIG LOCAL name value ...     ->  like CONFIG SET, but on this node alone, so it needs no leader
+    RAFT CONFIG RESET name ...           ->  deletes the cluster-wide values, so that each node uses its own
+    RAFT CONFIG LOCAL name value ...     ->  like CONFIG SET, but only on this node, so it needs no leader
     """
     word = args[2].lower() if args[3:] else b""
     if len(args) == 2 or word == b"get":
         return list(_matching(_described(session), args[3:] or [b"*"]).values())
     try:
         if word == b"reset":
-            _names_to_reset(args[3:])  # the leader has deleted them, unless they are refused here
+            _names_to_reset(args[3:])  # only validates: if the names are valid, the leader has reset them
         elif word == b"local":
             words = _pairs_in(args[3:])
             if not SECRET_NAMES.isdisjoint(map(str.lower, words[::2])):
-                return Error("ERR the password is the same on all nodes: change it with CONFIG SET")
+                return Error("ERR cannot set the password on a single node; use CONFIG SET")
             session.node.settings.set(*words)
         else:
             return SYNTAX_ERROR
@@ -149,7 +149,7 @@ def on_raft_config(session: Session, args: list[bytes]) -> Reply:
 def _described(session: Session) -> dict[bytes, dict[bytes, bytes]]:
     """Return the name, scope, value and source of each setting for RAFT CONFIG GET, sorted by name.
 
-    If this node ignores a value that the cluster has stored, the field `ignored` gives the reason.
+    If this node ignores a stored cluster-wide value, the `ignored` field gives the reason.
     """
     settings = session.node.settings
     described = {}

@@ -1,7 +1,7 @@
-"""Commands on the client's own connection, such as PING, HELLO, AUTH, SELECT, QUIT, RESET and READONLY.
+"""Connection commands, such as PING, HELLO, AUTH, SELECT, QUIT, RESET and READONLY.
 
 Handlers record changes in the Session. The connection's `Client` then acts on them, for example by closing
-the socket. The handlers of EXEC and WATCH only report misuse: `clients.multi` runs the valid requests.
+the socket. The EXEC and WATCH handlers only report misuse, because `clients.multi` runs the valid requests.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ def on_ping(session: Session, args: list[bytes]) -> Reply:
 
 
 def on_hello(session: Session, args: list[bytes]) -> Reply:
-    """Choose the protocol version. Nothing changes unless all options are valid."""
+    """HELLO: select the protocol version, and optionally authenticate and set the connection name.
+
+    Nothing changes unless all options are valid.
+    """
     protocol = session.protocol
     if len(args) > 1:
         protocol = integer_of(args[1], _PROTOCOL_NOT_AN_INTEGER)
@@ -117,7 +120,7 @@ def _hello_reply(session: Session) -> Reply:
 
 
 def on_auth(session: Session, args: list[bytes]) -> Reply:
-    """Check the password. If none is configured, the default user needs none (redis AUTH)."""
+    """AUTH: authenticate as the given user, or as the default user if only a password is given."""
     if len(args) > 3:
         return SYNTAX_ERROR
     if _is_open_sentinel(session):
@@ -130,23 +133,26 @@ def on_auth(session: Session, args: list[bytes]) -> Reply:
 
 
 def _unknown_users(session: Session) -> Error:
-    """Return the reply to a login that can't be checked. It is all that `raftkv status` gets to show."""
+    """Return the error for credentials that this node cannot verify because its user list may be incomplete.
+
+    The message includes the catch-up phase, because `raftkv status` has no other way to obtain it.
+    """
     phase = session.node.catch_up_phase
-    return loading(f"this node is catching up ({phase}), and may not know the user or its password yet")
+    return loading(f"this node is catching up ({phase}) and cannot verify credentials yet")
 
 
 def _is_open_sentinel(session: Session) -> bool:
-    """True if the client uses the Sentinel port, and that port needs no login.
+    """True if the client is connected to the Sentinel port, and that port requires no authentication.
 
-    AUTH accepts any password there, because clients may still send the one of their former Redis Sentinel.
+    AUTH accepts any password there, because clients may still be configured with a Redis Sentinel password.
     """
     return session.sentinel is not None and not session.node.settings.config.sentinel_auth
 
 
 def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
-    """Log the client in as the user `name`. Return False, and keep the current login, if that is denied.
+    """Authenticate the client as the user `name`. On failure, keep the current user and return False.
 
-    Raises CommandError instead if this node's copy of the users may be incomplete.
+    Raises CommandError instead of returning False if this node's user list may be incomplete.
     """
     user = find_user(session.node, name)
     if user is None or not accepts(session, user, password):
@@ -158,7 +164,7 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
         return False
     former = session.user
     session.become(user)
-    if user is not former and hears_too_much(session):  # changes of the former user would not reach it
+    if user is not former and hears_too_much(session):  # ACL changes to the former user would not apply
         session.is_closing = True
     session.is_authenticated = True
     return True
@@ -221,13 +227,13 @@ def on_unwatch(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_readonly(session: Session, _args: list[bytes]) -> Reply:
-    """Allow followers to answer this connection's reads."""
+    """READONLY: allow followers to serve this connection's reads."""
     session.is_readonly = True
     return OK
 
 
 def on_readwrite(session: Session, _args: list[bytes]) -> Reply:
-    """Redirect this connection's reads to the leader again."""
+    """READWRITE: undo READONLY, so that followers redirect this connection's reads to the leader."""
     session.is_readonly = False
     return OK
 
@@ -315,6 +321,6 @@ COMMANDS: tuple[CommandSpec, ...] = (
     command("unwatch", 1, on_unwatch, _TRANSACTION, "transaction", traits=["needs_connection"]),
     command("readonly", 1, on_readonly, "loading stale fast", "connection"),
     command("readwrite", 1, on_readwrite, "loading stale fast", "connection"),
-    # Clients send it after an -ASK redirect. No node sends those, because a slot changes shards at once.
+    # Clients send ASKING after an -ASK redirect. raftkv never sends one, because slots migrate atomically.
     command("asking", 1, lambda _session, _args: OK, "fast", "connection"),
 )

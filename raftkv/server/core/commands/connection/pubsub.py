@@ -29,12 +29,12 @@ from raftkv.server.core.session.subscriptions import (
     Verb,
 )
 
-MESSAGE_TOO_LONG: Final = Error("ERR the message is longer than 16 MB, nothing was done")
-_NAMES_TOO_LONG: Final = Error("ERR the channels together are longer than 16 MB, nothing was done")
+MESSAGE_TOO_LONG: Final = Error("ERR message exceeds 16 MB; the command was not executed")
+_NAMES_TOO_LONG: Final = Error("ERR channel names exceed 16 MB in total; the command was not executed")
 NO_SHARD_CHANNELS: Final = Error(
-    "ERR a sharded cluster has shard channels only on its cluster ports; use those, or PUBLISH and SUBSCRIBE"
+    "ERR shard channels require the cluster port in a sharded cluster; use it, or PUBLISH and SUBSCRIBE"
 )
-_TOO_MANY_TO_COUNT: Final = Error(f"ERR this command takes at most {COUNTED_CHANNELS_MAX} channels")
+_TOO_MANY_TO_COUNT: Final = Error(f"ERR this command accepts at most {COUNTED_CHANNELS_MAX} channels")
 
 
 def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
@@ -88,7 +88,7 @@ def _check_shard(session: Session, channel: bytes) -> None:
 
 
 def _header(session: Session, args: list[bytes]) -> bytes:
-    """Return the RESP bytes that begin a (un)subscribe confirmation: the header and the command's name."""
+    """Return the RESP prefix of a subscribe or unsubscribe confirmation: the header and the command name."""
     return (b">3\r\n" if session.protocol == RESP3 else b"*3\r\n") + encode(args[0].lower(), RESP3)
 
 
@@ -114,7 +114,10 @@ def on_publish(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | 
 def _query(
     session: Session, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply]
 ) -> Reply | LateReply:
-    """Run a subcommand of PUBSUB; see `PubSubView.run`. A script gets what the peers have last reported."""
+    """Run a PUBSUB subcommand and build its reply with `shape`; see `PubSubView.run`.
+
+    A script cannot wait for other nodes, so it gets the subscriptions that they last reported.
+    """
     if session.is_script and session.is_standalone:
         return shape(session.node.pubsub.reported_tally(verb, kind, args))
     return session.node.pubsub.run(verb, kind, args, shape, of_all=session.is_standalone)

@@ -1,6 +1,6 @@
-"""The subcommands of CLIENT for client-side caching, such as TRACKING and CACHING.
+"""The CLIENT subcommands for client-side caching, such as TRACKING and CACHING.
 
-They only set and show options. The module `core.session.tracking` remembers which keys each client caches.
+They only set and show options. `core.session.tracking` tracks which keys each client caches.
 """
 
 from __future__ import annotations
@@ -13,10 +13,12 @@ from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, CommandError, Erro
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.session.tracking import Tracker
 
-#: Maximum number and length of a client's BCAST prefixes. The check for overlaps compares all pairs.
+#: Maximum number and length of a client's BCAST prefixes. The overlap check compares all pairs.
 _PREFIXES_MAX: Final = 256
 _PREFIX_BYTES_MAX: Final = 1024
-_TOO_MANY: Final = Error(f"ERR a client tracks at most {_PREFIXES_MAX} prefixes of {_PREFIX_BYTES_MAX} bytes")
+_TOO_MANY: Final = Error(
+    f"ERR a client can track at most {_PREFIXES_MAX} prefixes of up to {_PREFIX_BYTES_MAX} bytes each"
+)
 _NO_SWITCH: Final = (
     "ERR You can't switch {} before disabling tracking for this client, and then re-enabling it with a "
     "different mode."
@@ -60,7 +62,7 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
     if options.union(tracker.options) >= choices:
         return Error(_NO_SWITCH.format("OPTIN/OPTOUT mode"))
     _check_prefixes(prefixes, tracker.prefixes)
-    if session.sentinel is None:  # the Sentinel port needs no login, so it must not reveal changed keys
+    if session.sentinel is None:  # Sentinel clients may be unauthenticated, so they must not see key names
         session.node.tracked.add(tracker, [b""] if is_bcast and not prefixes else prefixes)
     tracker.options = options
     tracker.redirect_id = redirect_id
@@ -70,7 +72,7 @@ def on_tracking(session: Session, args: list[bytes]) -> Reply:
 
 
 def _can_redirect_to(session: Session, client_id: int) -> bool:
-    """True if that client is connected. A Sentinel port and the data ports don't see each other's clients."""
+    """True if `client_id` is connected to the same kind of port as `session`: Sentinel or data."""
     return any(other.sentinel is session.sentinel for other in session.node.sessions([client_id]))
 
 

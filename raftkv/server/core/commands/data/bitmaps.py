@@ -1,4 +1,4 @@
-"""Commands on the bits of strings, such as SETBIT. Bit 0 is the highest bit of the first byte."""
+"""Bitmap commands, such as SETBIT. Bit 0 is the most significant bit of a string's first byte."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from raftkv.server.core.types.chunked_strings import StringValue
 _CHUNK_BYTES: Final = 64 << 10
 _OPERAND_COUNTS: Final = {b"get": 2, b"set": 3, b"incrby": 3, b"overflow": 1}
 _WIDTHS: Final = {b"%c%d" % (sign, width): width for sign in b"iu" for width in range(1, 65)}
-#: The operator with which each operation of BITOP combines its sources. NOT reads its only source as OR does,
-#: and inverts the result.
+#: The operator that combines the sources of each BITOP operation. NOT reads its single source as OR does,
+#: and then inverts the result.
 _OPERATORS: Final = {
     b"and": operator.and_,
     b"xor": operator.xor,
@@ -66,7 +66,7 @@ def _get_bits(string: StringValue, first: int, end: int) -> int:
 
 
 def _flip_bits(string: StringValue, first: int, end: int, flipped: int) -> None:
-    """Invert those bits of [first, end) that are set in `flipped`. The string grows to include the range."""
+    """XOR the bits [first, end) of `string` with the mask `flipped`, extending the string if necessary."""
     low = first >> 3
     high = (end + 7) >> 3
     string.write(low, (_get_bits(string, 8 * low, 8 * high) ^ flipped << (-end & 7)).to_bytes(high - low))
@@ -92,7 +92,7 @@ def on_setbit(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _read_unit(words: list[bytes]) -> int:
-    """Return the number of bits that the optional word BIT or BYTE stands for."""
+    """Parse the optional BIT or BYTE argument, and return the unit in bits: 1, or 8 by default."""
     return 1 if words and is_first_of(words[0], b"bit", b"byte") else 8
 
 
@@ -110,7 +110,7 @@ def _chunks(string: StringValue, first: int, last: int, unit: int) -> Iterator[t
 
 
 def on_bitcount(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis BITCOUNT. As in Valkey, a range needs no end."""
+    """BITCOUNT: count the set bits in a string or range. As in Valkey, the end of the range is optional."""
     if len(args) > 5:
         return SYNTAX_ERROR
     first = integer_of(args[2]) if len(args) > 2 else 0
@@ -127,7 +127,7 @@ def on_bitcount(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_bitpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis BITPOS. If no end is given, a search for 0 can find the first bit after the string."""
+    """BITPOS: find the first 0 or 1 bit. Without an end, a search for 0 can find the bit after the string."""
     if (bit := integer_of(args[2])) not in (0, 1):
         return Error("ERR The bit argument must be 1 or 0.")
     if len(args) > 6:
@@ -151,7 +151,7 @@ def on_bitpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis BITOP. It reads one source after the other. Shorter ones are padded with zeros."""
+    """BITOP: combine the source strings one at a time, and store the result. Short ones are zero-padded."""
     name = args[1].lower()
     if name not in _OPERATORS:
         return SYNTAX_ERROR
@@ -161,11 +161,11 @@ def on_bitop(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if with_first and len(args) < 5:
         return Error(f"ERR BITOP {name.upper().decode()} must be called with at least two source keys.")
     chunks: dict[int, int] = {}
-    # For ONE: by the offset of a chunk, the bits that are set in several sources.
+    # For ONE: chunk offset -> the bits that are set in more than one source.
     repeated: dict[int, int] = {}
     first_source = StringValue(keyspace, args[3])
     length = first_source.length
-    combine = _OPERATORS[b"or"]  # with zeros, that copies the source
+    combine = _OPERATORS[b"or"]  # OR with zeros copies the first source
     for key in args[4:] if with_first else args[3:]:
         source = StringValue(keyspace, key)
         length = max(length, source.length)
@@ -196,7 +196,7 @@ def _chunk_at(string: StringValue, offset: int) -> int:
 
 @dataclass(slots=True)
 class _FieldOperation:
-    """One GET, SET or INCRBY of BITFIELD, on the bits of [first, end)."""
+    """One GET, SET or INCRBY operation of BITFIELD, on the bit range [first, end)."""
 
     name: bytes
     first: int
@@ -210,14 +210,14 @@ class _FieldOperation:
 
         Return the operation's reply, and a mask of the field's bits that the caller must invert to apply it.
         """
-        # The field holds one of `count` numbers, from `least` on. `(x - least) % count + least` wraps x.
+        # The field holds one of `count` values starting at `least`. `(x - least) % count + least` wraps x.
         count = 1 << (self.end - self.first)
         least = -count // 2 if self.is_signed else 0
         before = (_get_bits(string, self.first, self.end) - least) % count + least
         if self.name == b"get":
             return before, 0
         after = before + self.operand
-        if self.name == b"set":  # to Redis, a negative value for an unsigned field is a huge one
+        if self.name == b"set":  # for an unsigned field, Redis casts a negative value to uint64
             after = self.operand if self.is_signed else self.operand % (1 << 64)
         nearest = max(least, min(after, least + count - 1))
         if after != nearest and self.overflow == b"fail":
@@ -241,7 +241,7 @@ def _read_operations(args: list[bytes]) -> Iterator[_FieldOperation]:
 
 
 def on_bitfield(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis BITFIELD, BITFIELD_RO. The string grows even for a write that fails by OVERFLOW FAIL."""
+    """BITFIELD, BITFIELD_RO: run each operation. A write extends the string even if it fails on overflow."""
     operations = list(_read_operations(args))
     if args[0].lower() == b"bitfield_ro" and any(each.name != b"get" for each in operations):
         return Error("ERR BITFIELD_RO only supports the GET subcommand")

@@ -32,7 +32,7 @@ class BlockingPop:
     #: The command's name in lower case.
     name: bytes
     kind: type[Collection]
-    #: The keys to pop from, and the arguments behind them without the timeout.
+    #: The keys to pop from, and the arguments that follow them, excluding the timeout.
     keys: list[bytes]
     rest: list[bytes]
     #: How long the client may block. 0 means forever.
@@ -43,7 +43,7 @@ class BlockingPop:
         return self.name in _MOVES
 
     def request(self, args: list[bytes], keys: list[bytes]) -> list[bytes]:
-        """Return `args`, which this pop was parsed from, with only `keys`. The slow log shows the result."""
+        """Return the original request `args` with its keys replaced by `keys`, as shown in the slow log."""
         if self.name in _SIDES or self.is_move:
             return [args[0], *keys, *self.rest, args[-1]]
         return [*args[:2], b"%d" % len(keys), *keys, *self.rest]

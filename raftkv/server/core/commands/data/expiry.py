@@ -1,6 +1,6 @@
-"""Commands on the expiry of keys: EXPIRE, PERSIST, TTL and their variants.
+"""Key expiry commands: EXPIRE, PERSIST, TTL and their variants.
 
-Writes use the time of their log entry. Reads use the clock of the node that answers.
+Writes use the timestamp of their log entry. Reads use the clock of the node that serves them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class ExpiryUnit(Enum):
     MILLISECONDS_AT = (1, False)
 
 
-#: The options of SET and similar commands.
+#: The expiry options of SET and similar commands.
 EXPIRY_WORDS: Final = {
     b"ex": ExpiryUnit.SECONDS,
     b"px": ExpiryUnit.MILLISECONDS,
@@ -35,9 +35,9 @@ EXPIRY_WORDS: Final = {
 
 
 def read_expiry(text: bytes, unit: ExpiryUnit, now_ms: int, name: bytes, *, least: int = 1) -> int:
-    """Return an expiry in milliseconds of the Unix epoch (redis getExpireMillisecondsOrReply).
+    """Parse an expiry argument into a Unix time in milliseconds (redis getExpireMillisecondsOrReply).
 
-    Raises CommandError if the number is below `least`, or if 64 bits are too few for the milliseconds.
+    Raises CommandError, naming the command `name`, if the number is below `least` or overflows 64 bits.
     """
     number = integer_of(text)
     factor, is_relative = unit._value_  # `value` takes ten times as long
@@ -51,13 +51,13 @@ def read_expiry(text: bytes, unit: ExpiryUnit, now_ms: int, name: bytes, *, leas
 _NX_WITH_OTHERS: Final = Error("ERR NX and XX, GT or LT options at the same time are not compatible")
 _GT_WITH_LT: Final = Error("ERR GT and LT options at the same time are not compatible")
 
-#: Replies instead of a time: the key never expires, or it does not exist.
+#: Special TTL replies: the key has no expiry, or it does not exist.
 _NEVER: Final = -1
 _NO_KEY: Final = -2
 
 
 def on_expire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis EXPIRE, PEXPIRE, EXPIREAT, PEXPIREAT. A time in the past deletes the key."""
+    """EXPIRE, PEXPIRE, EXPIREAT, PEXPIREAT: set a key's expiry. A time in the past deletes the key."""
     options = _read_conditions(args[3:]) if len(args) > 3 else None
     expires_ms = read_expiry(args[2], unit, keyspace.now_ms, args[0], least=INT64_MIN)
     record = keyspace.find(args[1])
@@ -83,9 +83,9 @@ def _read_conditions(words: list[bytes]) -> frozenset[bytes]:
 
 
 def may_change(options: frozenset[bytes], before_ms: int, after_ms: int) -> bool:
-    """True if the conditions in `options` let an expiry change from `before_ms` to `after_ms`.
+    """True if the NX, XX, GT and LT `options` allow an expiry to change from `before_ms` to `after_ms`.
 
-    `before_ms` is 0 if there is no expiry yet, which GT and LT treat as infinitely late.
+    `before_ms` is 0 if there is no expiry yet, which GT and LT treat as an infinite TTL.
     """
     return not (
         (b"nx" in options and before_ms)
@@ -104,7 +104,7 @@ def on_persist(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_ttl(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis TTL, rounded to the nearest second."""
+    """TTL: return a key's remaining lifetime, rounded to the nearest second."""
     return _to_seconds(_left_ms(keyspace, args[1]))
 
 
@@ -113,7 +113,7 @@ def on_pttl(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_expiretime(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis EXPIRETIME, rounded to the nearest second."""
+    """EXPIRETIME: return a key's expiry as a Unix time, rounded to the nearest second."""
     return _to_seconds(_expires_ms(keyspace, args[1]))
 
 

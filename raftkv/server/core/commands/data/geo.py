@@ -50,7 +50,7 @@ from raftkv.server.core.unsupported import refused_option
 
 _UNIT_METERS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _GEOHASH_DIGITS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
-#: After every so many matches, a search sorts them and drops those beyond COUNT.
+#: Each time a search has found this many more matches, it sorts them and keeps only the first COUNT.
 _SORTED_AT_ONCE: Final = 8192
 #: Cost of decoding a member's coordinates for a reply, in units of `Keyspace.work`.
 _MEMBER_WORK: Final = 1024
@@ -88,7 +88,7 @@ def _coordinates(score: float | None) -> Reply:
 
 
 def _geohash(score: float | None) -> Reply:
-    """Return the text of GEOHASH for a member's score, or None for a missing member.
+    """Return the GEOHASH string for a member's score, or None for a missing member.
 
     The position is encoded again, because standard geohashes cover latitudes up to 90 degrees and scores only
     up to 85. As in Redis, the eleventh character is always 0.
@@ -102,7 +102,7 @@ def _geohash(score: float | None) -> Reply:
 def on_locate(
     describe: Callable[[float | None], Reply], keyspace: Keyspace, args: list[bytes]
 ) -> Reply | Sliced:
-    """redis GEOPOS, GEOHASH"""
+    """GEOPOS, GEOHASH: return `describe(score)` for each requested member. The score is None if missing."""
     scores = map(SortedSet(keyspace, args[1]).find, args[2:])
     return read_pages(keyspace, ([describe(score)] for score in scores))
 
@@ -120,7 +120,7 @@ def on_geodist(keyspace: Keyspace, args: list[bytes]) -> Reply:
 # -- searches -----------------------------------------------------------------------------------
 
 _WITH: Final = frozenset({b"withdist", b"withhash", b"withcoord"})
-#: The options of the commands, each with its number of values.
+#: Option name -> number of arguments.
 _OPTIONS: Final = dict.fromkeys((*_WITH, b"any", b"asc", b"desc"), 0) | {b"count": 1}
 _RADIUS_OPTIONS: Final = _OPTIONS | {b"store": 1, b"storedist": 1}
 _SEARCH_OPTIONS: Final = (
@@ -136,13 +136,13 @@ _GeoMatch = tuple[float, bytes, float]
 @dataclass(slots=True)
 class _GeoSearch:
     members: SortedSet
-    #: The key that gets the result. None if the client gets it.
+    #: The destination key, or None if the result is returned to the client.
     target: bytes | None = None
     area: Area = field(default_factory=Area)
     unit_m: float = 1.0
     #: The value of COUNT. 0 if there is no limit.
     count: int = 0
-    #: The options in force, in lower case.
+    #: The options in effect, in lower case.
     words: set[bytes] = field(default_factory=set)
 
     def read_options(self, options: list[bytes], known: Mapping[bytes, int]) -> None:
@@ -167,7 +167,7 @@ class _GeoSearch:
         if words >= _CENTERS or words >= _SHAPES:  # two centers or two shapes
             raise CommandError(SYNTAX_ERROR)
         match word:
-            case b"asc":  # the last order wins; only "desc" is looked at if there are both
+            case b"asc":  # the last sort order wins; "desc" takes precedence if both are in `words`
                 words.discard(b"desc")
             case b"count":
                 self.count = integer_of(values[0])
@@ -199,7 +199,7 @@ class _GeoSearch:
     def write(self, keyspace: Keyspace) -> Reply:
         """Run the search in a write command.
 
-        With a `target` key, store the matches there and return their number. Otherwise return the matches.
+        If there is a `target` key, store the matches there and return the count. Otherwise return them.
         """
         if self.target is None:
             return finish(keyspace, self.read(keyspace))
@@ -226,7 +226,7 @@ class _GeoSearch:
     def _find(self, keyspace: Keyspace) -> Generator[None, None, list[_GeoMatch]]:
         if b"any" in self.words and not self.count:
             raise refusal("the ANY argument requires COUNT argument")
-        # With COUNT, the matches beyond it are dropped again.
+        # With COUNT, excess matches are dropped as the search proceeds.
         held = ReplyBuilder(keyspace, ITEM_BYTES if self.count else SORTED_ITEM_BYTES)
         bounds = self.area.bounds()
         matches: list[_GeoMatch] = []
@@ -276,7 +276,7 @@ def _radius_search(
     """
     search = _GeoSearch(SortedSet(keyspace, args[1]))
     radius_at = 2 + _SEARCH_OPTIONS[center]
-    if search.members or center == b"fromlonlat":  # GEORADIUSBYMEMBER checks no radius if the key is missing
+    if search.members or center == b"fromlonlat":  # GEORADIUSBYMEMBER ignores the radius for a missing key
         search.set_option(center, args[2:radius_at])
         search.set_option(b"byradius", args[radius_at : radius_at + 2])
     search.read_options(args[radius_at + 2 :], known)

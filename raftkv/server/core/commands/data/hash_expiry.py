@@ -1,7 +1,7 @@
-"""Commands on the expiry of hash fields: HEXPIRE, HPERSIST, HTTL and their variants, HGETEX and HSETEX.
+"""Hash field expiry commands: HEXPIRE, HPERSIST, HTTL and their variants, HGETEX and HSETEX.
 
-They follow Redis 8.8, and also take what only Valkey 9.1 accepts: NX and XX in HSETEX, and XX together with
-GT or LT. The handlers report their own keyspace events, which depend on what has happened to the fields.
+They follow Redis 8.8, and also accept two Valkey 9.1 extensions: NX and XX in HSETEX, and XX combined with
+GT or LT. The handlers report their own keyspace events, which depend on what happened to the fields.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from raftkv.server.core.types.collections import Hash, by_page
 
 _COUNT_MAX: Final = (1 << 31) - 1
 
-#: The reply for one field.
+#: Per-field reply codes.
 _NO_FIELD: Final = -2
 _NEVER: Final = -1
 _UNCHANGED: Final = 0
@@ -48,12 +48,12 @@ _NO_FIELDS: Final = Error("ERR missing FIELDS argument")
 
 
 def _read_time(text: bytes, unit: ExpiryUnit, keyspace: Keyspace, command: bytes) -> int:
-    """Return an expiry in milliseconds of the Unix epoch. It may be in the past."""
+    """Parse an expiry argument into a Unix time in milliseconds, which may be in the past."""
     if (number := integer_of(text)) < 0:
         raise refusal("invalid expire time, must be >= 0")
     factor, is_relative = unit.value
     expires_ms: int = number * factor + (keyspace.now_ms if is_relative else 0)
-    if expires_ms > INT64_MAX:  # as in Valkey; Redis stops in the year 4199
+    if expires_ms > INT64_MAX:  # as in Valkey; the limit in Redis is the year 4199
         raise refusal(f"invalid expire time in '{command.decode().lower()}' command")
     return expires_ms
 
@@ -75,12 +75,12 @@ def _save(keyspace: Keyspace, key: bytes, fields: Hash, *events: bytes) -> None:
     fields.save()
     for event in events:
         keyspace.notify(event, key)
-    if not fields:  # no row shows this if HSETEX has created and emptied the hash
+    if not fields:  # not visible in the rows if HSETEX both created and emptied the hash
         keyspace.notify(DEL, key)
 
 
 def on_hexpire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis HEXPIRE, HPEXPIRE, HEXPIREAT, HPEXPIREAT. A time in the past deletes the fields."""
+    """HEXPIRE, HPEXPIRE, HEXPIREAT, HPEXPIREAT: set field expiries. A time in the past deletes the fields."""
     fields = Hash(keyspace, args[1])
     expires_ms = _read_time(args[2], unit, keyspace, args[0])
     conditions, names = _read_conditions_and_names(args)
@@ -105,7 +105,7 @@ def on_hexpire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply
 
 
 def _read_conditions_and_names(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]]:
-    """Parse the arguments of HEXPIRE that follow the time. They may come in any order."""
+    """Parse the conditions (NX, XX, GT, LT) and the FIELDS list of HEXPIRE, which may come in any order."""
     conditions: set[bytes] = set()
     names: list[bytes] = []
     position = 3
@@ -147,7 +147,7 @@ def on_hpersist(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_httl(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """redis HTTL, HPTTL, HEXPIRETIME, HPEXPIRETIME. Unlike TTL, they round seconds up."""
+    """HTTL, HPTTL, HEXPIRETIME, HPEXPIRETIME: return each field's expiry. Seconds round up, unlike in TTL."""
     fields = Hash(keyspace, args[1])
     factor, is_relative = unit.value
     base_ms = keyspace.clock_ms if is_relative else 0

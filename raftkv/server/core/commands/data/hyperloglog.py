@@ -1,7 +1,7 @@
-"""PFADD, PFCOUNT and PFMERGE, which estimate the number of different elements with a HyperLogLog.
+"""PFADD, PFCOUNT and PFMERGE, which estimate the number of distinct elements with a HyperLogLog.
 
-An element's hash selects one of 16384 registers and gives a rank. A register keeps the highest rank that it
-has seen. The value is a string in Redis's format, so GET and SET can copy it between the two servers:
+An element's hash selects one of 16384 registers and determines a rank. Each register keeps the highest rank so
+far. The value is a string in the Redis format, so GET and SET can copy it between raftkv and Redis:
 
     "HYLL" | 0: dense, 1: sparse | unused 3 | cached estimate 8, little-endian, top bit: stale | registers
 
@@ -44,16 +44,16 @@ _SPARSE_BYTES_MAX: Final = 3000
 _SPARSE_RANK_MAX: Final = 32
 _EMPTY: Final = b"HYLL\1".ljust(_HEADER_BYTES, b"\0") + b"\x7f\xff"
 
-#: Matches one run of two bytes, or several runs of one byte.
+#: Matches one two-byte run, or several one-byte runs.
 _SOME_RUNS: Final = re.compile(rb"([\x40-\x7f].)|[^\x40-\x7f]{1,96}", re.DOTALL)
 #: Redis uses two bytes only for more than 64 registers, so its values have fewer matches than this. A forged
-#: value can have sixteen times as many, and is refused because it takes too long to search.
+#: value can have sixteen times as many, and is rejected because searching it would take too long.
 _MATCHES_MAX: Final = 1024
-#: For each run of one byte: its number of registers, their rank, and one byte for each of them.
+#: Lookup tables for one-byte runs: the register count, the rank, and the run as one byte per register.
 _LENGTHS: Final = bytes((code & (3 if code & 0x80 else 63)) + 1 for code in range(256))
 _RANKS: Final = bytes((code >> 2) - 31 if code & 0x80 else 0 for code in range(256))
 _EXPANDED: Final = tuple(bytes((rank,)) * length for rank, length in zip(_RANKS, _LENGTHS, strict=True))
-#: A run of two bytes, read as a number, is this plus its number of registers.
+#: A two-byte run, read as an integer, equals this base plus its register count.
 _LONG_RUN_BASE: Final = 0x3FFF
 
 #: Base64 unpacks groups of 6 bits in C. It starts at the highest bit, so input and output are reversed.
@@ -67,7 +67,7 @@ _MERGE_WORK: Final = 64 << 10
 #: With more keys or bytes than this, PFCOUNT runs in steps on a snapshot, so that other commands can run.
 _KEYS_AT_ONCE_MAX: Final = 64
 _BYTES_AT_ONCE_MAX: Final = 64 << 10
-#: Number of remembered estimates. Each keeps its values in memory: usually 12 KB, at most the limit above.
+#: Number of cached estimates. Each keeps its inputs in memory: usually 12 KB, at most the limit above.
 _ESTIMATES_MAX: Final = 128
 
 #: These replies have the same wording as in Redis.
@@ -76,7 +76,7 @@ _CORRUPT: Final = Error("INVALIDOBJ Corrupted HLL object detected")
 
 
 def _unpack_ranks(data: bytes | bytearray) -> bytes:
-    """Decode a stored HyperLogLog into one byte per register. A corrupt value does not give 16384 bytes."""
+    """Decode a stored HyperLogLog into one byte per register. If it is corrupt, the length is not 16384."""
     if not data[4]:
         return b64encode(data[_HEADER_BYTES:][::-1]).translate(_FROM_BASE64)[::-1]
     ranks = bytearray()
@@ -108,7 +108,7 @@ class _Sketch:
     def __init__(self, value: bytes | None) -> None:
         """Load the string `value`, or start empty if None.
 
-        Raises CommandError if it is no valid HyperLogLog.
+        Raises CommandError if it is not a valid HyperLogLog.
         """
         self.data = data = bytearray(_EMPTY if value is None else value)
         is_sparse = data.startswith(b"HYLL\1") and len(data) >= _HEADER_BYTES
@@ -136,7 +136,7 @@ class _Sketch:
         self.data[_HEADER_BYTES:] = b64decode(ranks[::-1].translate(_TO_BASE64))[::-1]
 
     def raise_rank(self, register: int, rank: int) -> None:
-        """Set a register to `rank`, unless it is that high already."""
+        """Set `register` to `rank`, unless it already holds an equal or higher rank."""
         if not self.is_dense:
             if rank <= _SPARSE_RANK_MAX and self._maybe_raise_sparse(register, rank):
                 return
@@ -165,7 +165,7 @@ class _Sketch:
         if len(runs) - (end - position) > max(0, _SPARSE_BYTES_MAX - len(data)):
             return False
         data[position:end] = runs
-        # Try five times to join neighbouring runs, as Redis does, so that the bytes are the same.
+        # Try five times to merge adjacent runs, as Redis does, so that the result is byte-identical.
         position = self._finger[0]
         for _ in range(5):
             if position + 1 >= len(data):
@@ -181,7 +181,7 @@ class _Sketch:
     def _find(self, register: int) -> tuple[int, int]:
         """Find the run of the sparse encoding that holds `register`. Return its offset and first register.
 
-        This leaves `_finger` at the preceding run, where `_maybe_raise_sparse` begins to join runs.
+        This leaves `_finger` at the preceding run, where `_maybe_raise_sparse` starts merging runs.
         """
         if register < self._finger[1] + self._run_at(self._finger[0])[0]:
             self._finger = _HEADER_BYTES, 0
@@ -225,7 +225,7 @@ def _run(rank: int, length: int) -> bytes:
 
 
 def _hash(keyspace: Keyspace, element: bytes) -> int:
-    """Return MurmurHash64A with Redis's seed."""
+    """Return the MurmurHash64A of `element`, using the same seed as Redis."""
     factor = 0xC6A4A7935BD1E995
     mask = (1 << 64) - 1
     end = len(element) & ~7
@@ -245,7 +245,7 @@ def _hash(keyspace: Keyspace, element: bytes) -> int:
 def _highest(union: int, ranks: bytes) -> int:
     """Merge two HyperLogLogs: return the maximum of `union` and `ranks` for each register.
 
-    `union` and the result are big integers with one byte per register. So one subtraction compares all
+    `union` and the result are big integers with one byte per register, so one subtraction compares all
     registers: a byte keeps its top bit if the rank in `union` is not lower.
     """
     other = int.from_bytes(ranks)
@@ -254,7 +254,7 @@ def _highest(union: int, ranks: bytes) -> int:
 
 
 def _estimate(ranks: bytes) -> int:
-    """Estimate the cardinality from the registers, by algorithm 6 of Otmar Ertl, arXiv:1702.01284."""
+    """Estimate the cardinality from the registers, using algorithm 6 of Otmar Ertl, arXiv:1702.01284."""
     counts = [ranks.count(rank) if rank in ranks else 0 for rank in range(_RANK_MAX + 1)]
     if counts[0] == _REGISTERS:
         return 0
@@ -273,7 +273,7 @@ def _estimate(ranks: bytes) -> int:
         total = (total + count) / 2
     total += _REGISTERS * sigma
     estimate = 0.7213475204444817 * _REGISTERS**2 / total if total else math.inf  # 1 / (2 ln 2)
-    # Only forged registers overflow. This is what Redis answers then on x86-64.
+    # Only forged registers overflow, in which case Redis on x86-64 returns INT64_MIN.
     return INT64_MIN if estimate > INT64_MAX else int(estimate) + (estimate % 1 >= 0.5)
 
 
@@ -282,7 +282,7 @@ def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
     for element in dict.fromkeys(args[2:]):
         hashed = _hash(keyspace, element)
         rest = hashed >> _REGISTER_BITS
-        rank = (rest & -rest).bit_length() or _RANK_MAX  # the position of the lowest bit that is set
+        rank = (rest & -rest).bit_length() or _RANK_MAX  # position of the lowest set bit
         sketch.raise_rank(hashed & (_REGISTERS - 1), rank)
         keyspace.check_time()
     if sketch.is_changed:
@@ -291,9 +291,10 @@ def on_pfadd(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """redis PFCOUNT. Unlike in Redis, it never caches its estimate in the value, because it runs as a read.
+    """PFCOUNT: estimate how many distinct elements the given HyperLogLogs hold together.
 
-    A valid cached estimate is used, such as the one in a value that was copied from Redis.
+    Unlike in Redis, the estimate is never cached in the value, because the command runs as a read. An
+    existing cached estimate is used if valid, for example in a value that was copied from Redis.
     """
     if len(args) > 2:
         records = keyspace.find_few(args[1:], touches=True)  # raises ReadsDueKey
@@ -339,7 +340,7 @@ def _count_union(keyspace: Keyspace, found: Iterable[Found]) -> Steps:
 
 
 def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis PFMERGE. The target is one of the sources. It becomes dense if any of them is."""
+    """PFMERGE: merge the source HyperLogLogs into the destination, which becomes dense if any input is."""
     union = 0
     is_dense = False
     for key in dict.fromkeys(args[1:]):
@@ -349,7 +350,7 @@ def on_pfmerge(keyspace: Keyspace, args: list[bytes]) -> Reply:
         keyspace.check_time()
     target = _open(keyspace, args[1])
     ranks = union.to_bytes(_REGISTERS)
-    # A sparse target is changed register by register, as in Redis, so that the bytes are the same.
+    # A sparse target is updated register by register, as in Redis, so that the result is byte-identical.
     for raised in re.finditer(rb"[^\0]", (union ^ int.from_bytes(target.ranks())).to_bytes(_REGISTERS)):
         if is_dense or target.is_dense:
             break

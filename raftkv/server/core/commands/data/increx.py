@@ -27,7 +27,7 @@ from raftkv.server.core.types.long_double import (
 
 _FLAGS: Final = (b"saturate", b"enx", b"persist")
 _WITH_VALUE: Final = (b"byint", b"byfloat", b"lbound", b"ubound", *EXPIRY_WORDS)
-#: A request may have one option of each group.
+#: Groups of mutually exclusive options.
 _RIVALS: Final = ({b"byint", b"byfloat"}, {b"persist", *EXPIRY_WORDS}, {b"persist", b"enx"})
 _CROSSED_BOUNDS: Final = "LBOUND can't be greater than UBOUND"
 
@@ -124,7 +124,7 @@ def _read_options(words: list[bytes]) -> dict[bytes, bytes]:
 
 
 def on_increx(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis INCREX. It returns the new value, and the increment that was applied."""
+    """INCREX: increment a number within bounds. Return the new value and the increment that was applied."""
     key = args[1]
     options = _read_options(args[2:])
     increment = _FloatIncrement(options) if b"byfloat" in options else _IntegerIncrement(options)

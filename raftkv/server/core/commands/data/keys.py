@@ -1,7 +1,7 @@
 """Commands on keys of any type, such as DEL, RENAME, COPY and OBJECT, and on whole databases.
 
-OBJECT replies from the key's row, so all nodes give the same answer. Only IDLETIME describes the node that
-answers, because reads are not replicated.
+OBJECT replies are derived from the key's row, so they are the same on all nodes. Only IDLETIME is specific to
+each node, because reads are not replicated.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_exists(keyspace: Keyspace, args: list[bytes], *, touches: bool = False) -> Reply | Sliced:
-    """redis EXISTS. A key that is named twice counts twice."""
+    """EXISTS: count the given keys that exist. A key that is listed twice counts twice."""
     records = keyspace.find_few(args[1:], touches=touches)
     if records is None:
         return count_present(keyspace.find_many(args[1:], joins=False))
@@ -40,7 +40,7 @@ def on_exists(keyspace: Keyspace, args: list[bytes], *, touches: bool = False) -
 
 
 def count_present(found: Iterator[Found]) -> Sliced:
-    """Return a task that counts the existing keys among the look-up results `found`.
+    """Return a task that counts the existing keys among the lookup results `found`.
 
     The task runs in short time slices, so other commands can run in between. Its reply is the count.
     """
@@ -48,9 +48,9 @@ def count_present(found: Iterator[Found]) -> Sliced:
 
 
 def on_touch(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """redis TOUCH. Like EXISTS, but it marks the keys as used on this node (see OBJECT IDLETIME).
+    """TOUCH: like EXISTS, but also update the keys' access times on this node (see OBJECT IDLETIME).
 
-    If there are so many keys that they are read in slices, it does not mark them.
+    Access times are not updated if there are so many keys that the read takes several time slices.
     """
     return on_exists(keyspace, args, touches=True)
 
@@ -68,7 +68,7 @@ def on_rename(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if key != new_key:
         keyspace.move(key, new_key, to_db=keyspace.db)
         keyspace.shard_storage.note_renamed(keyspace, new_key)
-        keyspace.notify(NEW, new_key)  # also if it has existed, because Redis deletes it first
+        keyspace.notify(NEW, new_key)  # even if it existed, because Redis deletes it first
         keyspace.notify(b"g:rename_from", key)
         keyspace.notify(b"g:rename_to", new_key)
         keyspace.notify(OVERWRITTEN, new_key)
@@ -95,14 +95,14 @@ def _has_target(keyspace: Keyspace, db: int, key: bytes) -> bool:
 def _check_unsharded(keyspace: Keyspace, db: int, other_db: int) -> None:
     """Raise CommandError if the cluster is sharded, and exactly one of `db` and `other_db` is 0.
 
-    Only database 0 is spread over the shards, so keys can't pass between it and another database.
+    Only database 0 is sharded, so keys cannot move between it and another database.
     """
     if keyspace.ownership is not None and (db == 0) != (other_db == 0):
         raise CommandError(ONLY_CLUSTER_PORT)
 
 
 def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis MOVE. A large value is copied page by page, because each page's RocksDB key names a database."""
+    """MOVE: transfer a key between databases. Its pages are copied, because row keys include the database."""
     key = args[1]
     to_db = read_database(args[2])
     _check_unsharded(keyspace, keyspace.db, to_db)
@@ -121,8 +121,8 @@ def on_move(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return 1
 
 
-# The cluster listener only has database 0. Handlers do not know which listener a client uses, so what the
-# cluster listener refuses is declared in the specs of the table.
+# The cluster port serves only database 0. Handlers have no access to the client's port, so these restrictions
+# are declared in the command specs.
 def _refuse_move(_args: list[bytes]) -> Error:
     return Error("ERR MOVE is not allowed in cluster mode")
 
@@ -142,7 +142,7 @@ def on_copy(keyspace: Keyspace, args: list[bytes]) -> Reply:
         copy_pages(keyspace, record, new_key, to_db=to_db)
     else:
         keyspace.copy(key, new_key, to_db=to_db)
-    keyspace.notify(NEW, new_key, to_db)  # also with REPLACE, because Redis deletes the key first
+    keyspace.notify(NEW, new_key, to_db)  # even with REPLACE, because Redis deletes the key first
     keyspace.notify(b"g:copy_to", new_key, to_db)
     keyspace.notify(OVERWRITTEN, new_key, to_db)
     return 1
@@ -181,9 +181,9 @@ _NO_FREQUENCY: Final = Error(
 
 
 def on_encoding(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """Return how Redis would store the value after a SET (redis OBJECT ENCODING).
+    """OBJECT ENCODING: return the encoding that Redis would use for the value.
 
-    In Redis, a value that APPEND or SETRANGE made stays "raw". raftkv does not store how a value was made.
+    Strings are reported as if written by SET, whereas in Redis they stay "raw" after APPEND or SETRANGE.
     """
     record = keyspace.peek(args[2])
     if record is None:
@@ -201,14 +201,14 @@ def encoding_of_string(value: bytes) -> bytes:
 
 
 def on_refcount(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """Return 1, because keys never share a value here. In Redis, small numbers are shared."""
+    """OBJECT REFCOUNT: return 1 for any existing key. Unlike Redis, raftkv does not share small integers."""
     return None if keyspace.peek(args[2]) is None else 1
 
 
 def on_idletime(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """Return the seconds since this node last used the key, or loaded it from disk into its memory.
+    """OBJECT IDLETIME: return the seconds since this node last accessed the key or loaded it from disk.
 
-    A read counts as a use only on the node that answers it. After a write, followers load the key again.
+    A read counts as an access only on the node that serves it. After a write, followers reload the key.
     """
     record = keyspace.peek(args[2])
     return None if record is None else max(0, keyspace.clock_ms - record.used_ms) // 1000
@@ -244,12 +244,12 @@ def read_database(text: bytes, *, is_standalone: bool = True) -> int:
 
 
 def on_dbsize(keyspace: Keyspace, _args: list[bytes]) -> Reply:
-    """redis DBSIZE. Expired keys count until they are removed, as in Redis."""
+    """DBSIZE: return the key count. As in Redis, expired keys count until they are removed."""
     return keyspace.counts().keys
 
 
 def on_flushall(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis FLUSHALL.
+    """FLUSHALL: delete the keys of every database.
 
     In a sharded cluster it flushes only what the client's port serves: this shard's part of database 0 on the
     cluster port, and all other databases on the standalone port.
@@ -276,7 +276,7 @@ def on_flushdb(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _check_flush_options(args: list[bytes]) -> None:
-    """Raise CommandError unless FLUSHALL or FLUSHDB has no option, ASYNC or SYNC.
+    """Validate the optional ASYNC or SYNC argument of FLUSHALL and FLUSHDB. Raises CommandError.
 
     The option has no effect: disk space is always reclaimed in the background.
     """

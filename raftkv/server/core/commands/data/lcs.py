@@ -1,9 +1,9 @@
 """LCS: finds the longest common subsequence of two strings.
 
-Redis fills a table with a number per pair of bytes. Neighbouring numbers differ by 0 or 1, so here a few
-operations on long integers compute a whole row (H. Hyyrö, "Bit-parallel LCS-length computation revisited",
-2004). The largest input that Redis accepts, 11,583 bytes against as many, takes 0.1 s and 18 MB, where
-Redis's table has 512 MB. If several subsequences are the longest, the result is the same as in Redis.
+Redis fills a table with one number per pair of bytes. Adjacent numbers differ by 0 or 1, so this module
+computes a whole row with a few big integer operations (H. Hyyrö, "Bit-parallel LCS-length computation
+revisited", 2004). The largest input that Redis accepts, two strings of 11,583 bytes, takes 0.1 s and 18 MB,
+compared with 512 MB for the table in Redis. Ties between subsequences are broken as in Redis.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from raftkv.server.core.keyspace.errors import WrongType
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 
-#: Maximum number of cells in Redis's table, of four bytes each: the default proto-max-bulk-len.
+#: Maximum number of four-byte cells in the Redis table, given the default proto-max-bulk-len.
 _CELLS_MAX: Final = (512 << 20) // 4
-#: Smaller tables are computed at once, in a fraction of a millisecond.
+#: Smaller tables are computed in a single step, which takes a fraction of a millisecond.
 _CELLS_OF_ONE_STEP: Final = 1 << 14
-#: Bits of a row that one step computes, in some microseconds.
+#: Number of bits of a row computed per step, which takes a few microseconds.
 _CHUNK_BITS: Final = 1 << 16
 
 _NO_STRINGS: Final = Error("ERR The specified keys must contain string values")
@@ -74,7 +74,7 @@ def _read_options(args: list[bytes]) -> _LcsOptions:
 
 @dataclass(slots=True)
 class _CommonPart:
-    """A common part of both strings, and its position in each."""
+    """A substring that both LCS inputs share: its offset in each input, and its length."""
 
     first: int
     second: int
@@ -133,7 +133,7 @@ class _Table:
         self._stops: list[int] = []
 
     def fill(self) -> Generator[None, None, None]:
-        """Compute the table, row by row."""
+        """Compute the LCS table row by row and set `length`, yielding so that other commands can run."""
         if not self._rows:
             return
         masks: dict[int, list[int]] = {}
@@ -172,7 +172,7 @@ class _Table:
         return found
 
     def walk_back(self) -> Generator[None, None, list[_CommonPart]]:
-        """Return the common parts of both strings, last part first. `fill` must be done."""
+        """Backtrack through the table and return the common substrings, last first. Call `fill` first."""
         matches: list[_CommonPart] = []
         column = len(self._columns)
         for index in range(len(self._rows) - 1, -1, -1):

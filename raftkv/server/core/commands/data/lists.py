@@ -1,4 +1,4 @@
-"""Commands on lists."""
+"""List commands, such as LPUSH, LPOP and LRANGE. The blocking variants are in `blocking`."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ _RANK_ZERO: Final = Error(
 
 
 def on_push(is_left: bool, keyspace: Keyspace, args: list[bytes], *, creates: bool = True) -> Reply:
-    """redis LPUSH, RPUSH, LPUSHX, RPUSHX"""
+    """LPUSH, RPUSH, LPUSHX, RPUSHX: push items and return the new length. The X forms unset `creates`."""
     if not creates and find_collection(List, keyspace, args[1]) is None:
         return 0
     return push_items(is_left, keyspace, args[1], args[2:])
 
 
 def on_pop(is_left: bool, keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis LPOP, RPOP"""
+    """LPOP, RPOP: pop one item, or an array of items if the request has a count."""
     if len(args) == 2 and keyspace.opened.may_open:  # the bulk handler below would close the list
         items = List.open(keyspace, args[1])
         return _pop(keyspace, items, 1, is_left)[0] if items else None
@@ -82,7 +82,7 @@ def _pop(keyspace: Keyspace, items: List, count: int, is_left: bool) -> list[byt
 
 
 def on_lmove(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis LMOVE, RPOPLPUSH"""
+    """LMOVE, RPOPLPUSH: pop an item from the source list, push it onto the destination, and return it."""
     from_left, to_left = [is_first_of(word, b"left", b"right") for word in args[3:]] or (_RIGHT, _LEFT)
     source = List.open(keyspace, args[1])
     if not source:
@@ -166,7 +166,7 @@ def on_linsert(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_lrem(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis LREM. A negative count searches from the end, 0 removes all matches."""
+    """LREM: remove up to count matching items. A negative count starts at the tail, and 0 removes all."""
     count = integer_of(args[2])
     if count == INT64_MIN:
         return NOT_SYMMETRIC

@@ -1,10 +1,9 @@
-"""ONCE key seconds command [argument ...]: runs a write at most once, however often a client sends it.
+"""ONCE key seconds command [argument ...]: makes a write idempotent, so that a client can safely retry it.
 
-The reply is kept under `key`, in the same log entry as the changes of the write. So both survive a fault, or
-neither does. A repeated request finds this record, and gets the reply from it. The record is an ordinary
-string with an expiry:
+The reply is stored under `key` in the same log entry as the write, so either both survive a failure or neither
+does. A retry finds this record and returns the stored reply. The record is an ordinary string with an expiry:
 
-    ONCE_MARK | digest of the command 16 | size of the next field 4 | reply in RESP2 | reply in RESP3
+    ONCE_MARK | command digest 16 | RESP2 reply size 4 | RESP2 reply | RESP3 reply
 
 The last field is empty if both replies are equal.
 """
@@ -34,28 +33,29 @@ _HEAD: Final = struct.Struct(f">{len(ONCE_MARK)}s16sI")
 _FIRST_LINE: Final = re.compile(rb"(?:([$=*~%])(\d{1,10})|[$*]-1|[-+:,#_][^\r\n]*)\r\n")
 
 OTHER_COMMAND: Final = Error(
-    "ERR this idempotency key was used for another command, nothing was done; use a new key for each write"
+    "ERR idempotency key was used for another command; the command was not executed. "
+    "Use a new key for each write"
 )
 _NO_RECORD: Final = Error(
-    "WRONGTYPE the idempotency key holds other data, nothing was done; use a new key for each write"
+    "WRONGTYPE idempotency key holds other data; the command was not executed. Use a new key for each write"
 )
 _OWN_KEY: Final = Error(
-    "ERR the idempotency key must differ from the keys of the command; use a new key for each write"
+    "ERR idempotency key must differ from the command's keys; use a new key for each write"
 )
 _MAY_BLOCK: Final = Error(
-    "ERR ONCE can't run a command that blocks; use the form that does not, such as LPOP"
+    "ERR ONCE cannot run a blocking command; use the non-blocking variant, such as LPOP"
 )
 
 
 @dataclass(slots=True)
 class OnceContext:
-    """The context that the handler of ONCE needs to run the wrapped write command and store its reply."""
+    """The context that the ONCE handler needs to run the wrapped write command and store its reply."""
 
     keyspace: Keyspace
     wrapped: CommandSpec
-    #: The client's version of RESP.
+    #: The client's RESP version.
     protocol: int
-    #: Runs a command. Returns its reply, and True if it has changed or published something.
+    #: Runs a command. Returns its reply, and True if it changed data or published a message.
     run: Callable[[CommandSpec, list[bytes]], tuple[Reply, bool]]
 
 
@@ -76,7 +76,7 @@ def on_once(once: OnceContext, args: list[bytes]) -> Reply:
         return _reply_in(keyspace.get_string(key) or b"", digest, once.protocol)
 
     reply, has_effect = once.run(once.wrapped, request)
-    # An error without an effect, such as NOSCRIPT or OOM, is not kept: the next attempt may succeed.
+    # An error without side effects, such as NOSCRIPT or OOM, is not stored, because a retry may succeed.
     if has_effect or type(reply) is not Error:
         resp2 = encode(reply, RESP2)
         resp3 = encode(reply, RESP3)
@@ -92,9 +92,9 @@ def _may_block(spec: CommandSpec, request: list[bytes]) -> bool:
 
 
 def _reply_in(record: bytes, digest: bytes, protocol: int) -> Encoded:
-    """Return the reply that an earlier ONCE has saved in `record`, in the RESP version `protocol`.
+    """Return the reply that an earlier ONCE saved in `record`, in the RESP version `protocol`.
 
-    Raises CommandError if `record` is malformed, or was saved for a command with another `digest`.
+    Raises CommandError if `record` is malformed, or was saved for a command with a different `digest`.
     """
     if len(record) < _HEAD.size:
         raise CommandError(_NO_RECORD)
@@ -111,8 +111,8 @@ def _reply_in(record: bytes, digest: bytes, protocol: int) -> Encoded:
 def _is_one_reply(data: bytes) -> bool:
     """True if `data` is exactly one complete RESP reply.
 
-    Any client that may write the idempotency key can forge the reply that ONCE has saved there. By saving two
-    replies, that client would choose the answer to another client's next request.
+    Any client with write access to the idempotency key can forge the reply that ONCE saved there. By storing
+    two replies, it could control the reply to another client's next request.
     """
     pos = 0
     missing_count = 1
@@ -128,7 +128,7 @@ def _is_one_reply(data: bytes) -> bool:
 
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    # Without "denyoom": a repeated request needs its reply also when there is no room for new data.
+    # No "denyoom" flag, because a retry must get its stored reply even if there is no space for new data.
     command(
         "once",
         -(WRAPPED_AT + 1),

@@ -1,6 +1,6 @@
 """Commands that search for keys: KEYS, SCAN, CLUSTERSCAN and RANDOMKEY.
 
-Keys are returned in the order of their rows: by slot, then by hash.
+Keys are returned in storage order: by slot, then by hash.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftkv.server.core.keyspace.layout import ABSENT, TYPE_NAMES, Found
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, hash_tag_of, slot_of, tag_of
 from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 
-#: Types that the option TYPE of SCAN selects. Expired keys are ABSENT, which is none of them.
+#: The types that SCAN's TYPE option can select. Expired keys are ABSENT, so they never match.
 _ALL_KINDS: Final = frozenset(TYPE_NAMES)
 _NO_KINDS: Final[frozenset[int]] = frozenset()
 _KINDS_BY_NAME: Final = {
@@ -35,8 +35,8 @@ _KINDS_BY_NAME: Final = {
     for name in TYPE_NAMES.values()
 }
 
-#: Rows that SCAN reads unless the client says otherwise. Redis takes 10. Here each call begins with a search
-#: in every level of RocksDB, so tools such as `redis-cli --bigkeys` would spend most of their time on that.
+#: Default COUNT of SCAN. Redis uses 10, but here each call starts with a seek in every RocksDB level, which
+#: would dominate the run time of tools such as `redis-cli --bigkeys`.
 _SCAN_COUNT: Final = 100
 #: Number of keys from which RANDOMKEY chooses.
 _CANDIDATES_MAX: Final = 16
@@ -45,14 +45,14 @@ _INVALID_CURSOR: Final = Error("ERR invalid cursor")
 
 _CURSOR_END: Final = 1 << 64
 _CURSOR_DIGITS_MAX: Final = 20
-#: A cursor of CLUSTERSCAN has three parts: one that only Valkey uses, a hash tag by which clients choose the
-#: node, and a cursor of SCAN. The order of keys is the same in all shards, so a cursor survives a move.
+#: A CLUSTERSCAN cursor has three parts: a field that only Valkey uses, a hash tag for client-side routing,
+#: and a SCAN cursor. All shards order keys the same way, so a cursor stays valid across a slot migration.
 _CLUSTER_CURSOR: Final = re.compile(rb"[^-]*-[^-]*-(\d{1,20})")
 _INVALID_SLOT: Final = Error("ERR Invalid or out of range slot")
 
 
 def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """redis KEYS. It reads only one slot for a plain name, or if a hash tag precedes all wildcards."""
+    """KEYS: list matching keys. Only one slot is read for a literal name or a hash tag before wildcards."""
     prefix = literal_prefix(args[1])
     scans = keyspace.scans(prefix)
     slot = slot_of(prefix)
@@ -62,7 +62,10 @@ def on_keys(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """redis SCAN. It is stateless and works on every node. Keys with the same hash come in one reply."""
+    """SCAN: return the next cursor and a batch of keys.
+
+    Cursors are stateless and valid on every node. Keys with the same hash are returned in the same reply.
+    """
     cursor = read_cursor(args[1])
     options = read_scan_options(args, 2, count=_SCAN_COUNT)
 
@@ -102,7 +105,7 @@ def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     last_end = SLOT_COUNT if options.slot is None else slot + 1
     scans = keyspace.scans(literal_prefix(options.pattern))
     end = min(scans.first_hidden_slot(slot), last_end)
-    if end == slot < last_end:  # the cursor 0 is routed like a key, and so reaches any shard
+    if end == slot < last_end:  # cursor 0 is routed like a key, so it can arrive at any shard
         return [_cluster_cursor(cursor), []]
     partial_reply = PartialReply(keyspace)
     found, after = scans.scan(cursor, options.count, partial_reply.has_space, end_slot=end)
@@ -126,20 +129,20 @@ def read_slot(text: bytes) -> int:
 
 @dataclass(slots=True)
 class ScanOptions:
-    #: The option COUNT: how many keys or elements to examine.
+    #: The COUNT option: how many keys or elements to examine.
     count: int
     pattern: bytes = b"*"
     kinds: frozenset[int] = _ALL_KINDS
     #: False with NOVALUES or NOSCORES.
     has_values: bool = True
-    #: The option SLOT of CLUSTERSCAN.
+    #: The SLOT option of CLUSTERSCAN.
     slot: int | None = None
 
 
 def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> ScanOptions:
-    """Parse the options of SCAN or a similar command, which begin at `args[first]`.
+    """Parse the options of SCAN or a similar command, starting at `args[first]`.
 
-    `count` is the default of COUNT. If an option is repeated, the last value counts. Raises CommandError for
+    `count` is the default for COUNT. If an option is repeated, the last value wins. Raises CommandError for
     invalid options.
     """
     options = ScanOptions(count)
@@ -170,7 +173,7 @@ def read_scan_options(args: list[bytes], first: int, *, count: int = 10) -> Scan
 def read_cursor(text: bytes) -> int:
     """Parse a SCAN cursor as an unsigned 64-bit number. Raises CommandError if it is invalid.
 
-    As with C's strtoul, a sign or an empty text is valid, and a NUL byte ends the number (redis
+    As with C's strtoul, a sign or an empty string is valid, and a NUL byte ends the number (redis
     parseScanCursorOrReply).
     """
     text = text.partition(b"\0")[0] or b"0"
@@ -209,7 +212,7 @@ def _search(
 
 
 def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
-    """redis RANDOMKEY: read a few live keys from a random position on, and return one of them.
+    """RANDOMKEY: read a few live keys starting at a random position, and return one of them.
 
     As in Redis, not all keys are equally likely. Choosing among several reduces the bias towards keys that
     follow a large gap in the hash order.

@@ -17,7 +17,7 @@ from raftkv.server.core.types.collections import Collection, NamedElements, Set
 
 
 class SourceSet:
-    """One input key of a union, intersection or difference, as it was when the command began.
+    """One input key of a union, intersection or difference, as of the start of the command.
 
     The value is only decoded while it is used, because a command may have thousands of input keys.
     """
@@ -25,7 +25,7 @@ class SourceSet:
     __slots__ = ("_keyspace", "_value", "count", "kind")
 
     def __init__(self, keyspace: Keyspace, found: Found, kinds: tuple[type[NamedElements[Any]], ...]) -> None:
-        """`found` is the result of looking up the key. Raises WrongType if its type is not among `kinds`."""
+        """Wrap the key lookup result `found`. Raises WrongType if its type is not among `kinds`."""
         self._value, found_kind, _ = found
         kind = next((kind for kind in kinds if found_kind in (ABSENT, kind.KIND)), None)
         if kind is None:
@@ -38,7 +38,7 @@ class SourceSet:
         return self.kind(self._keyspace, b"", value=self._value)
 
     def look_up(self, names: dict[bytes, Any], first: int, end: int) -> Iterator[dict[bytes, Any]]:
-        """Yield those of `names` that are in this set, with their values, in parts of bounded size.
+        """Yield the `names` that are members of this set, with their values, in batches of bounded size.
 
         The hashes of the names must be in [first, end).
         """
@@ -51,7 +51,7 @@ def open_sources(
 ) -> Generator[None, None, list[SourceSet]]:
     """Return a `SourceSet` for each input key of a set operation. This generator yields to allow pauses.
 
-    All keys are seen as they were when the command began. Raises WrongType if a key's type is not among
+    All keys are read as of the start of the command. Raises WrongType if a key's type is not among
     `kinds`, and TooLarge or CommandError if the values need too much memory.
     """
     sources = []
@@ -77,8 +77,8 @@ def _as_found(record: Record | None) -> Found:
     return (b"", ABSENT, 0) if record is None else (record.value, record.kind, len(record.value))
 
 
-#: The result of a set operation, in parts: the index of an input key, and some members with their values in
-#: that key. A member comes once for each key that contributes to its score. Empty dicts only allow a pause.
+#: The result of a set operation, in batches: the index of an input key, and members with their values in that
+#: key. A member appears once for each key that contributes to its score. Empty dicts only allow a pause.
 ResultParts = Iterator[tuple[int, dict[bytes, Any]]]
 Combination = Callable[[list[SourceSet]], ResultParts]
 
@@ -111,8 +111,8 @@ def _filter(
 ) -> Iterator[tuple[dict[bytes, Any], int, int]]:
     """Yield the members of `source` that are in all `others` (if `is_in_others`), or else in none of them.
 
-    Each item has some members with their values, and a range [first, end) of their hashes. All sets are
-    sorted by the same hash, so only that range of the others is read. Empty items only let the caller pause.
+    Each item is a batch of members with their values, and its hash range [first, end). All sets are sorted by
+    the same hash, so only that range of `others` is read. Empty batches only let the caller pause.
     """
     for members, first, end in source.open().batches():
         for other in others:
@@ -132,7 +132,7 @@ def _smallest_first(sources: list[SourceSet]) -> list[int]:
 
 
 def store(kind: type[NamedElements[Any]], keyspace: Keyspace, key: bytes, elements: dict[bytes, Any]) -> int:
-    """Store `elements` at `key` as a new collection of the class `kind`, and return their number.
+    """Store `elements` at `key` as a new collection of type `kind`, and return the element count.
 
     Any old value is replaced, as in SUNIONSTORE. If `elements` is empty, the key is deleted.
     """

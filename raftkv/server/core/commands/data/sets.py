@@ -1,4 +1,4 @@
-"""Commands on sets."""
+"""Set commands, such as SADD, SPOP and SUNION."""
 
 from __future__ import annotations
 
@@ -77,13 +77,13 @@ def on_many_spops(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | No
     """Run several SPOP requests as one pop. `keys` has the key of each request.
 
     Only the leading requests with the same key are run, and their replies returned. None if the second
-    request already has another key: the caller then runs the requests one by one.
+    request has a different key, in which case the caller runs the requests one by one.
     """
     count = len(list(takewhile(keys[0].__eq__, keys)))
     if count == 1:
         return None
     popped = _pop(keyspace, keys[0], count)
-    keyspace.random.shuffle(popped)  # they are in the order of their pages
+    keyspace.random.shuffle(popped)  # `_pop` returns them in page order
     return [*popped, *[None] * (count - len(popped))]
 
 
@@ -132,12 +132,12 @@ def _combine(
 
 
 def on_combine(combination: Combination, keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis SUNION, SINTER, SDIFF"""
+    """SUNION, SINTER, SDIFF: apply `combination` to the given sets, and return the resulting members."""
     return ReplySet(list((yield from _combine(combination, keyspace, args[1:]))))
 
 
 def on_store(combination: Combination, keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis SUNIONSTORE, SINTERSTORE, SDIFFSTORE"""
+    """SUNIONSTORE, SINTERSTORE, SDIFFSTORE: store the result of `combination`, and return its size."""
     return store(Set, keyspace, args[1], finish(keyspace, _combine(combination, keyspace, args[2:])))
 
 

@@ -1,4 +1,4 @@
-"""SORT and SORT_RO. Texts are compared as bytes, because locales may differ between nodes."""
+"""The SORT and SORT_RO commands. Strings are compared bytewise, because locales may differ between nodes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from raftkv.server.core.types.btree import PAGE_COUNT_MAX
 from raftkv.server.core.types.collections import SCORE_BYTES, Collection, Hash, List, Set, SortedSet
 
 _NOT_A_NUMBER: Final = Error("ERR One or more scores can't be converted into double")
-#: Elements of about this much memory are sorted without a pause.
+#: Approximate memory size of a run of elements that is sorted without pausing.
 _RUN_BYTES: Final = 512 << 10
 
 
@@ -42,7 +42,7 @@ class _SortOptions:
     gets: list[bytes] = field(default_factory=list)
     target: bytes | None = None
     offset: int = 0
-    #: The count of LIMIT. Negative if there is no limit.
+    #: The count argument of LIMIT. Negative if there is no limit.
     count: int = -1
     sorts: bool = True
     is_alpha: bool = False
@@ -50,11 +50,11 @@ class _SortOptions:
 
 
 class _PatternDenied(Exception):
-    """The text is the name of the pattern's option: BY or GET."""
+    """Raised for a SORT pattern that is not allowed. The message is the option name: BY or GET."""
 
 
 def _read_options(args: list[bytes], allows: Callable[[bytes], bool] | None = None) -> _SortOptions:
-    """Parse the options. Raises _PatternDenied for the first pattern for which `allows` returns False."""
+    """Parse the options of SORT. Raises _PatternDenied for the first pattern that `allows` rejects."""
     options = _SortOptions()
     left = args[:1:-1]
     while left:
@@ -88,7 +88,7 @@ def _refuse_other_slots(args: list[bytes]) -> Error | None:
 
 
 def _stays_in(slot: int, pattern: bytes) -> bool:
-    """True for `#`, and for a pattern that has a hash tag of `slot` before its `*`."""
+    """True if a SORT `pattern` can only refer to `slot`: it is `#`, or has the slot's hash tag before `*`."""
     prefix = pattern.partition(b"*")[0]
     return pattern == b"#" or (hash_tag_of(prefix) != prefix and slot_of(prefix) == slot)
 
@@ -98,7 +98,7 @@ def _refuse_patterns(args: list[bytes]) -> Error | None:
 
 
 def _denial(args: list[bytes], allows: Callable[[bytes], bool], reason: str) -> Error | None:
-    """Return the error for the first pattern that is not allowed. Other errors are left to the handler."""
+    """Return the error for the first SORT pattern that `allows` rejects, or None. Ignores other errors."""
     try:
         _read_options(args, allows)
     except _PatternDenied as option:
@@ -111,7 +111,7 @@ def _denial(args: list[bytes], allows: Callable[[bytes], bool], reason: str) -> 
 class _PatternReader:
     """Reads the keys that the BY and GET patterns of SORT refer to.
 
-    A SORT that pauses for other commands still sees these keys as they were when it began.
+    A SORT that pauses for other commands still sees these keys as they were when it started.
     """
 
     def __init__(self, keyspace: Keyspace, options: _SortOptions) -> None:
@@ -161,7 +161,7 @@ def on_sort(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False
 
 
 def on_sort_ro(keyspace: Keyspace, args: list[bytes], *, is_in_script: bool = False) -> Steps:
-    """redis SORT_RO, and SORT without STORE."""
+    """SORT_RO, and SORT without STORE: return the sorted elements, yielding so other commands can run."""
     return (yield from _sorted_items(keyspace, args[1], _read_options(args), is_in_script))
 
 
@@ -197,7 +197,7 @@ def _pages(source: Collection, first: int, end: int, *, backwards: bool = False)
     if isinstance(source, SortedSet):
         for page in source.entries(first, end, backwards=backwards):
             yield [entry[SCORE_BYTES:] for entry in page]
-    elif isinstance(source, Set) and source.tree.root is None:  # a small set has Redis's order
+    elif isinstance(source, Set) and source.tree.root is None:  # a small set is ordered as in Redis
         yield list(chain.from_iterable(source.pages()))[first:end]
     else:
         yield from map(list, source.tree.slices(first, end, backwards=backwards))
@@ -206,10 +206,10 @@ def _pages(source: Collection, first: int, end: int, *, backwards: bool = False)
 def _sort(
     keyspace: Keyspace, source: Collection, reader: _PatternReader, options: _SortOptions, wanted: range
 ) -> Generator[None, None, list[list[bytes]]]:
-    """Sort the elements of `source` as `options` ask. Return those at the positions `wanted`, in pages.
+    """Sort `source` according to `options`, and return the elements at the positions `wanted`, in pages.
 
-    Sorting all elements at once could not pause for other commands. So this sorts short runs, and merges
-    them. An item of a run is a tuple that ends with its element.
+    A single sort could not pause for other commands, so this sorts short runs and merges them. Each item in a
+    run is a tuple that ends with the element.
     """
     runs: list[list[tuple[Any, ...]]] = []
     run: list[tuple[Any, ...]] = []
@@ -247,7 +247,7 @@ def _sort(
 
 
 def _number_of(weight: bytes) -> float:
-    """Parse a weight of SORT as C's strtod does. Raises CommandError if it is not a number."""
+    """Parse a SORT weight as C's strtod does. Raises CommandError if it is not a number."""
     return read_score((weight.partition(b"\0")[0] or b"0").lstrip(), _NOT_A_NUMBER)
 
 

@@ -1,4 +1,4 @@
-"""Helpers for commands on collections: reads that run in steps, reply size limits, and argument parsing.
+"""Helpers for collection commands: incremental reads, reply size limits, and argument parsing.
 
 A read whose duration depends on the stored data is a generator. It opens all its keys, then yields after each
 element or B-tree page:
@@ -10,9 +10,9 @@ element or B-tree page:
             yield
         return found.items
 
-A step advances the generator until it has done a fixed amount of work. Most reads end within their first
+A step advances the generator until it has done a fixed amount of work. Most reads finish within their first
 step. A longer read continues on a snapshot, and other commands run between its steps. Writes never pause: a
-write that needs the result of such a generator runs it to its end with `finish`.
+write that needs the result of such a generator runs it to completion with `finish`.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ Steps = Generator[None, None, Reply]
 #: A read that needs only a few pages is a plain function. A generator needs `stepwise`.
 ReadHandler = Callable[[Keyspace, list[bytes]], Reply | Sliced]
 
-#: In units of `Keyspace.work`: the budget of one step, and the cost that is counted for each yield.
+#: In units of `Keyspace.work`: the budget per step, and the cost charged per yield.
 WORK_PER_STEP = 512 << 10  # not Final, so that tests can lower it in the compiled build too
 _YIELD_WORK: Final = 512
-#: The cost of an element that is handled together with others, between two yields.
+#: The cost per element when a batch of elements is processed between two yields.
 ELEMENT_WORK: Final = 256
 #: Memory overhead of one element that is held with a score for sorting.
 SORTED_ITEM_BYTES: Final = 256
@@ -125,7 +125,7 @@ class ReplyBuilder:
     __slots__ = ("_is_write", "_item_bytes", "_keyspace", "items", "size_bytes")
 
     def __init__(self, keyspace: Keyspace, item_bytes: int = ITEM_BYTES) -> None:
-        """Start with no items.
+        """Create an empty reply builder.
 
         Each item counts towards the memory limit with its length plus `item_bytes`. A write counts at most
         `HELD_ITEM_BYTES` of that overhead, because its limit allows for copies.
@@ -168,16 +168,16 @@ class ReplyBuilder:
 
 
 class PartialReply:
-    """The size budget of a reply that the client can continue with a cursor, as in SCAN or XREAD.
+    """The size budget of a paginated reply, as in SCAN or XREAD.
 
-    Items that do not fit are left to the next request. An error would stop the client permanently, because
-    each retry meets the same data. The first item always fits, so each request makes progress.
+    Items that do not fit are left for the next request. An error would block the client permanently, because
+    every retry would hit the same data. The first item always fits, so each request makes progress.
     """
 
     __slots__ = ("_bytes_max", "_size_bytes")
 
     def __init__(self, keyspace: Keyspace, share: float = 0.25) -> None:
-        """`share` is the fraction of the reply size limit that this reply may use.
+        """Create a budget of `share` times the reply size limit.
 
         The rest is left for other commands in the same transaction or script.
         """
@@ -188,18 +188,18 @@ class PartialReply:
         return not self._size_bytes or self._size_bytes + size_bytes <= self._bytes_max
 
     def add(self, items: list[bytes]) -> None:
-        """Add the size of `items` to the reply's size, even if that exceeds the budget."""
+        """Charge the size of `items` to the reply budget, even if that exceeds it."""
         self._size_bytes += sum(map(len, items)) + HELD_ITEM_BYTES * len(items)
 
     def maybe_add(self, items: list[bytes], extra_bytes: int = 0) -> bool:
-        """Add the size of `items` plus `extra_bytes` to the reply's size, if they fit. True if they did."""
+        """Charge `items` plus `extra_bytes` to the reply budget if they fit. Return True if they did."""
         size_bytes = sum(map(len, items)) + HELD_ITEM_BYTES * len(items) + extra_bytes
         if fits := self.has_space(size_bytes):
             self._size_bytes += size_bytes
         return fits
 
 
-# -- arguments that several types share ---------------------------------------------------------
+# -- shared argument parsing --------------------------------------------------------------------
 
 
 def split_options(
@@ -266,7 +266,7 @@ def read_multi_pop(args: list[bytes], first: bytes, second: bytes) -> tuple[list
     return args[2:end], is_first, count
 
 
-# -- specs of the command table ------------------------------------------------------------------
+# -- command specs ------------------------------------------------------------------------------
 
 INSERT_KEY: Final = KeySpec(1, 1, 1, ("RW", "insert"))
 DELETE_KEY: Final = KeySpec(1, 1, 1, ("RW", "delete"))
@@ -332,9 +332,9 @@ def write_command(
 
 
 def with_read_form(write: CommandSpec, read: CommandSpec) -> tuple[CommandSpec, CommandSpec]:
-    """Return the specs of a `write` command such as SORT, and of its read-only twin `read`, such as SORT_RO.
+    """Return the specs of a `write` command such as SORT, and its read-only form `read`, such as SORT_RO.
 
-    The write's spec gains a variant for requests without STORE, which run as reads with the twin's handler.
+    The write spec gains a variant for requests without STORE, which run as reads with the handler of `read`.
     The variant keeps the write's key specs and ACL categories, because ACL decisions are cached by command
     name. Otherwise permitting a plain SORT would also permit SORT with STORE.
     """

@@ -1,4 +1,4 @@
-"""XREAD, and the commands that change consumer groups. Handlers ignore BLOCK: `clients.blocking` waits."""
+"""XREAD and the consumer group commands. Handlers ignore BLOCK, which `clients.blocking` implements."""
 
 from __future__ import annotations
 
@@ -66,12 +66,12 @@ from raftkv.server.core.types.stream_records import (
 )
 from raftkv.server.core.types.streams import BEHIND, Stream
 
-#: Memory of an open stream with a few pages. XREAD and XREADGROUP have all of theirs open at once.
+#: Memory used by an open stream with a few pages. XREAD and XREADGROUP keep all their streams open.
 _OPEN_STREAM_BYTES: Final = 16 << 10
 #: The fraction of the reply size limit that XREAD may use. It is high, because some programs read a whole
 #: stream with one XREAD.
 _XREAD_SHARE: Final = 0.9
-#: Pending entries that XAUTOCLAIM looks at for each one that it may claim.
+#: XAUTOCLAIM examines at most this many times COUNT pending entries.
 _LOOKS_PER_CLAIM: Final = 10
 _AUTOCLAIM_COUNT_DEFAULT: Final = 100
 
@@ -96,12 +96,12 @@ _NEW_WITHOUT_GROUP: Final = (
 def read_name(name: bytes) -> bytes:
     """Return the name of a group or consumer unchanged. Raises CommandError if it is too long."""
     if len(name) > NAME_BYTES_MAX:
-        raise refusal(f"the name of a group or consumer has at most {NAME_BYTES_MAX} bytes")
+        raise refusal(f"group or consumer name must be at most {NAME_BYTES_MAX} bytes")
     return name
 
 
 def find_group(stream: Stream, key: bytes, name: bytes, template: str = NO_KEY_OR_GROUP) -> ConsumerGroup:
-    """Return a consumer group. Raises CommandError if it does not exist."""
+    """Return the consumer group `name`. Raises CommandError, formatted from `template`, if it is missing."""
     if (group := stream.group(read_name(name))) is None:
         shown_key = printable(key, NAME_BYTES_MAX)
         shown_name = printable(name, NAME_BYTES_MAX)
@@ -115,7 +115,7 @@ def _entry_at(stream: Stream, entry_id: bytes) -> bytes:
 
 
 class _ConsumerUpdate:
-    """The changes that one command makes to a stream for one consumer. An unknown consumer is created."""
+    """The changes that one command makes to a stream on behalf of a consumer, which is created if missing."""
 
     def __init__(
         self, keyspace: Keyspace, key: bytes, stream: Stream, group: ConsumerGroup, name: bytes
@@ -129,14 +129,14 @@ class _ConsumerUpdate:
         self.consumer.seen_ms = self.now_ms
 
     def take(self, entry_id: bytes, time_ms: int, count: int) -> None:
-        """Make an entry pending for this consumer. `count` is the number of its deliveries."""
+        """Mark an entry as pending for this consumer, with the given delivery time and delivery count."""
         consumer = self.consumer
         self.deliver(entry_id, Delivery(consumer.name, consumer.tag, time_ms, count))
         consumer.active_ms = self.now_ms
 
     def deliver(self, entry_id: bytes, delivery: Delivery) -> None:
         """Store an entry's owner, delivery time and delivery count in the group's pending entries list."""
-        delivery.count = min(delivery.count, INT64_MAX)  # RESTORE refuses a higher count
+        delivery.count = min(delivery.count, INT64_MAX)  # RESTORE rejects a higher count
         self.stream.deliver(self.group, entry_id, delivery)
 
     def save(self) -> None:
@@ -149,14 +149,14 @@ class _ConsumerUpdate:
 
 @dataclass(slots=True)
 class StreamRead:
-    """A request of XREAD or XREADGROUP. Its ids are not checked yet."""
+    """A parsed XREAD or XREADGROUP request. The stream ids are not validated yet."""
 
     keys: list[bytes] = field(default_factory=list)
     id_texts: list[bytes] = field(default_factory=list)
     count: int = INT64_MAX
     #: None without BLOCK, 0 if there is no limit.
     timeout_ms: int | None = None
-    #: The names of the group and the consumer. Empty for XREAD.
+    #: The group name and the consumer name. Empty for XREAD.
     names: list[bytes] = field(default_factory=list)
     needs_ack: bool = True
     #: With CLAIM: pending entries that have been idle this long come before new ones.
@@ -231,7 +231,7 @@ class EntriesForGroup:
 
     name: bytes
     idle_ms_min: int | None
-    #: Returns the leader's time. The time of the stored state stands still while nothing is written.
+    #: Returns the leader's time, because the log time does not advance while there are no writes.
     now_ms: Callable[[], int]
 
     def available(self, keyspace: Keyspace, key: bytes) -> int:
@@ -244,12 +244,12 @@ class EntriesForGroup:
         count = len(stream.behind(group.last_id))
         if self.idle_ms_min is None:
             return count
-        if not group.is_sorted_by_time:  # the group has been replaced; one attempt sorts it
+        if not group.is_sorted_by_time:  # the group was replaced; the next attempt builds its time index
             return count + 1
         return count + len(stream.delivered_until(group, self.now_ms() - self.idle_ms_min))
 
     def due_ms(self, keyspace: Keyspace, key: bytes) -> int | None:
-        """Return the time at which a pending entry can be claimed. None if only a write can end the wait.
+        """Return when the next pending entry becomes claimable. None if only a write can unblock the client.
 
         Call this only if nothing is `available`, which implies that the group exists.
         """
@@ -261,7 +261,7 @@ class EntriesForGroup:
 
 
 def open_streams(keyspace: Keyspace, read: StreamRead) -> list[tuple[Stream, bytes]]:
-    """Return each stream of an XREAD, with the id after which reading begins.
+    """Open the streams of an XREAD request. Return each stream with the id after which reading starts.
 
     Raises WrongType, CommandError for an invalid id, and CommandError or TooLarge for too many streams.
     """
@@ -373,8 +373,16 @@ def _deliver_again(
 ) -> list[Any]:
     """Redeliver up to `count` of the consumer's pending entries after `last_id`, and return their replies.
 
-    The first entry is returned even if the size budget `partial_reply` is spent, because an empty list would tell the
-    client that nothing is pending.
+    <<<<<<< current
+        The first entry is returned even if the size budget `partial_reply` is spent, because an empty list would tell the
+        client that nothing is pending.
+    ||||||| base
+        The first entry is returned even if the size budget `room` is spent, because an empty list would tell the
+        client that nothing is pending.
+    =======
+        The first entry is returned even if the reply size budget is exhausted, because an empty list would
+        indicate that nothing is pending.
+    >>>>>>> yours
     """
     stream = update.stream
     found: list[Any] = []
@@ -406,7 +414,7 @@ def on_xack(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis XACKDEL (since 8.2). It deletes only entries that are pending in the group."""
+    """XACKDEL (since Redis 8.2): acknowledge and delete entries, if they are pending in the group."""
     stream = Stream(keyspace, args[1])
     policy, texts = read_deletion(args[3:])
     if (group := stream.group(read_name(args[2]))) is None:
@@ -431,7 +439,7 @@ def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_xnack(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis XNACK (since 8.8): release pending entries, so that other consumers can claim them.
+    """XNACK (since Redis 8.8): release pending entries, so that other consumers can claim them.
 
     SILENT lowers an entry's delivery count by one, FAIL keeps the count, and FATAL sets it to the maximum.
     """
@@ -497,7 +505,7 @@ def on_xclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _read_claim_options(words: list[bytes], now_ms: int) -> dict[bytes, Any]:
-    """Return the options of XCLAIM by their names. IDLE is turned into TIME."""
+    """Parse the options of XCLAIM into a dict keyed by lower-case name. IDLE is converted to TIME."""
     options: dict[bytes, Any] = {b"time": now_ms, b"retrycount": -1, b"lastid": ZERO_ID}
     for word in (rest := iter(words)):
         name = word.lower()
@@ -536,7 +544,7 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     partial_reply = PartialReply(keyspace)
     claimed: list[Any] = []
     deleted: list[bytes] = []
-    # The trees must not change during the search, so it only notes each claimed id's new delivery count.
+    # The trees must not change during the scan, so only record the new delivery count of each claimed id.
     counts: dict[bytes, int] = {}
     pending = stream.deliveries_of(group, group, low)
     for looks_count, (entry_id, before) in enumerate(pending):
@@ -577,7 +585,7 @@ def _existing(keyspace: Keyspace, key: bytes) -> Stream:
 
 
 def _read_group_options(args: list[bytes], *, may_create: bool) -> tuple[bool, int | None]:
-    """Return whether there is MKSTREAM, and the number after ENTRIESREAD (None if missing or -1)."""
+    """Parse XGROUP options. Return whether MKSTREAM is set, and ENTRIESREAD (None if missing or -1)."""
     creates = False
     read_count = -1
     for word in (rest := iter(args[5:])):
@@ -593,7 +601,7 @@ def _read_group_options(args: list[bytes], *, may_create: bool) -> tuple[bool, i
 def _possible_read_count(keyspace: Keyspace, stream: Stream, read_count: int | None) -> int | None:
     """Limit ENTRIESREAD to the number of entries that were ever added, so that the lag is not negative.
 
-    An import keeps the number, because its source may have no such limit.
+    During an import the value is kept as is, because the source server may not apply this limit.
     """
     if read_count is None or keyspace.is_importing:
         return read_count

@@ -1,7 +1,7 @@
-"""XINFO and XPENDING, which describe streams and their groups. Idle times use the clock of this node.
+"""XINFO and XPENDING, which describe streams and their consumer groups. Idle times use the local clock.
 
-XINFO STREAM has the fields for XADD IDMP and XNACK only if the stream uses these. Clients that were written
-for Redis 7, such as go-redis, fail on fields that they do not know.
+XINFO STREAM includes the fields for XADD IDMP and XNACK only if the stream uses these features, because
+clients written for Redis 7, such as go-redis, fail on unknown fields.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.server.core.types.streams import GROUPS_TAG, Stream
 
 #: The default COUNT of XINFO STREAM FULL.
 _FULL_COUNT: Final = 10
-#: Costs in units of `Keyspace.work`: of one item of a reply, and of counting a consumer's pending entries.
+#: Costs in units of `Keyspace.work`: one reply item, and counting a consumer's pending entries.
 _ITEM_WORK: Final = 256
 _COUNTING_WORK: Final = 512
 
@@ -44,7 +44,7 @@ class _StreamReport:
     def array(self, *items: Any) -> tuple[Any, ...]:
         """Return `items` as a reply array, and count their size towards the reply size limit.
 
-        Integers are capped at INT64_MAX, which a counter that a client has set can pass.
+        Integers are capped at INT64_MAX, which a counter can exceed after a client has set it.
         """
         self._held.add([item if type(item) is bytes else b"" for item in items])
         self._keyspace.work += _ITEM_WORK * len(items)
@@ -136,7 +136,7 @@ def on_groups(keyspace: Keyspace, args: list[bytes]) -> Steps:
 
 
 def on_stream(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """redis XINFO STREAM. There is no radix tree, so the radix-tree fields estimate the number of pages."""
+    """XINFO STREAM: describe a stream. There is no radix tree, so those fields estimate the page count."""
     report = _StreamReport(keyspace, args[2])
     replies = EntryReplies(keyspace)
     stream = report.stream

@@ -1,7 +1,7 @@
-"""Commands on strings, such as GET and SET, and on strings that are numbers, such as INCR.
+"""String commands such as GET and SET, including counters such as INCR.
 
-Handlers check everything before they change anything. A relative expiry counts from the time of the write's
-log entry.
+Handlers validate everything before they change anything. A relative expiry is measured from the timestamp of
+the write's log entry.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from raftkv.server.core.resp.replies import (
 from raftkv.server.core.types.chunked_strings import StringValue
 from raftkv.server.core.types.long_double import ZERO, add, format_long_double, parse_long_double
 
-#: If the values are larger in total, MGET runs in steps. Even cached values take time to copy into the reply.
+#: Above this total value size, MGET runs in steps. Even cached values take time to copy into the reply.
 _MGET_BYTES_AT_ONCE_MAX: Final = 4 << 20
 #: `Keyspace.work` after which the bulk handler of SET stops, and the number of keys between two checks.
 _SETS_WORK_MAX: Final = 8 << 20
@@ -50,7 +50,7 @@ _SETS_AT_ONCE: Final = 128
 _MSET_ARITY: Final = Error("ERR wrong number of arguments for 'mset' command")
 _MSETNX_ARITY: Final = Error("ERR wrong number of arguments for 'msetnx' command")
 _INVALID_KEYS_COUNT: Final = Error("ERR invalid numkeys value")
-#: Redis reads the number of keys of MSETEX as a signed integer of 32 bits.
+#: Redis parses the numkeys argument of MSETEX as a signed 32-bit integer.
 _KEYS_COUNT_MAX: Final = (1 << 31) - 1
 
 
@@ -59,7 +59,7 @@ def on_get(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | None:
-    """Run many GET requests at once. `keys` has the key of each request.
+    """Run a batch of GET requests. `keys` contains the key of each request.
 
     Return their replies, or None if the requests have to run one by one.
     """
@@ -67,7 +67,7 @@ def on_many_gets(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply] | Non
 
 
 def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """redis MGET. Keys of other types give null."""
+    """MGET: return the string at each key, or null if the key is missing or holds another type."""
     records = keyspace.find_few(args[1:], touches=True)
     if records is not None:
         values = [record.value if record and record.kind == STRING else None for record in records]
@@ -90,10 +90,9 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_many_sets(keyspace: Keyspace, keys: Sequence[bytes], values: Sequence[bytes]) -> list[Reply]:
-    """Run many requests of the form `SET key value` at once, and return their replies.
+    """Run a batch of `SET key value` requests, and return their replies.
 
-    If replacing long values takes too much work, only the first requests are run, and there are fewer
-    replies.
+    If replacing large values exceeds the work limit, only the leading requests run and get a reply.
     """
     work_end = keyspace.work + _SETS_WORK_MAX
     for first in range(0, len(keys), _SETS_AT_ONCE):
@@ -143,7 +142,7 @@ class _StringOptions:
     words: set[bytes]
     #: Unit of the expiry. None if no expiry was given.
     unit: ExpiryUnit | None = None
-    #: The expiry as the client wrote it. Redis checks it after the other options.
+    #: The unparsed expiry argument. Redis validates it after the other options.
     number: bytes = b""
     #: One of `_COMPARISONS`, and its value.
     compared: tuple[bytes, bytes] | None = None
@@ -215,7 +214,7 @@ def _digest_of(keyspace: Keyspace, key: bytes) -> bytes | None:
 
 
 def on_digest(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis DIGEST (since 8.4): return the XXH3 hash of a string in hexadecimal."""
+    """DIGEST (since Redis 8.4): return the XXH3 hash of a string in hexadecimal."""
     return _digest_of(keyspace, args[1])
 
 
@@ -235,7 +234,7 @@ def on_setex(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_getset(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis GETSET. It removes the expiry."""
+    """GETSET: replace a string, clear its expiry, and return the old value."""
     before = keyspace.get_string(args[1])
     keyspace.set_string(args[1], args[2])
     return before
@@ -249,7 +248,7 @@ def on_getdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis DELEX (since 8.4). It checks the condition only if the key exists."""
+    """DELEX (since Redis 8.4): conditionally delete a key. The condition is validated only if it exists."""
     if len(args) not in (2, 4):
         return wrong_arity(args)
     if len(args) == 4 and (record := keyspace.find(args[1])) is not None:
@@ -272,7 +271,7 @@ def _key_flags_of_delex(args: list[bytes]) -> tuple[str, ...]:
 
 
 def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis GETEX. A time in the past deletes the key. Without options, nothing changes."""
+    """GETEX: return a string and optionally update its expiry. A time in the past deletes the key."""
     options = _read_options(args, first=2, conflicts=_GETEX_CONFLICTS)
     key = args[1]
     value = keyspace.get_string(key)
@@ -295,14 +294,14 @@ def on_mset(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return _MSET_ARITY
     keyspace.set_strings(args[1::2], args[2::2])
     if keyspace.events:
-        for key in args[1::2]:  # a key that is named twice has two events
+        for key in args[1::2]:  # a key that is listed twice emits two events
             keyspace.notify(OVERWRITTEN, key)
             keyspace.notify(b"$:set", key)
     return OK
 
 
 def on_msetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis MSETNX. It sets all keys or none."""
+    """MSETNX: set all given keys and return 1, or set none and return 0 if any of them exists."""
     if len(args) % 2 == 0:
         return _MSETNX_ARITY
     for key in args[1::2]:
@@ -313,7 +312,7 @@ def on_msetnx(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_msetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis MSETEX (since 8.4). It sets all keys or none."""
+    """MSETEX (since Redis 8.4): set several keys with a shared expiry. If NX or XX fails, none is set."""
     count = integer_of(args[1], _INVALID_KEYS_COUNT, least=1)
     if count > _KEYS_COUNT_MAX:
         return _INVALID_KEYS_COUNT
@@ -370,7 +369,7 @@ def on_append(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_getrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis GETRANGE, SUBSTR. The range includes both ends. Negative ones count from the end."""
+    """GETRANGE, SUBSTR: return a substring. Both offsets are inclusive; negative ones count from the end."""
     first = integer_of(args[2])
     last = integer_of(args[3])
     string = StringValue(keyspace, args[1])
@@ -382,7 +381,7 @@ def on_getrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis SETRANGE. Zero bytes fill a gap before the new part."""
+    """SETRANGE: overwrite a string at an offset, zero-padding any gap, and return the new length."""
     offset = integer_of(args[2])
     part = args[3]
     if offset < 0:
@@ -395,7 +394,7 @@ def on_setrange(keyspace: Keyspace, args: list[bytes]) -> Reply:
     return string.length
 
 
-#: A text above this length is never a valid number.
+#: A string longer than this is never a valid number.
 NUMBER_BYTES_MAX: Final = 8192
 _DECREMENT_OVERFLOW: Final = Error("ERR decrement would overflow")
 NOT_FINITE: Final = Error("ERR increment would produce NaN or Infinity")
@@ -431,7 +430,7 @@ def _add(keyspace: Keyspace, key: bytes, number: int) -> Reply:
 
 
 def on_incrbyfloat(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """redis INCRBYFLOAT. It emulates the long double of x86-64, so the result is the same on every CPU."""
+    """INCRBYFLOAT: add a float, emulating the x86-64 long double so the result is the same on every CPU."""
     value = keyspace.get_string(args[1], NUMBER_BYTES_MAX)
     before = ZERO if value is None else parse_long_double(value)
     number = parse_long_double(args[2])

@@ -265,7 +265,7 @@ def test_a_stream_that_is_trimmed_by_copying_keeps_its_groups(line: str) -> None
 
 def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) -> None:
     replica = large()
-    assert "at most 1 MB" in repr(replica.write(b"ZADD", b"z", b"1", bytes((1 << 20) + 1)))
+    assert "member exceeds 1 MB" in repr(replica.write(b"ZADD", b"z", b"1", bytes((1 << 20) + 1)))
     assert run(replica, "SRANDMEMBER s -1000000000") == REPLY_TOO_LONG
     replica.write(b"HSET", b"h", b"long", bytes(1 << 20))
     assert run(replica, "HMGET h" + " long" * 300) == REPLY_TOO_LONG

@@ -106,7 +106,7 @@ def test_a_full_reply_leaves_the_rest_to_the_next_request() -> None:
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("XGROUP CREATECONSUMER s g " + "c" * 1025, "the name of a group or consumer has at most 1024 bytes"),
+        ("XGROUP CREATECONSUMER s g " + "c" * 1025, "group or consumer name must be at most 1024 bytes"),
         ("XREADGROUP GROUP g c STREAMS s s > x", "Invalid stream ID specified as stream command argument"),
     ],
     ids=lambda text: text[:10],

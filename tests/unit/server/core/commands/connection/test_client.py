@@ -47,7 +47,7 @@ def test_a_connection_keeps_no_long_names(words: str) -> None:
     session = open_session()
     ask(session, *words.split(), "a" * 1024)
     assert ask(session, *words.split(), "b" * 1025) == Error(
-        "ERR a client's name or version has at most 1024 bytes"
+        "ERR client name or version must be at most 1024 bytes"
     )
     assert session.name + session.lib_name + session.lib_ver == b"a" * 1024
 

@@ -33,7 +33,7 @@ def test_settings_for_tests_are_shown_to_who_names_them() -> None:
 def test_hostile_patterns_are_bounded() -> None:
     """Every loop has a limit. A name without wildcards is not a pattern."""
     session = open_session()
-    too_long = Error("ERR the patterns together are longer than 4096 bytes")
+    too_long = Error("ERR total pattern length exceeds 4096 bytes")
     assert ask(session, "CONFIG", "GET", "*a" * 2049) == too_long
     assert ask(session, "CONFIG", "GET", *["*" * 100] * 41) == too_long
     assert ask(session, "CONFIG", "GET", *["save" * 1000] * 9, "save") == {b"save": b""}

@@ -13,7 +13,7 @@ from raftkv.server.core.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error,
 from tests.support.executor import Replica
 
 INVALID_CURSOR = Error("ERR invalid cursor")
-PATTERN_TOO_LONG = Error("ERR the pattern is longer than 4096 bytes")
+PATTERN_TOO_LONG = Error("ERR pattern is longer than 4096 bytes")
 
 
 @pytest.mark.parametrize(
@@ -179,5 +179,5 @@ def test_long_patterns_on_long_keys_take_many_steps_or_are_refused() -> None:
     assert isinstance(sliced, Sliced)
     assert len(list(sliced.steps())) >= 19
     replica.write(b"SET", bytes(1 << 20), b"v")
-    assert replica.read(*args) == Error("ERR the pattern is too complex for a name of 1048576 bytes")
+    assert replica.read(*args) == Error("ERR pattern is too complex for a name of 1048576 bytes")
     assert replica.read(b"KEYS", b"*user:*") == replica.read(b"KEYS", b"a" * 1000 + b"*") == []
