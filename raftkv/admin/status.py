@@ -1,7 +1,7 @@
 """Collects the status of one Raft group.
 
-It sends RAFT INFO JSON to all nodes, and lets `verdict` judge the reports. A node that does not answer in
-time is reported as unreachable. Earlier answers are never used instead.
+Sends RAFT INFO JSON to every node and assesses the group's health from the reports. A node that times out is
+reported as unreachable; stale reports are never reused.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftkv.server.monitoring.verdict import (
     judge,
 )
 
-#: Longest wait for a node's reply.
+#: Timeout for a node's reply.
 ANSWER_SECONDS_MAX = 2.0
 
 _REFUSALS: dict[type[BaseException], Refusal] = {
@@ -36,25 +36,25 @@ _REFUSALS: dict[type[BaseException], Refusal] = {
 
 @dataclass(frozen=True, slots=True)
 class Reports:
-    """The reports of a group's nodes, and why the other nodes gave none."""
+    """The status reports collected from a Raft group, and the error for each node that did not send one."""
 
     reports: list[NodeReport]
     failures: dict[Address, NodeUnavailable]
 
     @property
     def refusals(self) -> dict[str, Refusal]:
-        """The nodes that are running but have refused the request, by HOST:PORT."""
+        """The reason each running node gave for rejecting the status request, by HOST:PORT."""
         kinds = {str(node): type(failure) for node, failure in self.failures.items()}
         return {node: _REFUSALS[kind] for node, kind in kinds.items() if kind in _REFUSALS}
 
     @property
     def join_reasons(self) -> list[str]:
-        """A sentence for each node that is not a member yet, which begins with its address."""
+        """One message per node that has not joined the cluster yet, starting with the node's address."""
         return sorted(str(each) for each in self.failures.values() if isinstance(each, NotMemberYet))
 
 
 async def ask_cluster(cluster: ClusterClient) -> GroupStatus:
-    """Return the status of the client's group. Raises AdminError if none of its known nodes answers."""
+    """Fetch the status of the client's Raft group. Raises AdminError if no known node responds."""
     found = await collect_reports(cluster)
     if not found.reports:
         raise combined(found.failures.values())
@@ -63,7 +63,7 @@ async def ask_cluster(cluster: ClusterClient) -> GroupStatus:
 
 
 async def collect_reports(cluster: ClusterClient) -> Reports:
-    """Ask the client's known nodes for their reports, and then all other members that the reports name."""
+    """Fetch status reports from the client's known nodes, then from any other members listed in them."""
     reports: dict[Address, NodeReport] = {}
     failures: dict[Address, NodeUnavailable] = {}
     pending = cluster.nodes

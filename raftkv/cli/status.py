@@ -1,4 +1,4 @@
-"""The output of `raftkv status`, and the tables of nodes, members and shards that other commands print."""
+"""Prints `raftkv status`, and builds the node, member and shard tables that other commands also use."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _ROLE_STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", N
 
 
 def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
-    """Print the status. Return True if the cluster serves all reads and writes. Raises AdminError."""
+    """Print the cluster status. Return True if it is available for reads and writes. Raises AdminError."""
 
     async def ask(cluster: ClusterClient) -> tuple[GroupStatus, Overview | None]:
         group = await ask_cluster(cluster)
@@ -51,7 +51,12 @@ def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
     if overview is not None:
         if overview.shards:
             console.print("", table_of_shards(overview))
-        console.print(f"\nshard {group.shard} {group.verdict}", style=_STYLES[group.health], soft_wrap=True)
+        console.print(
+            f"\n[shard {group.shard}] {group.verdict}",
+            style=_STYLES[group.health],
+            soft_wrap=True,
+            markup=False,
+        )
     for line in address_lines(group):
         console.print(line, soft_wrap=True)
     for part in (table_of(group, notes={}), usage_table_of(group), releases(group)):
@@ -62,17 +67,14 @@ def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
 
 def _show_verdict(console: Console, fields: dict[str, Any]) -> None:
     console.print(fields["verdict"], style=_STYLES[fields["health"]], soft_wrap=True)
-    if fields["is_serving"]:
-        count = fields["survivable_failures"]
-        console.print(f"survives {count or 'no'} more {'failure' if count == 1 else 'failures'}")
     if (lag_ms := fields["backup_lag_ms"]) is not None:
-        console.print(f"the backup lags by {lag_ms // 1000} s")
+        console.print(f"backup lag: {lag_ms // 1000} s")
     for line in (*fields["problems"], *fields.get("moves", ()), *fields["notes"]):
         console.print(line, soft_wrap=True)
 
 
 def headline(status: GroupStatus) -> str:
-    """Return the cluster's id, term, leader and version in one line."""
+    """Return a one-line heading with the cluster id, term, leader and cluster version."""
     leader = "no leader" if status.leader is None else f"leader {status.leader}"
     cluster_version = f"cluster version {shown(status.cluster_version)}"
     if status.cluster_version_held_back_by:
@@ -84,7 +86,7 @@ def headline(status: GroupStatus) -> str:
 
 
 def releases(status: GroupStatus) -> str:
-    """Return the raftkv versions of the nodes that answer, and who runs which if they differ."""
+    """Return a line with the raftkv version of the reachable nodes, listed per node if versions differ."""
     by_release: dict[str, list[int]] = {}
     for node in status.nodes:
         if node.release:
@@ -95,7 +97,7 @@ def releases(status: GroupStatus) -> str:
 
 
 def table_of(status: GroupStatus, *, notes: Mapping[int, str]) -> Table:
-    """Return a table with one row per node. `notes` are texts by node, such as how its process ended."""
+    """Return a table with one row per node. `notes` adds a remark per node id, such as its exit status."""
     title = headline(status)
     table = Table(
         title=title, title_justify="left", title_style="", box=None, pad_edge=False, min_width=len(title)
@@ -116,7 +118,7 @@ def table_of(status: GroupStatus, *, notes: Mapping[int, str]) -> Table:
 
 
 def address_lines(status: GroupStatus) -> list[str]:
-    """Return a line for each kind of address that applications can use, except for those in `table_of`."""
+    """Return one line per kind of client address, omitting the cluster ports shown in the node table."""
     width = max((len(ADDRESS_KINDS[kind]) for kind in status.addresses), default=0)
     lines: list[str] = []
     for kind, addresses in status.addresses.items():
@@ -126,7 +128,7 @@ def address_lines(status: GroupStatus) -> list[str]:
 
 
 def usage_table_of(status: GroupStatus) -> Table:
-    """Return a table with the keys, data, memory and clients of each node."""
+    """Return a table with each node's key count, disk usage, memory usage and client count."""
     table = Table("node", box=None, pad_edge=False)
     for column in ("keys", "data on disk", "memory", "clients"):
         table.add_column(column, justify="right")
@@ -149,16 +151,16 @@ def _role_of(node: NodeSummary) -> str:
 
 
 def changes(before: GroupStatus | None, now: GroupStatus) -> list[str]:
-    """Return a line for each change between two statuses, except for changed indexes."""
+    """Return one line per state change between two statuses, such as a new leader or a node going down."""
     lines: list[str] = []
     earlier = {} if before is None else {node.id: node for node in before.nodes}
     for node in now.nodes:
         former = earlier.get(node.id)
         if node.corruption and not (former is not None and former.corruption):
-            lines.append(f"node {node.id} is damaged: {node.corruption}")
+            lines.append(f"node {node.id} is corrupt: {node.corruption}")
         if former is not None and (former.reachable, former.refusal) == (node.reachable, node.refusal):
             if node.disk not in (former.disk, None):
-                lines.append(f"node {node.id} {DISK_TEXTS.get(node.disk, 'has a working disk again')}")
+                lines.append(f"node {node.id} {DISK_TEXTS.get(node.disk, 'has a healthy disk again')}")
             if node.suffrage == "removed" != former.suffrage:
                 lines.append(f"node {node.id} was removed from the cluster")
             continue
@@ -166,24 +168,24 @@ def changes(before: GroupStatus | None, now: GroupStatus) -> list[str]:
             lines.append(f"node {node.id} {REFUSAL_TEXTS[node.refusal]}")
         elif node.reachable:
             role = "removed node" if node.suffrage == "removed" else node.role
-            lines.append(f"node {node.id} answers at {node.address} as {role}, term {node.term}")
+            lines.append(f"node {node.id} is up at {node.address} as {role}, term {node.term}")
         elif former is not None:
-            lines.append(f"node {node.id} does not answer")
+            lines.append(f"node {node.id} is unreachable")
     if now.leader is not None and (before is None or (before.leader, before.term) != (now.leader, now.term)):
         lines.append(f"node {now.leader} is the leader of term {now.term}")
     if any(node.refusal and now.leader in (None, node.id) for node in now.nodes):
-        return lines  # that node may be a working leader
+        return lines  # the node that rejected the request may be a healthy leader
     if before is not None and before.leader is not None and now.leader is None:
         lines.append("no leader")
     if now.serves_reads and not (before is not None and before.serves_reads):
         lines.append("the cluster is ready")
     elif before is not None and before.serves_reads and not now.serves_reads:
-        lines.append("the cluster can't serve requests")
+        lines.append("the cluster is unavailable")
     return lines
 
 
 def shown(number: int | None) -> str:
-    """Return the text for a cell of a table."""
+    """Format a number for a table cell, with a dash for None."""
     return "-" if number is None else str(number)
 
 
@@ -192,7 +194,7 @@ def table_of_shards(overview: Overview) -> Table:
 
     table = Table("shard", "health", box=None, pad_edge=False)
     table.add_column("leader", no_wrap=True)
-    for column in ("voters", "survives", "keys", "size", "slots"):
+    for column in ("voters", "tolerates", "keys", "size", "slots"):
         table.add_column(column, justify="right", no_wrap=True)
     table.add_column("ranges", overflow="fold")
     for row in overview.shards:
@@ -200,7 +202,7 @@ def table_of_shards(overview: Overview) -> Table:
             str(row.shard),
             row.health,
             row.leader or "-",
-            "-" if row.answering_count is None else f"{row.answering_count} of {row.voters_count}",
+            "-" if row.answering_count is None else f"{row.answering_count}/{row.voters_count}",
             "-" if row.health == "failed" else str(row.survivable_failures),
             "-" if row.keys is None else f"{row.keys:,}",
             "-" if row.bytes is None else f"{row.bytes / (1 << 20):,.1f} MB",
@@ -216,7 +218,7 @@ def table_of_members(rows: Sequence[MemberRow]) -> Table:
     for column in ("node", "address"):
         table.add_column(column, no_wrap=True)
     table.add_column("role")
-    for column in ("match", "behind", "heard ms ago"):
+    for column in ("match", "lag", "last seen (ms)"):
         table.add_column(column, justify="right")
     table.add_column("state")
     for row in rows:

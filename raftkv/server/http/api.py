@@ -1,4 +1,4 @@
-"""The routes below /v1. Each one runs Redis commands for the request's user; see docs/start/clients.md.
+"""The /v1 endpoints, which run Redis commands as the authenticated user; see docs/start/clients.md.
 
 The route handlers raise HttpRefusal, which `server` turns into an error response.
 """
@@ -30,21 +30,21 @@ from raftkv.server.http.caller import Caller, HttpRefusal
 from raftkv.server.http.connections import HttpConnection
 
 JSON_BYTES_MAX: Final = 1 << 20
-#: Maximum number of arguments of a command, to bound the memory of many short ones. It is enough for an MSET
-#: with the maximum number of keys.
+#: Maximum number of arguments per command, which bounds the memory overhead of many short arguments. Large
+#: enough for an MSET with the maximum number of keys.
 ARGS_MAX: Final = 40_000
-#: A request lets other work run after it has written this many bytes of its response.
+#: A request yields to the event loop after writing this many bytes of its response.
 _STEP_BYTES: Final = 32 << 10
-#: A request also lets other work run after this many response fragments or decoded arguments.
+#: A request also yields after this many response fragments or decoded arguments.
 _STEP_COUNT: Final = 1000
 _KEYS_PATH: Final = "/v1/keys/"
-#: How long a request with an Idempotency-Key can be repeated.
+#: How long a request with an Idempotency-Key can safely be retried.
 IDEMPOTENCY_SECONDS: Final = 24 * 3600
-#: The quotes are those of the IETF draft "The Idempotency-Key HTTP Header Field". Most clients send none.
+#: The IETF draft "The Idempotency-Key HTTP Header Field" requires quotes, but most clients omit them.
 _IDEMPOTENCY_KEY: Final = re.compile(r'("?)([ !#-~]{1,255})\1')
 _ETAG: Final = re.compile(r'\s*"([0-9a-f]{16})"\s*')
 
-#: The headers that every response has.
+#: Headers sent with every response.
 HEADERS: Final = {
     "Server": "raftkv",
     "Cache-Control": "no-store",
@@ -57,12 +57,12 @@ _Body = TypeVar("_Body")
 
 
 class _Binary(msgspec.Struct, forbid_unknown_fields=True):
-    """The JSON form of bytes that are not UTF-8."""
+    """The JSON representation of a byte string that is not valid UTF-8."""
 
     base64: bytes
 
 
-#: A command as a JSON array. The arguments are decoded one by one, so that numbers keep their digits.
+#: A command as a JSON array. Arguments are decoded individually so that numbers do not lose precision.
 _Command = Annotated[list[msgspec.Raw], msgspec.Meta(min_length=1, max_length=ARGS_MAX)]
 
 
@@ -73,7 +73,7 @@ class _NewMember(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _NewLeader(msgspec.Struct, forbid_unknown_fields=True):
-    #: The id of the new leader. NOBODY stands for the most up-to-date voter.
+    #: The node id of the new leader. NOBODY selects the most up-to-date voter.
     to: int = NOBODY
 
 
@@ -81,9 +81,9 @@ class _NewLeader(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
-    """Answer GET for a key with its string value, ETag and remaining time to live.
+    """Handle GET /v1/keys/KEY: respond with the key's string value, ETag and remaining TTL.
 
-    Raises HttpRefusal if the key is missing, or the read fails.
+    Raises HttpRefusal if the key does not exist or the read fails.
     """
     await _read_query(request, caller)
     key = _key_of(request)
@@ -99,13 +99,13 @@ async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
 
 
 async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
-    """Answer PUT for a key: store the request's body as its string value.
+    """Handle PUT /v1/keys/KEY: store the request body as the key's string value.
 
-    Raises HttpRefusal if the request is invalid, If-Match or If-None-Match does not hold, or the write fails.
+    Raises HttpRefusal if the request is invalid, a precondition is not met, or the write fails.
     """
     query = await _read_query(request, caller, "ttl")
     key = _key_of(request)
-    caller.check(b"set", key, b"")  # before the body takes memory
+    caller.check(b"set", key, b"")  # before allocating memory for the body
     value = await _read_body(request, caller, caller.server.settings.config.command_bytes_max)
     options = [b"ex", query["ttl"]] if "ttl" in query else []
     match request.headers.get("If-None-Match"), request.headers.get("If-Match"):
@@ -118,22 +118,22 @@ async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
         case None, str(etags):
             options += [b"ifdeq", await _expected_digest(request, caller, key, etags)]
         case _:
-            raise HttpRefusal("ERR the conditions are If-Match, or If-None-Match: *")
+            raise HttpRefusal("ERR unsupported precondition; use either If-Match or If-None-Match: *")
     if await caller.call(*_once(request, caller, [b"set", key, value, *options])) is None:
         raise _condition_failed()
     return web.Response(status=204, headers={"ETag": _etag_of(value)})
 
 
 async def delete_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
-    """Answer DELETE for a key.
+    """Handle DELETE /v1/keys/KEY: delete the key, subject to an optional If-Match precondition.
 
-    Raises HttpRefusal if the key is missing, a condition is unsupported or does not hold, or the write fails.
+    Raises HttpRefusal if the key is missing, a precondition is unsupported or not met, or the write fails.
     """
     await _read_query(request, caller)
     key = _key_of(request)
     etags = request.headers.get("If-Match")
     if "If-None-Match" in request.headers:
-        raise HttpRefusal("ERR the only condition of DELETE is If-Match")
+        raise HttpRefusal("ERR unsupported precondition; DELETE only supports If-Match")
     if etags is None or etags == "*":
         command = [b"del", key]
     else:
@@ -157,27 +157,27 @@ async def list_keys(request: web.BaseRequest, caller: Caller) -> web.StreamRespo
 
 
 def _key_of(request: web.BaseRequest) -> bytes:
-    """Return the key in the path. aiohttp's own decoding would lose bytes that are not UTF-8."""
+    """Extract the Redis key from the URL path, preserving non-UTF-8 bytes that aiohttp would lose."""
     path = unquote_to_bytes(request.rel_url.raw_path.encode("utf-8", "surrogateescape"))
     return path[len(_KEYS_PATH) :]
 
 
 def _etag_of(value: bytes) -> str:
-    """Return the ETag of a string value: the hash that the command DIGEST returns, in quotes."""
+    """Return the ETag of a string value, which is its DIGEST hash in quotes."""
     return f'"{xxh3_64_hexdigest(value)}"'
 
 
 async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes, etags: str) -> bytes:
-    """Return the digest for the option IFDEQ that enforces `etags`, the value of the header If-Match.
+    """Convert the If-Match header value `etags` into the digest argument for the IFDEQ option.
 
-    IFDEQ takes one digest. If the header lists several, the key's current digest is chosen. Raises
-    HttpRefusal if that digest is not listed.
+    IFDEQ takes a single digest, so if the header lists several ETags, the key's current digest is used.
+    Raises HttpRefusal if the current digest is not among them.
     """
     digests = [found[1].encode() for found in map(_ETAG.fullmatch, etags.split(",")) if found]
     if len(digests) == 1:
         return digests[0]
-    if digests and "Idempotency-Key" in request.headers:  # a repeated request would choose another one
-        raise HttpRefusal("ERR with an Idempotency-Key, If-Match takes only one ETag")
+    if digests and "Idempotency-Key" in request.headers:  # a retry could pick a different digest
+        raise HttpRefusal("ERR If-Match must contain only one ETag when used with Idempotency-Key")
     digest: bytes | None = await caller.call(b"digest", key)
     if digest is None or digest not in digests:
         raise _condition_failed()
@@ -185,22 +185,22 @@ async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes,
 
 
 def _once(request: web.BaseRequest, caller: Caller, command: list[bytes]) -> list[bytes]:
-    """Wrap a write `command` in ONCE if the request has an Idempotency-Key. Else return it unchanged.
+    """Return the write `command`, wrapped in ONCE if the request has an Idempotency-Key header.
 
-    ONCE stores the reply, so that a repeated request does not write again. Raises HttpRefusal.
+    ONCE stores the reply so that a retry does not repeat the write. Raises HttpRefusal.
     """
     if "Idempotency-Key" not in request.headers:
         return command
     found = _IDEMPOTENCY_KEY.fullmatch(request.headers["Idempotency-Key"])
     if found is None:
-        raise HttpRefusal("ERR an Idempotency-Key has 1 to 255 printable ASCII characters")
+        raise HttpRefusal("ERR Idempotency-Key must be 1 to 255 printable ASCII characters")
     user = caller.session.user
     prefix = b"idempotency:%b:" % user.name
     once = [b"once", prefix + found[2].encode(), b"%d" % IDEMPOTENCY_SECONDS]
     spec = caller.server.commands.lookup(b"once")
     if spec is not None and user.denial(spec, once):
         rules = f"+once ~{decode_text(prefix)}*"
-        raise HttpRefusal(f"NOPERM an Idempotency-Key needs the ACL rules {rules}")
+        raise HttpRefusal(f"NOPERM Idempotency-Key requires the ACL rules {rules}")
     if caller.shard and caller.session.db == 0:
         once[1] = _record_in_slot(caller, prefix, found[2].encode(), caller.slot_of(command))
     return once + command
@@ -209,33 +209,33 @@ def _once(request: web.BaseRequest, caller: Caller, command: list[bytes]) -> lis
 def _record_in_slot(caller: Caller, prefix: bytes, name: bytes, slot: int | None) -> bytes:
     """Return the key under which a shard stores the reply for the Idempotency-Key `name`.
 
-    A hash tag puts the key into `slot`, the slot of the write, so that both move to another shard together.
-    Raises HttpRefusal if there is no slot, or if `name` was used before the cluster had shards.
+    A hash tag places this key in the same `slot` as the written key, so that both migrate together.
+    Raises HttpRefusal if there is no slot, or if `name` was used before the cluster was sharded.
     """
     if slot is None:
-        raise HttpRefusal("ERR with shards, an Idempotency-Key needs a valid command with a key")
+        raise HttpRefusal("ERR in a sharded cluster, Idempotency-Key requires a valid command with a key")
     if caller.server.lacks_users:
         raise HttpRefusal(errors.BEHIND.text)
-    # A node that has a slot table has stored all that was written before `raftkv shard init`.
+    # A node with a slot table has already applied every write that preceded `raftkv shard init`.
     keyspace = caller.server.executor.begin_read(0)
     if keyspace.serves(0, prefix + name) and keyspace.peek(prefix + name) is not None:
         raise HttpRefusal(
-            "ERR the Idempotency-Key was used before the cluster had shards, nothing was done", 422
+            "ERR this Idempotency-Key was used before the cluster was sharded, nothing was done", 422
         )
     return b"%b{%b}%b" % (prefix, tag_of(slot), name)
 
 
 def _condition_failed() -> HttpRefusal:
-    return HttpRefusal("ERR the key does not meet the condition, nothing was done", 412)
+    return HttpRefusal("ERR precondition failed, nothing was done", 412)
 
 
-# -- any command --------------------------------------------------------------------------------
+# -- arbitrary commands -------------------------------------------------------------------------
 
 
 async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     """Run the Redis command in the request's JSON body, and send its reply as JSON.
 
-    Raises HttpRefusal if the command is invalid, fails, or needs a lasting connection, as BLPOP does.
+    Raises HttpRefusal if the command is invalid, fails, or requires a persistent connection (e.g. BLPOP).
     """
     await _read_query(request, caller)
     words = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _Command)
@@ -249,13 +249,13 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
         needs_connection = "needs_connection" in spec.traits or "blocking" in spec.flags
         if spec.name in (b"xread", b"xreadgroup"):
             needs_connection = False
-            with suppress(CommandError):  # the call returns this error
+            with suppress(CommandError):  # running the command reports the error
                 needs_connection = parse_stream_read(args).timeout_ms is not None
         if needs_connection:
-            raise HttpRefusal(f"ERR '{spec.name.decode()}' needs a connection; use a Redis client")
+            raise HttpRefusal(f"ERR '{spec.name.decode()}' is not supported over HTTP; use a Redis client")
         if (spec.wrapped or spec).name in (b"eval", b"evalsha", b"fcall"):
             call = caller.call_script
-        if "readonly" not in spec.flags:  # ONCE refuses what it can't make safe, such as PUBLISH
+        if "readonly" not in spec.flags:  # ONCE rejects commands it cannot make idempotent, such as PUBLISH
             args = _once(request, caller, args)
     return await _stream_json(request, caller, {}, "result", await call(*args))
 
@@ -267,7 +267,7 @@ def _argument_of(word: bytes) -> bytes:
     return _decode(word, str).encode() if word.startswith(b'"') else _decode(word, _Binary).base64
 
 
-# -- the cluster --------------------------------------------------------------------------------
+# -- cluster management -------------------------------------------------------------------------
 
 
 async def list_members(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
@@ -276,7 +276,7 @@ async def list_members(request: web.BaseRequest, caller: Caller) -> web.StreamRe
 
 
 async def add_member(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
-    """Add the node at the address in the request's body to the Raft group, and respond with its node id.
+    """Handle POST /v1/members: add the node at the given address, and respond with its node id.
 
     Raises HttpRefusal if the body is invalid, or RAFT ADD fails.
     """
@@ -345,15 +345,15 @@ ROUTES: Final[tuple[tuple[str, str, ApiHandler], ...]] = (
 
 
 async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> dict[str, bytes]:
-    """Return the URL's query parameters `names`, and select the database that its parameter `db` gives.
+    """Parse the URL's query parameters, and select the database given by the `db` parameter.
 
-    Other names are refused: a key whose `ttl` is misspelt must not stay forever.
+    Parameters not in `names` are rejected, so that a misspelled `ttl` cannot create a key that never expires.
     """
     text = request.rel_url.raw_query_string
     pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape")
     query = {name: value.encode("utf-8", "surrogateescape") for name, value in pairs}
     if len(query) < len(pairs) or query.keys() - {"db", *names}:
-        raise HttpRefusal(f"ERR the parameters are {', '.join([*names, 'db'])}, each at most once")
+        raise HttpRefusal(f"ERR unknown or duplicate query parameter; allowed: {', '.join([*names, 'db'])}")
     if (db := query.pop("db", b"0")) != b"0":
         await caller.call(b"select", db)
         if caller.shard > FIRST_SHARD and caller.session.db != 0:
@@ -362,15 +362,15 @@ async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> 
 
 
 async def _read_body(request: web.BaseRequest, caller: Caller, bytes_max: int) -> bytes:
-    too_large = f"ERR the body is larger than {bytes_max} bytes, nothing was done"
+    too_large = f"ERR request body is larger than {bytes_max} bytes, nothing was done"
     if request.headers.get("Content-Encoding", "identity") != "identity":
-        raise HttpRefusal("ERR the body must not be compressed", 415)
+        raise HttpRefusal("ERR request body must not be compressed", 415)
     if request.headers.get("Transfer-Encoding", "chunked").lower() != "chunked":
-        raise HttpRefusal("ERR the only Transfer-Encoding is chunked", 501)
+        raise HttpRefusal("ERR unsupported Transfer-Encoding; only chunked is supported", 501)
     if request.content_length is None and "Transfer-Encoding" not in request.headers:
-        raise HttpRefusal("ERR the header Content-Length is missing", 411)
+        raise HttpRefusal("ERR missing Content-Length header", 411)
     if "Content-Range" in request.headers:
-        raise HttpRefusal("ERR the body must be whole, without Content-Range")
+        raise HttpRefusal("ERR Content-Range is not supported")
     if (request.content_length or 0) > bytes_max:
         raise HttpRefusal(too_large, 413)
     await caller.reserve(request.content_length or 0)
@@ -383,7 +383,7 @@ async def _read_body(request: web.BaseRequest, caller: Caller, bytes_max: int) -
                 await caller.reserve(len(chunk))
             body += chunk
     except web.RequestPayloadError:
-        raise HttpRefusal("ERR the body is malformed, nothing was done") from None
+        raise HttpRefusal("ERR malformed request body, nothing was done") from None
     return bytes(body)
 
 
@@ -403,9 +403,9 @@ def json_response(value: object, *, status: int = 200) -> web.Response:
 async def _stream_json(
     request: web.BaseRequest, caller: Caller, fields: dict[str, object], name: str, reply: Any
 ) -> web.StreamResponse:
-    """Stream a JSON object that has `fields`, and then the Redis `reply` under the key `name`.
+    """Stream a JSON object containing `fields`, followed by the Redis `reply` under the key `name`.
 
-    The reply may have millions of items. In a sharded cluster, the object also has the shard's number.
+    The reply may have millions of items. In a sharded cluster, the object also includes the shard number.
     """
     shard = {"shard": caller.shard} if caller.shard else {}
     opening = msgspec.json.encode({**shard, **fields, name: None}).removesuffix(b"null}")
@@ -416,13 +416,13 @@ async def _stream_json(
 async def _stream(
     request: web.BaseRequest, http: HttpConnection, headers: dict[str, str], chunks: Iterable[bytes]
 ) -> web.StreamResponse:
-    """Send `chunks` as the body of a response, and let other work run in between.
+    """Stream `chunks` as the response body, periodically yielding to the event loop.
 
     A plain `web.Response` would keep its whole body in memory until the connection's next request.
     """
     response = web.StreamResponse(headers=HEADERS | headers)
     if request.version < HttpVersion11 and response.content_length is None:
-        response.force_close()  # without chunks, only that ends the body
+        response.force_close()  # HTTP/1.0 has no chunked encoding, so closing marks the end of the body
     await response.prepare(request)
     data = bytearray()
     for count, chunk in enumerate(chunks, 1):

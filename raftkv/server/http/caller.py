@@ -1,6 +1,6 @@
-"""Runs the commands of an HTTP request as a client of the standalone port would, without a socket.
+"""Runs an HTTP request's Redis commands through an in-process client of the standalone port.
 
-So logins, rights, forwarding to the leader and linearizable reads are the same as for Redis clients.
+Authentication, permissions, write forwarding and linearizable reads therefore work as for Redis clients.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from raftkv.server.core.resp.replies import NO_SPACE, RESP2, CommandError, encod
 from raftkv.server.http.connections import REQUEST_SECONDS, HttpConnection
 from raftkv.server.server import Server
 
-#: Bytes that are passed to the connection, or parsed, in one step.
+#: Maximum number of bytes passed to the connection or the reply parser in one step.
 _STEP_BYTES: Final = 64 << 10
-#: A body or reply counts this many times its size, because it is in memory as received, in a parser's buffer,
-#: and as a value.
+#: A body or reply is charged at this multiple of its size, because it is held in memory as raw input, in the
+#: parser's buffer, and as a parsed value.
 _COPIES: Final = 3
 #: hiredis returns this while a reply is incomplete.
 _INCOMPLETE: Final = object()
-_OVERLOADED: Final = "TRYAGAIN this node has too many or too large HTTP requests, nothing was done"
-_DROPPED: Final = "UNKNOWN the command has run, but this node has no memory for its reply"
-_NOT_STARTED: Final = "TRYAGAIN the node has closed the connection, nothing was done"
+_OVERLOADED: Final = "TRYAGAIN this node is overloaded with HTTP requests, nothing was done"
+_DROPPED: Final = "UNKNOWN the command was executed, but there is not enough memory for its reply"
+_NOT_STARTED: Final = "TRYAGAIN the node closed the connection, nothing was done"
 
-#: The HTTP status by the first word of an error. Other errors have 400.
+#: HTTP status codes by Redis error prefix. The default is 400.
 _STATUSES: Final = {
     **dict.fromkeys(("NOAUTH", "WRONGPASS"), 401),
     "NOPERM": 403,
@@ -41,12 +41,12 @@ _STATUSES: Final = {
     "UNKNOWN": 504,
     **dict.fromkeys(("MISCONF", "OOM"), 507),
 }
-#: The HTTP status of errors whose first word is ERR, by their beginning.
+#: HTTP status codes for generic ERR errors, matched by the start of the message.
 _ERR_STATUSES: Final = {
     "ERR the request is larger than": 413,
     OTHER_COMMAND.text: 422,
 }
-#: Errors with which the node does not run a script. A script can return the same texts after a write.
+#: Errors with which the node rejects a script without running it. A script could return the same text itself.
 _NOT_RUN: Final = (
     errors.NOT_TAKEN,
     errors.BEHIND,
@@ -57,45 +57,46 @@ _NOT_RUN: Final = (
 
 
 class HttpRefusal(Exception):
-    """Ends an HTTP request with an error response. The text has a Redis error prefix, such as ERR."""
+    """Aborts an HTTP request with an error response. The message starts with a Redis prefix, such as ERR."""
 
     def __init__(self, text: str, status: int = 0) -> None:
-        """If no HTTP `status` is given, derive it from the beginning of the error `text`."""
+        """The HTTP `status` code defaults to one derived from the prefix of the error `text`."""
         super().__init__(text)
         known = [code for start, code in _ERR_STATUSES.items() if text.startswith(start)]
         self.status = status or _STATUSES.get(text.partition(" ")[0], known[0] if known else 400)
 
 
 class Elsewhere(HttpRefusal):
-    """Ends an HTTP request with a 307 redirect to a node of another shard."""
+    """Aborts an HTTP request with a 307 redirect to a node in another shard."""
 
     def __init__(self, text: str, url: str) -> None:
-        """`url` is the base URL of a node of the other shard, without a path."""
+        """`text` is the error message, and `url` the base URL of the redirect target, without a path."""
         super().__init__(text, 307)
         self.url = url
 
 
 class Caller(asyncio.Transport):
-    """The Redis client of one HTTP request. It acts as the socket of a `Connection`.
+    """The in-process Redis client for one HTTP request. It stands in for the socket of a `Connection`.
 
-    It is also the budget's `Holder` for that connection, because the copies of the body and reply count too.
+    It also registers as the connection's `Holder` in the memory budget, to account for its own copies of the
+    body and reply.
     """
 
     def __init__(self, server: Server, http: HttpConnection, transport: asyncio.BaseTransport) -> None:
-        # The client has the address of the HTTP connection.
+        # The Redis client reports the addresses of the HTTP connection.
         super().__init__({name: transport.get_extra_info(name) for name in ("peername", "sockname")})
         self.server = server
         self.http = http
         self._reader = hiredis.Reader(notEnoughData=_INCOMPLETE)
         self._unparsed: deque[memoryview] = deque()
         self._has_news = asyncio.Event()
-        #: True while a read runs. If the reply of another command is dropped, its outcome is unknown.
+        #: True while a read-only command runs. Dropping any other reply leaves the outcome unknown.
         self._is_reading = False
-        #: The error with which the connection has ended. None while it is open.
+        #: The error that closed the connection, or None while it is open.
         self._end: str | None = None
         self._connection = server.clients.connect(self)
         self.session = self._connection.session
-        #: Memory of the request's body, and of its replies. Both count until the request ends.
+        #: Memory charged for the request body and the replies, until the request completes.
         self._body_bytes = 0
         self._reply_bytes = 0
         self._awaits_memory = False
@@ -103,22 +104,22 @@ class Caller(asyncio.Transport):
         self._budget.add(self.session.client_id, self)
 
     async def log_in(self, credentials: tuple[bytes, bytes] | None) -> None:
-        """Log in with `credentials`, a user name and a password, or without a password if they are None.
+        """Authenticate with `credentials`, a username and password, or as the default user if None.
 
-        Raises HttpRefusal if the login fails, or if the node has too many HTTP requests.
+        Raises HttpRefusal if authentication fails or the node has too many concurrent HTTP requests.
         """
-        # Every user may run HELLO. It is answered once the node knows whether a password is needed.
+        # HELLO needs no permission, and blocks until the node can determine whether a password is required.
         self._connection.client.set_ignores_pause(True)
         try:
             await self.call(b"hello", b"2", *((b"auth", *credentials) if credentials else ()))
         except HttpRefusal as refusal:
             if str(refusal).startswith("NOAUTH"):
-                raise HttpRefusal("NOAUTH send a user and its password with Basic authentication") from None
+                raise HttpRefusal("NOAUTH authentication required; use HTTP Basic authentication") from None
             raise
         self._connection.client.set_ignores_pause(False)
         if not self.http.maybe_admit():
             raise HttpRefusal(_OVERLOADED)
-        # A command may wait this long behind long work; see `DeadlineClock`.
+        # A command may be queued this long behind long-running commands; see `DeadlineClock`.
         self.http.allow(REQUEST_SECONDS + 2 * self.server.settings.config.busy_ms_max / 1000)
 
     def check(self, *args: bytes) -> None:
@@ -131,15 +132,15 @@ class Caller(asyncio.Transport):
     def may(self, *args: bytes) -> bool:
         """True if the user's ACL rules allow the command `args`. Raises CommandError if it is invalid.
 
-        Also False if the command has to wait until this node has caught up, and so knows the current users.
+        Returns False if the command must wait for this node to catch up, because its ACLs may be stale.
         """
         spec = self.server.commands.resolve([*args])
         return self.session.user.allows(spec, [*args]) and not is_too_early(self.session, spec)
 
     async def reserve(self, size_bytes: int) -> None:
-        """Wait until the memory budget has room for `size_bytes` of the request's body.
+        """Reserve `size_bytes` in the memory budget for the request body, waiting if necessary.
 
-        Raises HttpRefusal if the request fails meanwhile, because nothing can proceed or the node stops.
+        Raises HttpRefusal if the request is aborted while waiting, due to memory pressure or shutdown.
         """
 
         def on_granted() -> None:
@@ -158,7 +159,7 @@ class Caller(asyncio.Transport):
             raise HttpRefusal(_OVERLOADED)
 
     def measure(self) -> Usage:
-        """Return the memory and the progress of this request, for the budget."""
+        """Return this request's memory usage and transfer progress, for the memory budget."""
         usage = self._connection.measure()
         if self._end is None:
             usage.request_bytes = max(usage.request_bytes, self._body_bytes)
@@ -167,7 +168,7 @@ class Caller(asyncio.Transport):
         return usage
 
     def release_memory(self, *, must_close: bool) -> None:
-        """End the request with an error response if it can still get one. Otherwise abort its connection."""
+        """Free this request's memory by failing it with an error if possible, or else by disconnecting."""
         if (self._awaits_memory or self._unparsed) and not must_close:
             self._unparsed.clear()
             self._finish(_OVERLOADED if self._is_reading else _DROPPED)
@@ -176,18 +177,18 @@ class Caller(asyncio.Transport):
         self._connection.cut_off("total", "its HTTP request holds memory that other clients need")
 
     async def call(self, *args: bytes) -> Any:
-        """Run a command, and return its reply. Raises HttpRefusal if that is an error."""
+        """Run a Redis command and return its reply. Raises HttpRefusal on an error reply."""
         (reply,) = await self.call_all([args])
         return reply
 
     async def call_script(self, *args: bytes) -> Any:
-        """Run a script that may write, and return its reply. Raises HttpRefusal if that is an error.
+        """Run a script that may write, and return its reply. Raises HttpRefusal on an error reply.
 
-        Errors of the script itself get the HTTP status 422, even if they look like errors of the node.
-        Otherwise a client might retry a script that has already written.
+        Errors returned by the script itself always get HTTP status 422, even if they look like server errors.
+        Otherwise a client might retry a script that has already modified data.
         """
         self.check(*args)
-        self._check_slot(args)  # its refusals keep their status
+        self._check_slot(args)  # outside the try block, so that routing errors keep their status code
         raised = self._connection.replies.record_errors()
         try:
             return await self.call(*args)
@@ -215,16 +216,16 @@ class Caller(asyncio.Transport):
         try:
             return [await self._next_reply() for _ in commands]
         except HttpRefusal as refusal:
-            if self.shard and str(refusal).startswith("MOVED "):  # the slot has left meanwhile
+            if self.shard and str(refusal).startswith("MOVED "):  # the slot migrated after the check
                 self._check_slot(commands[0])
-                raise HttpRefusal("TRYAGAIN the slot has just changed its shard") from None
+                raise HttpRefusal("TRYAGAIN the slot was just migrated to another shard") from None
             raise
 
     # -- shards -----------------------------------------------------------------------------
 
     @property
     def shard(self) -> int:
-        """The number of this node's shard. 0 if the cluster has no shards."""
+        """This node's shard number, or 0 if the cluster is not sharded."""
         return self.server.shards.number
 
     def slot_of(self, args: Sequence[bytes]) -> int | None:
@@ -239,12 +240,12 @@ class Caller(asyncio.Transport):
             raise self.redirect(self.server.shards.map.owner_of(slot), f"the slot {slot}")
 
     def redirect(self, number: int, what: str) -> HttpRefusal:
-        """Return the exception that redirects the request to shard `number`, or says why it can't.
+        """Return a redirect to shard `number`, or an error if no HTTP address is known for that shard.
 
         `what` names the requested data in the error text, such as "the slot 7".
         """
         if number == self.shard or self.server.shards.map.report_for(number) is None:
-            return HttpRefusal(f"CLUSTERDOWN this node does not know yet which nodes have {what}")
+            return HttpRefusal(f"CLUSTERDOWN the nodes that serve {what} are not known yet")
         if url := self.url_of(number):
             return Elsewhere(f"MOVED {what} is in shard {number}, at {url}", url)
         port = "an HTTP port with TLS" if self.server.settings.config.http_tls else "an HTTP port"
@@ -253,7 +254,7 @@ class Caller(asyncio.Transport):
     def url_of(self, number: int) -> str | None:
         """Return the URL of a node of shard `number`, preferably a reachable one. None if none is known.
 
-        If this node serves HTTPS, only HTTPS URLs count, so that a redirect does not expose a password.
+        If this node uses HTTPS, only HTTPS URLs are considered, so that a redirect cannot expose a password.
         """
         report = self.server.shards.map.report_for(number)
         members = () if report is None else (report.master, *report.replicas)
@@ -281,7 +282,7 @@ class Caller(asyncio.Transport):
             raise HttpRefusal(str(reply))
         return reply
 
-    # -- the socket, as `Connection` sees it ------------------------------------------------
+    # -- transport interface used by `Connection` -------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._end is None:
@@ -294,7 +295,7 @@ class Caller(asyncio.Transport):
         if self.server.is_stopping and self._connection.is_drained:
             self._finish(_NOT_STARTED)
         else:
-            self._finish("UNKNOWN the node closed the connection before the command's reply")
+            self._finish("UNKNOWN the node closed the connection before replying")
 
     abort = close
 
@@ -312,9 +313,9 @@ class Caller(asyncio.Transport):
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Ignore the limits for flow control, because `measure` counts the replies."""
+        """Ignore flow control limits, because the memory budget already bounds buffered replies."""
 
     def pause_reading(self) -> None:
-        """Do nothing: the request is in memory already."""
+        """Do nothing, because the whole request is already in memory."""
 
     resume_reading = pause_reading

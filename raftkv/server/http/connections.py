@@ -1,11 +1,11 @@
-"""Limits the number of HTTP connections, their time and their input buffers. aiohttp limits none of these.
+"""Enforces connection limits, timeouts and input buffer limits for HTTP, none of which aiohttp provides.
 
-Attackers can open connections and never finish a request. So a new connection replaces the one that has been
-idle for longest, and health checks always find room.
+An attacker can open connections and never finish a request (Slowloris). At the limit, a new connection
+therefore evicts the least recently used idle one, so that health checks can always connect.
 
-aiohttp parses all the bytes that it gets, at once. So a connection keeps them, and passes them on in steps:
-a header when the previous response is sent, and a body when its handler asks for it. All work for HTTP is
-made of such steps, which share a few milliseconds in each turn of the event loop. Heartbeats go in between.
+aiohttp parses all input as soon as it arrives, so each connection buffers its input and feeds it to aiohttp
+in steps: headers once the previous response is sent, and the body when the handler reads it. All HTTP work
+consists of such steps, which share a few milliseconds per event loop iteration to leave time for heartbeats.
 """
 
 from __future__ import annotations
@@ -24,59 +24,58 @@ from raftkv.engine.transport.sockets import (
     unsent_bytes_of,
 )
 
-#: Maximum number of open HTTP connections. A process with a low limit of open files allows fewer.
+#: Maximum number of open HTTP connections. A low open file limit reduces it.
 HTTP_CONNECTIONS_MAX: Final = 128
-#: Maximum number of running requests that have logged in. The remaining connections are kept for health
-#: checks and logins.
+#: Maximum number of concurrent authenticated requests. The remaining connections are reserved for health
+#: checks and authentication.
 BUSY_MAX: Final = HTTP_CONNECTIONS_MAX - 16
-#: Maximum size of a request's whole header, including the request line.
+#: Maximum total size of a request's headers, including the request line.
 HEADER_BYTES_MAX: Final = 32 << 10
-#: Time for the header of a connection's first request.
+#: Timeout for receiving the headers of a connection's first request.
 FIRST_HEADER_SECONDS: Final = 5
-#: Time from a request's header to the end of its response, and from there to the next header.
+#: Timeout from receiving the headers to finishing the response. Also the keep-alive timeout.
 REQUEST_SECONDS: Final = 60
-#: Time for receiving and discarding the rest of a request body after the response was sent. Some clients do
-#: not read before they have sent everything.
+#: Timeout for discarding the rest of a request body after the response was sent. Some clients do not read the
+#: response until they have sent the whole body.
 DISCARD_SECONDS: Final = 10
 
-#: Time budget for HTTP work in one turn of the event loop. Later steps wait for the next turn.
+#: Time budget for HTTP work per event loop iteration. Remaining steps wait for the next iteration.
 _TIME_SLICE_NS: Final = 5_000_000
-#: Bytes of a header or of a chunked body that aiohttp gets in one step.
+#: Bytes fed to aiohttp per step, for headers and chunked bodies.
 _PARSED_BYTES: Final = 4 << 10
-#: Bytes of a body with a Content-Length that aiohttp gets in one step.
+#: Bytes fed to aiohttp per step, for bodies with a Content-Length.
 _PLAIN_BYTES: Final = 64 << 10
-#: Marks the end of a header, and of a chunked body.
+#: Terminates the headers or a chunked body.
 _EMPTY_LINE: Final = b"\r\n\r\n"
 _TOO_LARGE: Final = b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\n\r\n"
 
 
 class HttpConnections:
-    """The open HTTP connections of a node."""
+    """Tracks a node's open HTTP connections, limits their number, and shares event loop time among them."""
 
     def __init__(self, open_max: int = HTTP_CONNECTIONS_MAX) -> None:
         self._open_max = open_max
         self._busy_max = open_max * BUSY_MAX // HTTP_CONNECTIONS_MAX
-        #: The open connections, the least recently used one first.
+        #: Open connections, least recently used first.
         self.open: dict[HttpConnection, None] = {}
-        #: The connections whose running request has logged in.
+        #: Connections with an authenticated request in progress.
         self.busy: set[HttpConnection] = set()
-        #: When the time budget for HTTP ends in this turn of the event loop. None before the turn's first
-        #: step.
+        #: When the HTTP time budget of this event loop iteration runs out. None before its first step.
         self._slice_end_ns: int | None = None
-        #: One event for each step that waits for a turn, the oldest first.
+        #: One event per step that is waiting for a time slice, oldest first.
         self._waiting: dict[asyncio.Event, None] = {}
 
     async def wait_for_time_slice(self) -> None:
         """Wait until the caller may do its next short step of HTTP work.
 
-        All connections share a time budget in each turn of the event loop. Callers are served in order.
+        All connections share one time budget per event loop iteration. Callers proceed in FIFO order.
         """
         if not self._waiting and self._maybe_begin_step():
             return
         next_slice = asyncio.Event()
         self._waiting[next_slice] = None
         try:
-            self._maybe_begin_step()  # there has to be a turn whose end wakes this step
+            self._maybe_begin_step()  # ensure that a time slice is open, because its end wakes this step
             while await next_slice.wait() and not self._maybe_begin_step():
                 next_slice.clear()
         finally:
@@ -95,7 +94,7 @@ class HttpConnections:
             next_slice.set()
 
     def maybe_admit(self, connection: HttpConnection) -> bool:
-        """Count the request of `connection` as running. Return False instead if there are too many."""
+        """Admit the request on `connection`. Return False if the concurrent request limit is reached."""
         if len(self.busy) >= self._busy_max:
             return False
         self.busy.add(connection)
@@ -112,7 +111,7 @@ class HttpConnections:
 
 
 class HttpConnection(asyncio.Protocol):
-    """Wraps aiohttp's protocol, passes it one request at a time, and closes the connection at a deadline."""
+    """Wraps aiohttp's protocol to feed it one request at a time and to close the connection on timeout."""
 
     _transport: asyncio.Transport
 
@@ -120,34 +119,34 @@ class HttpConnection(asyncio.Protocol):
         self._connections = connections
         self._protocol = make_protocol()
         self._deadline: PeerTimer | None = None
-        #: Received bytes that were not passed to aiohttp yet.
+        #: Input not yet fed to aiohttp.
         self._unfed = bytearray()
-        #: The last four bytes that were passed to aiohttp, to detect the end of a header.
+        #: The last four bytes fed to aiohttp, to detect the end of the headers.
         self._last_fed = b""
         self._has_input = asyncio.Event()
         self._feeding_header: asyncio.Task[None] | None = None
-        #: Bytes of the running request's body that were passed to aiohttp.
+        #: Bytes of the current request body fed to aiohttp so far.
         self._body_bytes = 0
         self._is_malformed = False
         self._has_logged_in = False
-        #: True while the rest of a request body is discarded after the response. Such a connection is closed
-        #: first when there are too many.
+        #: True while the rest of a request body is being discarded after the response. Such connections are
+        #: evicted first at the connection limit.
         self.is_discarding = False
         #: Total bytes of bodies and replies that were received, parsed or sent.
         self._handled_bytes = 0
         self.wait_for_time_slice = connections.wait_for_time_slice
 
     def maybe_admit(self) -> bool:
-        """Count the request as running until it ends. Return False instead if there are too many."""
+        """Admit the current request. Return False if the concurrent request limit is reached."""
         return self._connections.maybe_admit(self)
 
     def count_handled(self, size_bytes: int) -> None:
-        """Count bytes of a body or reply as progress, which the memory budget requires."""
+        """Record processed body or reply bytes, so that the memory budget sees the request make progress."""
         self._handled_bytes += size_bytes
 
     @property
     def progress_bytes(self) -> int:
-        """A byte count that grows while a request makes progress, also if only the kernel sends for it."""
+        """A counter that increases while a request makes progress, even if only the send buffer drains."""
         return self._handled_bytes + (
             0 if self._transport.is_closing() else acknowledged_bytes(self._transport)
         )
@@ -155,7 +154,7 @@ class HttpConnection(asyncio.Protocol):
     # -- input ------------------------------------------------------------------------------
 
     def next_request(self) -> None:
-        """End the running request, if any, and let aiohttp read the next header."""
+        """Finish the current request, if any, and start feeding the next request's headers to aiohttp."""
         if self in self._connections.busy:
             self._connections.busy.remove(self)
             self._has_logged_in = True
@@ -180,7 +179,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport.close()
 
     async def body(self, request: web.BaseRequest) -> AsyncIterator[bytes]:
-        """Yield the unread part of the running request's body. Raises RequestPayloadError."""
+        """Yield the unread part of the request body in chunks. Raises RequestPayloadError if malformed."""
         size_bytes = request.content_length
         framing_bytes = 0
         while not request.content.is_eof():
@@ -217,7 +216,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _after_parsing(self) -> None:
         self._throttle()  # aiohttp resumes reading whenever it handles a body
-        # aiohttp queues a syntax error as the next request, even if it is in the body of the running one.
+        # aiohttp queues a syntax error as the next request, even if it occurs in the current request's body.
         for message, _ in self._protocol._messages:
             if (error := getattr(message, "exc", None)) is not None:
                 error.__traceback__ = None  # a reference cycle, see `_GC_THRESHOLDS` in `server.main`
@@ -226,7 +225,7 @@ class HttpConnection(asyncio.Protocol):
     # -- the socket -------------------------------------------------------------------------
 
     def allow(self, seconds: float) -> None:
-        """Abort the connection in `seconds` from now, replacing any earlier deadline."""
+        """Set the connection to be aborted `seconds` from now, replacing any previous deadline."""
         if self in self._connections.open:
             self._forget()
             self._connections.open[self] = None
@@ -243,7 +242,7 @@ class HttpConnection(asyncio.Protocol):
             self._deadline = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's don't inherit from asyncio's
+        self._transport = cast(asyncio.Transport, transport)  # uvloop transports do not subclass it
         self._connections.make_space()
         self._connections.open[self] = None
         self.allow(FIRST_HEADER_SECONDS)
@@ -256,14 +255,14 @@ class HttpConnection(asyncio.Protocol):
             self._feeding_header.cancel()
             self._feeding_header = None
         self._protocol.connection_lost(exc)
-        self._protocol._messages.clear()  # a request that has not started is in a reference cycle
+        self._protocol._messages.clear()  # break the reference cycles of queued requests
 
     def data_received(self, data: bytes) -> None:
         self._unfed += data
         self._throttle()
 
     def _throttle(self) -> None:
-        """Pause reading from the socket while too much unparsed input is buffered, and else resume it."""
+        """Apply backpressure: read from the socket only while little unparsed input is buffered."""
         if self._unfed:
             self._has_input.set()
         else:

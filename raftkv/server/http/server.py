@@ -1,14 +1,14 @@
-"""Serves a node's HTTP port: health, metrics and the console, and decides who may use the API.
+"""The HTTP server: serves health checks, metrics and the console, and controls access to the API.
 
-The port opens before the node reads its data, so health checks are answered while it waits for its cluster.
+The port opens before the node loads its data, so health checks work while it waits for the other nodes.
 
-A web page that the operator visits can make the browser send requests here, also to 127.0.0.1:
+A malicious web page can make the operator's browser send requests here, even to 127.0.0.1:
 
-* From another origin. The browser then sends the page's origin, and the request is refused.
-* From a page whose host name an attacker points at this node (DNS rebinding). The attacker knows no
-  password. So requests without one must use a host name that this node knows.
+* Cross-origin requests carry the page's origin, and are rejected.
+* With DNS rebinding, the attacker points the page's own hostname at this node. The attacker has no password,
+  so requests without a password must use an allowed hostname.
 
-There are no cookies, so other pages have no login to borrow.
+No cookies are used, so other pages cannot reuse the operator's credentials.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from raftkv.server.server import Server
 
 log = logging.getLogger(__name__)
 
-#: Limits of a request's header: the length of each line, and their number.
+#: Request header limits: the maximum line length and the maximum number of lines.
 LINE_BYTES_MAX: Final = 8190
 LINES_MAX: Final = 64
 
@@ -64,8 +64,8 @@ _CONTENT_TYPES: Final = {
 
 @asynccontextmanager
 async def serve_http(node: RunningNode) -> AsyncIterator[None]:
-    """Serve the node's HTTP port while the block runs. Raises OSError."""
-    # A node that can't open a file has to stop. So HTTP gets the same share of a low limit as a listener.
+    """Run the node's HTTP server for the duration of the `async with` block. Raises OSError."""
+    # Running out of file descriptors is fatal, so HTTP gets the same share of a low limit as other listeners.
     open_max = max(2, min(HTTP_CONNECTIONS_MAX, backlog()))
     config = node.config
     connections = HttpConnections(open_max)
@@ -85,13 +85,13 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
             max_headers=LINES_MAX,
             read_bufsize=64 << 10,
             access_log=None,
-            # aiohttp logs each malformed request, with lines of its header that may hold a password.
+            # Disable aiohttp's logging of malformed requests, whose headers may contain a password.
             logger=logging.Logger("aiohttp", logging.CRITICAL),
         )
         listener = bound.listen(
             partial(HttpConnection, connections, web_server),
             lambda: node.secrets.certificates.anonymous if config.http_tls else None,
-            AcceptLimits(opening_max=open_max // 2, grace_s=0.25),  # health checks do not wait long
+            AcceptLimits(opening_max=open_max // 2, grace_s=0.25),  # health checks have short timeouts
         )
         log.info(
             "accepting %s at %s", "HTTPS" if config.http_tls else "HTTP", join_address(host, config.http_port)
@@ -122,16 +122,16 @@ class _Site:
             send = partial(_send_file, file.read_bytes(), _CONTENT_TYPES[file.name.rpartition(".")[2]])
             pages[re.escape("/" + file.name.removesuffix("index.html"))] = send
         routes += [(method, path, send) for path, send in pages.items() for method in ("GET", "HEAD")]
-        #: The handlers by path pattern and method. aiohttp's own router would make a reference cycle for
-        #: every unknown path.
+        #: Handlers by path pattern and method. aiohttp's own router would create a reference cycle for every
+        #: unknown path.
         self._routes: dict[re.Pattern[str], dict[str, _Handler]] = {}
         for method, path, route in routes:
             self._routes.setdefault(re.compile(path, re.DOTALL), {})[method] = route
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Handle one HTTP request within its deadline, and send the response or an error response.
+        """Handle one HTTP request within its deadline, converting any error into an error response.
 
-        Raises ConnectionError if the client has left before the request begins.
+        Raises ConnectionError if the client disconnected before the request started.
         """
         connection = _connection_of(request)
         connection.allow(REQUEST_SECONDS)
@@ -146,7 +146,7 @@ class _Site:
             except ConnectionError:
                 raise
             except Exception:  # a bug must not affect other connections
-                log.exception("an HTTP request failed")
+                log.exception("failed to handle HTTP request")
                 response = _error_response(HttpRefusal("UNKNOWN internal error", 500))
             response.headers.update(HEADERS)
             await response.prepare(request)
@@ -159,7 +159,7 @@ class _Site:
                         pass
             return response
         except ConnectionError:
-            # The client has left, so this response is never sent. Raising instead would leave a reference
+            # The client disconnected, so this response is never sent. Raising instead would leave a reference
             # cycle in aiohttp, which starts its tasks eagerly on Python 3.12 and later.
             connection.abort()
             return web.Response(status=500)
@@ -179,21 +179,21 @@ class _Site:
             return response
         if "Expect" in request.headers and request.version == HttpVersion11:
             if request.headers["Expect"].lower() != "100-continue":
-                raise HttpRefusal("ERR the only expectation is 100-continue", 417)
+                raise HttpRefusal("ERR unsupported Expect header; only 100-continue is supported", 417)
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         return await handlers[request.method](request)
 
     def _server(self) -> Server:
         if self._node.server is None:
-            raise HttpRefusal("LOADING this node is starting, or waits for the other nodes")
+            raise HttpRefusal("LOADING this node is starting or waiting for the other nodes")
         return self._node.server
 
     # -- health and metrics -----------------------------------------------------------------
 
     async def _health(self, request: web.BaseRequest) -> web.Response:
-        """Answer a health check with 200, or with 503 and a short reason.
+        """Respond to a health check with 200, or with 503 and a short reason.
 
-        Health checks need no login, so the response must reveal no data.
+        Health checks are unauthenticated, so the response must not reveal any data.
         """
         server = self._node.server
         path = request.path
@@ -211,7 +211,7 @@ class _Site:
 
     async def _metrics(self, request: web.BaseRequest) -> web.Response:
         server = self._server()
-        _check_origin(request, server)  # but not the host: Prometheus uses any name that leads here
+        _check_origin(request, server)  # no Host check, because Prometheus may scrape by any hostname
         if not server.settings.config.http_metrics_open:
             async with self._logged_in(request) as caller:
                 caller.check(b"info")
@@ -238,22 +238,22 @@ class _Site:
 
     @asynccontextmanager
     async def _logged_in(self, request: web.BaseRequest) -> AsyncIterator[Caller]:
-        """Provide a client that is logged in as the request's user. Raises HttpRefusal."""
+        """Yield a Redis client authenticated with the request's credentials. Raises HttpRefusal."""
         connection = _connection_of(request)
-        assert request.transport is not None, "the connection was open a moment ago"
+        assert request.transport is not None, "the connection was just checked to be open"
         with closing(Caller(self._server(), connection, request.transport)) as caller:
             await caller.log_in(_credentials_of(request))
             yield caller
 
     async def _status(self, request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
-        """Answer /v1/status, or /v1/console, which adds the charts, slow commands and events."""
+        """Handle GET /v1/status, and GET /v1/console, which adds chart data, slow commands and events."""
         caller.check(b"raft", b"info")
         if self._node.reports is None:
-            raise HttpRefusal("TRYAGAIN this node is stopping")
+            raise HttpRefusal("TRYAGAIN this node is shutting down")
         if request.path == "/v1/status":
             status = await self._collector.status(caller.server.probe)
         else:
-            # Ask before the wait too: a node that catches up meanwhile has still admitted this client.
+            # Also check before waiting: the node may catch up after admitting this client with stale ACLs.
             may_see_requests = caller.may(b"slowlog", b"get")
             status, activities = await asyncio.gather(
                 self._collector.status(caller.server.probe), self._collector.activities(self._node.reports)
@@ -263,7 +263,7 @@ class _Site:
             status["activity"] = [
                 {"id": each.node_id, "time_ms": each.time_ms, "samples": each.samples} for each in activities
             ]
-            if may_see_requests and caller.may(b"slowlog", b"get"):  # both show others' keys or addresses
+            if may_see_requests and caller.may(b"slowlog", b"get"):  # both can reveal keys or addresses
                 status["slow"] = {each.node_id: each.slow for each in activities}
                 status["events"] = self._collector.events()
         await caller.http.wait_for_time_slice()  # many requests may have waited for the same reports
@@ -271,9 +271,9 @@ class _Site:
 
 
 def _make_request(message: RawRequestMessage, *others: Any) -> web.BaseRequest:
-    """Build aiohttp's request object, after removing two oddities that it decodes slowly or not at all.
+    """Build aiohttp's request object, first normalizing input that aiohttp decodes slowly or not at all.
 
-    These are the host of an absolute URL, and leading zeros in Content-Length.
+    This strips the host from an absolute URL, and leading zeros from Content-Length.
     """
     if message.url.absolute:  # the host in `http://host/path`
         message = message._replace(url=message.url.relative())
@@ -287,12 +287,12 @@ def _make_request(message: RawRequestMessage, *others: Any) -> web.BaseRequest:
 def _connection_of(request: web.BaseRequest) -> HttpConnection:
     connection = None if request.transport is None else request.transport.get_protocol()
     if not isinstance(connection, HttpConnection):
-        raise ConnectionResetError("the client has left")
+        raise ConnectionResetError("client disconnected")
     return connection
 
 
 def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
-    """Return the user's name and password from Basic authentication, or None if there is none."""
+    """Return the Basic authentication username and password, or None without an Authorization header."""
     if "Authorization" not in request.headers:
         return None
     scheme, _, encoded = request.headers["Authorization"].partition(" ")
@@ -301,23 +301,23 @@ def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
     except ValueError:
         colon = b""
     if scheme.lower() != "basic" or not colon:
-        raise HttpRefusal("NOAUTH the header Authorization must have the scheme Basic, with user:password")
+        raise HttpRefusal("NOAUTH invalid Authorization header; expected the Basic scheme with user:password")
     return name or b"default", password
 
 
 def _check_origin(request: web.BaseRequest, server: Server) -> None:
-    """Refuse a request that a page of another origin has made."""
+    """Raise HttpRefusal if a browser sent the request from a page of another origin."""
     host = request.headers.get("Host", "").lower()
     origin = request.headers.get("Origin")
-    # Behind a proxy, Host may be the address of this node while Origin is that of the proxy.
+    # Behind a proxy, Host may be this node's address while Origin is the proxy's.
     allowed = {host, *server.settings.config.http_host_names} - {""}
     is_foreign = origin is not None and origin.lower().partition("://")[2] not in allowed
     if is_foreign or request.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
-        raise HttpRefusal("NOPERM requests from pages of other origins are refused")
+        raise HttpRefusal("NOPERM cross-origin requests are not allowed")
 
 
 def _check_host(request: web.BaseRequest, server: Server) -> None:
-    """Raise HttpRefusal unless the header Host is an IP address or a name that this node knows.
+    """Raise HttpRefusal unless the Host header is an IP address, localhost, a member, or in `http_hosts`.
 
     An attacker may have pointed any other name at this node (DNS rebinding).
     """
@@ -329,7 +329,7 @@ def _check_host(request: web.BaseRequest, server: Server) -> None:
         try:
             ipaddress.ip_address(name)
         except ValueError:
-            raise HttpRefusal("NOPERM without a password, the host name must be in http_hosts") from None
+            raise HttpRefusal("NOPERM requests without a password must use a host in http_hosts") from None
 
 
 def _error_response(refusal: HttpRefusal) -> web.Response:
@@ -338,7 +338,7 @@ def _error_response(refusal: HttpRefusal) -> web.Response:
         fields["outcome"] = "unknown"
     response = json_response(fields, status=refusal.status)
     if refusal.status == 401:
-        # With the scheme Basic, a browser would store the login and add it to other pages' requests.
+        # With the Basic scheme, browsers would cache the credentials and send them for other pages too.
         response.headers["WWW-Authenticate"] = 'Login realm="raftkv"'
     elif refusal.status == 503:
         response.headers["Retry-After"] = "1"

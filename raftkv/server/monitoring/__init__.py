@@ -1,8 +1,8 @@
-"""Shows how a node and its cluster are doing: INFO, SLOWLOG, LATENCY, metrics, logs and the verdict.
+"""Node and cluster monitoring: INFO, SLOWLOG, LATENCY, metrics, logs and cluster health.
 
-Start with `probe`, which has the parts of the node that INFO, the metrics and the reports read. `observer`
-owns the measurements. `logs` formats log lines.
+Start with `probe`, which exposes the node's components to INFO, metrics and status reports. `observer` owns
+the measurements. `logs` formats log lines.
 
-Monitoring changes no replicated state, and answers without a leader. Only `verdict` judges a group, from
-each node's `report` and without I/O. So the command line, the console and the metrics agree.
+Monitoring never changes replicated state, and works without a leader. A group's health is computed only in
+`health`, as a pure function of each node's `report`, so the CLI, the console and the metrics agree.
 """

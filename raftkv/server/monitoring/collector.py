@@ -1,6 +1,6 @@
-"""Fetches the reports of all nodes, and has them judged, for /v1/status, the console and the metrics.
+"""Collects status reports from all nodes and assesses cluster health, for /v1/status, console and metrics.
 
-The other nodes are asked only when a request needs the status, and at most about once a second.
+Other nodes are queried only on demand, and at most about once per second.
 """
 
 from __future__ import annotations
@@ -23,10 +23,9 @@ from raftkv.server.monitoring.verdict import GroupStatus, judge
 from raftkv.server.sharding.commands.shard import cluster_view
 from raftkv.server.sharding.state.views import ClusterView
 
-#: Longest wait for an answer, and the time for which the answers are cached.
+#: Timeout for a peer's response, and also how long responses are cached.
 _ASK_SECONDS: Final = 0.9
-#: Maximum number of shards that are asked for reports at a time, and per `_ASK_SECONDS`. Each request needs a
-#: connection.
+#: Maximum number of shards queried concurrently, and per `_ASK_SECONDS`. Each request opens a connection.
 _ASKED_SHARDS_MAX: Final = 16
 _EVENTS_MAX: Final = 50
 _EVENT_CHARS_MAX: Final = 400
@@ -49,7 +48,7 @@ class _Shared(Generic[_Result]):
         if self._task is None or (self._task.done() and now >= self._started_at + seconds):
             self._task = asyncio.create_task(fetch())
             self._started_at = now
-        return await asyncio.shield(self._task)  # other requests may wait for it too
+        return await asyncio.shield(self._task)  # other requests may be waiting for the same task
 
     def cancel(self) -> None:
         if self._task is not None:
@@ -57,9 +56,9 @@ class _Shared(Generic[_Result]):
 
 
 class StatusCollector(logging.Handler):
-    """Fetches the status reports of all nodes for the HTTP port.
+    """Fetches and caches status reports from all nodes for the HTTP server.
 
-    It is also a logging handler, which keeps this node's newest log lines for the console.
+    It is also a logging handler that keeps this node's recent log lines for the console.
     """
 
     def __init__(self) -> None:
@@ -81,11 +80,11 @@ class StatusCollector(logging.Handler):
         self._events.append({"time_ms": int(record.created * 1000), "level": record.levelname, "text": text})
 
     def events(self) -> list[dict[str, object]]:
-        """Return the newest log lines, the oldest of them first."""
+        """Return the recent log lines, oldest first."""
         return list(self._events)
 
     async def group_status(self, probe: NodeProbe) -> GroupStatus:
-        """Ask the members of this node's Raft group for their reports, and return the group's health."""
+        """Fetch status reports from the members of this node's Raft group, and return the group's health."""
 
         async def fetch() -> GroupStatus:
             others = await _ask_all(probe, _peers_of(probe), b"", NodeReport)
@@ -94,7 +93,7 @@ class StatusCollector(logging.Handler):
         return await self._group.get(fetch)
 
     async def status(self, probe: NodeProbe) -> dict[str, Any]:
-        """Return the JSON object for GET /v1/status: the health of the cluster, with all its shards."""
+        """Return the JSON object for GET /v1/status, which describes cluster health across all shards."""
         own = await self.group_status(probe)
         if not own.shard:
             return asdict(own)
@@ -106,7 +105,7 @@ class StatusCollector(logging.Handler):
         return sharded_status(own, overview_of(view, {**others, view.own_number: own}, answers))
 
     async def activities(self, reports: Reporter) -> list[Activity]:
-        """Return the recent request statistics of this node, and of the other members that answer."""
+        """Return recent request statistics for this node and every other reachable member."""
 
         async def fetch() -> list[Activity]:
             own = reports.activity()
@@ -121,7 +120,7 @@ def _peers_of(probe: NodeProbe) -> Iterable[Address]:
 
 
 async def _ask_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupStatus]]:
-    """Return this node's view of the shards, and the verdicts on the other shards by number."""
+    """Query all other shards. Return this node's cluster view, and their health by shard number."""
     view = cluster_view(probe.shards, probe.node, is_tls=False)
     known = probe.shards.map.others()
     groups = {}
@@ -139,9 +138,9 @@ async def _ask_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupSta
 async def _ask_all(
     probe: NodeProbe, addresses: Iterable[Address], body: bytes, kind: type[_Answer]
 ) -> list[_Answer]:
-    """Send `body` to all peer `addresses` at once, and return the answers, decoded as `kind`.
+    """Send a report request to all peer `addresses` concurrently. Return the responses, decoded as `kind`.
 
-    Nodes that fail or answer too late are left out. The transport logs connection failures.
+    Nodes that fail or time out are omitted. The transport logs connection failures.
     """
 
     async def ask(address: Address) -> _Answer | None:

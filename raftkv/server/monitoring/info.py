@@ -1,7 +1,7 @@
-"""INFO and CONFIG RESETSTAT. Each section of INFO is a function that yields its fields.
+"""The INFO and CONFIG RESETSTAT commands. Each INFO section is a function that yields its fields.
 
-Fields have Redis's names if it has them. Redis's fields without a counterpart in raftkv are left out, unless
-clients or monitoring tools read them.
+Field names match Redis where possible. Redis fields that do not apply to raftkv are omitted, unless clients or
+monitoring tools depend on them.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from raftkv.server.sharding.commands.cluster import role_name
 
 Fields = Iterator[tuple[str, object]]
 
-#: Percentiles of the execution times (redis latency-tracking-info-percentiles).
+#: Reported command latency percentiles (redis latency-tracking-info-percentiles).
 _PERCENTILES: Final = (50, 99, 99.9)
-#: INFO reads a row for each value that awaits lazy free, so it stops counting here.
+#: Cap on the reported number of values pending lazy free, because counting reads one row per value.
 _LAZY_FREE_COUNT_MAX: Final = 1000
-#: Sections that are only shown if they, or all, are requested.
+#: Sections omitted from the default INFO output.
 _ON_REQUEST: Final = frozenset({"commandstats", "latencystats"})
 
 
 class InfoReport:
-    """The sources from which the sections of one INFO reply read their values."""
+    """The node state shared by all sections of one INFO reply."""
 
     def __init__(self, probe: NodeProbe, session: Session) -> None:
         self.probe = probe
@@ -53,7 +53,7 @@ class InfoReport:
 
     @cached_property
     def process(self) -> ProcessStatus:
-        """The memory, CPU and disk use of the process. Reading them is expensive, so it is done lazily."""
+        """The memory, CPU and disk usage of the process, read lazily because doing so is expensive."""
         return self.probe.process()
 
     @cached_property
@@ -62,7 +62,7 @@ class InfoReport:
 
 
 def human_size(size_bytes: int) -> str:
-    """Format a size for people, such as 1.46M (redis bytesToHuman)."""
+    """Format a size in human-readable form, such as 1.46M (redis bytesToHuman)."""
     size = float(size_bytes)
     units = "BKMGTPE"
     position = 0
@@ -127,7 +127,7 @@ def _memory(report: InfoReport) -> Fields:
     process = report.process
     pending_bytes = report.probe.clients.buffers.total_bytes
     data_bytes = sum(count.size_bytes for count in report.node.keyspace.counts_by_db().values())
-    yield "used_memory", data_bytes  # what `maxmemory` bounds
+    yield "used_memory", data_bytes  # the value that `maxmemory` limits
     yield "used_memory_human", human_size(data_bytes)
     yield "used_memory_rss", process.memory_bytes
     yield "used_memory_rss_human", human_size(process.memory_bytes)
@@ -139,7 +139,7 @@ def _memory(report: InfoReport) -> Fields:
     yield "used_memory_dataset", process.cache_bytes
     yield "total_system_memory", process.memory_total_bytes
     yield "total_system_memory_human", human_size(process.memory_total_bytes)
-    scripts = scripts_info(report.node.keyspace.rows)  # their texts, which are on disk
+    scripts = scripts_info(report.node.keyspace.rows)  # script sources are stored on disk
     yield "used_memory_scripts_eval", scripts.text_bytes
     yield "number_of_cached_scripts", scripts.count
     yield "used_memory_scripts", scripts.text_bytes
@@ -204,7 +204,7 @@ def _stats(report: InfoReport) -> Fields:
     yield "instantaneous_output_kbps", f"{rates.output_bytes / 1024:.2f}"
     yield "rejected_connections", counters.rejected_connections
     yield "expired_subkeys", counters.expired_subkeys
-    yield "expired_fields", counters.expired_subkeys  # its name in Valkey
+    yield "expired_fields", counters.expired_subkeys  # Valkey's name for the same counter
     yield "expired_keys", counters.expired_keys
     yield "evicted_keys", counters.evicted_keys
     yield "evicted_clients", counters.cut_offs["total"]
@@ -225,7 +225,7 @@ def _stats(report: InfoReport) -> Fields:
     yield "client_output_buffer_limit_disconnections", counters.cut_offs["output"]
     for reason in "auth", "command", "key", "channel":
         yield f"acl_access_denied_{reason.replace('command', 'cmd')}", counters.denials[reason]
-    # Not in Redis: the delay of the event loop's tick, which is due every 10 ms under load.
+    # Not in Redis: event loop lag, measured on a tick that is scheduled every 10 ms under load.
     yield "loop_lag_usec", lag.latest_ns // 1000
     yield "loop_lag_recent_max_usec", lag.recent_worst_ns // 1000
     yield "loop_lag_max_usec", lag.worst_ns // 1000
@@ -325,7 +325,7 @@ def _keyspace(report: InfoReport) -> Fields:
 
 
 def _raft(report: InfoReport) -> Fields:
-    """Yield the fields of INFO raft. Fields that RedisRaft also has keep its names."""
+    """Yield the fields of INFO raft. Field names match RedisRaft where possible."""
     status = report.status
     health = report.probe.engine.health.status()
     raft = status.raft
@@ -366,7 +366,7 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_persisted_index", raft.persisted_index
     yield "raft_commit_stalled", int(health.is_commit_stalled)
     yield "raft_disk", health.disk_state
-    # Leases tolerate this much drift between the clocks of two nodes. Without trust, reads use ReadIndex.
+    # Leases tolerate this much clock drift between nodes. If the clock is not trusted, reads use ReadIndex.
     yield "raft_lease_drift_percent", report.config.clock_drift_percent
     yield "raft_lease_trusted", int(health.is_clock_trusted)
     yield "raft_clock_faults", health.clock_faults_count
@@ -402,7 +402,7 @@ def _raft_node(status: NodeStatus, member: MemberStatus) -> str:
     return ",".join(f"{name}={value}" for name, value in fields.items())
 
 
-#: The function for each section of INFO, in the order of the reply.
+#: The generator for each INFO section, in reply order.
 SECTIONS: Final[Mapping[str, Callable[[InfoReport], Fields]]] = MappingProxyType(
     {
         "server": _server,
@@ -424,7 +424,7 @@ SECTIONS: Final[Mapping[str, Callable[[InfoReport], Fields]]] = MappingProxyType
 
 
 def sections_of(names: list[str]) -> list[str]:
-    """Return the INFO sections that `names` request, in reply order. Unknown names are ignored."""
+    """Expand the INFO arguments `names` into section names, in reply order. Unknown names are ignored."""
     wanted = set(names)
     if not wanted or "default" in wanted:
         wanted |= SECTIONS.keys() - _ON_REQUEST
@@ -444,7 +444,7 @@ def section_text(title: str, fields: Fields) -> str:
 
 
 def on_info(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
-    """Answer INFO with the requested sections, or with the default ones."""
+    """Handle INFO: return the requested sections, or the default sections if none are given."""
     names = [arg[:32].lower().decode("latin-1") for arg in args[1:]]  # no section has such a long name
     return Verbatim(text_of(InfoReport(probe, session), sections_of(names)).encode())
 

@@ -1,7 +1,7 @@
-"""LATENCY and SLOWLOG: show slow events of this node by kind, slow commands, and the execution times.
+"""The LATENCY and SLOWLOG commands, which report latency spikes, slow commands and execution times.
 
-The node records the events: `command` and `fast-command` (a handler), `fsync` (of the log), `state-flush`,
-and `event-loop` (a late tick). HISTOGRAM shows the measured calls, which are a sample of all.
+The recorded events are `command` and `fast-command` (command execution), `fsync` (Raft log), `state-flush`,
+and `event-loop` (event loop lag). LATENCY HISTOGRAM is based on a sample of calls.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftkv.server.core.resp.replies import OK, Error, Reply, Verbatim, printabl
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.stats import LatencySample, Statistics
 
-#: Redis's text.
+#: Same message as in Redis.
 _BAD_COUNT: Final = Error("ERR count should be greater than or equal to -1")
 
 _COLUMNS: Final = 80
@@ -37,23 +37,23 @@ _UNITS: Final = ((86400, "d"), (3600, "h"), (60, "m"), (1, "s"))
 _ADVICE: Final[Mapping[str, str]] = MappingProxyType(
     {
         "fsync": (
-            "The log is synced to disk before a write is acknowledged. Look for other programs that write to "
-            "this disk, or use a faster one, preferably with power-loss protection."
+            "The log is fsynced before a write is acknowledged. Check for other processes writing to "
+            "this disk, or use a faster disk, preferably with power-loss protection."
         ),
         "state-flush": (
-            "The state was flushed to disk in the background. This delays no client, but shows that the disk "
+            "A background flush to disk was slow. This does not delay clients, but indicates that the disk "
             "is slow or busy."
         ),
         "command": (
-            "The slow log (SLOWLOG GET) shows the slow commands. Prefer many small commands to a large one: "
-            "use SCAN instead of KEYS, and smaller values."
+            "Use SLOWLOG GET to find the slow commands. Prefer many small commands to a single large one: "
+            "use SCAN instead of KEYS, and keep values small."
         ),
         "fast-command": (
             "Commands that usually take microseconds were slow. Either the process had to wait for a CPU, or "
-            "a value was read from a slow disk. Look for other programs on this machine."
+            "a value was read from a slow disk. Check for other busy processes on this machine."
         ),
         "event-loop": (
-            "The event loop was delayed. If the slow log is empty, the CPUs were busy with other programs. "
+            "The event loop was delayed. If the slow log is empty, the CPUs were busy with other processes. "
             "On a virtual machine, check the steal time."
         ),
     }
@@ -61,7 +61,7 @@ _ADVICE: Final[Mapping[str, str]] = MappingProxyType(
 
 
 def on_graph(statistics: Statistics, session: Session, args: list[bytes]) -> Reply:
-    """Draw the newest samples as columns, each labelled with its age (redis LATENCY GRAPH)."""
+    """Handle LATENCY GRAPH: draw an event's latest samples as ASCII bars, each labeled with its age."""
     name = decode_text(args[2])
     event = statistics.latency.events.get(name)
     if event is None:
@@ -70,7 +70,7 @@ def on_graph(statistics: Statistics, session: Session, args: list[bytes]) -> Rep
     now_s = session.node.now_us() // 1_000_000
     latencies = [sample.latency_ms for sample in samples]
     heading = f"{name} - high {max(latencies)} ms, low {min(latencies)} ms (all time high {event.max_ms} ms)"
-    # The ages are written from top to bottom, side by side.
+    # Each age label is printed vertically below its bar.
     ages = zip_longest(*[_age(max(0, now_s - sample.time_s)) for sample in samples], fillvalue=" ")
     lines = [heading, "-" * _COLUMNS, *_columns(latencies), *map("".join, ages)]
     return Verbatim(("\n".join(lines) + "\n").encode())
@@ -94,24 +94,24 @@ def _fill(height: int) -> str:
     """Return the character for one cell of a bar in LATENCY GRAPH.
 
     `height` is how far the bar's tip is above the cell's bottom. The cell is blank if the bar ends below it,
-    solid if the bar ends above it, and else shows the tip.
+    solid if the bar ends above it, and otherwise shows the tip.
     """
     return " " if height < 0 else "|" if height >= len(_FILLS) else _FILLS[height]
 
 
 def _age(seconds: int) -> str:
-    """Return an age in one unit: 45s, 3m, 2h."""
+    """Format a duration in its largest whole unit, such as 45s, 3m or 2h."""
     unit_s, unit = next((each for each in _UNITS if seconds >= each[0]), _UNITS[-1])
     return f"{seconds // unit_s}{unit}"
 
 
 def on_doctor(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
-    """Answer LATENCY DOCTOR with a summary of the recorded latency spikes, and advice."""
+    """Handle LATENCY DOCTOR: summarize the recorded latency spikes and suggest remedies."""
     latency = statistics.latency
     if not latency.threshold_ms:
         return Verbatim(
-            b"Latency monitoring is off on this node. Turn it on with CONFIG SET latency-monitor-threshold "
-            b"<milliseconds>, and repeat this command after something was slow.\n"
+            b"Latency monitoring is disabled. Enable it with CONFIG SET latency-monitor-threshold "
+            b"<milliseconds>, and run this command again after the next latency spike.\n"
         )
     if not latency.events:
         return Verbatim(
@@ -141,7 +141,7 @@ def _spikes(samples: Sequence[LatencySample]) -> str:
 
 
 def on_latest(statistics: Statistics, _session: Session, _args: list[bytes]) -> Reply:
-    """Answer LATENCY LATEST: each event's name, its newest sample's time and latency, and its maximum."""
+    """Handle LATENCY LATEST: return each event's name, latest timestamp and latency, and maximum latency."""
     events = statistics.latency.events
     return [
         [name.encode(), event.samples[-1].time_s, event.samples[-1].latency_ms, event.max_ms]
@@ -150,20 +150,20 @@ def on_latest(statistics: Statistics, _session: Session, _args: list[bytes]) -> 
 
 
 def on_history(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
-    """Answer LATENCY HISTORY with an event's samples, oldest first. An unknown event has none."""
+    """Handle LATENCY HISTORY: return an event's samples, oldest first, or none for an unknown event."""
     event = statistics.latency.events.get(decode_text(args[2]))
     return [] if event is None else [[sample.time_s, sample.latency_ms] for sample in event.samples]
 
 
 def on_reset(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
-    """Answer LATENCY RESET: forget the named events, or all. Return how many of them had samples."""
+    """Handle LATENCY RESET: clear the given events, or all by default. Return how many had samples."""
     return statistics.latency.reset([decode_text(arg) for arg in args[2:]])
 
 
 def on_histogram(statistics: Statistics, session: Session, args: list[bytes]) -> Reply:
-    """Answer LATENCY HISTOGRAM with a cumulative histogram of each command's times, in microseconds.
+    """Handle LATENCY HISTOGRAM: return a cumulative latency histogram per command, in microseconds.
 
-    `calls` is the number of measurements. Commands without any are left out, and so are unknown ones.
+    `calls` is the number of sampled calls. Unknown commands and commands without samples are omitted.
     """
     timings = statistics.timings
     names = timings if len(args) == 2 else dict.fromkeys(_names(session.node.commands, args[2:]))
@@ -175,7 +175,7 @@ def on_histogram(statistics: Statistics, session: Session, args: list[bytes]) ->
 
 
 def _names(table: CommandTable, words: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the full names of the commands in `words`, each followed by those of its subcommands."""
+    """Yield the full name of each command in `words`, followed by the names of its subcommands."""
     for word in words:
         spec = table.find(word.lower().split(b"|", 1))
         if spec is not None:
@@ -184,7 +184,7 @@ def _names(table: CommandTable, words: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def on_slowlog_get(statistics: Statistics, _session: Session, args: list[bytes]) -> Reply:
-    """Return the newest slow commands: ten by default, all with -1.
+    """Handle SLOWLOG GET: return the latest slow commands, 10 by default or all for a count of -1.
 
     Raises CommandError if the arguments are invalid.
     """

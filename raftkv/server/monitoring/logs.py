@@ -1,10 +1,10 @@
-"""Writes the log of a node to standard error, as text or JSON; see docs/operate/monitoring.md.
+"""Writes a node's log to standard error, as text or JSON; see docs/operate/monitoring.md.
 
-Modules use plain `logging`. A line that operators search for names its event and its numbers in `extra`:
+Modules use plain `logging`. Lines that operators search for pass an event name and fields in `extra`:
 
-    log.error("no majority: ...", extra={"event": "no_majority", "missing": [2, 3]})
+    log.warning("link to node 2 is down: ...", extra={"event": "link_down", "peer": 2})
 
-Messages do not name the node that writes them, because the formatter does.
+Messages do not include the local node id, because the formatter adds it.
 """
 
 from __future__ import annotations
@@ -25,15 +25,14 @@ _PRIORITIES: Final = {"CRITICAL": 2, "ERROR": 3, "WARNING": 4, "INFO": 6, "DEBUG
 
 
 class LogFormatter(logging.Formatter):
-    """Turns a record into one line. In text, a traceback follows on indented lines."""
+    """Formats a log record as one line of text or JSON. In text, tracebacks follow on indented lines."""
 
     def __init__(self) -> None:
         super().__init__()
         self.is_json = False
-        #: None until a joining node knows its id.
+        #: None until a joining node has been assigned an id.
         self.node_id: int | None = None
-        #: The number of this node's shard, or 0 without shards. Log lines show it because node ids repeat
-        #: across shards.
+        #: This node's shard number, or 0 if not sharded. Logged because node ids are only unique per shard.
         self.shard = 0
 
     def format(self, record: logging.LogRecord) -> str:
@@ -56,7 +55,7 @@ class LogFormatter(logging.Formatter):
 
 
 def _escaped(text: str) -> str:
-    """Escape what is not printable, so that clients can neither forge lines nor control a terminal."""
+    """Escape non-printable characters, so that clients cannot inject log lines or terminal escapes."""
     if text.isprintable():
         return text
     return "".join([char if char.isprintable() else ascii(char)[1:-1] for char in text])
@@ -72,7 +71,7 @@ def is_logging_to_journal() -> bool:
 
 
 class _JournalHandler(logging.StreamHandler[TextIO]):
-    """Begins each line with its priority, which systemd's journal stores and removes (sd-daemon(3))."""
+    """Prefixes each log line with its syslog priority for the systemd journal (sd-daemon(3))."""
 
     def format(self, record: logging.LogRecord) -> str:
         prefix = f"<{_PRIORITIES.get(record.levelname, _PRIORITIES['INFO'])}>"
@@ -80,13 +79,13 @@ class _JournalHandler(logging.StreamHandler[TextIO]):
 
 
 class LogOutput:
-    """Sets up `logging` for the process of a node."""
+    """Configures the log handler, format and levels for a node process."""
 
     def __init__(self, config: ServerConfig) -> None:
         self.formatter = LogFormatter()
         self.formatter.node_id = None  # until the node is a member
         self.formatter.shard = config.shard
-        #: The levels of `log_levels` that are in force, by module.
+        #: The per-module levels currently applied from `log_levels`.
         self._levels: dict[str, str] = {}
         handler = _JournalHandler() if is_logging_to_journal() else logging.StreamHandler()
         handler.setFormatter(self.formatter)
@@ -96,7 +95,7 @@ class LogOutput:
     def set_shard(self, number: int) -> None:
         """Show the shard `number` in each log line from now on.
 
-        The settings do not always tell the number: a running cluster can become shard 1.
+        The number is not always in the configuration, because a running cluster can become shard 1.
         """
         self.formatter.shard = number
 

@@ -1,4 +1,4 @@
-"""MEMORY: shows the memory use of keys and of this node's process."""
+"""The MEMORY command, which reports the memory usage of individual keys and of the node process."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from raftkv.server.core.session.session import Session
 from raftkv.server.core.status import ProcessStatus
 from raftkv.server.monitoring.probe import NodeProbe
 
-#: MEMORY DOCTOR does not examine a process that uses less memory.
+#: MEMORY DOCTOR skips its checks if the process uses less memory than this.
 _LITTLE_BYTES = 128 << 20
-#: MEMORY DOCTOR warns if the process uses a larger share of the machine's memory. The rest is the file cache,
-#: which speeds up reads from disk.
+#: MEMORY DOCTOR warns if the process uses more than this fraction of system memory. The remainder is needed
+#: for the page cache, which speeds up disk reads.
 _SHARE_MAX = 0.75
-#: MEMORY DOCTOR warns if the client buffers or the peak exceed these multiples of the process's memory.
+#: MEMORY DOCTOR warns if client buffers or peak usage exceed these multiples of current memory usage.
 _CLIENTS_SHARE_MAX = 0.25
 _PEAK_FACTOR_MAX = 1.5
 
@@ -58,48 +58,51 @@ def on_doctor(probe: NodeProbe, session: Session, _args: list[bytes]) -> Reply:
 
 
 def diagnose(process: ProcessStatus, *, pending_bytes: int, budget_bytes: int) -> str:
-    """Return what is wrong with a node's memory use, with advice. `budget_bytes` is the setting `memory`."""
+    """Return the MEMORY DOCTOR report.
+
+    `pending_bytes` is the size of all client buffers, and `budget_bytes` is the `memory` setting.
+    """
     if process.memory_bytes < _LITTLE_BYTES:
         return "This node uses little memory, so there is nothing to report."
     found = []
     if process.memory_bytes > _SHARE_MAX * process.memory_total_bytes:
         found.append(
-            "The process uses most of the machine's memory. Lower the setting memory, which is "
-            f"{budget_bytes} bytes. Cached keys use {process.cache_bytes}."
+            "The process uses most of the machine's memory. Lower the `memory` setting, currently "
+            f"{budget_bytes} bytes. Cached keys use {process.cache_bytes} bytes."
         )
     if process.memory_peak_bytes > _PEAK_FACTOR_MAX * process.memory_bytes:
         found.append(
-            f"The process has used up to {process.memory_peak_bytes} bytes, and uses {process.memory_bytes} "
-            "now. Very large commands and clients that don't read their replies cause such peaks; see "
+            f"Memory usage peaked at {process.memory_peak_bytes} bytes and is now {process.memory_bytes} "
+            "bytes. Such peaks are caused by very large commands or by clients that do not read replies; see "
             "proto-max-bulk-len and output-buffer-bytes-max."
         )
     if pending_bytes > _CLIENTS_SHARE_MAX * process.memory_bytes:
         found.append(
-            f"Requests and replies of clients use {pending_bytes} bytes. "
-            "CLIENT LIST shows the amount for each client (qbuf, omem)."
+            f"Client buffers use {pending_bytes} bytes. "
+            "Use CLIENT LIST to see the usage per client (qbuf, omem)."
         )
-    return "\n".join(f"- {each}" for each in found) or "This node's memory use is normal."
+    return "\n".join(f"- {each}" for each in found) or "No memory issues detected on this node."
 
 
 def on_malloc_stats(_session: Session, _args: list[bytes]) -> Reply:
-    """Return Redis's reply for an allocator without statistics."""
+    """Handle MEMORY MALLOC-STATS: reply as Redis does when its allocator provides no statistics."""
     return Verbatim(b"Stats not supported for the current allocator")
 
 
 def on_purge(_session: Session, _args: list[bytes]) -> Reply:
-    """Answer MEMORY PURGE by running Python's garbage collector.
+    """Handle MEMORY PURGE by running Python's garbage collector.
 
-    The oldest generation is left out: with millions of cached keys, that would stop the event loop.
+    The oldest generation is skipped, because scanning millions of cached keys would block the event loop.
     """
     gc.collect(1)
     return OK
 
 
 def on_usage(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """Answer MEMORY USAGE with the uncompressed size of the key's RocksDB rows.
+    """Handle MEMORY USAGE: return the uncompressed size of the key's RocksDB rows.
 
-    This size is the same on every node, while the real memory use depends on the cache. SAMPLES has no
-    effect, because the size is known. Raises CommandError if its count is not an integer.
+    This size is the same on every node, whereas actual memory usage depends on the cache. SAMPLES has no
+    effect, because the exact size is known. Raises CommandError if the sample count is not an integer.
     """
     for position in range(3, len(args), 2):
         if args[position].lower() != b"samples" or position + 1 == len(args):

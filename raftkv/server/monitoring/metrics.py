@@ -1,9 +1,9 @@
-"""Writes a node's metrics in the text format of Prometheus. docs/reference/metrics.md is made from `METRICS`.
+"""Renders a node's metrics in the Prometheus text format. `METRICS` also generates docs/reference/metrics.md.
 
-Metrics that Redis has too are named as in redis_exporter. Those of Raft follow etcd, with the prefix raftkv.
+Metrics with a Redis equivalent use redis_exporter's names. Raft metrics follow etcd, with a raftkv prefix.
 
-A scrape runs on the event loop, so no metric may visit each client, key or file. Counters count from the
-start of the process. CONFIG RESETSTAT does not affect them.
+A scrape runs on the event loop, so no metric may iterate over all clients, keys or files. Counters are
+cumulative since process start, and are not affected by CONFIG RESETSTAT.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from raftkv.server.sharding.state.table import count_slots, shared_version
 _BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
 #: Maximum number of time series whose formatted names are cached. A node has fewer than 1000.
 _SERIES_COUNT_MAX: Final = 2048
-#: The errors with which the cluster fails a correct request.
+#: Error prefixes that indicate a server-side failure of a valid request.
 _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 
 
 class Scrape:
-    """The node state from which one /metrics response is made. Values that metrics share are read once."""
+    """The node state for one /metrics response, so that values shared by several metrics are read once."""
 
     def __init__(self, probe: NodeProbe, verdict: GroupStatus | None) -> None:
         self.probe = probe
@@ -42,7 +42,7 @@ class Scrape:
         self.raft = self.status.raft
         self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
         self.heard = self.status.heard_others(probe.node.settings.config.election_timeout_ms)
-        #: The other members if this node leads, and else empty.
+        #: The other members if this node is the leader, otherwise empty.
         self.followers = self.others if self.status.is_leader else []
         self.health = probe.engine.health.status()
         self.clients = probe.clients
@@ -65,8 +65,8 @@ class Metric:
     name: str
     kind: Literal["counter", "gauge", "histogram"]
     help: str
-    #: Without labels it returns the value, or None if there is none. With labels it returns the values by
-    #: label value, or by tuple of label values if there are several labels.
+    #: Returns the value, or None to omit it. For a metric with labels, returns a dict keyed by label value,
+    #: or by a tuple of label values if there are several labels.
     read: Callable[[Scrape], Found]
     labels: tuple[str, ...] = ()
 
@@ -87,33 +87,33 @@ def _moving_slots_count(scrape: Scrape) -> int:
 
 
 def _shared_version(scrape: Scrape) -> int | None:
-    if scrape.shards.is_restored:  # its version can't be compared with the others
+    if scrape.shards.is_restored:  # its version is not comparable with other shards' versions
         return None
     version = shared_version(scrape.keyspace, scrape.table)
     return -1 if version is None else version.number
 
 
-#: A cluster without shards lacks the metrics under this heading.
+#: Metrics under this heading are only exported by sharded clusters.
 _SHARDS: Final = "Shards"
 
 #: All metrics, grouped by their heading in the documentation.
 METRICS: Final = {
-    "Verdict": (
+    "Health": (
         Metric(
             "raftkv_health", "gauge",
-            "As in `raftkv status`: 2 is ok, 1 degraded, and 0 failed. Only the leader has it.",
+            "Health as reported by `raftkv status`: 2 is ok, 1 is degraded, 0 is failed. Leader only.",
             lambda s: None if s.verdict is None else ("failed", "degraded", "ok").index(s.verdict.health),
         ),
         Metric(
             "raftkv_survivable_failures", "gauge",
-            "How many more nodes may fail without stopping reads or writes. Only the leader has it.",
+            "Number of additional node failures the cluster can tolerate. Leader only.",
             lambda s: None if s.verdict is None else s.verdict.survivable_failures,
         ),
     ),
     "Node": (
         Metric(
             "raftkv_build_info", "gauge",
-            "Always 1. The labels give the release, and the newest cluster version that it supports.",
+            "Always 1, labeled with the raftkv version and the highest cluster version it supports.",
             lambda s: {(__version__, s.status.myself.cluster_version): 1}, ("version", "cluster_version"),
         ),
         Metric("raftkv_node_id", "gauge", "The id of this node.", lambda s: s.status.node_id),
@@ -121,7 +121,7 @@ METRICS: Final = {
                lambda s: s.status.cluster_version),
         Metric(
             "raftkv_state_corrupt", "gauge",
-            "1 if the state of this node is damaged, until it is verified or a snapshot has replaced it.",
+            "1 if this node's state is corrupt, until it passes verification or is resynced from a snapshot.",
             lambda s: is_corruption(s.health.corruption),
         ),
         Metric("redis_up", "gauge", "Always 1.", lambda _: 1),
@@ -133,16 +133,16 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_event_loop_lag_seconds", "histogram",
-            "Delay of the event loop's tick, due every 10 ms under load. Clients have the same delay.",
+            "Event loop lag, sampled every 10 ms under load. Client requests see the same delay.",
             lambda s: s.durations.loop_lag,
         ),
         Metric(
             "raftkv_lease_trusted", "gauge",
-            "1 if the clock is good enough for reads under a lease.", lambda s: s.health.is_clock_trusted,
+            "1 if the clock is reliable enough for lease-based reads.", lambda s: s.health.is_clock_trusted,
         ),
         Metric(
             "raftkv_clock_error_seconds", "gauge",
-            "How far the clock of the member is ahead of those of the majority. Only the leader has it.",
+            "Clock offset of the member from the majority; positive if it is ahead. Leader only.",
             lambda s: {
                 each.node_id: each.clock_error_ms / 1000
                 for each in s.status.members if each.clock_error_ms is not None
@@ -151,95 +151,102 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_time_lead_seconds", "gauge",
-            "How far the time of the cluster is ahead of the clocks of the majority. 0 on followers.",
+            "How far cluster time is ahead of wall-clock time on a majority of nodes. 0 on followers.",
             lambda s: s.status.time_lead_ms / 1000,
         ),
         Metric(
             "raftkv_tls_certificate_expiry_timestamp_seconds", "gauge",
-            "Unix time at which the first certificate of a file expires.",
+            "Unix time at which the first certificate in the file expires.",
             lambda s: s.probe.secrets.certificates.expiries if s.probe.secrets else None, ("file",),
         ),
         Metric(
             "raftkv_config_last_reload_successful", "gauge",
-            "0 if the last attempt to read certificates and secrets again has failed.",
+            "0 if the last reload of certificates and secrets failed, otherwise 1.",
             lambda s: not s.probe.secrets.has_reload_failed if s.probe.secrets else None,
         ),
     ),
     "Clients": (
         Metric(
             "raftkv_request_duration_seconds", "histogram",
-            "Time from the submission of a command to its reply. The kind is read, write or forwarded.",
+            "Request latency from submission to reply, by kind: read, write or forwarded.",
             _requests, ("kind",),
         ),
         Metric(
             "raftkv_server_proposals_failed_total", "counter",
-            "Reads and writes that the cluster failed: unknown, tryagain, clusterdown, loading or misconf.",
+            "Total failed reads and writes, by reason: unknown, tryagain, clusterdown, loading or misconf.",
             lambda s: {prefix.lower(): s.context.errors[prefix] for prefix in _FAILURES}, ("reason",),
         ),
         Metric(
             "redis_commands_processed_total", "counter",
-            "Commands of this node's clients.", lambda s: sum(s.context.calls.values()),
+            "Total commands processed for this node's clients.", lambda s: sum(s.context.calls.values()),
         ),
         Metric(
-            "redis_commands_total", "counter", "Commands of this node's clients, by name.",
+            "redis_commands_total", "counter", "Total calls from this node's clients, by command.",
             lambda s: s.context.calls, ("cmd",),
         ),
         Metric(
-            "redis_errors_total", "counter", "Error replies, by their first word.",
+            "redis_errors_total", "counter", "Total error replies, by error prefix.",
             lambda s: s.context.errors, ("err",),
         ),
-        Metric("redis_connected_clients", "gauge", "Open connections.", lambda s: s.clients.connected_count),
+        Metric(
+            "redis_connected_clients", "gauge",
+            "Number of client connections.", lambda s: s.clients.connected_count,
+        ),
         Metric(
             "raftkv_clients_waiting_for_memory", "gauge",
-            "Clients that wait for the memory budget.", lambda s: s.context.budget.waiting_count,
+            "Number of clients waiting for buffer memory.", lambda s: s.context.budget.waiting_count,
         ),
         Metric(
             "redis_config_maxclients", "gauge",
-            "The limit for open connections.", lambda s: s.context.config.clients_max,
+            "Maximum number of client connections.", lambda s: s.context.config.clients_max,
         ),
         Metric(
             "redis_connections_received_total", "counter",
-            "Accepted connections.", lambda s: s.clients.accepted_count,
+            "Total connections accepted.", lambda s: s.clients.accepted_count,
         ),
         Metric(
             "redis_rejected_connections_total", "counter",
-            "Connections that were rejected at the limit.", lambda s: s.clients.rejected_count,
+            "Total connections rejected because of `maxclients`.", lambda s: s.clients.rejected_count,
         ),
         Metric(
-            "raftkv_auth_failures_total", "counter", "Failed logins.",
+            "raftkv_auth_failures_total", "counter", "Total failed authentication attempts.",
             lambda s: s.probe.node.users.denials["auth"],
         ),
         Metric(
-            "redis_net_input_bytes_total", "counter", "Bytes from clients.", lambda s: s.context.input_bytes
+            "redis_net_input_bytes_total", "counter",
+            "Total bytes received from clients.", lambda s: s.context.input_bytes,
         ),
         Metric(
-            "redis_net_output_bytes_total", "counter", "Bytes to clients.", lambda s: s.context.output_bytes
+            "redis_net_output_bytes_total", "counter",
+            "Total bytes sent to clients.", lambda s: s.context.output_bytes,
         ),
     ),
     "Raft": (
         Metric(
             "raftkv_server_has_leader", "gauge",
-            "1 if this node knows a leader.", lambda s: s.status.has_leader,
+            "1 if this node has a leader.", lambda s: s.status.has_leader,
         ),
-        Metric("raftkv_server_is_leader", "gauge", "1 if this node leads.", lambda s: s.status.is_leader),
+        Metric(
+            "raftkv_server_is_leader", "gauge", "1 if this node is the leader.", lambda s: s.status.is_leader
+        ),
         Metric(
             "raftkv_server_leader_changes_seen_total", "counter",
-            "Times that this node has learned of a new leader, including the first one.",
+            "Total leader changes seen by this node, including the initial leader.",
             lambda s: s.probe.engine.group.transitions.leaders_count,
         ),
         Metric(
             "raftkv_commit_stalled", "gauge",
-            "1 if the leader reports that its entries reach no majority.",
+            "1 if the leader reports that it cannot replicate entries to a quorum.",
             lambda s: s.health.is_commit_stalled,
         ),
         Metric("raftkv_term", "gauge", "The current term.", lambda s: s.raft.current_term),
         Metric(
-            "raftkv_voters", "gauge", "Members that vote.",
+            "raftkv_voters", "gauge", "Number of voting members.",
             lambda s: sum(member.is_voter for member in s.status.members),
         ),
         Metric(
             "raftkv_voters_heard", "gauge",
-            "Voters that this node hears, including itself. Only the leader hears all of them.",
+            "Number of voters in recent contact with this node, including itself. Only the leader sees all.",
             lambda s: sum(member.is_voter for member in (s.status.myself, *s.heard)),
         ),
         Metric(
@@ -248,65 +255,65 @@ METRICS: Final = {
         ),
         Metric(
             "raftkv_follower_lag_entries", "gauge",
-            "Committed entries that the member lacks. Only the leader has it.",
+            "Replication lag of the member, in committed entries. Leader only.",
             lambda s: {each.node_id: max(0, s.raft.commit_index - each.match_index) for each in s.followers},
             ("To",),
         ),
         Metric(
             "raftkv_digest_mismatch", "gauge",
-            "1 if the data of the member differs from that of the majority. Only the leader has it.",
+            "1 if the member's data is inconsistent with the majority. Leader only.",
             lambda s: {each.node_id: each.has_other_data for each in s.status.members if s.status.is_leader},
             ("member",),
         ),
         Metric(
             "raftkv_digest_last_pass_timestamp_seconds", "gauge",
-            "When the comparison of replicas last completed a pass over all data, or 0.",
+            "Unix time at which the corruption check last completed a full pass, or 0 if it never has.",
             lambda s: s.status.comparison.last_pass_ms // 1000,
         ),
         Metric(
             "raftkv_digest_verified", "gauge",
-            "1 if the member agreed with a majority in every range of the last complete pass.",
+            "1 if the member's data matched the majority throughout the last full corruption check.",
             lambda s: {m.node_id: m.node_id in s.status.comparison.verified for m in s.status.members},
             ("member",),
         ),
         Metric(
             "raftkv_member_replaced_timestamp_seconds", "gauge",
-            "When the member automatically replaced one that had lost its data, or 0. Every node has it.",
+            "Unix time at which the member rejoined automatically after data loss, or 0. Set on all nodes.",
             lambda s: {each.node_id: each.replaced_ms // 1000 for each in s.status.members},
             ("member",),
         ),
         Metric(
             "raftkv_member_corrupt", "gauge",
-            "1 if the state of the member is damaged. Only the leader has it.",
+            "1 if the member's state is corrupt. Leader only.",
             lambda s: {n.id: is_corruption(n.corruption) for n in s.verdict.nodes} if s.verdict else None,
             ("member",),
         ),
         Metric(
             "raftkv_commit_duration_seconds", "histogram",
-            "Time from the proposal of an entry until it is committed. Only the leader adds to it.",
+            "Latency from proposing an entry to committing it. Recorded on the leader.",
             lambda s: s.durations.commit,
         ),
         Metric(
             "raftkv_apply_duration_seconds", "histogram",
-            "Time that one turn of the event loop takes to apply committed entries.",
+            "Time spent applying committed entries per event loop iteration.",
             lambda s: s.durations.apply,
         ),
     ),
     "Data and disk": (
         Metric(
-            "redis_db_keys", "gauge", "Keys in each database that has any.",
+            "redis_db_keys", "gauge", "Number of keys in each non-empty database.",
             lambda s: {f"db{db}": count.keys for db, count in s.key_counts.items()}, ("db",),
         ),
         Metric(
-            "redis_db_keys_expiring", "gauge", "Keys with a time to live.",
+            "redis_db_keys_expiring", "gauge", "Number of keys with a TTL.",
             lambda s: {f"db{db}": count.expiring for db, count in s.key_counts.items()}, ("db",),
         ),
         Metric(
-            "redis_memory_used_bytes", "gauge", "Size of the data, which `maxmemory` bounds.",
+            "redis_memory_used_bytes", "gauge", "Dataset size, as counted against `maxmemory`.",
             lambda s: sum(count.size_bytes for count in s.key_counts.values()),
         ),
         Metric(
-            "redis_memory_max_bytes", "gauge", "The setting `maxmemory`; 0 if there is no limit.",
+            "redis_memory_max_bytes", "gauge", "The `maxmemory` setting, or 0 if there is no limit.",
             lambda s: s.probe.node.settings.config.maxmemory,
         ),
         Metric(
@@ -314,115 +321,117 @@ METRICS: Final = {
             lambda s: s.probe.node.settings.config.maxmemory_policy != "noeviction",
         ),
         Metric(
-            "redis_evicted_keys_total", "counter", "Keys that were evicted to stay within `maxmemory`.",
+            "redis_evicted_keys_total", "counter", "Total keys evicted to stay within `maxmemory`.",
             lambda s: s.probe.executor.evicted_count,
         ),
         Metric(
-            "redis_number_of_cached_scripts", "gauge", "Stored Lua scripts.", lambda s: s.scripts.count
+            "redis_number_of_cached_scripts", "gauge", "Number of cached scripts.", lambda s: s.scripts.count
         ),
         Metric(
             "redis_memory_used_scripts_bytes", "gauge",
-            "Size of the stored Lua scripts on disk.", lambda s: s.scripts.text_bytes,
+            "Size of the cached Lua scripts on disk.", lambda s: s.scripts.text_bytes,
         ),
         Metric(
             "redis_evicted_scripts_total", "counter",
-            "Texts of EVAL that the cluster has evicted since the last SCRIPT FLUSH.",
+            "Total EVAL scripts evicted from the script cache since the last SCRIPT FLUSH.",
             lambda s: s.scripts.evicted_count,
         ),
         Metric(
             "raftkv_disk_wal_fsync_duration_seconds", "histogram",
-            "Time of an fsync of the Raft log.", lambda s: s.durations.fsync,
+            "Latency of Raft log fsync calls.", lambda s: s.durations.fsync,
         ),
         Metric(
             "raftkv_disk_size_bytes", "gauge",
-            "Size of the data directory's disk.", lambda s: s.probe.engine.disks.space.disk_bytes,
+            "Total size of the data volume.", lambda s: s.probe.engine.disks.space.disk_bytes,
         ),
-        Metric("raftkv_disk_free_bytes", "gauge", "Free space on that disk.", lambda s: s.health.free_bytes),
+        Metric(
+            "raftkv_disk_free_bytes", "gauge", "Free space on the data volume.", lambda s: s.health.free_bytes
+        ),
         Metric(
             "raftkv_disk_free_min_bytes", "gauge",
-            "Free space below which this node is short of space. It grows with the data.",
+            "Free space threshold below which this node is low on disk space. It grows with the dataset.",
             lambda s: s.health.free_bytes_min,
         ),
         Metric(
             "raftkv_writes_refused", "gauge",
-            "1 if writes that add data are refused for lack of disk space.",
+            "1 if writes that add data are rejected because of low disk space.",
             lambda s: s.health.is_refusing_writes,
         ),
         Metric(
             "raftkv_disk_stalled", "gauge",
-            "1 if an fsync hangs, or did recently.", lambda s: s.health.is_disk_stalled,
+            "1 if an fsync is stalled or stalled recently.", lambda s: s.health.is_disk_stalled,
         ),
         Metric(
             "raftkv_disk_slow", "gauge",
-            "1 if the fsyncs stay far slower than those of a majority.", lambda s: s.health.is_disk_slow,
+            "1 if fsync is consistently much slower than on most nodes.", lambda s: s.health.is_disk_slow,
         ),
         Metric(
             "raftkv_importing", "gauge",
-            "1 while clients can't write because of an import.", lambda s: s.keyspace.is_importing,
+            "1 while an import is blocking client writes.", lambda s: s.keyspace.is_importing,
         ),
         Metric(
             "raftkv_backup_last_success_timestamp_seconds", "gauge",
-            "Unix time at which a backup from this node was last completed. 0 if none was since its start.",
+            "Unix time of the last successful backup from this node, or 0 if there was none since startup.",
             lambda s: s.probe.backups.completed_s,
         ),
         Metric(
             "raftkv_backup_broken", "gauge",
-            "1 while the backup agent can't write, or finds that the latest state can't be restored.",
+            "1 if the backup agent cannot write to the archive, or the latest state cannot be restored.",
             lambda s: s.probe.engine.retention.holds.failure is not None,
         ),
         Metric(
             "raftkv_backup_lag_seconds", "gauge",
-            "Age of the latest restore point; 0 if it is current. Absent unless a backup follows the log.",
+            "Age of the latest restore point, or 0 if it is current. Only exported with continuous backup.",
             lambda s: None if (lag_ms := s.probe.backup_lag_ms()) is None else lag_ms / 1000,
         ),
     ),
     _SHARDS: (
-        Metric("raftkv_shard_slots", "gauge", "Slots that this node's shard serves.", _served_slots_count),
+        Metric("raftkv_shard_slots", "gauge", "Number of slots served by this shard.", _served_slots_count),
         Metric(
             "raftkv_shard_needs_repair", "gauge",
-            "1 if the shard waits for `raftkv shard repair`: it was restored, or is outdated or replaced.",
+            "1 if the shard requires `raftkv shard repair` because it is stale, or was restored or replaced.",
             lambda s: s.shards.is_restored,
         ),
         Metric(
-            "raftkv_shard_reachable", "gauge", "1 if the other shard reports to this node, and has a leader.",
+            "raftkv_shard_reachable", "gauge", "1 if the other shard is reachable and has a leader.",
             lambda s: {number: not s.shards.failure_of(number) for number in s.shards.map.others()},
             ("other",),
         ),
         Metric(
             "raftkv_shard_shared_version", "gauge",
-            "Version of the users and cluster settings. Below that of shard 1, they lag. -1 without a copy.",
+            "Version of this shard's copy of the users and cluster settings from shard 1, or -1 if missing.",
             _shared_version,
         ),
         Metric(
             "raftkv_shard_moving_slots", "gauge",
-            "Slots that the shard is sending to another one.", _moving_slots_count,
+            "Number of slots being migrated from this shard.", _moving_slots_count,
         ),
         Metric(
             "raftkv_shard_moved_rows_total", "counter",
-            "Rows that this node has sent to other shards. Only the leader adds to it.",
+            "Total rows migrated from this node to other shards. Recorded on the leader.",
             lambda s: s.shards.sent_rows_count,
         ),
         Metric(
             "raftkv_shard_moves_total", "counter",
-            "Moves from this shard that have ended, as moved or cancelled. Each of its nodes counts them.",
+            "Total finished slot migrations from this shard, by outcome. Counted on every node of the shard.",
             lambda s: s.shards.move_stats.ended_counts, ("outcome",),
         ),
         Metric(
             "raftkv_shard_release_age_seconds", "gauge",
-            "Time since the shard released slots whose move has not ended. 0 if there are none.",
+            "Time since the shard released slots for a migration that is still unfinished, or 0.",
             lambda s: s.shards.move_stats.release_age_ns / 1e9,
         ),
     ),
     "Process": (
-        Metric("process_cpu_seconds_total", "counter", "Processor time.", lambda _: time.process_time()),
-        Metric("process_resident_memory_bytes", "gauge", "Resident memory.", lambda _: resident_bytes()),
+        Metric("process_cpu_seconds_total", "counter", "Total CPU time.", lambda _: time.process_time()),
+        Metric("process_resident_memory_bytes", "gauge", "Resident memory size.", lambda _: resident_bytes()),
         Metric(
             "process_open_fds", "gauge",
-            "Open files. Missing before Linux 6.2.", lambda _: open_files_count(),
+            "Number of open file descriptors. Requires Linux 6.2 or later.", lambda _: open_files_count(),
         ),
         Metric(
             "process_max_fds", "gauge",
-            "The limit for open files.", lambda _: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+            "Limit on open file descriptors.", lambda _: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         ),
         Metric(
             "process_start_time_seconds", "gauge",
@@ -433,9 +442,9 @@ METRICS: Final = {
 
 
 def render_metrics(probe: NodeProbe, verdict: GroupStatus | None = None) -> bytes:
-    """Return the body of /metrics, in version 0.0.4 of Prometheus's text format.
+    """Return the /metrics response body in the Prometheus text format, version 0.0.4.
 
-    `verdict` is the health of the node's Raft group. Only a leader passes it.
+    `verdict` is the health of the node's Raft group, and is only passed on the leader.
     """
     scrape = Scrape(probe, verdict)
     lines: list[str] = []
@@ -467,7 +476,7 @@ def metric_lines(metric: Metric, found: Found, shard: int = 0) -> list[str]:
     return lines
 
 
-# The text around the numbers hardly ever changes, and making it is most of the work.
+# Series names rarely change and formatting them dominates the cost of a scrape, so they are cached.
 
 
 @lru_cache(_SERIES_COUNT_MAX)

@@ -14,7 +14,7 @@ from raftkv.server.core.stats import LatencyMonitor, Rates, SlowLog, Statistics
 
 
 class Observer:
-    """Owns the statistics of one node."""
+    """Owns a node's statistics, and records event loop lag and latency events in them."""
 
     def __init__(self, clock: Clock, loop: Loop, config: ServerConfig) -> None:
         self._clock = clock
@@ -36,7 +36,7 @@ class Observer:
         self.statistics.loop_lag.due_ns = due_ns
 
     def note(self, event: str, took_ns: int) -> None:
-        """Report the duration of an event to LATENCY."""
+        """Record the duration of `event` in the latency monitor, if latency monitoring is enabled."""
         latency = self.statistics.latency
         if latency.threshold_ms:
             latency.note(event, took_ns // 1_000_000, time_s=self._clock.wall_ms() // 1000)

@@ -1,4 +1,4 @@
-"""Combines the verdicts on all shards, for `raftkv status`, `shard list`, /v1/status and the console."""
+"""Aggregates the health of all shards, for `raftkv status`, `shard list`, /v1/status and the console."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ class ShardSummary:
     shard: int
     health: Health
     survivable_failures: int
-    #: "ok", or else the shard's problems and the slot moves that it takes part in.
+    #: The shard's problems and slot migrations, or "ok" if there are none.
     state: str
     #: The first and the last slot of each range.
     slots: list[tuple[int, int]]
     slots_count: int
-    #: Addresses for clients. A shard that is down has no leader.
+    #: Client addresses. `leader` is None if the shard is down.
     leader: str | None
     nodes: list[str]
-    #: The URL of a node's console. None if its nodes have no HTTP port.
+    #: The console URL of one of the shard's nodes, or None if none has an HTTP port.
     console: str | None
     voters_count: int
-    #: Number of voters that answer. Like `keys` and `bytes`, it is None if the shard is down.
+    #: Number of reachable voters. Like `keys` and `bytes`, it is None if the shard is down.
     answering_count: int | None
     keys: int | None
     bytes: int | None
@@ -48,17 +48,16 @@ class Overview:
     """
 
     verdict: str
-    #: Sentences such as "shard 2 lacks the newest users and settings".
+    #: Messages such as "shard 2 has stale users and settings".
     problems: list[str]
     notes: list[str]
     health: Health = "failed"
-    #: These two are True if they are True for every shard, and each slot belongs to a shard.
+    #: Each of these two flags is True only if it holds for every shard and all slots are assigned.
     is_serving: bool = False
     serves_reads: bool = False
-    #: How many more nodes may fail. It is the minimum over all shards, because all failures may hit one
-    #: shard.
+    #: Number of additional node failures tolerated: the minimum over all shards, since all may hit one shard.
     survivable_failures: int = 0
-    #: The largest lag of a shard's archive. None unless `raftkv backup --follow` works for all shards.
+    #: The highest backup lag of any shard. None unless continuous backup is working for all shards.
     backup_lag_ms: int | None = None
     backup_failure: str | None = None
     moves: list[str] = field(default_factory=list)
@@ -66,7 +65,7 @@ class Overview:
 
 
 def sharded_status(own: GroupStatus, overview: Overview) -> dict[str, Any]:
-    """Return the JSON status of a sharded cluster: `overview`, merged into the asked shard's status."""
+    """Return the JSON status of a sharded cluster by merging `overview` into the queried shard's status."""
     return asdict(own) | {"shard_verdict": own.verdict} | asdict(overview)
 
 
@@ -75,13 +74,13 @@ def judge_shard(
 ) -> GroupStatus:
     """Return the health of `shard`, given the `reports` of the nodes at its addresses.
 
-    Reports of an unrelated Raft group that now has these addresses are ignored. `refusals` has the nodes that
-    run but gave no report, by address.
+    Reports from an unrelated Raft group that has reused these addresses are ignored. `refusals` gives the
+    reason for each running node that rejected the status request, by address.
     """
     listed = [each for each in reports if each.cluster_id == shard.cluster_id]
     restored = [each for each in reports if each.shard == shard.number and each.repair_advice]
     if reports and not (listed or restored):
-        return down_status("another group of nodes has its addresses")
+        return down_status("its addresses are in use by another Raft group")
     return judge(listed or restored, refusals)
 
 
@@ -90,8 +89,8 @@ def overview_of(
 ) -> Overview:
     """Combine the health of all shards in one node's `view` into the health of the cluster.
 
-    `groups` has the health of each shard, by number. `answers` has the views of some shard leaders, by
-    number, because only a leader knows the progress of its slot move.
+    `groups` maps each shard number to its health. `answers` maps shard numbers to their leaders' views, where
+    available, because only a shard's leader can report the progress of its slot migration.
     """
     states = [_newest_state(each, answers) for each in view.shards]
     newest = next((each.shared for each in states if each.number == FIRST_SHARD), None)
@@ -104,12 +103,12 @@ def overview_of(
         is_own = shard.number == view.own_number
         failure = group.outage
         if is_own and seen.failure not in ("", NO_LEADER):
-            failure = seen.failure  # it is not registered
+            failure = seen.failure  # the shard is not registered
         elif seen.failure and not group.nodes:
             failure += f"; {seen.failure}"
         faults = [f"is down: {failure}"] if failure else _faults_of(shard, group, newest)
         if seen.failure and not (failure or is_own):
-            faults.append(f"serves clients, but shard {view.own_number} can't reach it: {seen.failure}")
+            faults.append(f"is up, but unreachable from shard {view.own_number}: {seen.failure}")
         sending = _sending(shard, answers.get(shard.number))
         if (awaited := answers.get(FIRST_SHARD, view).leaving.get(shard.number)) is not None:
             sending.append(f"is being removed: {awaited}")
@@ -121,26 +120,24 @@ def overview_of(
 
     if view.own is None:
         problems.append(f"shard {view.own_number} was removed; stop its nodes")
-    # Leaders answer at different moments, so only the map of one node can show a gap.
+    # Leaders respond at different times, so slot coverage can only be checked in a single node's slot map.
     unlisted_count = SLOT_COUNT - sum(count_slots(each.slots) for each in view.shards)
     if unlisted_count:
-        problems.append(f"{unlisted_count} slots belong to no shard that this node knows")
+        problems.append(f"{unlisted_count} slots are not assigned to any known shard")
     down = [each for each in summaries if each.leader is None]
     failed = [each for each in summaries if each.health == "failed"]
-    up_count = len(summaries) - len(down)
-    count = f"{up_count} of {len(summaries)} {'shard' if len(summaries) == 1 else 'shards'}"
-    count += " is up" if up_count == 1 else " are up"
-    if unlisted_count:
-        verdict = (
-            f"does not serve: shard {view.own_number} is not in the list of shards; read its leader's log"
-        )
-    elif down:
-        verdict = f"does not serve in {_name_shards(down)}: {count}"
-    elif failed:
-        verdict = f"serves only reads in {_name_shards(failed)}: {count}"
-    else:
-        verdict = f"serves: {count}"
+    count = f"{len(summaries) - len(down)}/{len(summaries)} shards up"
     is_serving = not (failed or unlisted_count)
+    survivable_failures = min(each.survivable_failures for each in summaries) if is_serving else 0
+    if unlisted_count:
+        verdict = f"Unavailable: shard {view.own_number} is not in the shard list; check its leader's log"
+    elif down:
+        verdict = f"Unavailable in {_name_shards(down)}: {count}"
+    elif failed:
+        verdict = f"Read-only in {_name_shards(failed)}: {count}"
+    else:
+        tolerance = tolerance_text(survivable_failures, "node failure")
+        verdict = f"{'Degraded' if problems else 'Healthy'}: {count}, {tolerance}"
     backup_failure = next((each.backup_failure for each in groups.values() if each.backup_failure), None)
     lags_ms = [each.backup_lag_ms for each in groups.values() if each.backup_lag_ms is not None]
     return Overview(
@@ -150,7 +147,7 @@ def overview_of(
         health="failed" if not is_serving else "degraded" if problems else "ok",
         is_serving=is_serving,
         serves_reads=not (down or unlisted_count),
-        survivable_failures=min(each.survivable_failures for each in summaries) if is_serving else 0,
+        survivable_failures=survivable_failures,
         backup_lag_ms=None if backup_failure or len(lags_ms) < len(groups) else max(lags_ms, default=None),
         backup_failure=backup_failure,
         moves=moves,
@@ -159,18 +156,18 @@ def overview_of(
 
 
 def without_table(own: GroupStatus) -> Overview:
-    """Return the "failed" overview for a node that can't list the shards, with the reason.
+    """Return a "failed" overview that explains why a node cannot list the shards.
 
-    Either its shard has no slot table yet, or waits for `raftkv shard repair`, or has a damaged state. `own`
-    is the health of the node's Raft group.
+    This happens if its shard has no slot table yet or requires `raftkv shard repair`, or if its state is
+    corrupt. `own` is the health of the node's Raft group.
     """
     number = own.shard
-    advice = INIT_OR_REPAIR if number == FIRST_SHARD else "its leader will make one"
-    verdict = f"does not serve: shard {number} has no slot table yet; {advice}"
+    advice = INIT_OR_REPAIR if number == FIRST_SHARD else "its leader will create one"
+    verdict = f"Unavailable: shard {number} has no slot table yet; {advice}"
     if own.repair_advice:
-        verdict = f"does not serve: shard {number} {own.repair_advice}"
-    elif any(node.corruption for node in own.nodes):  # the table is a part of the damaged state
-        verdict = f"can't be judged by a damaged node; shard {number} {own.verdict}"
+        verdict = f"Unavailable: shard {number} {own.repair_advice}"
+    elif any(node.corruption for node in own.nodes):  # the slot table is part of the corrupt state
+        verdict = f"Unknown: a corrupt node cannot list the shards; [shard {number}] {own.verdict}"
     return Overview(verdict, _in_shard(number, own.problems), _in_shard(number, own.notes))
 
 
@@ -190,22 +187,22 @@ def _newest_state(shard: ShardState, answers: Mapping[int, ClusterView]) -> Shar
 
 
 def _faults_of(shard: ShardState, group: GroupStatus, newest: SharedVersion | None) -> list[str]:
-    faults = [] if group.is_serving else ["serves only reads"]
+    faults = [] if group.is_serving else ["is read-only"]
     if newest is not None and not (shard.shared and shard.shared.includes(newest)):
-        faults.append("lacks the newest users and settings")
+        faults.append("has stale users and settings")
     return faults
 
 
 def _sending(shard: ShardState, answer: ClusterView | None) -> list[str]:
-    """Return a list with one phrase about the slots that `shard` is sending away, or an empty list.
+    """Describe the outgoing slot migration of `shard` as a one-item list, or return [] if there is none.
 
-    `answer` is the view of the shard's leader, if known, which adds the progress.
+    `answer` is the shard leader's view, if available, which provides the migration's progress.
     """
     if shard.outgoing is None:
         return []
     move = shard.outgoing.move
-    verb = "has released" if shard.outgoing.is_released else "sends"
-    text = f"{verb} the slots {slots_text(move.slots)} to shard {move.target}"
+    verb = "has released" if shard.outgoing.is_released else "is migrating"
+    text = f"{verb} slots {slots_text(move.slots)} to shard {move.target}"
     if answer is not None:
         text += f": {answer.obstacle or f'{answer.sent_rows_count:,} rows sent'}"
     return [text]
@@ -217,7 +214,7 @@ def _summary_of(
     doings = [*faults, *group.problems, *sending]
     if shard.incoming is not None:
         doings.append(
-            f"receives the slots {slots_text(shard.incoming.slots)} from shard {shard.incoming.source}"
+            f"is importing slots {slots_text(shard.incoming.slots)} from shard {shard.incoming.source}"
         )
     nodes = [join_address(*node) for node in shard.nodes]
     is_serving = is_up and group.is_serving

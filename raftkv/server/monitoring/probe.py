@@ -1,4 +1,4 @@
-"""Gives INFO, the metrics and the reports access to the parts of a node, its counters and its process."""
+"""Exposes a node's components, counters and process statistics to INFO, metrics and status reports."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftkv.server.sharding.shards import Shards
 
 
 class NodeProbe:
-    """The parts of one node that monitoring reads. It changes none of them, except for the statistics."""
+    """Gives monitoring code access to a node's components. Only the statistics are ever modified."""
 
     def __init__(
         self,
@@ -64,20 +64,20 @@ class NodeProbe:
         self.engine.retention.holds.on_second()
 
     def backup_lag_ms(self) -> int | None:
-        """Return how far `raftkv backup --follow` lags behind this node. None if no copier reports."""
+        """Return how far continuous backup lags behind this node, or None if no backup agent reports."""
         group = self.engine.group
         holds = self.engine.retention.holds
         return holds.lag_ms(group.core.last_applied, group.now_ms()) if holds.archived_index else None
 
     def counters(self) -> Counters:
-        """Return the counters since the start or the last CONFIG RESETSTAT."""
+        """Return the INFO counters accumulated since startup or the last CONFIG RESETSTAT."""
         counted = self._counted()
         at_reset = self._counters_at_reset
         names = (field.name for field in fields(Counters))
         return Counters(**{name: getattr(counted, name) - getattr(at_reset, name) for name in names})
 
     def _counted(self) -> Counters:
-        """Return the counters of INFO since the node started, regardless of CONFIG RESETSTAT."""
+        """Return the INFO counters accumulated since startup, ignoring CONFIG RESETSTAT."""
         clients = self.clients
         executor = self.executor
         missed_count = executor.lookups.missed_count
@@ -104,14 +104,14 @@ class NodeProbe:
         )
 
     def reset_statistics(self) -> None:
-        """Reset the counters of INFO, the command timings and the loop lag, for CONFIG RESETSTAT."""
+        """Reset the INFO counters, command timings and event loop lag, for CONFIG RESETSTAT."""
         self._counters_at_reset = replace(self._counted(), blocked_clients=0)
         self.statistics.loop_lag.reset()
         for timing in self.statistics.timings.values():
             timing.reset()
 
     def process(self) -> ProcessStatus:
-        """Return the memory, CPU and disk use of this process, and more for INFO. This is expensive."""
+        """Return this process's identity, uptime, and memory, CPU and disk usage. This call is expensive."""
         disks = self.engine.disks
         path = self.node.settings.path
         usage = resource.getrusage(resource.RUSAGE_SELF)

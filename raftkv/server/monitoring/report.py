@@ -1,7 +1,7 @@
-"""What a node says about itself and its group, so that `verdict` can judge the group.
+"""The status report in which a node describes itself and its Raft group. It is the input to `health`.
 
-The command line gets a report from RAFT INFO JSON. Other nodes get it as the answer to a QUESTION of the peer
-protocol, which has room for 16 KB. Later releases may add fields that have defaults.
+The CLI fetches reports with RAFT INFO JSON. Other nodes fetch them over the peer protocol, which limits
+responses to 16 KB. Later releases may add fields, provided that they have defaults.
 """
 
 from __future__ import annotations
@@ -10,28 +10,28 @@ from msgspec import Struct
 
 
 class MemberReport(Struct, array_like=True):
-    """A member, as the reporting node sees it. The fields are those of `MemberStatus`."""
+    """A group member as seen by the reporting node. The fields mirror `MemberStatus`."""
 
     node_id: int
     host: str
     port: int
-    #: The member's client ports, in the order of `ADDRESS_KINDS`. 0 for a port that it does not have.
+    #: The member's client ports, in the order of `ADDRESS_KINDS`. 0 means that the port is disabled.
     ports: tuple[int, ...]
     suffrage: str
     zone: str
 
-    # Only the leader knows the rest, except for `has_other_data`.
+    # Except for `has_other_data`, the remaining fields are only set by the leader.
 
-    #: True if the member has answered the leader within an election timeout.
+    #: True if the member responded to the leader within the last election timeout.
     is_heard: bool
-    #: True if the member has asked for a snapshot to replace its damaged state.
+    #: True if the member has requested a snapshot to replace its corrupt state.
     is_corrupt: bool
     has_other_data: bool
     snapshot_percent: int | None
     clock_error_ms: int | None
 
 
-#: The fields of `ClientPorts` that applications use, with their names for people.
+#: Display names for the `ClientPorts` fields that applications use.
 ADDRESS_KINDS = {
     "standalone": "standalone",
     "tls_standalone": "standalone, TLS",
@@ -42,12 +42,12 @@ ADDRESS_KINDS = {
 
 
 class NodeReport(Struct):
-    """One node's account of its own state and of its Raft group: the reply to RAFT INFO JSON."""
+    """A node's view of its own state and its Raft group, as returned by RAFT INFO JSON."""
 
     node_id: int
-    #: The id of the node's Raft group, in hex digits.
+    #: The id of the node's Raft group, in hexadecimal.
     cluster_id: str
-    #: The number of the node's shard. 0 in a cluster without shards.
+    #: The node's shard number, or 0 if the cluster is not sharded.
     shard: int
     release: str
     pid: int
@@ -56,33 +56,33 @@ class NodeReport(Struct):
     role: str
     term: int
     leader_id: int | None
-    #: True if the node serves as the leader, or has caught up with its leader.
+    #: True if the node is a leader that is ready for requests, or a follower that has caught up.
     is_current: bool
     commit_index: int
     applied_index: int
     last_index: int
 
-    #: The members of the group. They include the reporting node, even if it was removed.
+    #: The group's members. Always includes the reporting node, even if it was removed.
     members: list[MemberReport]
-    #: The voters, and in a joint membership also the old voters. Each list needs a majority.
+    #: The voters, plus the old voters during joint consensus. A quorum requires a majority of each set.
     quorums: list[tuple[int, ...]]
-    #: The members that have a grant to stop.
+    #: The members that hold a drain permit.
     drained_ids: list[int]
     #: This field and the next two are copied from `NodeStatus`, which explains them.
     cluster_version: int
     cluster_version_held_back_by: str
     time_lead_ms: int
 
-    #: Why the node's state is damaged, or "". This field and the next four come from `HealthStatus`.
+    #: Why the node's state is corrupt, or "". This field and the next four come from `HealthStatus`.
     corruption: str
     disk: str
     disk_free_bytes: int
     is_refusing_writes: bool
     is_commit_stalled: bool
-    #: Why the node's shard waits for `raftkv shard repair`, and what to do, as a sentence without its
-    #: subject. "" if no repair is needed.
+    #: Why the shard requires `raftkv shard repair` and what to do, phrased to follow "shard N". Empty if no
+    #: repair is needed.
     repair_advice: str
-    #: The file or server from which `raftkv import` is reading. None without an import.
+    #: The file or server that `raftkv import` is reading, or None if no import is running.
     import_source: str | None
 
     #: Number of keys in all databases.
@@ -91,24 +91,24 @@ class NodeReport(Struct):
     data_bytes: int
     #: Resident memory of the process.
     memory_bytes: int
-    #: Number of client connections, without the one that has asked for this report.
+    #: Number of client connections, excluding the one that requested this report.
     clients_count: int
     clients_max: int
 
-    #: The settings of Raft's timing, by name.
+    #: The Raft timing settings, by name.
     timing: dict[str, int]
-    #: The ids of the voters that the node's setting `members` lacks.
+    #: Ids of the voters missing from the node's `members` setting.
     unlisted_voters: list[int]
     sentinel_name: str
     #: True if the node has a cluster_secret, but also accepts peers without that secret.
     is_open: bool
-    #: Number of its connections to and from other nodes that have no TLS. None if `tls_cluster` is off.
+    #: Number of inbound and outbound peer connections without TLS. None if `tls_cluster` is off.
     plain_links: int | None
 
-    #: The last entry that `raftkv backup --follow` has reported as archived, and the backup's lag.
+    #: The last index that `raftkv backup --follow` reported as archived, and the backup lag.
     archived_index: int = 0
     backup_lag_ms: int | None = None
-    #: The failure that the backup agent has reported, if any.
+    #: The error reported by the backup agent, if any.
     backup_failure: str | None = None
 
     @property

@@ -1,7 +1,7 @@
 """Builds this node's status report and records its recent activity, for RAFT INFO JSON and for peers.
 
-Peers fetch both so that any HTTP port can show the whole cluster. The report and the activity each travel as
-the answer to a QUESTION of the peer protocol, which has room for 16 KB.
+Peers fetch both so that any node's HTTP port can show the whole cluster. Each is sent as a single peer
+protocol response, which is limited to 16 KB.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from raftkv.server.monitoring.report import ADDRESS_KINDS, MemberReport, NodeRep
 from raftkv.server.rdb.imports import import_state
 from raftkv.server.sharding.commands.cluster import role_name
 
-#: The payload with which a peer asks for the `Activity`. An empty payload asks for the `NodeReport`.
+#: The request payload that selects `Activity`. An empty payload selects `NodeReport`.
 ACTIVITY: Final = b"activity"
-#: Number of samples that are kept: one per second for five minutes.
+#: Number of samples retained: one per second for five minutes.
 _SAMPLES_MAX: Final = 300
 _SLOW_COUNT_MAX: Final = 10
 _SLOW_BYTES_MAX: Final = 120
 _TIMING_SETTINGS: Final = ("election_timeout_ms", "heartbeat_interval_ms", "clock_drift_percent")
-#: Longer texts are cut, because the size of a report is limited.
+#: Longer strings are truncated to keep the report within its size limit.
 _TEXT_CHARS_MAX: Final = 300
 
 
 def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
-    """Return this node's status report. `asking` is the client that wants it, or None for a node."""
+    """Return this node's status report. `asking` is the requesting client, or None if a node requested it."""
     node = probe.node
     status = node.status() if asking is None else asking.cluster_status()
     raft = status.raft
@@ -109,19 +109,19 @@ def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
 
 
 def _shortened(text: str) -> str:
-    """Return the beginning of a text, without the surrogates that JSON can't encode."""
+    """Truncate `text` for a status report, and replace surrogates, which cannot be encoded as JSON."""
     return text[:_TEXT_CHARS_MAX].encode(errors="replace").decode()
 
 
 class Sample(msgspec.Struct, array_like=True, gc=False):
-    """The requests of this node's clients during about one second."""
+    """Client request rates and latencies on this node over an interval of about one second."""
 
     #: The end of the sampled interval, as Unix time.
     time_ms: int
     term: int
     reads_per_second: int
     writes_per_second: int
-    #: How long the requests took. 0 if there were none.
+    #: Request latency, or 0 if there were no requests.
     median_us: int
     p99_us: int
 
@@ -129,12 +129,12 @@ class Sample(msgspec.Struct, array_like=True, gc=False):
 class SlowRequest(msgspec.Struct):
     time_s: int
     duration_us: int
-    #: The beginning of the request.
+    #: The command and its arguments, truncated.
     text: str
 
 
 class Activity(msgspec.Struct):
-    """The recent requests of a node's clients, for the console."""
+    """A node's recent load and slow commands, as shown in the console."""
 
     node_id: int
     cluster_id: bytes
@@ -144,7 +144,7 @@ class Activity(msgspec.Struct):
 
 
 class SampleFile:
-    """Keeps a node's samples across a restart. They only serve charts, so errors are ignored."""
+    """Persists a node's chart samples across restarts, on a best-effort basis: I/O errors are ignored."""
 
     def __init__(self, path: Path, worker: Worker) -> None:
         self._path = path
@@ -152,20 +152,20 @@ class SampleFile:
         self._is_saving = False
 
     def load(self) -> list[Sample]:
-        """Return the saved samples, or none if the file is missing or damaged. Blocks."""
+        """Read the saved samples with blocking I/O. Return [] if the file is missing or corrupt."""
         try:
             return msgspec.json.decode(self._path.read_bytes(), type=list[Sample])
         except (OSError, ValueError, msgspec.DecodeError):
             return []
 
     def save(self, samples: list[Sample]) -> None:
-        """Write the samples on the worker's thread, unless the last write is still pending."""
+        """Write the samples on the worker thread. Do nothing if the previous write is still pending."""
         if not self._is_saving:
             self._is_saving = True
             self._worker.submit(lambda: self._write(msgspec.json.encode(samples)), self._on_saved)
 
     def _write(self, content: bytes) -> None:
-        # Overwrite in place. Emptying or replacing a file makes ext4 flush it, beside the syncs of the log.
+        # Overwrite in place: ext4 flushes a truncated or replaced file, which would compete with log fsyncs.
         with suppress(OSError), open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
             file.write(content.ljust(os.fstat(file.fileno()).st_size))
 
@@ -174,7 +174,7 @@ class SampleFile:
 
 
 class Reporter:
-    """Samples the node's request rates and latencies, and answers peers that ask for its status."""
+    """Samples the node's request rates and latencies, and responds to status requests from peers."""
 
     def __init__(self, probe: NodeProbe, file: SampleFile | None = None) -> None:
         self.probe = probe
@@ -186,7 +186,7 @@ class Reporter:
                 each for each in file.load() if 0 < now_ms - each.time_ms < _SAMPLES_MAX * 1000
             )
         if self._samples:
-            # A sample covers the time since the one before. This one covers the time when the node was down.
+            # Each sample covers the time since the previous one, so add an empty sample for the downtime.
             self._samples.append(Sample(now_ms, probe.engine.group.core.current_term, 0, 0, 0, 0))
         self._sampled_ns = probe.clock.now_ns()
         #: The cumulative latency histograms of reads and writes at the last sample.
@@ -222,7 +222,7 @@ class Reporter:
                 quantile_us(requests, 0.99),
             )
         )
-        if self._file is not None and requests[-1]:  # an idle node leaves its disk alone
+        if self._file is not None and requests[-1]:  # avoid disk writes on an idle node
             self._file.save(list(self._samples))
 
     def activity(self) -> Activity:

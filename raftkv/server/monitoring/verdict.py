@@ -1,7 +1,7 @@
-"""Judges one Raft group by the reports of its nodes: does it serve, and how many failures does it survive?
+"""Assesses the availability and failure tolerance of one Raft group from its nodes' status reports.
 
-`raftkv status`, `raftkv up`, /v1/status, the console and the metrics all call `judge`. They only differ in
-how they fetch the reports. `overview` combines the verdicts on several groups.
+`raftkv status`, `raftkv up`, /v1/status, the console and the metrics all call `judge`, and differ only
+in how they fetch the reports. `overview` aggregates the results across shards.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from raftkv.engine.status import NON_MEMBER, SKEW_MS_MAX
 from raftkv.server.monitoring.report import ADDRESS_KINDS, MemberReport, NodeReport
 
 Health = Literal["ok", "degraded", "failed"]
-#: Why a running node refuses new clients, or the login of the client that asks for its report.
+#: Why a running node rejects new connections, or fails to authenticate the client requesting its report.
 Refusal = Literal["maxclients", "password", "loading"]
 
 REFUSAL_TEXTS: Final[Mapping[str | None, str]] = {
-    "maxclients": "has reached maxclients, and refuses new connections",
-    "password": "refuses the password",
-    "loading": "can't check the login yet",
+    "maxclients": "has reached maxclients and is rejecting new connections",
+    "password": "rejected the password",
+    "loading": "cannot authenticate clients yet",
 }
 DISK_TEXTS: Final[Mapping[str | None, str]] = {
-    "low": "is short of disk space",
-    "stalled": "has a disk that does not respond",
-    "slow": "has a far slower disk than the others",
+    "low": "is low on disk space",
+    "stalled": "has a stalled disk",
+    "slow": "has a much slower disk than the other nodes",
 }
-REFUSAL_MARKS: Final = {"maxclients": "at maxclients", "password": "password refused", "loading": "loading"}
-#: A node that has not applied this many committed entries is a problem.
+REFUSAL_MARKS: Final = {"maxclients": "at maxclients", "password": "auth failed", "loading": "loading"}
+#: Replication lag above this many entries is reported as a problem.
 _LAG_MAX: Final = 1000
-#: An archive that lags by more gets a note. It does not change the health, because clients are not affected.
+#: Backup lag above this threshold is reported as a note, not a problem, because clients are not affected.
 _BACKUP_LAG_MS_MAX: Final = 60_000
 #: The fields that are copied from a `NodeReport` into its `NodeSummary`.
 _REPEATED: Final = (
@@ -52,16 +52,16 @@ class NodeSummary:
     address: str
     #: The node's role and faults in a few words.
     state: str = "unreachable"
-    #: True if the node answers, even if only to refuse the connection or the login.
+    #: True if the node responds, even if it rejects the connection or the credentials.
     reachable: bool = False
     refusal: Refusal | None = None
-    #: "voter", "learner", "staged" (a learner that will vote), "outgoing" or "removed".
+    #: "voter", "learner", "staged" (a learner awaiting promotion), "outgoing" or "removed".
     suffrage: str | None = None
-    #: Number of entries that the leader has committed, and this node has not applied.
+    #: Number of entries committed by the leader but not yet applied by this node.
     lag: int | None = None
-    #: True if the node answers the status request, but has no contact with the leader.
+    #: True if the node responds to the status request but is disconnected from the leader.
     is_cut_off: bool = False
-    #: Why the node's state is damaged. None if it is not.
+    #: Why the node's state is corrupt, or None if it is intact.
     corruption: str | None = None
 
     # See `MemberReport`.
@@ -93,41 +93,42 @@ class NodeSummary:
 class GroupStatus:
     """The health of one Raft group and its nodes. The fields are the keys of its JSON object.
 
-    The defaults describe a group of which no node has given a report.
+    The defaults describe a group in which no node is reachable.
     """
 
-    verdict: str = "does not serve: none of its nodes answers"
-    #: Why the group serves no reads. "" if it does.
-    outage: str = "none of its nodes answers"
-    #: Why the shard waits for `raftkv shard repair`, as in `NodeReport`. "" if it does not.
+    #: The status line, such as "Healthy: 3/3 voters up, can tolerate 1 failure".
+    verdict: str = "Unavailable: no nodes are reachable"
+    #: Why the group cannot serve reads, or "" if it can.
+    outage: str = "no nodes are reachable"
+    #: Why the shard requires `raftkv shard repair`, or ""; see `NodeReport`.
     repair_advice: str = ""
     health: Health = "failed"
     #: True unless the health is "failed".
     is_serving: bool = False
-    #: True if the group serves reads, even while full disks or an import stop the writes.
+    #: True if the group serves reads, even if low disk space or an import blocks writes.
     serves_reads: bool = False
-    #: How many more nodes may fail, whichever they are, without stopping reads or writes.
+    #: Number of additional node failures, in the worst case, that leave reads and writes available.
     survivable_failures: int = 0
-    #: Sentences such as "node 2 does not answer". Notes are advice, and don't change the health.
+    #: Messages such as "node 2 is unreachable". Notes are advisory and do not affect `health`.
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
     cluster_id: str | None = None
-    #: 0 in a cluster without shards.
+    #: 0 if the cluster is not sharded.
     shard: int = 0
     #: The highest term of all members, and the leader of that term.
     term: int | None = None
     leader: int | None = None
     voters: list[int] = field(default_factory=list)
-    #: Number of voters that answer.
+    #: Number of reachable voters.
     answering_count: int = 0
     cluster_version: int | None = None
     cluster_version_held_back_by: str = ""
-    #: The members' HOST:PORT for applications, by key of `ADDRESS_KINDS`.
+    #: The members' client addresses as HOST:PORT, keyed like `ADDRESS_KINDS`.
     addresses: dict[str, list[str]] = field(default_factory=dict)
-    #: The master name for Sentinel clients. None if no member has a port for them.
+    #: The master name for Sentinel clients, or None if no member has a Sentinel port.
     sentinel_name: str | None = None
-    #: The age of the latest restore point. None without `raftkv backup --follow`, or if that has a failure.
+    #: The age of the latest restore point. None if continuous backup is not running or is failing.
     backup_lag_ms: int | None = None
     backup_failure: str | None = None
     #: Ordered by id.
@@ -135,11 +136,10 @@ class GroupStatus:
 
 
 def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> GroupStatus:
-    """Return the health of a Raft group, given the reports of its nodes in `answers`.
+    """Return the health of a Raft group, given its nodes' status reports.
 
-    The first report decides which group is meant. Reports with another cluster id are ignored.
-
-    `refusals` has the nodes that run but gave no report, by their HOST:PORT for clients.
+    The first report identifies the group; reports with a different cluster id are ignored. `refusals` gives
+    the reason for each running node that rejected the status request, by client HOST:PORT.
     """
     if not answers:
         reasons = [f"{address} {REFUSAL_TEXTS[refusal]}" for address, refusal in refusals.items()]
@@ -147,8 +147,8 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     reports = {each.node_id: each for each in answers if each.cluster_id == answers[0].cluster_id}
     newest = max(reports.values(), key=_authority)
     if not any(newest.quorums):
-        return down_status(f"node {newest.node_id} waits for its data; ask another node")
-    # A removed node may still run, and believe that it is a member.
+        return down_status(f"node {newest.node_id} is waiting for its initial sync; try another node")
+    # A removed node may still be running and report itself as a member.
     members = {each.node_id: each.myself for each in reports.values()}
     members |= {each.node_id: each for each in newest.members}
     nodes = [_summary_of(members[each], reports.get(each), newest, refusals) for each in sorted(members)]
@@ -156,44 +156,46 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     voters = sorted({node_id for quorum in newest.quorums for node_id in quorum})
     answering = {node.id for node in nodes if node.reachable}
     answering_count = len(answering.intersection(voters))
-    count = f"{answering_count} of {len(voters)} {'voter' if len(voters) == 1 else 'voters'}"
-    count += " answers" if answering_count == 1 else " answer"
-    # The leader may reach voters that the caller does not reach.
+    count = f"{answering_count}/{len(voters)} voters up"
+    # The leader may be able to reach voters that the caller cannot.
     heard = {each.node_id for each in newest.members if each.is_heard}
     is_read_only = newest.is_refusing_writes or newest.import_source is not None
     outage = ""
     if _spare_votes(newest, answering | heard) < 0:
-        outage = count
+        outage = f"no quorum, {count}"
     elif newest.repair_advice:
-        outage = f"it {newest.repair_advice}"
+        outage = f"the shard {newest.repair_advice}"
     elif blocker := _blocker(newest, nodes):
-        outage = f"{blocker}; {count}"
+        outage = f"{blocker}, {count}"
     serves_reads = not outage
-    if outage:
-        verdict = f"does not serve: {outage}"
-    else:
-        verdict = f"serves only reads: {count}" if is_read_only else f"serves: {count}"
     is_serving = serves_reads and not is_read_only
-    # An import does not reduce the fault tolerance, so it must not trigger the alert for that.
+    # An import does not reduce failure tolerance, so it must not trigger the failure tolerance alert.
     can_commit = serves_reads and not newest.is_refusing_writes
+    survivable_failures = _survivable_failures(newest, nodes) if can_commit else 0
 
     problems = [f"node {node.id} {text}" for node in nodes for _, text in _faults_of(node)]
     if newest.time_lead_ms > SKEW_MS_MAX:
-        problems.append(f"the cluster's time is {newest.time_lead_ms / 1000:.0f} s ahead of the clocks")
+        problems.append(f"cluster time is {newest.time_lead_ms / 1000:.0f} s ahead of wall-clock time")
     if newest.import_source is not None:
-        problems.append(f"clients can't write until the import of {newest.import_source} has ended")
+        problems.append(f"writes are blocked until the import of {newest.import_source} finishes")
+    if outage:
+        verdict = f"Unavailable: {outage}"
+    elif is_read_only:
+        verdict = f"Read-only: {count}"
+    else:
+        verdict = f"{'Degraded' if problems else 'Healthy'}: {count}, {tolerance_text(survivable_failures)}"
     addresses = _addresses_in(newest)
     notes = _list_notes(reports, voters) + _zone_notes(newest, voters) + _timing_notes(reports)
-    # The copier may not reach all nodes, and a node that is cut off does not know the newest entries.
+    # The backup agent may not reach every node, and a partitioned node is missing the latest entries.
     informed = max(
         reports.values(),
         key=lambda each: (each.archived_index, bool(each.backup_failure), each.applied_index),
     )
     lag_ms = None if informed.backup_failure else informed.backup_lag_ms
     if informed.backup_failure:
-        notes.append(f"the backup is broken: {informed.backup_failure}")
+        notes.append(f"the backup is failing: {informed.backup_failure}")
     if lag_ms is not None and lag_ms > _BACKUP_LAG_MS_MAX:
-        notes.append("the backup does not keep up; read the log of `raftkv backup --follow`")
+        notes.append("the backup is falling behind; check the `raftkv backup --follow` log")
     return GroupStatus(
         verdict=verdict,
         outage=outage,
@@ -201,11 +203,11 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
         health="failed" if not is_serving else "degraded" if problems else "ok",
         is_serving=is_serving,
         serves_reads=serves_reads,
-        survivable_failures=_survivable_failures(newest, nodes) if can_commit else 0,
+        survivable_failures=survivable_failures,
         problems=problems,
         notes=notes,
         cluster_id=newest.cluster_id,
-        shard=max(each.shard for each in reports.values()),  # a damaged node may not know it
+        shard=max(each.shard for each in reports.values()),  # a corrupt node may report 0
         term=newest.term,
         leader=newest.leader_id,
         voters=voters,
@@ -221,56 +223,63 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
 
 
 def down_status(outage: str) -> GroupStatus:
-    """Return the status of a group of which nothing is known but the reason why it is down."""
-    return GroupStatus(f"does not serve: {outage}", outage)
+    """Return the status of an unavailable group for which only the reason, `outage`, is known."""
+    return GroupStatus(f"Unavailable: {outage}", outage)
+
+
+def tolerance_text(count: int, noun: str = "failure") -> str:
+    """Describe a failure tolerance of `count` for the status line, such as "can tolerate 1 failure"."""
+    if not count:
+        return f"cannot tolerate any {noun}s"
+    return f"can tolerate {count} {noun}{'' if count == 1 else 's'}"
 
 
 def _authority(report: NodeReport) -> tuple[int, ...]:
     """Return a sort key for choosing the node report with the most reliable view of the Raft group.
 
-    The leader of the newest term ranks highest.
+    The leader of the latest term ranks highest.
     """
     return (
         report.term,
         report.role == "leader",
         report.leader_id is not None,
         report.is_current,
-        not report.is_refusing_writes,  # a follower also refuses writes if only its own disk is full
+        not report.is_refusing_writes,  # a follower rejects writes even if only its own disk is full
         report.commit_index,
         report.node_id,
     )
 
 
 def _blocker(newest: NodeReport, nodes: list[NodeSummary]) -> str:
-    """Return why a group serves nothing although a majority of it runs. Return "" if it serves."""
+    """Return why a group is unavailable even though a quorum is running, or "" if it is available."""
     leader = next((node for node in nodes if node.id == newest.leader_id), None)
     voting = [node for node in nodes if node.suffrage in ("voter", "outgoing")]
     if all(node.corruption for node in voting if node.reachable):
-        return "no voter with a sound state answers"
+        return "all reachable voters are corrupt"
     if leader is None or leader.role not in ("leader", None):
-        return "no leader is elected"
+        return "no leader"
     if not leader.reachable:
-        return f"the leader, node {leader.id}, does not answer"
-    # If the leader has refused the caller, `newest` is a follower, which is current only if the leader works.
+        return f"leader (node {leader.id}) is unreachable"
+    # If the leader rejected the request, `newest` is from a follower, which is current only if it is healthy.
     if newest.is_commit_stalled:
-        return f"the leader, node {leader.id}, commits nothing"
-    return "" if newest.is_current else f"the leader, node {leader.id}, is not ready"
+        return f"leader (node {leader.id}) cannot commit"
+    return "" if newest.is_current else f"leader (node {leader.id}) is not ready"
 
 
 def _spare_votes(newest: NodeReport, present: Set[int]) -> int:
-    """Return how many of the nodes `present` may fail while a majority of the voters remains.
+    """Return how many of the `present` nodes can fail without losing quorum.
 
-    The voters are those in the report `newest`. The result is negative if there is no majority now.
+    The voter sets come from the `newest` report. The result is negative if quorum is already lost.
     """
     spares = (len(present & set(quorum)) - len(quorum) // 2 - 1 for quorum in newest.quorums)
     return min(spares, default=-1)
 
 
 def _survivable_failures(newest: NodeReport, nodes: list[NodeSummary]) -> int:
-    """Return how many more nodes may fail, whichever they are, with reads and writes still being served.
+    """Return how many more nodes can fail, in the worst case, without interrupting reads or writes.
 
-    Two things must remain: a majority of voters that store entries, and one voter with sound data to lead
-    them. A damaged voter only counts for the majority. Learners count for neither.
+    The group needs a quorum of voters that can persist entries, and one voter with intact data to be the
+    leader. A corrupt voter counts only toward the quorum. Learners count toward neither.
     """
     storing = [
         node
@@ -295,7 +304,7 @@ def _summary_of(
         reachable=address in refusals,
         refusal=refusals.get(address),
         suffrage=member.suffrage if is_member else "removed",
-        corruption="see its log for the reason" if member.is_corrupt else None,
+        corruption="see the node's log" if member.is_corrupt else None,
         zone=member.zone or None,
         has_other_data=member.has_other_data,
         snapshot_percent=member.snapshot_percent,
@@ -307,7 +316,7 @@ def _summary_of(
             reachable=True,
             refusal="maxclients" if report.clients_count >= report.clients_max else None,
             corruption=report.corruption or None,
-            # The node may have answered later than the leader, and then be ahead of the leader's answer.
+            # The node's report may be more recent than the leader's, which would make the lag negative.
             lag=max(0, newest.commit_index - report.applied_index) if newest.leader_id else None,
             **{name: getattr(report, name) for name in _REPEATED},
         )
@@ -323,52 +332,53 @@ def _summary_of(
     if node.id in newest.drained_ids:
         words.append("drained")
     if node.snapshot_percent is not None:
-        words.append(f"snapshot {node.snapshot_percent} %")
+        words.append(f"snapshot {node.snapshot_percent}%")
     return replace(node, state=", ".join(filter(None, words)) if is_member else "removed")
 
 
 def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
-    """Return each fault of `node` as a short label and a phrase: ("unreachable", "does not answer")."""
+    """Return a table label and a message for each fault of `node`, e.g. ("removed", "is not a member")."""
     if node.suffrage == "removed":
         return [("removed", "is not a member")]
     if not node.reachable:
-        return [("unreachable", "does not answer")]
+        return [("unreachable", "is unreachable")]
     faults = []
     if node.corruption:
-        text = f"is damaged, and serves nothing until a sound leader has healed it: {node.corruption}"
+        text = f"is corrupt and unavailable until it resyncs from a healthy leader: {node.corruption}"
         faults.append(("CORRUPT", text))
     elif node.has_other_data:
-        faults.append(("DATA DIFFER", "has other data than the majority"))
+        faults.append(("INCONSISTENT", "has data that is inconsistent with the majority"))
     if node.is_cut_off:
-        faults.append(("cut off", "has no contact with the leader"))
+        faults.append(("partitioned", "is disconnected from the leader"))
     elif node.is_commit_stalled:
-        faults.append(("no commits", "waits for entries that are not being committed"))
+        faults.append(("commits stalled", "is waiting on stalled commits"))
     if node.lag is not None and node.lag > _LAG_MAX and not node.corruption:
-        faults.append(("behind", f"is {node.lag} entries behind"))
+        faults.append(("lagging", f"is {node.lag} entries behind"))
     if node.disk in DISK_TEXTS:
-        faults.append((f"disk {node.disk}", DISK_TEXTS[node.disk]))
+        label = "low disk space" if node.disk == "short" else f"disk {node.disk}"
+        faults.append((label, DISK_TEXTS[node.disk]))
     if node.clock_error_ms is not None and abs(node.clock_error_ms) > SKEW_MS_MAX:
-        faults.append((f"clock {node.clock_error_ms / 1000:+.0f} s", "has a wrong clock"))
+        faults.append((f"clock {node.clock_error_ms / 1000:+.0f} s", "has excessive clock skew"))
     if node.refusal is not None:
         faults.append((REFUSAL_MARKS[node.refusal], REFUSAL_TEXTS[node.refusal]))
     return faults
 
 
 def _zone_notes(newest: NodeReport, voters: list[int]) -> list[str]:
-    """Name each availability zone whose loss would cost the majority, if the voters are in several zones."""
+    """Return a warning for each availability zone whose outage would break a multi-zone group's quorum."""
     ids_by_zone: dict[str, list[int]] = {}
     for member in newest.members:
         if member.zone and member.node_id in voters:
             ids_by_zone.setdefault(member.zone, []).append(member.node_id)
     return [
-        f"losing zone {zone} with {name_nodes(ids)} would cost the majority; spread voters over more zones"
+        f"an outage of zone {zone} ({name_nodes(ids)}) would break quorum; spread voters across more zones"
         for zone, ids in sorted(ids_by_zone.items())
         if len(ids_by_zone) > 1 and _spare_votes(newest, set(voters) - set(ids)) < 0
     ]
 
 
 def _list_notes(reports: Mapping[int, NodeReport], voters: list[int]) -> list[str]:
-    """Return a warning if the setting `members` of some nodes lacks a voter."""
+    """Return a warning if a voter is missing from any node's `members` setting."""
     lacking = {
         node_id: unlisted
         for node_id, report in reports.items()
@@ -377,8 +387,8 @@ def _list_notes(reports: Mapping[int, NodeReport], voters: list[int]) -> list[st
     if not lacking:
         return []
     return [
-        f"`members` on {name_nodes(lacking)} lacks {name_nodes(set().union(*lacking.values()))}:"
-        " list all voters, or the listed nodes can form a second cluster if they all lose their data"
+        f"`members` on {name_nodes(lacking)} is missing {name_nodes(set().union(*lacking.values()))}:"
+        " list all voters, or the listed nodes could bootstrap a second cluster if they all lose their data"
     ]
 
 
@@ -391,12 +401,12 @@ def _timing_notes(reports: Mapping[int, NodeReport]) -> list[str]:
     for name, ids_by_value in ids_by_setting.items():
         if len(ids_by_value) > 1:
             values = "; ".join(f"{value} on {name_nodes(ids)}" for value, ids in sorted(ids_by_value.items()))
-            notes.append(f"the nodes differ in {name}, which is safe: {values}")
+            notes.append(f"{name} differs between nodes, which is safe: {values}")
     return notes
 
 
 def _addresses_in(report: NodeReport) -> dict[str, list[str]]:
-    """Return the HOST:PORT addresses at which applications reach the members, grouped by kind of port.
+    """Return the members' client addresses as HOST:PORT, grouped by port kind.
 
     Members that are down are included if they have connected since the reporting node started.
     """

@@ -1,10 +1,10 @@
-# Alerts for raftkv. docs/operate/monitoring.md says what to do about each one.
-# Each cluster must be one job, whose name begins with "raftkv". No rule fires during a rolling restart.
-# All shards of a cluster are in the same job. The label `shard` is missing without shards, and `up` never has it.
+# Prometheus alerting rules for raftkv. See docs/operate/monitoring.md for the runbook.
+# Scrape each cluster as one job whose name starts with "raftkv". No rule fires during a rolling restart.
+# All shards of a cluster share the job. The `shard` label is absent in unsharded clusters, and always on `up`.
 groups:
   - name: raftkv
     rules:
-      # A shard whose nodes are all down has no series. The other shards then report that they can't reach it.
+      # A shard whose nodes are all down exports no series, but the other shards report it as unreachable.
       - alert: RaftkvNoLeader
         expr: >
           (
@@ -12,52 +12,52 @@ groups:
             or max by (job, shard) (label_replace(raftkv_shard_reachable, "shard", "$1", "other", "(.*)"))
           ) == 0
           or max by (job) (up{job=~"raftkv.*"}) == 0
-        # Longer than busy_ms_max, because a node that runs a long command answers no scrape.
+        # Longer than busy_ms_max, because a node cannot be scraped while it executes a long-running command.
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} does not serve: no node knows a leader, or none answers."
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is unavailable: it has no leader, or all nodes are down."
 
       - alert: RaftkvNothingCommitted
         expr: max by (job, shard) (raftkv_commit_stalled and raftkv_server_is_leader == 1) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has a leader, but commits no writes."
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has a leader but cannot commit writes."
 
       - alert: RaftkvWritesRefused
         expr: raftkv_writes_refused == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes: it or a majority is short of disk space."
+          summary: "{{ $labels.instance }} is rejecting writes because it or a majority of nodes is low on disk space."
 
-      # Only the leader has this metric. The range bridges elections, and keeps a quick repair visible.
+      # Only the leader exports this metric. The range spans elections, and keeps firing after a quick resync.
       - alert: RaftkvDigestMismatch
         expr: max by (job, shard, member) (max_over_time(raftkv_digest_mismatch[30m])) == 1
         labels: {severity: critical}
         annotations:
-          summary: "The data of node {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} differs from the others."
+          summary: "Data on node {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is inconsistent with the other nodes."
 
       - alert: RaftkvTimeAhead
         expr: max by (job, shard) (raftkv_time_lead_seconds) > 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The time of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is {{ $value | humanizeDuration }} ahead of its clocks."
+          summary: "Cluster time in {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is {{ $value | humanizeDuration }} ahead of wall-clock time."
 
       - alert: RaftkvShardNeedsRepair
         expr: max by (job, shard) (raftkv_shard_needs_repair) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Shard {{ $labels.shard }} of {{ $labels.job }} is restored, outdated or replaced, and serves nothing."
+          summary: "Shard {{ $labels.shard }} of {{ $labels.job }} is unavailable because it is stale, or was restored or replaced."
 
       - alert: RaftkvReleaseStuck
         expr: max by (job, shard) (raftkv_shard_release_age_seconds) > 10
         labels: {severity: critical}
         annotations:
-          summary: "Shard {{ $labels.shard }} of {{ $labels.job }} released slots {{ $value | humanizeDuration }} ago, and their move has not ended."
+          summary: "Shard {{ $labels.shard }} of {{ $labels.job }} released slots {{ $value | humanizeDuration }} ago, but the migration has not finished."
 
       - alert: RaftkvImportBlocksWrites
         expr: max by (job, shard) (raftkv_importing and raftkv_server_is_leader == 1) == 1
@@ -71,49 +71,49 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} would not survive one more failure."
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} cannot tolerate another node failure."
 
       - alert: RaftkvDegraded
         expr: max by (job, shard) (raftkv_health) < 2
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has had a problem for an hour. `raftkv status` names it."
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has been degraded for an hour. Run `raftkv status` for details."
 
-      # A damaged node can't check the login of Prometheus, so the leader reports it too. The range outlasts the healing.
+      # A corrupt node cannot authenticate Prometheus, so the leader also reports it. The range outlasts the resync.
       - alert: RaftkvStateCorrupted
         expr: >
           max by (job, shard) (max_over_time(raftkv_member_corrupt[30m]) or max_over_time(raftkv_state_corrupt[30m])) == 1
         labels: {severity: warning}
         annotations:
-          summary: "A node of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has found damage in its state. Check its disk."
+          summary: "A node in {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} detected data corruption. Check its disk."
 
-      # The time is in the Raft log, so it survives restarts, and the new member need not be scraped.
+      # The timestamp is stored in the Raft log, so it survives restarts and the new member need not be scraped.
       - alert: RaftkvNodeReplaced
         expr: time() - max by (job, shard, member) (raftkv_member_replaced_timestamp_seconds > 0) < 3600
         labels: {severity: warning}
         annotations:
-          summary: "A node of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} lost its data, and rejoined as node {{ $labels.member }}. Check its volume."
+          summary: "A node in {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} lost its data and rejoined as node {{ $labels.member }}. Check its volume."
 
       - alert: RaftkvDiskSlow
         expr: raftkv_disk_slow + raftkv_disk_stalled > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} hangs, or is far slower than those of the other nodes."
+          summary: "The disk on {{ $labels.instance }} is stalled or much slower than on the other nodes."
 
       - alert: RaftkvClientsRefused
         expr: increase(redis_rejected_connections_total{job=~"raftkv.*"}[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has reached maxclients, and refuses connections."
+          summary: "{{ $labels.instance }} has reached maxclients and is rejecting connections."
 
       - alert: RaftkvNodeDown
         expr: up{job=~"raftkv.*"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer Prometheus."
+          summary: "{{ $labels.instance }} is down or cannot be scraped."
 
       - alert: RaftkvNodeRestartsOften
         expr: changes(process_start_time_seconds{job=~"raftkv.*"}[30m]) >= 4
@@ -121,15 +121,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes."
 
-      # Only links to nodes that are up.
+      # Ignores links to nodes that are down.
       - alert: RaftkvPeerLinkDown
         expr: raftkv_network_peer_connected == 0 and on (job, shard, To) count_values by (job, shard) ("To", raftkv_node_id)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is not connected to node {{ $labels.To }}, although both run."
+          summary: "{{ $labels.instance }} is not connected to node {{ $labels.To }}, although both are up."
 
-      # Only shards that have a leader, and need no repair.
+      # Ignores shards that have no leader or need repair.
       - alert: RaftkvShardLinkDown
         expr: >
           raftkv_shard_reachable == 0
@@ -139,9 +139,9 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} can't reach shard {{ $labels.other }}, although that has a leader."
+          summary: "{{ $labels.instance }} cannot reach shard {{ $labels.other }}, although that shard has a leader."
 
-      # The comparison is with the version of 90 s ago, because the nodes are scraped at different moments.
+      # Compares against the version from 90 s ago, because nodes are scraped at different times.
       - alert: RaftkvSharedRowsLag
         expr: >
           max by (job, shard) (raftkv_shard_shared_version)
@@ -149,7 +149,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Shard {{ $labels.shard }} of {{ $labels.job }} lacks the newest users and settings."
+          summary: "Shard {{ $labels.shard }} of {{ $labels.job }} has stale users and settings."
 
       - alert: RaftkvFollowerBehind
         expr: >
@@ -158,16 +158,16 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.To }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} lacks {{ $value }} entries, and the number grows."
+          summary: "Replication lag on node {{ $labels.To }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is {{ $value }} entries and growing."
 
-      # Each restart of a node may cause one change.
+      # Allows for one leader change per node restart.
       - alert: RaftkvLeaderChangesOften
         expr: >
           max by (job, shard) (increase(raftkv_server_leader_changes_seen_total[15m]))
           - sum by (job, shard) (changes(process_start_time_seconds{job=~"raftkv.*"}[15m])) >= 4
         labels: {severity: warning}
         annotations:
-          summary: "The leader of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has changed at least 4 times in 15 minutes."
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} had at least 4 leader changes in 15 minutes."
 
       - alert: RaftkvDiskFullSoon
         expr: >
@@ -180,32 +180,32 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is short of space, or will be within a day: {{ $value | humanizePercentage }} is left for writes."
+          summary: "{{ $labels.instance }} is low on disk space, or will be within a day: {{ $value | humanizePercentage }} is left for writes."
 
       - alert: RaftkvFsyncSlow
         expr: histogram_quantile(0.99, rate(raftkv_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "1 % of the fsyncs of {{ $labels.instance }} take over {{ $value | humanizeDuration }}."
+          summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
 
-      # The ranges of these two are short. Longer ones would join the elections of a rolling restart into one fault.
+      # Request alerts use short ranges. Longer ones would merge the elections of a rolling restart into one incident.
       - alert: RaftkvRequestsSlow
         expr: >
           histogram_quantile(0.99, sum by (job, shard, kind, le) (rate(raftkv_request_duration_seconds_bucket[2m]))) > 0.25
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "1 % of the {{ $labels.kind }} requests of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} take over {{ $value | humanizeDuration }}."
+          summary: "p99 latency of {{ $labels.kind }} requests in {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is {{ $value | humanizeDuration }}."
 
-      # A cache is always full, so only clusters without eviction count.
+      # A cache is normally full, so this only applies to clusters without eviction.
       - alert: RaftkvMaxmemorySoon
         expr: >
           max by (job, shard) (redis_memory_used_bytes / (redis_memory_max_bytes > 0) and raftkv_eviction_enabled == 0) > 0.9
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The data of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} takes {{ $value | humanizePercentage }} of maxmemory."
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is using {{ $value | humanizePercentage }} of maxmemory."
 
       - alert: RaftkvOutcomesUnknown
         expr: >
@@ -214,14 +214,14 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Over 0.1 % of the writes of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} end with -UNKNOWN."
+          summary: "More than 0.1% of writes to {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} return -UNKNOWN."
 
       - alert: RaftkvClockWrong
         expr: abs(max by (job, shard, member) (raftkv_clock_error_seconds)) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of node {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is off by {{ $value | humanizeDuration }}."
+          summary: "The clock on node {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is off by {{ $value | humanizeDuration }}."
 
       - alert: RaftkvCertificateExpires
         expr: raftkv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
@@ -234,10 +234,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} can't read its certificates or secrets again, and keeps the old ones."
+          summary: "{{ $labels.instance }} failed to reload its certificates or secrets and is still using the old ones."
 
-      # A backup of any node counts. A node forgets its last backup when it restarts, so the range keeps it.
-      # The range also has the series of removed shards, and those from before `shard init`. These do not count.
+      # A backup from any node counts. The metric resets when a node restarts, hence the long range.
+      # The second clause excludes series from removed shards and from before `shard init`.
       - alert: RaftkvBackupTooOld
         expr: >
           time() - max by (job, shard) (max_over_time(raftkv_backup_last_success_timestamp_seconds[2d])) > 24 * 3600
@@ -245,18 +245,18 @@ groups:
         for: 2h
         labels: {severity: warning}
         annotations:
-          summary: "No backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} was completed in the last day."
+          summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has had no successful backup in the last 24 hours."
 
-      # The delay lets the agent replace a missing object, or wait for the lease of a predecessor.
+      # The delay gives the agent time to replace a missing object, or to wait out a previous agent's lease.
       - alert: RaftkvBackupBroken
         expr: max by (job, shard) (raftkv_backup_broken) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is broken. `raftkv status` shows why."
+          summary: "The backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is failing. Run `raftkv status` for details."
 
-      # A node that is cut off does not know the newest entries. A node that restarts has no lag until the agent
-      # reports again, so a lag that has vanished from all nodes counts too.
+      # Ignores partitioned nodes, which are missing the latest entries. A restarted node exports no lag until the
+      # agent reports again, so this also fires if the metric has disappeared from all nodes.
       - alert: RaftkvBackupLags
         expr: >
           min by (job, shard) (raftkv_backup_lag_seconds and on (job, instance) raftkv_server_has_leader == 1) > 60
@@ -268,12 +268,12 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The archive of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} lacks the newest writes."
+          summary: "Continuous backup of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is falling behind."
 
-      # Across shards, because slots only move between shards with the same cluster version.
+      # Compares across shards, because slots can only migrate between shards with the same cluster version.
       - alert: RaftkvMixedVersions
         expr: count by (job) (count by (job, version) (raftkv_build_info)) > 1
         for: 1d
         labels: {severity: warning}
         annotations:
-          summary: "The nodes of {{ $labels.job }} have run different releases for a day."
+          summary: "Nodes in {{ $labels.job }} have been running different versions for a day."

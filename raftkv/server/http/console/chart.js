@@ -12,14 +12,14 @@ function shape(tag, attributes, ...children) {
   return element;
 }
 
-/** A scale has the values of its grid lines, and a function that returns a value's height from 0 to 1. */
+/** A scale returns its grid line values, and a function that maps a value to a height between 0 and 1. */
 export function linear(values) {
   const most = Math.max(10, ...values), unit = 10 ** Math.floor(Math.log10(most));
   const top = unit * [1, 2, 4, 6, 8, 10].find((factor) => factor * unit >= most);
   return [[0, top / 2, top], (value) => value / top];
 }
 
-/** For durations: on a linear scale, one election would flatten everything else. */
+/** The scale for latencies: on a linear scale, one election spike would flatten everything else. */
 export function logarithmic(values) {
   const low = Math.floor(Math.log10(Math.min(100, ...values))), high = Math.ceil(Math.log10(Math.max(1e4, ...values)));
   const lines = Array.from({ length: high - low + 1 }, (_, step) => 10 ** (low + step));
@@ -27,8 +27,8 @@ export function logarithmic(values) {
 }
 
 /**
- * Fill a figure. `series` maps each name to its values by age in seconds, with null for gaps.
- * `elections` has the age and the term of each.
+ * Draw a chart into `figure`. `series` maps each name to its values by age in seconds, with null for gaps.
+ * `elections` lists the age and term of each election.
  */
 export function drawChart(figure, series, elections, scale, show) {
   const width = figure.clientWidth, entries = Object.entries(series);
@@ -46,13 +46,13 @@ export function drawChart(figure, series, elections, scale, show) {
   }
   let labelled = Infinity;
   for (const { age, term } of elections) {
-    const title = shape("title", {}, `election of term ${term}`);
+    const title = shape("title", {}, `election for term ${term}`);
     shapes.push(shape("line", { class: "election", x1: x(age), x2: x(age), y1: 2, y2: BOTTOM }, title));
     if (labelled - x(age) > 60) shapes.push(shape("text", { x: x(age) - 4, y: 11, "text-anchor": "end" }, "election"));
     labelled = x(age);
   }
   const legend = entries.map(([name, values], number) => {
-    // A value without neighbours gets a short line of its own.
+    // An isolated value is drawn as a short dash.
     const step = (value, age) => `${values[age - 1] == null ? "M" : "L"}${x(age)} ${y(value)}h-.5`;
     const d = values.map((value, age) => (value === null ? "" : step(value, age))).join("");
     shapes.push(shape("path", { class: CLASSES[number], d }));

@@ -1,11 +1,11 @@
-// Searches for keys, and shows the beginning of a value. It only sends commands that read.
+// The key browser: lists keys and previews their values, using only read commands.
 import { ask, byId, escaped, make, row, showBytes } from "./shared.js";
 
 const KEYS_PER_PAGE = 100, SCANS_PER_PAGE = 100, ITEMS_MAX = 100, CHARS_MAX = 4096, JSON_BYTES_MAX = 4 << 20;
 
 const pairs = (items) => items.flatMap((item, place) => (place % 2 ? [] : [[item, items[place + 1]]]));
 
-/** By type: the command for the size, the name of an element, and a function that reads the first rows. */
+/** For each type: the size command, the name of an element, and a function that reads the first rows. */
 const TYPES = {
   string: ["STRLEN", "", async (run, key) => [[await run("GETRANGE", key, 0, CHARS_MAX - 1)]]],
   hash: ["HLEN", "field", async (run, key) => pairs((await run("HSCAN", key, 0, "COUNT", ITEMS_MAX))[1])],
@@ -20,7 +20,7 @@ const TYPES = {
     [[await run("JSON.DEBUG", "MEMORY", key) > JSON_BYTES_MAX ? "(too large to load)" : await run("JSON.GET", key)]]],
 };
 
-/** Return a string of the API for display. Control characters and bytes that are no UTF-8 become \xNN. */
+/** Format an API string for display. Control characters and non-UTF-8 bytes are escaped as \xNN. */
 function asText(value) {
   const isText = typeof value === "string", text = isText ? value : atob(value.base64);
   const shown = escaped(text.slice(0, CHARS_MAX), isText ? /(?![\t\n])\p{Cc}/gu : /[^ -~]/g);
@@ -33,7 +33,7 @@ function showTtl(ms) {
   return `expires in ${Math.round(ms / size)} ${unit}`;
 }
 
-/** The current search and the chosen key. Answers to earlier ones are dropped. */
+/** The current search and the selected key. Responses for earlier ones are discarded. */
 let search = null, chosen = null;
 
 async function showKey(button, run, key) {
@@ -42,7 +42,7 @@ async function showKey(button, run, key) {
   const shown = [make("h3", "data", asText(key))];
   try {
     const type = await run("TYPE", key);
-    if (type === "none") throw new Error("The key does not exist any more.");
+    if (type === "none") throw new Error("The key no longer exists.");
     const [sizeCommand, element, read] = TYPES[type];
     const [size, ttl, all] = await Promise.all([run(...sizeCommand.split(" "), key), run("PTTL", key), read(run, key)]);
     const rows = all.slice(0, ITEMS_MAX);
@@ -61,7 +61,7 @@ async function findMore() {
   byId("more").hidden = true;
   byId("found").textContent = "Searching…";
   try {
-    // SCAN looks at `count` keys, however few match. So the count grows while too few are found.
+    // SCAN examines `count` keys regardless of how many match, so increase the count until the page is full.
     for (let scans = 0, count = KEYS_PER_PAGE; scans < SCANS_PER_PAGE; scans++, count = Math.min(2 * count, 3200)) {
       const [cursor, keys] = await own.run("SCAN", own.cursor, "MATCH", own.pattern, "COUNT", count);
       if (search !== own) return;

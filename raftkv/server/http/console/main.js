@@ -1,4 +1,4 @@
-// Asks the node for the state of the cluster once a second while the page is visible, and shows it.
+// Polls the cluster status once per second while the page is visible, and renders it.
 import { SECONDS, drawChart, linear, logarithmic } from "./chart.js";
 import { clearKeys } from "./keys.js";
 import { ask, byId, escaped, fill, login, make, row, showBytes, showCount, showMicroseconds } from "./shared.js";
@@ -7,23 +7,23 @@ const main = document.querySelector("main");
 const sentences = (texts) => texts.map((text) => `${text[0].toUpperCase()}${text.slice(1)}.`).join(" ");
 const timeOf = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 
-function showVerdict(health, verdict, details, survives = "", notes = "") {
+function showStatus(health, summary, details, backup = "", notes = "") {
   byId("summary").className = `card wide ${health}`;
-  fill(byId("verdict"), verdict);
-  fill(byId("survives"), survives);
+  fill(byId("status"), summary);
   fill(byId("problems"), details);
+  fill(byId("backup"), backup);
   fill(byId("notes"), notes);
-  document.title = health === "ok" ? "raftkv" : `raftkv: ${verdict}`;
+  document.title = health === "ok" ? "raftkv" : `raftkv · ${summary}`;
 }
 
-/** The kinds of addresses with their names, in the order in which they are shown. */
+/** Display names of the address kinds, in display order. */
 const ADDRESS_KINDS = {
   standalone: "Standalone", tls_standalone: "Standalone, TLS", sentinel: "Sentinel", tls_sentinel: "Sentinel, TLS",
   cluster: "Cluster", tls: "Cluster, TLS",
 };
 
 function showAddresses(view) {
-  // A node that has only TLS gives that port as its address.
+  // A TLS-only node reports its TLS port as its address.
   const cluster = view.nodes
     .filter(({ suffrage, address }) => suffrage !== "removed" && !view.addresses.tls?.includes(address))
     .map(({ address }) => address);
@@ -41,10 +41,10 @@ function showShards({ shard: own, shards = [], moves = [] }) {
     const name = isLinked ? Object.assign(make("a", "", `shard ${each.shard}`), { href: each.console }) : `shard ${each.shard}`;
     const isUp = each.leader !== null;
     return row(
-      ["kind", name, " ", make("small", "", each.shard === own ? "this one" : "")],
+      ["kind", name, " ", make("small", "", each.shard === own ? "this shard" : "")],
       [each.health, each.health],
       ["extra", each.leader ?? "–"],
-      ["number", isUp ? `${each.answering_count} of ${each.voters_count}` : "–"],
+      ["number", isUp ? `${each.answering_count}/${each.voters_count}` : "–"],
       ["number extra", each.health === "failed" ? "–" : each.survivable_failures],
       ["number", each.keys?.toLocaleString("en") ?? "–"],
       ["number extra", isUp ? showBytes(each.bytes) : "–"],
@@ -55,14 +55,14 @@ function showShards({ shard: own, shards = [], moves = [] }) {
   byId("sharded").hidden = !rows.length;
   fill(byId("shards"), ...rows);
   fill(byId("moves"), sentences(moves));
-  for (const element of document.querySelectorAll(".scope")) fill(element, own ? `of shard ${own}` : "");
+  for (const element of document.querySelectorAll(".scope")) fill(element, own ? `in shard ${own}` : "");
 }
 
 function showNodes(view) {
   const rows = view.nodes.map((node) => {
-    const isOut = !node.reachable || node.damage || node.is_cut_off;
+    const isOut = !node.reachable || node.corruption || node.is_cut_off;
     return row(
-      ["", `${node.id} `, make("small", "", node.id === view.node_id ? "this one" : "")],
+      ["kind", `${node.id} `, make("small", "", node.id === view.node_id ? "this node" : "")],
       [isOut ? "failed" : node.id === view.leader ? "leader" : "", node.state],
       ["number", node.lag?.toLocaleString("en") ?? "–"],
       ["number", node.keys_count?.toLocaleString("en") ?? "–"],
@@ -80,7 +80,7 @@ function showNodes(view) {
   fill(byId("nodes"), ...rows);
 }
 
-/** By node: its samples, and how far the page's clock is ahead of its own. They stay when a node dies. */
+/** Each node's samples, and the offset of the page's clock from the node's. Kept when a node goes down. */
 const histories = new Map();
 
 function showCharts(view) {
@@ -95,9 +95,9 @@ function showCharts(view) {
     let age = 0;
     for (let place = samples.length - 1; place >= 0; place--) {
       const [end, term, readRate, writeRate, medianUs, p99Us] = samples[place];
-      // A sample covers the time since the one before, which is longer than a second if the node was busy.
+      // A sample covers the time since the previous one, which exceeds a second if the node was busy.
       const seconds = place ? Math.max(1, (end - samples[place - 1][0]) / 1000) : 1;
-      // The chart ends two seconds ago, because newer samples are not known of all nodes.
+      // The chart lags by two seconds, because not every node has reported more recent samples yet.
       const endAge = (now - ahead - end) / 1000 - 2;
       for (age = Math.max(age, Math.ceil(endAge) - 1); age < Math.min(endAge + seconds, SECONDS); age++) {
         reads[age] += readRate;
@@ -110,12 +110,12 @@ function showCharts(view) {
   const known = terms.flatMap((term, age) => (term === null ? [] : [{ age, term }]));
   const elections = known.filter(({ term }, place) => term > known[place + 1]?.term);
   drawChart(byId("throughput"), { reads, writes }, elections, linear, showCount);
-  drawChart(byId("latency"), { median, "99th percentile": p99 }, elections, logarithmic, showMicroseconds);
+  drawChart(byId("latency"), { p50: median, p99 }, elections, logarithmic, showMicroseconds);
 }
 
 function showLogs({ slow, events }) {
   if (!slow) {
-    for (const id of ["slow", "events"]) fill(byId(id), row(["note", "This needs the right to run SLOWLOG GET."]));
+    for (const id of ["slow", "events"]) fill(byId(id), row(["note", "Requires permission to run SLOWLOG GET."]));
     return;
   }
   const commands = Object.entries(slow)
@@ -123,7 +123,7 @@ function showLogs({ slow, events }) {
     .sort((a, b) => b.time_s - a.time_s)
     .map(({ id, time_s, duration_us, text }) =>
       row(["time", timeOf(time_s * 1000)], ["time", `node ${id}`], ["number", showMicroseconds(duration_us)], ["data rest", escaped(text)]));
-  fill(byId("slow"), ...(commands.length ? commands : [row(["note", "No command was slow."])]));
+  fill(byId("slow"), ...(commands.length ? commands : [row(["note", "No slow commands."])]));
   fill(byId("events"), ...events.toReversed().map(({ time_ms, level, text }) => row(["time", timeOf(time_ms)], [`rest ${level}`, text])));
 }
 
@@ -137,25 +137,23 @@ function askForLogin(complaint) {
   byId("login").elements.password.focus();
 }
 
-/** Counts the refreshes, so that an older one can tell that it was superseded. */
+/** Incremented on every refresh, so that responses to superseded refreshes can be discarded. */
 let round = 0;
 
 async function refresh() {
   const own = ++round, began = performance.now();
   const [view, error] = await ask("v1/console").then((answer) => [answer], (failure) => [null, failure]);
   if (own !== round) return;
-  if (error?.status === 401) return askForLogin(login.get() ? "The user or the password is wrong." : "");
+  if (error?.status === 401) return askForLogin(login.get() ? "Invalid username or password." : "");
   main.hidden = false;
   byId("login").hidden = true;
   byId("logout").hidden = !login.get();
   main.classList.toggle("stale", !view);
   setTimeout(() => own === round && !document.hidden && refresh(), began + 1000 - performance.now());
-  if (error?.status) return showVerdict("degraded", "The state of the cluster is not known", error.message);
-  if (error) return showVerdict("failed", "This node does not answer", "The cluster may still serve. Try the console of another node.");
-  const count = view.survivable_failures;
-  const survives = view.is_serving ? `It survives ${count || "no"} more ${count === 1 ? "failure" : "failures"}.` : "";
-  const backup = view.backup_lag_ms === null ? "" : ` The backup lags by ${Math.floor(view.backup_lag_ms / 1000)} s.`;
-  showVerdict(view.health, `The cluster ${view.verdict}`, sentences(view.problems), survives + backup, sentences(view.notes));
+  if (error?.status) return showStatus("degraded", "Cluster status unknown", error.message);
+  if (error) return showStatus("failed", "This node is unreachable", "The cluster may still be available. Try another node's console.");
+  const backup = view.backup_lag_ms === null ? "" : `Backup lag: ${Math.floor(view.backup_lag_ms / 1000)} s.`;
+  showStatus(view.health, view.summary, sentences(view.problems), backup, sentences(view.notes));
   const shard = view.shard ? `shard ${view.shard} · ` : "";
   fill(byId("about"), `${shard}cluster ${view.cluster_id.slice(0, 8)} · node ${view.node_id} · user ${view.user}`);
   showShards(view);

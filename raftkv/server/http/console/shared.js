@@ -1,4 +1,4 @@
-// Requests to the node, and the making of elements. Data only ever enters the page as text nodes.
+// API requests, DOM helpers and formatting. To prevent XSS, data is only ever inserted as text nodes.
 
 export const byId = (id) => document.getElementById(id);
 
@@ -13,7 +13,7 @@ export function make(tag, className, ...children) {
 /** Return a table row. Each cell is [class, ...children]. */
 export const row = (...cells) => make("tr", "", ...cells.map((cell) => make("td", ...cell)));
 
-/** Replace the children of an element, unless they are the same: that would clear the user's selection. */
+/** Replace an element's children only if they changed, so that the user's text selection is preserved. */
 export function fill(element, ...children) {
   const next = element.cloneNode();
   next.append(...children);
@@ -29,29 +29,29 @@ export const showCount = (count) => scaled(count, 1000, ["", "k", "M"]);
 export const showBytes = (bytes) => scaled(bytes, 1024, [" B", " KB", " MB", " GB", " TB"]);
 export const showMicroseconds = (us) => scaled(us, 1000, [" µs", " ms", " s"]);
 
-/** Return the text with \xNN for each character that matches, by default for each control character. */
+/** Escape each character that matches `pattern` as \xNN. The default pattern matches control characters. */
 export const escaped = (text, pattern = /\p{Cc}/gu) =>
   text.replace(pattern, (char) => `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`);
 
 export const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
 
-/** The login lasts as long as the tab. Unlike a cookie, it is not sent with other pages' requests. */
+/** Credentials are kept until the tab closes. Unlike a cookie, they are never sent with other pages' requests. */
 export const login = {
   get: () => sessionStorage.getItem("login"),
   set: (user, password) => sessionStorage.setItem("login", toBase64(new TextEncoder().encode(`${user}:${password}`))),
   clear: () => sessionStorage.removeItem("login"),
 };
 
-/** Return the JSON of a route. The error has a `status` if the node has answered. */
+/** Call an API endpoint and return its JSON. A thrown error has a `status` if the node responded. */
 export async function ask(path, body) {
   const response = await fetch(path, {
     method: body ? "POST" : "GET",
     body: body && JSON.stringify(body),
     headers: login.get() ? { Authorization: `Basic ${login.get()}` } : {},
     signal: AbortSignal.timeout(8000),
-    redirect: body ? "manual" : "follow", // the page may not talk to another shard
+    redirect: body ? "manual" : "follow", // the content security policy blocks requests to other shards
   });
-  if (response.type === "opaqueredirect") throw new Error("This is in another shard. Use the console of that shard.");
+  if (response.type === "opaqueredirect") throw new Error("This data is in another shard. Use that shard's console.");
   const answer = await response.json();
   if (!response.ok) throw Object.assign(new Error(answer.error), { status: response.status });
   return answer;
