@@ -1,4 +1,4 @@
-# Scrapes a cluster of three hosts; see docs/operate/monitoring.md.
+# Scrapes a three-node cluster; see docs/operate/monitoring.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -6,14 +6,14 @@ global:
 rule_files:
   - alerts.yml
 
-# Without an Alertmanager, alerts reach nobody.
+# Configure an Alertmanager to receive notifications.
 # alerting:
 #   alertmanagers:
 #     - static_configs:
 #         - targets: ["localhost:9093"]
 
 scrape_configs:
-  # One job for each cluster. The alerts expect a name that begins with "raftkv".
+  # One job per cluster. The alerts expect a job name that starts with "raftkv".
   - job_name: raftkv
     basic_auth:
       username: prometheus

@@ -60,7 +60,7 @@ class MemberRow:
 
     id: int
     name: str
-    #: "leader", "voter", "learner", "staged", "outgoing" or, for a non-member, "stranger".
+    #: "leader", "voter", "learner", "staged", "outgoing" or "non-member".
     role: str
     host: str
     port: int

@@ -218,7 +218,7 @@ class NodeClient:
         address = str(self.address)
         code, _, reason = error.partition(" ")
         if error.startswith("ERR max number of clients"):  # Redis defines this text, without a code
-            raise TooManyClients(address, "has reached maxclients, and refuses new connections")
+            raise TooManyClients(address, "has reached maxclients and is rejecting new connections")
         if code == ErrorCode.NOT_MEMBER:
             raise NotMemberYet(address, f"is not a member yet: {reason}")
         if code in ("NOAUTH", "WRONGPASS"):

@@ -51,12 +51,7 @@ def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
     if overview is not None:
         if overview.shards:
             console.print("", table_of_shards(overview))
-        console.print(
-            f"\n[shard {group.shard}] {group.verdict}",
-            style=_STYLES[group.health],
-            soft_wrap=True,
-            markup=False,
-        )
+        console.print(f"\n[shard {group.shard}] {group.verdict}", style=_STYLES[group.health], soft_wrap=True)
     for line in address_lines(group):
         console.print(line, soft_wrap=True)
     for part in (table_of(group, notes={}), usage_table_of(group), releases(group)):

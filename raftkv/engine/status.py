@@ -58,7 +58,7 @@ class Suffrage(Enum):
     #: Votes until the current change is complete. Then it is no longer a member.
     OUTGOING = "outgoing"
     #: Not a member: it was removed, or is not admitted yet.
-    NON_MEMBER = "stranger"
+    NON_MEMBER = "non-member"
 
 
 VOTER = Suffrage.VOTER

@@ -147,7 +147,7 @@ def test_killed_leader_is_shown_replaced_and_started_again(tmp_path: Path) -> No
         os.kill(leader["pid"], signal.SIGKILL)
         up.line_with(f"node {leader['id']} died: killed by SIGKILL, restarted after 0.5 s")
         up.line_with(f"node {leader['id']} started (pid ")
-        up.line_with(f"node {leader['id']} answers at")
+        up.line_with(f"node {leader['id']} is up at")
         assert up.client().get("greeting") == b"hello"
         after = up.status()
         assert after["term"] > before["term"]
@@ -164,8 +164,8 @@ def test_killed_node_stays_down_with_no_restart(tmp_path: Path) -> None:
         victim = next(node for node in before["nodes"] if node["id"] != before["leader"])
         os.kill(victim["pid"], signal.SIGKILL)
         up.line_with(f"node {victim['id']} died: killed by SIGKILL, not restarted")
-        if not any(f"node {victim['id']} does not answer" in line for line in up.seen):  # in either order
-            up.line_with(f"node {victim['id']} does not answer")
+        if not any(f"node {victim['id']} is unreachable" in line for line in up.seen):  # in either order
+            up.line_with(f"node {victim['id']} is unreachable")
         gap = up.status()["nodes"][victim["id"] - 1]
         known = {"id": victim["id"], "address": victim["address"], "reachable": False}
         known |= {"suffrage": "voter", "has_other_data": False}

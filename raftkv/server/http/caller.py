@@ -43,7 +43,7 @@ _STATUSES: Final = {
 }
 #: HTTP status codes for generic ERR errors, matched by the start of the message.
 _ERR_STATUSES: Final = {
-    "ERR the request is larger than": 413,
+    errors.TOO_LARGE.text: 413,
     OTHER_COMMAND.text: 422,
 }
 #: Errors with which the node rejects a script without running it. A script could return the same text itself.
@@ -237,12 +237,12 @@ class Caller(asyncio.Transport):
         """Raise HttpRefusal if the command's keys are in another shard."""
         slot = self.slot_of(args)
         if slot is not None and self.server.shards.redirects.is_elsewhere(slot):
-            raise self.redirect(self.server.shards.map.owner_of(slot), f"the slot {slot}")
+            raise self.redirect(self.server.shards.map.owner_of(slot), f"slot {slot}")
 
     def redirect(self, number: int, what: str) -> HttpRefusal:
         """Return a redirect to shard `number`, or an error if no HTTP address is known for that shard.
 
-        `what` names the requested data in the error text, such as "the slot 7".
+        `what` names the requested data in the error text, such as "slot 7".
         """
         if number == self.shard or self.server.shards.map.report_for(number) is None:
             return HttpRefusal(f"CLUSTERDOWN the nodes that serve {what} are not known yet")

@@ -1,7 +1,7 @@
 """The INFO and CONFIG RESETSTAT commands. Each INFO section is a function that yields its fields.
 
-Field names match Redis where possible. Redis fields that do not apply to raftkv are omitted, unless clients or
-monitoring tools depend on them.
+Field names match Redis where possible. Redis fields that do not apply to raftkv are omitted, unless clients
+or monitoring tools depend on them.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from raftkv.server.core.checks import INIT_OR_REPAIR
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.monitoring.report import NodeReport
-from raftkv.server.monitoring.verdict import GroupStatus, Health, Refusal, down_status, judge
+from raftkv.server.monitoring.verdict import GroupStatus, Health, Refusal, down_status, judge, tolerance_text
 from raftkv.server.sharding.state.table import SharedVersion, count_slots, slots_text
 from raftkv.server.sharding.state.views import NO_LEADER, ClusterView, ShardState
 

@@ -164,7 +164,7 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     if _spare_votes(newest, answering | heard) < 0:
         outage = f"no quorum, {count}"
     elif newest.repair_advice:
-        outage = f"the shard {newest.repair_advice}"
+        outage = f"it {newest.repair_advice}"
     elif blocker := _blocker(newest, nodes):
         outage = f"{blocker}, {count}"
     serves_reads = not outage
@@ -260,7 +260,8 @@ def _blocker(newest: NodeReport, nodes: list[NodeSummary]) -> str:
         return "no leader"
     if not leader.reachable:
         return f"leader (node {leader.id}) is unreachable"
-    # If the leader rejected the request, `newest` is from a follower, which is current only if it is healthy.
+    # If the leader rejected the request, this is a follower's report. A current follower implies a
+    # working leader.
     if newest.is_commit_stalled:
         return f"leader (node {leader.id}) cannot commit"
     return "" if newest.is_current else f"leader (node {leader.id}) is not ready"
@@ -355,8 +356,7 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
     if node.lag is not None and node.lag > _LAG_MAX and not node.corruption:
         faults.append(("lagging", f"is {node.lag} entries behind"))
     if node.disk in DISK_TEXTS:
-        label = "low disk space" if node.disk == "short" else f"disk {node.disk}"
-        faults.append((label, DISK_TEXTS[node.disk]))
+        faults.append((f"disk {node.disk}", DISK_TEXTS[node.disk]))
     if node.clock_error_ms is not None and abs(node.clock_error_ms) > SKEW_MS_MAX:
         faults.append((f"clock {node.clock_error_ms / 1000:+.0f} s", "has excessive clock skew"))
     if node.refusal is not None:

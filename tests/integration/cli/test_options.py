@@ -95,8 +95,8 @@ def test_a_member_with_another_password_is_not_called_unreachable() -> None:
     status = look_at({1: b"secret", 2: b"other"}, "secret")
     row = status.nodes[1]
     assert (row.reachable, row.role, row.refusal) == (True, None, "password")
-    assert changes(None, status)[1] == "node 2 refuses the password"
-    assert "password refused" in list(table_of(status, notes={}).columns[2].cells)
+    assert changes(None, status)[1] == "node 2 rejected the password"
+    assert "auth failed" in list(table_of(status, notes={}).columns[2].cells)
 
 
 def test_only_a_change_of_refusal_is_a_line() -> None:
@@ -105,8 +105,8 @@ def test_only_a_change_of_refusal_is_a_line() -> None:
     refusing = look_at({1: b"secret", 2: b"other"}, "secret")
     assert changes(refusing, refusing) == []
     answering = cluster(node(1, "leader"), node(2), leader=1)
-    assert "node 2 answers at h:2 as follower, term 3" in changes(refusing, answering)
-    assert "node 2 does not answer" in changes(refusing, cluster(node(1, "leader"), node(2, None), leader=1))
+    assert "node 2 is up at h:2 as follower, term 3" in changes(refusing, answering)
+    assert "node 2 is unreachable" in changes(refusing, cluster(node(1, "leader"), node(2, None), leader=1))
     assert changes(before, before) == []
 
 

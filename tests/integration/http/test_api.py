@@ -117,7 +117,7 @@ def test_each_user_has_its_own_idempotency_keys(nodes: Cluster, call: Any) -> No
     leader = nodes.wait_for_leader()
     leader.ask("ACL", "SETUSER", "ada", "on", ">secret", "~shared", "+incr")
     rules = "+once ~idempotency:ada:*"
-    assert add_one("ada:secret") == {"error": f"NOPERM an Idempotency-Key needs the ACL rules {rules}"}
+    assert add_one("ada:secret") == {"error": f"NOPERM Idempotency-Key requires the ACL rules {rules}"}
     leader.ask("ACL", "SETUSER", "ada", *rules.split())
     assert [add_one(login)["result"] for login in ("ada:secret", "", "ada:secret", "")] == [1, 2, 1, 2]
 
@@ -197,21 +197,27 @@ def test_long_replies_arrive_whole(call: Any) -> None:
     [
         ("GET", "/nothing", None, 404, "ERR not found"),
         ("POST", "/v1/keys/k", b"", 405, "ERR method not allowed"),
-        ("PUT", "/v1/keys/k?tll=5", b"", 400, "ERR the parameters are ttl, db"),
-        ("PUT", "/v1/keys/k?ttl=5&ttl=6", b"", 400, "ERR the parameters are ttl, db"),
+        ("PUT", "/v1/keys/k?tll=5", b"", 400, "ERR unknown or duplicate query parameter; allowed: ttl, db"),
+        (
+            "PUT",
+            "/v1/keys/k?ttl=5&ttl=6",
+            b"",
+            400,
+            "ERR unknown or duplicate query parameter; allowed: ttl, db",
+        ),
         ("PUT", "/v1/keys/k?ttl=0", b"", 400, "ERR invalid expire time"),
         ("PUT", "/v1/keys/k?db=16", b"", 400, "ERR DB index is out of range"),
         ("PUT", "/v1/keys/k", bytes(2 << 20), 413, "ERR the request is larger"),
-        ("PUT", "/v1/keys/k", bytes(3 << 20), 413, "ERR the body is larger"),
-        ("PUT", "/v1/keys/k", (bytes(1 << 20),) * 3, 413, "ERR the body is larger"),
+        ("PUT", "/v1/keys/k", bytes(3 << 20), 413, "ERR request body is larger"),
+        ("PUT", "/v1/keys/k", (bytes(1 << 20),) * 3, 413, "ERR request body is larger"),
         ("GET", "/v1/keys/set", None, 409, "WRONGTYPE"),
         ("POST", "/v1/commands", b"[", 400, "ERR invalid body"),
         ("POST", "/v1/commands", b'["\xff"]', 400, "ERR invalid body"),
         ("POST", "/v1/commands", [], 400, "ERR invalid body"),
         ("POST", "/v1/commands", ["SET", "k", None], 400, "ERR invalid body"),
         ("POST", "/v1/commands", ["NOPE", {"base64": "/w=="}], 400, "ERR unknown command"),
-        ("POST", "/v1/commands", ["MULTI"], 400, "ERR 'multi' needs a connection"),
-        ("POST", "/v1/commands", ["BLPOP", "k", 0], 400, "ERR 'blpop' needs a connection"),
+        ("POST", "/v1/commands", ["MULTI"], 400, "ERR 'multi' is not supported over HTTP"),
+        ("POST", "/v1/commands", ["BLPOP", "k", 0], 400, "ERR 'blpop' is not supported over HTTP"),
         ("POST", "/v1/commands", ["XREAD", "BLOCK", 0, "STREAMS", "k", "$"], 400, "ERR 'xread' needs a"),
         ("POST", "/v1/commands", ["client", "REPLY", "off"], 400, "ERR 'client|reply' needs a"),
         ("POST", "/v1/members", {"address": "nowhere"}, 400, "ERR the address must be HOST:PORT"),
@@ -262,7 +268,10 @@ def test_own_names_and_those_in_http_hosts_are_accepted(call: Any) -> None:
 def test_every_node_shows_the_whole_cluster(nodes: Cluster, call: Any) -> None:
     leader = nodes.wait_for_leader()
     status = nodes.wait_for(lambda: (got := call("GET", "/v1/status").json)["health"] == "ok" and got, "ok")
-    assert (status["verdict"], status["leader"]) == ("serves: 3 of 3 voters answer", leader.node_id)
+    assert (status["verdict"], status["leader"]) == (
+        "Healthy: 3/3 voters up, can tolerate 1 failure",
+        leader.node_id,
+    )
     assert sorted(node["role"] for node in status["nodes"]) == ["follower", "follower", "leader"]
     assert call("GET", "/v1/leader").json == {"id": leader.node_id, "host": "127.0.0.1", "port": leader.port}
     members = call("GET", "/v1/members").json["members"]
@@ -291,8 +300,8 @@ def test_health_and_errors_from_the_start_to_the_loss_of_the_majority(tmp_path: 
         assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
         assert call("POST", "/v1/commands", ["EVAL", "return 1", 0]).status == 503
         status = call("GET", "/v1/status").json
-        assert (status["health"], status["verdict"]) == ("failed", "does not serve: 1 of 2 voters answers")
-        assert status["problems"] == ["node 2 does not answer"]
+        assert (status["health"], status["verdict"]) == ("failed", "Unavailable: no quorum, 1/2 voters up")
+        assert status["problems"] == ["node 2 is unreachable"]
         assert [call("GET", path).status for path in ("/livez", "/metrics")] == [200, 200]
         assert first.terminate() == 0
 

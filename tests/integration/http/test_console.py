@@ -67,14 +67,12 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
         old = cluster.start_and_wait()
         watched, other = cluster.followers()
         visit = Visit(page, watched)
-        expect(page.locator("#verdict")).to_have_text("The cluster serves: 3 of 3 voters answer")
+        expect(page.locator("#status")).to_have_text("Healthy: 3/3 voters up, can tolerate 1 failure")
         expect(page.locator("#sharded")).to_be_hidden()
         expect(page.locator("#throughput figcaption")).to_contain_text(re.compile(r"writes \d"))
-        expect(page.locator("#survives")).to_have_text("It survives 1 more failure.")
         old.kill()
-        expect(page.locator("#verdict")).to_have_text("The cluster serves: 2 of 3 voters answer")
-        expect(page.locator("#problems")).to_have_text(f"Node {old.node_id} does not answer.")
-        expect(page.locator("#survives")).to_have_text("It survives no more failures.")
+        expect(page.locator("#status")).to_have_text("Degraded: 2/3 voters up, cannot tolerate any failures")
+        expect(page.locator("#problems")).to_have_text(f"Node {old.node_id} is unreachable.")
         rows = page.locator("#nodes tr")
         expect(rows.nth(old.node_id - 1)).to_contain_text("unreachable")
         expect(rows.filter(has_text="leader")).to_have_count(1)
@@ -87,11 +85,11 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
                 assert page.evaluate("document.documentElement.scrollWidth") <= width
                 page.screenshot(path=tmp_path / f"console-{scheme}-{width}.png", full_page=True)
         other.kill()
-        expect(page.locator("#verdict")).to_have_text("The cluster does not serve: 1 of 3 voters answers")
+        expect(page.locator("#status")).to_have_text("Unavailable: no quorum, 1/3 voters up")
         visit.check()
         assert visit.urls.count(visit.origin) == 1
         watched.kill()
-        expect(page.locator("#verdict")).to_have_text("This node does not answer")
+        expect(page.locator("#status")).to_have_text("This node is unreachable")
 
 
 def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None:
@@ -164,14 +162,16 @@ def test_shards_are_shown_with_their_moves_and_link_to_each_other(page: Page, tm
         first, second, third = cluster.nodes
         assert second.ask("SET", "c", 1) == b"OK"
         visit = Visit(page, first)
-        expect(page.locator("#verdict")).to_have_text("The cluster serves: 3 of 3 shards are up")
+        expect(page.locator("#status")).to_have_text(
+            "Healthy: 3/3 shards up, cannot tolerate any node failures"
+        )
         rows = page.locator("#shards tr")
         expect(rows.nth(1).locator("td")).to_have_text(
             [
                 "shard 2",
                 "ok",
                 f"127.0.0.1:{second.port}",
-                "1 of 1",
+                "1/1",
                 "0",
                 "1",
                 re.compile("B$"),
@@ -180,12 +180,10 @@ def test_shards_are_shown_with_their_moves_and_link_to_each_other(page: Page, tm
             ]
         )
         third.kill()
-        expect(page.locator("#verdict")).to_have_text(
-            "The cluster does not serve in shard 3: 2 of 3 shards are up"
-        )
+        expect(page.locator("#status")).to_have_text("Unavailable in shard 3: 2/3 shards up")
         expect(page.locator("#problems")).to_contain_text("Shard 3 is down: ")
         assert isinstance(first.ask("RAFT", "SHARD", "MOVE", 3, 0, 99), int)
-        expect(page.locator("#moves")).to_contain_text("Shard 1 sends the slots 0-99 to shard 3: ")
+        expect(page.locator("#moves")).to_contain_text("Shard 1 is migrating slots 0-99 to shard 3: ")
         for width in (400, 1280):
             page.set_viewport_size({"width": width, "height": 900})
             assert page.evaluate("document.documentElement.scrollWidth") <= width
@@ -200,11 +198,11 @@ def test_login(page: Page, tmp_path: Path) -> None:
         Visit(page, started(cluster))
         page.get_by_label("Password").fill("wrong")
         page.keyboard.press("Enter")
-        expect(page.locator("#login-error")).to_have_text("The user or the password is wrong.")
+        expect(page.locator("#login-error")).to_have_text("Invalid username or password.")
         expect(page.locator("main")).to_be_hidden()
         page.get_by_label("Password").fill("sésame")
         page.keyboard.press("Enter")
-        expect(page.locator("#verdict")).to_have_text("The cluster serves: 1 of 1 voter answers")
+        expect(page.locator("#status")).to_have_text("Healthy: 1/1 voters up, cannot tolerate any failures")
         assert page.context.cookies() == []
         page.get_by_role("button", name="Log out").click()
         expect(page.get_by_label("Password")).to_be_visible()
@@ -216,7 +214,7 @@ def test_page_of_a_stranger_can_neither_read_nor_write(page: Page, tmp_path: Pat
         node = started(cluster)
         stranger = f"http://evil.example:{node.http_port}"
         page.goto(stranger)
-        expect(page.locator("#problems")).to_contain_text("the host name must be in http_hosts")
+        expect(page.locator("#problems")).to_contain_text("must use a host in http_hosts")
         page.route(f"{stranger}/attack", lambda route: route.fulfill(content_type="text/html", body=""))
         page.goto(f"{stranger}/attack")
         for origin in (stranger, f"http://127.0.0.1:{node.http_port}"):

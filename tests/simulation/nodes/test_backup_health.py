@@ -124,7 +124,7 @@ async def test_a_backup_is_reported_as_broken_until_a_snapshot_succeeds(world: W
     agent = Agent(world, node)
     await asyncio.sleep(3 * ROUND_SECONDS)
     status = (await world.cli("status", node=node)).stdout
-    assert f"the backup is broken: {part} is missing" in status
+    assert f"the backup is failing: {part} is missing" in status
     assert "lags" not in status
     assert await archived_index(node) == index
     assert not agent.ready_file.exists()

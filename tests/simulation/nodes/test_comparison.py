@@ -136,7 +136,7 @@ async def test_a_suspect_serves_nothing_even_after_a_crash(world: World) -> None
             await asyncio.sleep(1)
             assert await rejects_reads(victim)
         assert victim.server.unready_reason() == "quarantined"
-        await until_status_says(world, victim, "DATA DIFFER")
+        await until_status_says(world, victim, "INCONSISTENT")
     await world.until(lambda: world.logged("data_same"), seconds=20)
     assert await victim.call("GET", "k") == b"good"
 
@@ -201,7 +201,7 @@ async def test_the_only_good_copy_survives_faults_in_different_ranges(world: Wor
     await world.until(lambda: state(good).cluster_id)
     assert state(good).differing == wrong_ids
     assert (await next_pass(world, good)).differing == wrong_ids
-    await until_status_says(world, good, "DATA DIFFER")
+    await until_status_says(world, good, "INCONSISTENT")
     assert good.is_leader
     assert await rejects_reads(other)
     await good.stop()

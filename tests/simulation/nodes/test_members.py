@@ -213,7 +213,7 @@ async def test_clients_and_the_status_learn_the_zones_of_all_nodes(world: World)
         world.start(name, zones, availability_zone=zone, standalone_port=0)
     await world.until_healthy([world[name] for name in zones])
     west = world["b"]
-    await until_status_says(world, west, "zone east with nodes 1 and 3 would cost the majority")
+    await until_status_says(world, west, "zone east (nodes 1 and 3) would break quorum")
     expected = {name.encode(): [b"availability-zone", zone.encode()] for name, zone in zones.items()}
     assert (await fields(west, "INFO", "server"))["availability_zone"] == "west"
     assert (await west.call("HELLO"))[-2:] == [b"availability_zone", b"west"]

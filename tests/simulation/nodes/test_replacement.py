@@ -81,7 +81,7 @@ async def test_a_damaged_node_neither_rejects_stored_passwords_nor_obeys_strange
 @scenario
 async def test_damage_is_shown_also_to_a_user_that_the_damaged_node_does_not_know(world: World) -> None:
     leader, node, _ = group = await world.bootstrap(snapshot_rate_bytes_max="256kb")
-    report = f"3 of 3 voters answer\nsurvives 1 more failure\nnode {node.id} is damaged"
+    report = f"Degraded: 3/3 voters up, can tolerate 1 failure\nnode {node.id} is corrupt"
     await fill(world, group, count=3)
     await corrupt_and_read(node)
     await until_status_says(world, leader, report)

@@ -67,7 +67,7 @@ async def test_a_revoked_password_stays_useless_while_a_wiped_node_restarts(worl
     world.isolate(victim)
     await world.until(lambda: victim.server)
     assert await error_after_restart("leaked") == "LOADING"
-    assert "can't check the login yet" in str((await world.status(leader)).problems)
+    assert "cannot authenticate clients yet" in str((await world.status(leader)).problems)
 
     await victim.stop()
     CorruptionRecorder(victim.data_dir / "state").mark("its digest differs")

@@ -267,9 +267,9 @@ async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world
     assert await leader.call("SET", "a", 1) == b"OK"
     text = await status(world, first, code=0)
     lines = [" ".join(line.split()) for line in text.splitlines()]
-    assert lines[0] == "serves: 2 of 2 shards are up"
-    assert f"2 ok {leader.address} 2 of 2 0 1 0.0 MB 8192 8192-16383" in lines
-    assert "shard 1 serves: 2 of 2 voters answer" in lines
+    assert lines[0] == "Healthy: 2/2 shards up, cannot tolerate any node failures"
+    assert f"2 ok {leader.address} 2/2 0 1 0.0 MB 8192 8192-16383" in lines
+    assert "[shard 1] Healthy: 2/2 voters up, cannot tolerate any failures" in lines
     assert await shard(world, first, "list") in text
     assert (await world.cli("member", "list", node=leader)).stdout.startswith("in shard 2:\nnode ")
 
@@ -277,21 +277,21 @@ async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world
         done = await world.cli("status", "--json", node=node, code=None)
         found = json.loads(done.stdout)
         assert (done.returncode, found["is_serving"]) in ((0, True), (3, False))
-        assert found["is_serving"] == found["verdict"].startswith("serves")
+        assert found["is_serving"] == found["verdict"].startswith(("Healthy", "Degraded"))
         return found["shards"][1]["state"].startswith(state)
 
-    state = f"is down: 1 of 2 voters answers; node {leader.id} does not answer"
+    state = f"is down: no quorum, 1/2 voters up; node {leader.id} is unreachable"
     await leader.stop()
     for node in (first, survivor):
         await world.until(partial(shows, node, state), f"{node} shows that shard 2 has no quorum")
 
     survivor.kill()
     assert isinstance(await first.call("RAFT", "SHARD", "MOVE", 2, 0, 9), int)
-    await world.until(partial(shows, first, "is down: none of its nodes answers; "), "shard 1 has noticed")
+    await world.until(partial(shows, first, "is down: no nodes are reachable; "), "shard 1 has noticed")
     text = await status(world, first, code=3)
-    assert text.splitlines()[0] == "does not serve in shard 2: 1 of 2 shards is up"
-    assert "\nshard 2 is down: none of its nodes answers; " in text
-    assert "\nshard 1 sends the slots 0-9 to shard 2: " in text
+    assert text.splitlines()[0] == "Unavailable in shard 2: 1/2 shards up"
+    assert "\nshard 2 is down: no nodes are reachable; " in text
+    assert "\nshard 1 is migrating slots 0-9 to shard 2: " in text
     checked = await world.cli("check", leader.data_dir, on=leader)
     assert "it belongs to shard 2, and serves the slots 8192-16383" in checked.stdout
 
@@ -300,7 +300,7 @@ async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world
 async def test_status_says_that_shard_1_waits_for_init(world: World) -> None:
     node = await world.leader(world.start("a", shard=1, standalone_port=0))
     assert (await status(world, node, code=3)).splitlines()[0] == (
-        "does not serve: shard 1 has no slot table yet; run `raftkv shard init` if the cluster is new,"
+        "Unavailable: shard 1 has no slot table yet; run `raftkv shard init` if the cluster is new,"
         " or `raftkv shard repair` if this replaces a lost shard 1"
     )
 
@@ -310,7 +310,7 @@ async def test_status_says_that_a_new_shard_is_not_listed(world: World) -> None:
     (node,) = world.start("b", shard=2, first_shard=world.add("a", "a").address, standalone_port=0)
     await world.event("shard_unregistered")
     assert (await status(world, node, code=3)).splitlines()[0] == (
-        "does not serve: shard 2 is not in the list of shards; read its leader's log"
+        "Unavailable: shard 2 is not in the shard list; check its leader's log"
     )
 
 

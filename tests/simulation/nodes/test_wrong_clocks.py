@@ -49,7 +49,7 @@ async def test_the_time_can_be_set_back_after_all_clocks_were_ahead(world: World
         node.clock.error_seconds = DAY
     await world.until(has_expired)
     world.heal()
-    await until_status_says(world, leader, "s ahead of the clocks")
+    await until_status_says(world, leader, "s ahead of wall-clock time")
     assert round(await leader.call("RAFT", "CLOCK", "RESET") / 1000 / DAY, 2) == 1
     await check_right_time(leader)
     for node in group:

@@ -343,7 +343,7 @@ def test_the_client_passes_over_nodes_that_are_down_or_removed() -> None:
     port = free_port_run(3)
     down, *others = (Address("127.0.0.1", port + offset) for offset in range(3))
     removed = FakeMember(port + 1)
-    removed.rows = [row(3, "stranger", port=removed.port, state="self")]
+    removed.rows = [row(3, "non-member", port=removed.port, state="self")]
     leader = FakeMember(port + 2)
     reporter = RecordingReporter()
 

@@ -90,7 +90,7 @@ def test_the_log_is_copied_through_the_loss_of_the_only_named_node(tmp_path: Pat
             leader = cluster.wait_for_leader()
             wait_until_archived(leader)
             told = raftkv("status", "--node", f"127.0.0.1:{leader.port}", cwd=tmp_path)
-            assert "\nthe backup lags by " in told.stdout
+            assert "\nbackup lag: " in told.stdout
             assert leader.ask("SET", "before-stop", b"x" * (5 << 20)) == b"OK"
     (cluster_archive,) = directories(path)
     assert len(cluster_archive.histories()) == 1

@@ -138,7 +138,7 @@ def test_a_killed_import_of_a_file_resumes_inside_a_list(
     assert ask(port, "LLEN", "list") < 400_000
     assert str(ask(port, "SET", "a", 1)) == IMPORTING.text
     status = raftkv("status", "--port", str(node.port), cwd=tmp_path)
-    assert "clients can't write until the import of dump.rdb has ended" in status.stdout
+    assert "writes are blocked until the import of dump.rdb finishes" in status.stdout
     assert "the import of dump.rdb is unfinished" in run_import(node, tmp_path, url_of(redis)).stderr
     (other := tmp_path / "other").mkdir()
     (other / "dump.rdb").write_bytes(b"REDIS0004\xff")

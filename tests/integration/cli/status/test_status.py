@@ -42,13 +42,13 @@ def test_command_line_api_and_metrics_give_the_same_verdict(tmp_path: Path) -> N
         with contextlib.ExitStack() as connections:
             for _ in range(8):
                 connections.enter_context(socket.create_connection(("127.0.0.1", leader.port)))
-            full = "has reached maxclients, and refuses new connections"
+            full = "has reached maxclients and is rejecting new connections"
             wait_until(lambda: agree_on(0, "degraded", 1, [f"node {leader.node_id} {full}"]), full)
             done = raftkv("status", "--port", str(leader.port), cwd=tmp_path)
             assert (done.returncode, done.stderr) == (1, f"raftkv: 127.0.0.1:{leader.port} {full}\n")
         wait_until(lambda: agree_on(0, "ok", 1, []), "room for clients")
         nodes.wait_for_leader().ask("RAFT", "IMPORT", "BEGIN", "x", "dump.rdb")
-        problems = ["clients can't write until the import of dump.rdb has ended"]
+        problems = ["writes are blocked until the import of dump.rdb finishes"]
         wait_until(lambda: agree_on(3, "failed", 1, problems), "the import")
 
 
@@ -75,7 +75,7 @@ def test_a_cluster_that_does_not_serve_ends_the_command_with_code_3(
 
     done = asyncio.run(ask())
     verdict = json.loads(done.stdout)["verdict"] if options else done.stdout.splitlines()[0]
-    assert (done.returncode, verdict) == (3, "does not serve: 1 of 3 voters answers")
+    assert (done.returncode, verdict) == (3, "Unavailable: no quorum, 1/3 voters up")
     assert options or done.stdout.splitlines()[-1] == "raftkv 0.2.1"
 
 
@@ -90,5 +90,5 @@ def test_full_disks_end_the_command_with_code_3(tmp_path: Path) -> None:
             return await asyncio.to_thread(raftkv, "status", "--port", str(port), cwd=tmp_path)
 
     done = asyncio.run(ask())
-    lines = ["serves only reads: 1 of 1 voter answers", "node 1 is short of disk space"]
+    lines = ["Read-only: 1/1 voters up", "node 1 is low on disk space"]
     assert (done.returncode, done.stdout.splitlines()[:2]) == (3, lines)

@@ -93,16 +93,16 @@ def test_only_changes_are_lines() -> None:
     again = cluster(node(1, None), node(2, "leader", term=4), leader=2, term=4)
     assert changes(None, nothing) == []
     assert changes(nothing, elected) == [
-        "node 1 answers at h:1 as leader, term 3",
-        "node 2 answers at h:2 as follower, term 3",
+        "node 1 is up at h:1 as leader, term 3",
+        "node 2 is up at h:2 as follower, term 3",
         "node 1 is the leader of term 3",
         "the cluster is ready",
     ]
     assert changes(elected, later) == []
-    assert changes(later, lost) == ["node 1 does not answer", "no leader", "the cluster can't serve requests"]
+    assert changes(later, lost) == ["node 1 is unreachable", "no leader", "the cluster is unavailable"]
     assert changes(lost, again) == ["node 2 is the leader of term 4", "the cluster is ready"]
     locked = cluster(replace(node(1, None), reachable=True, refusal="password"), leader=None)
-    assert changes(later, locked) == ["node 1 refuses the password"]
+    assert changes(later, locked) == ["node 1 rejected the password"]
 
 
 def test_disks_that_hang_or_fill_up_are_lines() -> None:
@@ -110,21 +110,21 @@ def test_disks_that_hang_or_fill_up_are_lines() -> None:
     well = cluster(node(1, "leader"), leader=1)
     short = cluster(replace(node(1, "leader"), disk="low"), leader=1)
     assert changes(replace(well, nodes=[replace(well.nodes[0], disk="ok")]), short) == [
-        "node 1 is short of disk space"
+        "node 1 is low on disk space"
     ]
     stalled = cluster(replace(node(1, "leader"), disk="stalled"), leader=1)
-    assert changes(short, stalled) == ["node 1 has a disk that does not respond"]
+    assert changes(short, stalled) == ["node 1 has a stalled disk"]
     again = cluster(replace(node(1, "leader"), disk="ok"), leader=1)
-    assert changes(stalled, again) == ["node 1 has a working disk again"]
+    assert changes(stalled, again) == ["node 1 has a healthy disk again"]
 
 
 def test_damage_and_a_removal_are_lines() -> None:
     well = cluster(node(1), leader=None)
     corrupt = cluster(replace(node(1), corruption="bad block"), leader=None)
-    assert (changes(well, corrupt), changes(corrupt, corrupt)) == (["node 1 is damaged: bad block"], [])
+    assert (changes(well, corrupt), changes(corrupt, corrupt)) == (["node 1 is corrupt: bad block"], [])
     removed = cluster(replace(node(1), suffrage="removed"), leader=None)
     assert changes(well, removed) == ["node 1 was removed from the cluster"]
-    assert changes(None, removed) == ["node 1 answers at h:1 as removed node, term 3"]
+    assert changes(None, removed) == ["node 1 is up at h:1 as removed node, term 3"]
 
 
 def test_a_node_that_lets_in_strangers_is_marked() -> None:

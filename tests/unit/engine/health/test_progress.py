@@ -188,7 +188,7 @@ def test_a_stalled_leader_that_no_other_can_replace_serves_reads_and_reports_the
     assert (cluster.term, cluster.stalled_ids()) == (1, [1, 2])
     servers = cluster[1].server, cluster[2].server
     assert [each.unready_reason() for each in servers] == ["commits stalled"] * 2
-    verdict = "does not serve: the leader, node 1, commits nothing; 2 of 3 voters answer"
+    verdict = "Unavailable: leader (node 1) cannot commit, 2/3 voters up"
     assert judge([node_report(each.probe) for each in servers], {}).verdict == verdict
     assert cluster[1].ask("GET large") == [None]
     cluster.narrow.clear()

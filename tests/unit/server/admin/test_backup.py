@@ -119,7 +119,7 @@ def test_the_lag_is_the_age_of_the_latest_restore_point() -> None:
     assert status().backup_lag_ms == 0
     cluster.run_seconds(58)
     assert status().backup_lag_ms == pytest.approx(61_000, abs=1000)
-    assert status().notes == ["the backup does not keep up; read the log of `raftkv backup --follow`"]
+    assert status().notes == ["the backup is falling behind; check the `raftkv backup --follow` log"]
     assert status().health == "ok"
     report()
     assert (status().backup_lag_ms, status().notes) == (0, [])

@@ -99,7 +99,7 @@ def test_the_doctor_says_what_was_seen_and_what_to_do() -> None:
         "1. fsync: 2 latency spikes (average 40ms, mean deviation 10ms, period 4.00 sec). "
         "Worst all time event 50ms." in report.splitlines()
     )
-    assert "- fsync: The log is synced to disk" in report
+    assert "- fsync: The log is fsynced" in report
     assert "No event on this node took 10 ms" in text(noted(), "DOCTOR")
     off = single_node()
     off.server.observer.statistics.latency.threshold_ms = 0

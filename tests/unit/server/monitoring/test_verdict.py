@@ -16,9 +16,14 @@ from raftkv.server.monitoring.reporter import node_report
 from raftkv.server.monitoring.verdict import GroupStatus, judge
 from tests.support.driven.cluster import Cluster, three_nodes
 
-SERVES = "serves: 3 of 3 voters answer"
+HEALTHY = "Healthy: 3/3 voters up, can tolerate 1 failure"
+#: The status line of a degraded group, by failure tolerance.
+DEGRADED = {
+    0: "Degraded: 3/3 voters up, cannot tolerate any failures",
+    1: "Degraded: 3/3 voters up, can tolerate 1 failure",
+}
 CORRUPT = {"corruption": "bad block", "is_current": False}
-IS_CORRUPT = "is damaged, and serves nothing until a sound leader has healed it"
+IS_CORRUPT = "is corrupt and unavailable until it resyncs from a healthy leader"
 
 
 def reports_of(cluster: Cluster) -> list[NodeReport]:
@@ -47,14 +52,14 @@ def with_member(report: NodeReport, node_id: int, **changes: Any) -> NodeReport:
 
 def test_full_disks_are_a_failure() -> None:
     cluster = three_nodes()
-    assert gist(judge(reports_of(cluster), {})) == (SERVES, "ok", 1, [])
+    assert gist(judge(reports_of(cluster), {})) == (HEALTHY, "ok", 1, [])
     for node in cluster.nodes.values():
         node.disk_usage = replace_field(node.disk_usage, free_bytes=200 << 20)
     cluster.run(1500)
     assert str(cluster[1].ask("SET a 1")[0]).startswith("MISCONF")
     status = judge(reports_of(cluster), {})
-    problems = [f"node {node_id} is short of disk space" for node_id in (1, 2, 3)]
-    assert gist(status) == ("serves only reads: 3 of 3 voters answer", "failed", 0, problems)
+    problems = [f"node {node_id} is low on disk space" for node_id in (1, 2, 3)]
+    assert gist(status) == ("Read-only: 3/3 voters up", "failed", 0, problems)
     assert (status.is_serving, status.serves_reads) == (False, True)
 
 
@@ -63,10 +68,10 @@ def test_a_cluster_is_not_healthy_while_an_import_makes_it_read_only() -> None:
     cluster[1].ask("RAFT IMPORT BEGIN x dump.rdb")
     status = judge(reports_of(cluster), {})
     assert gist(status) == (
-        "serves only reads: 3 of 3 voters answer",
+        "Read-only: 3/3 voters up",
         "failed",
         1,
-        ["clients can't write until the import of dump.rdb has ended"],
+        ["writes are blocked until the import of dump.rdb finishes"],
     )
     lines = render_metrics(cluster[1].server.probe, status).splitlines()
     assert {b"raftkv_health 0", b"raftkv_survivable_failures 1", b"raftkv_importing 1"} <= set(lines)
@@ -76,10 +81,10 @@ def test_a_voter_that_answers_but_is_cut_off_is_not_spare() -> None:
     cluster = three_nodes()
     cluster.isolate(3)
     cluster.run(1500)
-    problems = ["node 3 has no contact with the leader"]
-    assert gist(judge(reports_of(cluster), {})) == (SERVES, "degraded", 0, problems)
+    problems = ["node 3 is disconnected from the leader"]
+    assert gist(judge(reports_of(cluster), {})) == (DEGRADED[0], "degraded", 0, problems)
     cluster[2].is_stopped = cluster[3].is_stopped = True
-    assert judge(reports_of(cluster), {}).verdict == "does not serve: 1 of 3 voters answers"
+    assert judge(reports_of(cluster), {}).verdict == "Unavailable: no quorum, 1/3 voters up"
 
 
 def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_report() -> None:
@@ -91,8 +96,8 @@ def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_repor
     reports = [node_report(node.server.probe) for node in cluster.nodes.values()]
     by_peers = judge(reports, {})
     by_client = judge(reports[1:], {by_peers.nodes[0].address: "maxclients"})
-    problems = ["node 1 has reached maxclients, and refuses new connections"]
-    assert gist(by_peers) == gist(by_client) == (SERVES, "degraded", 1, problems)
+    problems = ["node 1 has reached maxclients and is rejecting new connections"]
+    assert gist(by_peers) == gist(by_client) == (DEGRADED[1], "degraded", 1, problems)
     assert by_peers.nodes[0].state == by_client.nodes[0].state == "leader, at maxclients"
 
 
@@ -100,29 +105,29 @@ def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_repor
     ("changes", "survivable", "mark", "problem"),
     [
         (CORRUPT, 1, "CORRUPT", f"{IS_CORRUPT}: bad block"),
-        ({"disk": "slow"}, 1, "disk slow", "has a far slower disk than the others"),
-        ({"disk": "stalled"}, 0, "disk stalled", "has a disk that does not respond"),
-        ({"disk": "low", "is_refusing_writes": True}, 0, "disk low", "is short of disk space"),
-        ({"is_commit_stalled": True}, 0, "no commits", "waits for entries that are not being committed"),
-        ({"applied_index": -1999}, 1, "behind", "is 2000 entries behind"),
+        ({"disk": "slow"}, 1, "disk slow", "has a much slower disk than the other nodes"),
+        ({"disk": "stalled"}, 0, "disk stalled", "has a stalled disk"),
+        ({"disk": "low", "is_refusing_writes": True}, 0, "disk low", "is low on disk space"),
+        ({"is_commit_stalled": True}, 0, "commits stalled", "is waiting on stalled commits"),
+        ({"applied_index": -1999}, 1, "lagging", "is 2000 entries behind"),
     ],
 )
 def test_a_fault_of_one_follower_degrades_the_cluster(
     healthy: list[NodeReport], changes: dict[str, Any], survivable: int, mark: str, problem: str
 ) -> None:
     status = judge(changed(healthy, {1: {"commit_index": 1}, 3: changes}), {})
-    assert gist(status) == (SERVES, "degraded", survivable, [f"node 3 {problem}"])
+    assert gist(status) == (DEGRADED[survivable], "degraded", survivable, [f"node 3 {problem}"])
     assert status.nodes[2].state == f"follower, {mark}"
 
 
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({1: {"is_commit_stalled": True}}, "the leader, node 1, commits nothing"),
-        ({1: CORRUPT}, "the leader, node 1, is not ready"),
-        ({1: CORRUPT, 2: CORRUPT, 3: CORRUPT}, "no voter with a sound state answers"),
-        ({3: {"term": 9, "role": "candidate", "leader_id": None}}, "no leader is elected"),
-        ({1: {"role": "follower", "leader_id": None}}, "no leader is elected"),
+        ({1: {"is_commit_stalled": True}}, "leader (node 1) cannot commit"),
+        ({1: CORRUPT}, "leader (node 1) is not ready"),
+        ({1: CORRUPT, 2: CORRUPT, 3: CORRUPT}, "all reachable voters are corrupt"),
+        ({3: {"term": 9, "role": "candidate", "leader_id": None}}, "no leader"),
+        ({1: {"role": "follower", "leader_id": None}}, "no leader"),
     ],
 )
 def test_the_reason_for_an_outage_does_not_depend_on_the_node_that_was_asked(
@@ -130,14 +135,14 @@ def test_the_reason_for_an_outage_does_not_depend_on_the_node_that_was_asked(
 ) -> None:
     for reports in permutations(changed(healthy, changes)):
         assert gist(judge(reports, {}))[:3] == (
-            f"does not serve: {reason}; 3 of 3 voters answer",
+            f"Unavailable: {reason}, 3/3 voters up",
             "failed",
             0,
         )
 
 
 def test_a_silent_leader_does_not_serve(healthy: list[NodeReport]) -> None:
-    verdict = "does not serve: the leader, node 1, does not answer; 2 of 3 voters answer"
+    verdict = "Unavailable: leader (node 1) is unreachable, 2/3 voters up"
     assert judge(healthy[1:], {}).verdict == verdict
     assert judge([*healthy[1:], replace(healthy[0], cluster_id="ff")], {}).verdict == verdict
 
@@ -147,9 +152,9 @@ def test_the_leader_names_faults_that_the_nodes_do_not_report(healthy: list[Node
     leader = with_member(healthy[0], 2, has_other_data=True, clock_error_ms=-5000)
     leader = with_member(leader, 3, is_corrupt=True, snapshot_percent=37)
     status = judge([leader, healthy[1]], {judge(healthy, {}).nodes[2].address: "loading"})
-    states = ["leader", "follower, DATA DIFFER, clock -5 s", "DAMAGED, loading, snapshot 37 %"]
+    states = ["leader", "follower, INCONSISTENT, clock -5 s", "CORRUPT, loading, snapshot 37%"]
     assert [node.state for node in status.nodes] == states
-    assert gist(status)[:3] == (SERVES, "degraded", 0)
+    assert gist(status)[:3] == (DEGRADED[0], "degraded", 0)
 
 
 def test_a_removed_node_is_shown_as_one() -> None:
@@ -158,7 +163,12 @@ def test_a_removed_node_is_shown_as_one() -> None:
     cluster[1].ask("RAFT REMOVE 3")
     cluster.run(200)
     status = judge(reports_of(cluster)[::-1], {})
-    assert gist(status) == ("serves: 2 of 2 voters answer", "degraded", 0, ["node 3 is not a member"])
+    assert gist(status) == (
+        "Degraded: 2/2 voters up, cannot tolerate any failures",
+        "degraded",
+        0,
+        ["node 3 is not a member"],
+    )
     assert status.nodes[2].state == "removed"
 
 
@@ -168,16 +178,16 @@ def test_a_majority_in_one_zone_of_several_is_noted(healthy: list[NodeReport], z
     for node_id, zone in enumerate(zones.split(","), 1):
         leader = with_member(leader, node_id, zone=zone)
     status = judge([leader, *healthy[1:]], {})
-    note = "losing zone a with nodes 1 and 3 would cost the majority; spread voters over more zones"
+    note = "an outage of zone a (nodes 1 and 3) would break quorum; spread voters across more zones"
     assert (status.health, status.notes) == ("ok", [note] if zones == "a,b,a" else [])
 
 
 def test_different_timing_is_only_a_note(healthy: list[NodeReport]) -> None:
     status = judge(changed(healthy, {2: {"timing": healthy[1].timing | {"election_timeout_ms": 5000}}}), {})
     usual = healthy[0].timing["election_timeout_ms"]
-    assert gist(status) == (SERVES, "ok", 1, [])
+    assert gist(status) == (HEALTHY, "ok", 1, [])
     assert status.notes == [
-        f"the nodes differ in election_timeout_ms, which is safe: {usual} on nodes 1 and 3; 5000 on node 2"
+        f"election_timeout_ms differs between nodes, which is safe: {usual} on nodes 1 and 3; 5000 on node 2"
     ]
 
 
@@ -221,6 +231,7 @@ def test_survivable_failures_need_each_majority_and_a_sound_voter(
     ]
     status = judge(changed(reports, dict.fromkeys(corrupt, CORRUPT)), {})
     assert (status.survivable_failures if status.is_serving else None) == survivable
+    assert status.verdict.endswith("can tolerate 2 failures") == (survivable == 2)
 
 
 def test_a_list_that_lacks_a_voter_is_a_warning() -> None:
@@ -230,4 +241,4 @@ def test_a_list_that_lacks_a_voter_is_a_warning() -> None:
     cluster.run(500)
     status = judge(reports_of(cluster), {})
     assert status.health == "ok"
-    assert [note.partition(":")[0] for note in status.notes] == ["`members` on node 2 lacks node 3"]
+    assert [note.partition(":")[0] for note in status.notes] == ["`members` on node 2 is missing node 3"]

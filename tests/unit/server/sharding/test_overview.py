@@ -56,7 +56,7 @@ def test_metrics_follow_moves() -> None:
     assert round(scraped(follower)["raftkv_shard_release_age_seconds", "1"] - before, 3) == 1
     view = view_of(leader)
     assert overview_in(shards, view, {1: view}).moves == [
-        f"shard 1 has released the slots {SLOT} to shard 2: 3 rows sent"
+        f"shard 1 has released slots {SLOT} to shard 2: 3 rows sent"
     ]
 
     gate.let_pass()
@@ -74,14 +74,17 @@ def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> No
     shards = Shards()
     watcher = shards[1][2]
     shards.run(1500)
-    assert overview_in(shards, view_of(watcher), {}).verdict == "serves: 2 of 2 shards are up"
+    assert (
+        overview_in(shards, view_of(watcher), {}).verdict
+        == "Healthy: 2/2 shards up, can tolerate 1 node failure"
+    )
     assert scraped(watcher)["raftkv_shard_reachable", "2", "1"] == 1
 
     shards[2].isolate(3)
     shards.run(3000)
     overview = overview_in(shards, view_of(watcher), {2: view_of(shards.leader(2))})
     assert (overview.is_serving, overview.shards[1].health) == (True, "degraded")
-    assert "in shard 2, node 3 has no contact with the leader" in overview.problems
+    assert "in shard 2, node 3 is disconnected from the leader" in overview.problems
     assert [each.survivable_failures for each in overview.shards] == [1, 0]
     assert overview.survivable_failures == 0
 
@@ -89,7 +92,7 @@ def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> No
     shards.run(5000)
     for node in (watcher, shards[2][1]):
         overview = overview_in(shards, view_of(node), {})
-        assert overview.verdict == "does not serve in shard 2: 1 of 2 shards is up"
+        assert overview.verdict == "Unavailable in shard 2: 1/2 shards up"
         assert (overview.is_serving, overview.shards[1].leader) == (False, None)
     assert scraped(watcher)["raftkv_shard_reachable", "2", "1"] == 0
 
@@ -99,7 +102,7 @@ def test_full_disks_of_another_shard_are_a_failure() -> None:
     shards.leader(2).disk_usage = DiskUsage(free_bytes=200 << 20, disk_bytes=200 << 30)
     shards.run(1500)
     overview = overview_in(shards, view_of(shards.leader(1)), {})
-    assert overview.verdict == "serves only reads in shard 2: 2 of 2 shards are up"
+    assert overview.verdict == "Read-only in shard 2: 2/2 shards up"
     assert (overview.health, overview.is_serving, overview.serves_reads) == ("failed", False, True)
 
 
@@ -113,11 +116,11 @@ def test_old_users_and_an_unregistered_shard_are_problems() -> None:
     current = replace(second, shared=first.shared)
     assert overview_in(shards, replace(view, shards=[first, current]), {}).problems == []
     overview = overview_in(shards, replace(view, shards=[newer, current]), {})
-    assert (overview.is_serving, overview.problems) == (True, ["shard 2 lacks the newest users and settings"])
+    assert (overview.is_serving, overview.problems) == (True, ["shard 2 has stale users and settings"])
     overview = overview_in(shards, replace(view, shards=[second]), {})
     assert (overview.is_serving, overview.problems) == (
         False,
-        ["16384 slots belong to no shard that this node knows"],
+        ["16384 slots are not assigned to any known shard"],
     )
 
 
