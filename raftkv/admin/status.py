@@ -17,15 +17,15 @@ from raftkv.admin.connection import (
     TooManyClients,
     UsersNotLoaded,
 )
-from raftkv.server.monitoring.report import NodeReport
-from raftkv.server.monitoring.verdict import (
+from raftkv.server.monitoring.health import (
     GroupStatus,
     Refusal,
-    judge,
+    assess_group,
 )
+from raftkv.server.monitoring.report import NodeReport
 
 #: Timeout for a node's reply.
-ANSWER_SECONDS_MAX = 2.0
+REPLY_SECONDS_MAX = 2.0
 
 _REFUSALS: dict[type[BaseException], Refusal] = {
     TooManyClients: "maxclients",
@@ -53,12 +53,12 @@ class Reports:
         return sorted(str(each) for each in self.failures.values() if isinstance(each, NotMemberYet))
 
 
-async def ask_cluster(cluster: ClusterClient) -> GroupStatus:
+async def fetch_group_status(cluster: ClusterClient) -> GroupStatus:
     """Fetch the status of the client's Raft group. Raises AdminError if no known node responds."""
     found = await collect_reports(cluster)
     if not found.reports:
         raise combined(found.failures.values())
-    status = judge(found.reports, found.refusals)
+    status = assess_group(found.reports, found.refusals)
     return replace(status, problems=status.problems + found.join_reasons)
 
 
@@ -71,7 +71,7 @@ async def collect_reports(cluster: ClusterClient) -> Reports:
         answered, failed = await cluster.for_nodes(pending).on_all(
             *("RAFT", "INFO", "JSON"),
             reply_type=NodeReport,
-            seconds_max=ANSWER_SECONDS_MAX,
+            seconds_max=REPLY_SECONDS_MAX,
             is_sufficient=lambda _report: False,
         )
         reports |= answered

@@ -212,8 +212,8 @@ def check_import(
 
         with ProgressDisplay() as display:
             keys_count, blockers_count = _run(named, work) if named else asyncio.run(work(None, display))
-    verdict = f"{blockers_count:,} can't" if blockers_count else "all can"
-    typer.echo(f"{keys_count:,} keys, {verdict} be imported")
+    outcome = f"{blockers_count:,} can't" if blockers_count else "all can"
+    typer.echo(f"{keys_count:,} keys, {outcome} be imported")
     raise typer.Exit(EXIT_FAILURE if blockers_count else 0)
 
 

@@ -10,12 +10,12 @@ from rich.console import Console
 from rich.table import Table
 
 from raftkv.admin.cluster import ClusterClient, MemberRow
-from raftkv.admin.status import ask_cluster
+from raftkv.admin.status import fetch_group_status
 from raftkv.cli.options import ClusterOptions
 from raftkv.cli.output import table_console, write_result
 from raftkv.engine.config.addresses import name_nodes
+from raftkv.server.monitoring.health import DISK_TEXTS, REFUSAL_TEXTS, GroupStatus, NodeSummary
 from raftkv.server.monitoring.report import ADDRESS_KINDS
-from raftkv.server.monitoring.verdict import DISK_TEXTS, REFUSAL_TEXTS, GroupStatus, NodeSummary
 
 if TYPE_CHECKING:
     from raftkv.server.monitoring.overview import Overview
@@ -28,15 +28,15 @@ _ROLE_STYLES = {"leader": "bold green", "follower": "", "candidate": "yellow", N
 def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
     """Print the cluster status. Return True if it is available for reads and writes. Raises AdminError."""
 
-    async def ask(cluster: ClusterClient) -> tuple[GroupStatus, Overview | None]:
-        group = await ask_cluster(cluster)
+    async def fetch(cluster: ClusterClient) -> tuple[GroupStatus, Overview | None]:
+        group = await fetch_group_status(cluster)
         if not group.shard:
             return group, None
         from raftkv.admin.shards.status import sharded_overview
 
         return group, await sharded_overview(cluster, group)
 
-    group, overview = options.run(ask)
+    group, overview = options.run(fetch)
     fields = asdict(group)
     if overview is not None:
         from raftkv.server.monitoring.overview import sharded_status
@@ -47,11 +47,11 @@ def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
         return bool(fields["is_serving"])
 
     console = table_console()
-    _show_verdict(console, fields)
+    _show_summary(console, fields)
     if overview is not None:
         if overview.shards:
             console.print("", table_of_shards(overview))
-        console.print(f"\n[shard {group.shard}] {group.verdict}", style=_STYLES[group.health], soft_wrap=True)
+        console.print(f"\n[shard {group.shard}] {group.summary}", style=_STYLES[group.health], soft_wrap=True)
     for line in address_lines(group):
         console.print(line, soft_wrap=True)
     for part in (table_of(group, notes={}), usage_table_of(group), releases(group)):
@@ -60,8 +60,8 @@ def run_status(options: ClusterOptions, *, is_json: bool) -> bool:
     return bool(fields["is_serving"])
 
 
-def _show_verdict(console: Console, fields: dict[str, Any]) -> None:
-    console.print(fields["verdict"], style=_STYLES[fields["health"]], soft_wrap=True)
+def _show_summary(console: Console, fields: dict[str, Any]) -> None:
+    console.print(fields["summary"], style=_STYLES[fields["health"]], soft_wrap=True)
     if (lag_ms := fields["backup_lag_ms"]) is not None:
         console.print(f"backup lag: {lag_ms // 1000} s")
     for line in (*fields["problems"], *fields.get("moves", ()), *fields["notes"]):
@@ -138,10 +138,10 @@ def usage_table_of(status: GroupStatus) -> Table:
 
 def _role_of(node: NodeSummary) -> str:
     words = [node.state]
-    if node.is_open:
+    if node.is_secret_optional:
         words.append("accepts nodes without cluster_secret")
-    if node.plain_links is not None:
-        words.append(f"{node.plain_links} links without TLS" if node.plain_links else "TLS")
+    if node.plaintext_links is not None:
+        words.append(f"{node.plaintext_links} links without TLS" if node.plaintext_links else "TLS")
     return ", ".join(words)
 
 
@@ -197,8 +197,8 @@ def table_of_shards(overview: Overview) -> Table:
             str(row.shard),
             row.health,
             row.leader or "-",
-            "-" if row.answering_count is None else f"{row.answering_count}/{row.voters_count}",
-            "-" if row.health == "failed" else str(row.survivable_failures),
+            "-" if row.reachable_count is None else f"{row.reachable_count}/{row.voters_count}",
+            "-" if row.health == "failed" else str(row.failure_tolerance),
             "-" if row.keys is None else f"{row.keys:,}",
             "-" if row.bytes is None else f"{row.bytes / (1 << 20):,.1f} MB",
             str(row.slots_count),

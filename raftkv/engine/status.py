@@ -157,7 +157,7 @@ class MemberStatus:
     #: True if it asks this node for a snapshot, because its state is damaged.
     is_corrupt: bool = False
     #: True if its data has differed from that of others, and was neither verified nor replaced since.
-    has_other_data: bool = False
+    is_inconsistent: bool = False
     #: How far its clock is ahead of the majority's time. None unless this node leads and hears it.
     clock_error_ms: int | None = None
     #: Its other ports for clients. All are 0 if it has not connected since this node started.

@@ -33,7 +33,7 @@ def test_each_client_is_told_the_ports_of_its_kind(tmp_path: Path) -> None:
                 assert all(b":%d@" % port in wire.call("CLUSTER", "NODES") for port in in_order)
                 assert wire.call("ROLE")[2] == ports[leader]
                 assert b"tcp_port:%d\r" % ports[follower] in wire.call("INFO", "server")
-        assert (leader.raft()["raft_tls_cluster"], leader.raft()["raft_plain_links"]) == ("yes", "0")
+        assert (leader.raft()["raft_tls_cluster"], leader.raft()["raft_plaintext_links"]) == ("yes", "0")
 
 
 def test_certificates_name_users_and_are_exchanged_on_sighup(tmp_path: Path) -> None:

@@ -106,7 +106,7 @@ def test_commands_and_joining(secured: Cluster) -> None:
         return done.stdout
 
     nodes = json.loads(output("status", "--json", "--port", str(follower.port)))["nodes"]
-    assert [(node["reachable"], node["plain_links"]) for node in nodes] == [(True, 0)] * 3
+    assert [(node["reachable"], node["plaintext_links"]) for node in nodes] == [(True, 0)] * 3
     output("backup", "archive", "--node", address)
     output("transfer-leader", "--node", address, "--to", str(follower.node_id))
     joiner = secured.join(secured.followers()[0])
@@ -193,7 +193,7 @@ def switch(steps: Steps) -> None:
     def settle(*, is_plain: bool) -> None:
         def is_settled() -> bool:
             found = [node.raft() for node in cluster.nodes]
-            is_tls = all(each["raft_plain_links"] == "0" for each in found)
+            is_tls = all(each["raft_plaintext_links"] == "0" for each in found)
             return is_tls != is_plain and "disconnected" not in str(found)
 
         cluster.wait_for(is_settled, "all links are up again")

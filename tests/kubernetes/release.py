@@ -160,7 +160,7 @@ class Release(contextlib.ExitStack):
                 return None
             nodes = [(node["address"].partition(".")[0], node) for node in status["nodes"]]
             found = sorted((pod, node["suffrage"]) for pod, node in nodes)
-            print(status["verdict"], status["problems"], found)
+            print(status["summary"], status["problems"], found)
             return dict(nodes) if found == expected and status["health"] == "ok" else None
 
         def are_ready() -> bool:

@@ -169,7 +169,7 @@ def test_tls_certificates_are_renewed_without_a_restart(
         release.install("--set=tls.secret=certificate")
         release.helm("test", "raftkv", "--logs")
         release.start_clients(authority)
-        assert [member["plain_links"] for member in release.wait_for_voters(3).values()] == [0, 0, 0]
+        assert [member["plaintext_links"] for member in release.wait_for_voters(3).values()] == [0, 0, 0]
     assert presented_names() == {"first"}
     before = release.processes()
     with release.step("renew the certificates"):

@@ -41,12 +41,12 @@ BUILD = 'raftkv_build_info{version="%d"}'
 CONNECTED = 'raftkv_network_peer_connected{To="%d"}'
 LAG = 'raftkv_follower_lag_entries{To="%d"}'
 MISMATCH = 'raftkv_digest_mismatch{member="3"}'
-CLOCK_ERROR = 'raftkv_clock_error_seconds{member="3"}'
+CLOCK_ERROR = 'raftkv_clock_offset_seconds{member="3"}'
 REPLACED = 'raftkv_member_replaced_timestamp_seconds{member="4"}'
 HEALTH = "raftkv_health"
-SURVIVABLE = "raftkv_survivable_failures"
+TOLERANCE = "raftkv_failure_tolerance"
 REJECTED = "redis_rejected_connections_total"
-TIME_LEAD = "raftkv_time_lead_seconds"
+TIME_LEAD = "raftkv_cluster_time_ahead_seconds"
 RELEASE_AGE = "raftkv_shard_release_age_seconds"
 REACHABLE = 'raftkv_shard_reachable{other="%d"}'
 NEEDS_REPAIR = "raftkv_shard_needs_repair"
@@ -70,13 +70,13 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
         "process_start_time_seconds": 0,
         "raftkv_node_id": node_id,
         "raftkv_server_has_leader": 1,
-        "raftkv_writes_refused": 0,
+        "raftkv_writes_rejected": 0,
         "raftkv_voters": 3,
         "raftkv_server_is_leader": node_id == 1,
         "raftkv_disk_slow": 0,
         "raftkv_disk_stalled": 0,
         REJECTED: 0,
-        **({HEALTH: 2, SURVIVABLE: 1} if node_id == 1 else {}),
+        **({HEALTH: 2, TOLERANCE: 1} if node_id == 1 else {}),
         "raftkv_disk_size_bytes": 100 * GB,
         "raftkv_disk_free_bytes": 20 * GB,
         "raftkv_disk_free_min_bytes": GB,
@@ -100,7 +100,7 @@ def healthy(node_id: int, minute: int) -> dict[str, float]:
 
 def without_node_3(node_id: int, minutes: int) -> Samples:
     lag = {LAG % 3: 1000 * minutes} if node_id == 1 else {}
-    return None if node_id == 3 else {CONNECTED % 3: 0, SURVIVABLE: 0, **lag}
+    return None if node_id == 3 else {CONNECTED % 3: 0, TOLERANCE: 0, **lag}
 
 
 def rolling_upgrade(node_id: int, minutes: int) -> Samples:
@@ -125,7 +125,7 @@ def rolling_upgrade(node_id: int, minutes: int) -> Samples:
     if is_new:
         samples |= {"process_start_time_seconds": 240 * node_id, BUILD % 1: STALE, BUILD % 2: 1, BACKUP: 0}
     if down_id:
-        samples |= {CONNECTED % down_id: 0, SURVIVABLE: 0, HEALTH: 1}
+        samples |= {CONNECTED % down_id: 0, TOLERANCE: 0, HEALTH: 1}
         samples |= {LAG % down_id: 1000 * (minutes % 4)}
     elif minutes < 12:  # the scrape meets an election
         samples["raftkv_server_has_leader"] = 0
@@ -137,10 +137,10 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     "no leader": (lambda _id, _: {"raftkv_server_has_leader": 0}, {"NoLeader": 2}),
     "one node is cut off": (lambda node_id, _: {"raftkv_server_has_leader": node_id != 3}, {}),
     "all are down": (lambda _id, _: None, {"NoLeader": 2, "NodeDown": 5}),
-    "one is down": (without_node_3, {"NodeDown": 5, "NoFailureToSpare": 10}),
-    "only two voters": (lambda _id, _: {"raftkv_voters": 2, SURVIVABLE: 0}, {}),
-    "four of five voters": (lambda _id, _: {"raftkv_voters": 5, SURVIVABLE: 1}, {}),
-    "no commits": (lambda _id, _: {"raftkv_commit_stalled": 1}, {"NothingCommitted": 1}),
+    "one is down": (without_node_3, {"NodeDown": 5, "NoFailureTolerance": 10}),
+    "only two voters": (lambda _id, _: {"raftkv_voters": 2, TOLERANCE: 0}, {}),
+    "four of five voters": (lambda _id, _: {"raftkv_voters": 5, TOLERANCE: 1}, {}),
+    "no commits": (lambda _id, _: {"raftkv_commit_stalled": 1}, {"CommitsStalled": 1}),
     "forgotten import": (
         lambda _id, _: {HEALTH: 0, "raftkv_importing": 1},
         {"ImportBlocksWrites": 5, "Degraded": 60},
@@ -155,54 +155,54 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     "added node": (lambda _id, _: {REPLACED: 0}, {}),
     "one slower disk": (lambda node_id, _: {"raftkv_disk_slow": node_id == 3}, {"DiskSlow": 5}),
     "hanging disk": (lambda node_id, _: {"raftkv_disk_stalled": node_id == 3}, {"DiskSlow": 5}),
-    "maxclients": (lambda _id, minutes: {REJECTED: minutes + 1}, {"ClientsRefused": 0}),
+    "maxclients": (lambda _id, minutes: {REJECTED: minutes + 1}, {"ConnectionsRejected": 0}),
     "crash loop": (
         lambda node_id, minutes: {"process_start_time_seconds": minutes + 1} if node_id == 3 else {},
-        {"NodeRestartsOften": 3},
+        {"FrequentRestarts": 3},
     ),
     "broken link": (lambda node_id, _: {CONNECTED % 3: 0} if node_id == 2 else {}, {"PeerLinkDown": 5}),
-    "disk is short": (lambda node_id, _: {"raftkv_writes_refused": node_id == 2}, {"WritesRefused": 1}),
+    "disk is short": (lambda node_id, _: {"raftkv_writes_rejected": node_id == 2}, {"WritesRejected": 1}),
     "other data, until the leader restarts": (
         lambda node_id, minutes: {MISMATCH: minutes == 0} if node_id == 1 else {},
         {"DigestMismatch": 0},
     ),
-    "wrong clock": (lambda node_id, _: {CLOCK_ERROR: -2} if node_id == 1 else {}, {"ClockWrong": 1}),
-    "time is ahead": (lambda node_id, _: {TIME_LEAD: 2} if node_id == 1 else {}, {"TimeAhead": 1}),
+    "wrong clock": (lambda node_id, _: {CLOCK_ERROR: -2} if node_id == 1 else {}, {"ClockSkew": 1}),
+    "time is ahead": (lambda node_id, _: {TIME_LEAD: 2} if node_id == 1 else {}, {"ClusterTimeAhead": 1}),
     "lag grows": (
         lambda node_id, minutes: {LAG % 3: 1000 * (minutes + 1)} if node_id == 1 else {},
-        {"FollowerBehind": 10},
+        {"ReplicationLag": 10},
     ),
     "lag shrinks": (lambda node_id, minutes: {LAG % 3: 10**6 - 10**4 * minutes} if node_id == 1 else {}, {}),
-    "elections": (lambda _id, minutes: {CHANGES: 2 + minutes}, {"LeaderChangesOften": 3}),
+    "elections": (lambda _id, minutes: {CHANGES: 2 + minutes}, {"FrequentLeaderChanges": 3}),
     "disk fills": (
         lambda _id, minutes: {"raftkv_disk_free_bytes": (15 - minutes / 10) * GB},
-        {"DiskFullSoon": 10},
+        {"DiskFillingUp": 10},
     ),
     "no room to compact": (
         lambda _id, _: {"raftkv_disk_free_min_bytes": 21 * GB},
-        {"DiskFullSoon": 10},
+        {"DiskFillingUp": 10},
     ),
-    "data near maxmemory": (lambda _id, _: {"redis_memory_max_bytes": 20 * GB}, {"MaxmemorySoon": 5}),
+    "data near maxmemory": (lambda _id, _: {"redis_memory_max_bytes": 20 * GB}, {"NearMaxmemory": 5}),
     "full cache": (lambda _id, _: {"redis_memory_max_bytes": 19 * GB, "raftkv_eviction_enabled": 1}, {}),
     "slow disk": (
         lambda _id, minutes: histogram(FSYNCS, 1000 * (FAULT_MINUTE + minutes), 100 * (minutes + 1)),
-        {"FsyncSlow": 10},
+        {"HighFsyncLatency": 10},
     ),
     "slow requests": (
         lambda _id, minutes: histogram(REQUESTS, 1000 * (FAULT_MINUTE + minutes), 100 * (minutes + 1)),
-        {"RequestsSlow": 10},
+        {"HighRequestLatency": 10},
     ),
-    "unknown outcomes": (lambda _id, minutes: {UNKNOWN: 10 * (minutes + 1)}, {"OutcomesUnknown": 10}),
-    "old certificate": (lambda _id, _: {EXPIRY: 14 * DAY_MINUTES * 60}, {"CertificateExpires": 0}),
+    "unknown outcomes": (lambda _id, minutes: {UNKNOWN: 10 * (minutes + 1)}, {"UnknownWriteOutcomes": 10}),
+    "old certificate": (lambda _id, _: {EXPIRY: 14 * DAY_MINUTES * 60}, {"CertificateExpiring": 0}),
     "failed reload": (lambda _id, _: {"raftkv_config_last_reload_successful": 0}, {"ReloadFailed": 5}),
     "last backup, then a restart": (
         lambda _id, minutes: {BACKUP: FAULT_MINUTE * 60 if minutes == 0 else 0},
         {"BackupTooOld": DAY_MINUTES + 121},
     ),
-    "broken backup": (lambda node_id, _: {"raftkv_backup_broken": node_id != 3}, {"BackupBroken": 1}),
-    "backup heals": (lambda _id, minutes: {"raftkv_backup_broken": minutes == 0}, {}),
-    "copier stopped": (lambda _id, minutes: {BACKUP_LAG: 61 + 60 * minutes}, {"BackupLags": 5}),
-    "copier stopped, and nodes restarted": (lambda _id, _: {BACKUP_LAG: STALE}, {"BackupLags": 5}),
+    "broken backup": (lambda node_id, _: {"raftkv_backup_failing": node_id != 3}, {"BackupFailing": 1}),
+    "backup heals": (lambda _id, minutes: {"raftkv_backup_failing": minutes == 0}, {}),
+    "copier stopped": (lambda _id, minutes: {BACKUP_LAG: 61 + 60 * minutes}, {"BackupLagging": 5}),
+    "copier stopped, and nodes restarted": (lambda _id, _: {BACKUP_LAG: STALE}, {"BackupLagging": 5}),
     "copier does not reach a node": (lambda node_id, _: {BACKUP_LAG: 900} if node_id == 1 else {}, {}),
     "unfinished upgrade": (
         lambda node_id, _: {BUILD % 1: STALE, BUILD % 2: 1} if node_id == 1 else {},
@@ -216,9 +216,9 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
 SHARD_FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     "restored": (lambda _id, _: {NEEDS_REPAIR: 1, SHARED: STALE}, {"ShardNeedsRepair": 1}),
     "short release": (lambda _id, _: {RELEASE_AGE: 0.05}, {}),
-    "stuck release": (lambda _id, minutes: {RELEASE_AGE: 11 + 60 * minutes}, {"ReleaseStuck": 0}),
+    "stuck release": (lambda _id, minutes: {RELEASE_AGE: 11 + 60 * minutes}, {"SlotMigrationStuck": 0}),
     "link to shard 1": (lambda node_id, _: {REACHABLE % 1: node_id != 2}, {"ShardLinkDown": 5}),
-    "old users": (lambda _id, _: {SHARED: FAULT_MINUTE - 1}, {"SharedRowsLag": 2}),
+    "old users": (lambda _id, _: {SHARED: FAULT_MINUTE - 1}, {"ShardSettingsStale": 2}),
     "users follow a scrape later": (lambda _id, minutes: {SHARED: FAULT_MINUTE + minutes - 1}, {}),
 }
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, Login
 from raftkv.admin.reporter import Reporter
-from raftkv.admin.status import ask_cluster
-from raftkv.server.monitoring.verdict import GroupStatus
+from raftkv.admin.status import fetch_group_status
+from raftkv.server.monitoring.health import GroupStatus
 
 
 class RecordingReporter(Reporter):
@@ -30,4 +30,4 @@ class RecordingReporter(Reporter):
 async def status_at(address: Address, *, login: Login) -> GroupStatus:
     """Return what `raftkv status` would print for this node. Raises AdminError."""
     with ClusterClient([address], login=login) as cluster:
-        return await ask_cluster(cluster)
+        return await fetch_group_status(cluster)

@@ -14,11 +14,11 @@ from raftkv.admin.connection import (
     AdminError,
     Refused,
 )
-from raftkv.admin.status import ANSWER_SECONDS_MAX, ask_cluster, collect_reports
+from raftkv.admin.status import REPLY_SECONDS_MAX, collect_reports, fetch_group_status
 from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.status import ErrorCode
-from raftkv.server.monitoring.overview import Overview, judge_shard, overview_of, without_table
-from raftkv.server.monitoring.verdict import GroupStatus, NodeSummary
+from raftkv.server.monitoring.health import GroupStatus, NodeSummary
+from raftkv.server.monitoring.overview import Overview, assess_shard, overview_of, without_table
 from raftkv.server.sharding.state.views import ClusterView, ShardState
 
 
@@ -38,10 +38,10 @@ async def ask_overview(cluster: ClusterClient, own: GroupStatus | None = None) -
 
     `own` is the status of that node's shard, if the caller has it already.
     """
-    own = own or await ask_cluster(cluster)
+    own = own or await fetch_group_status(cluster)
 
     async def ask(node: Address) -> ClusterView:
-        reply = await cluster.on_node(node, "RAFT", "SHARDS", seconds_max=ANSWER_SECONDS_MAX)
+        reply = await cluster.on_node(node, "RAFT", "SHARDS", seconds_max=REPLY_SECONDS_MAX)
         return decode_reply(node, reply, ClusterView)
 
     def address_of(node: NodeSummary) -> Address:
@@ -49,9 +49,9 @@ async def ask_overview(cluster: ClusterClient, own: GroupStatus | None = None) -
         return Address(host, port, cluster.tls)
 
     # A damaged node has no slot table.
-    sound = [node for node in own.nodes if node.role and not node.corruption]
+    intact = [node for node in own.nodes if node.role and not node.corruption]
     view = await ask(
-        address_of(sound[0]) if sound and any(node.corruption for node in own.nodes) else cluster.node
+        address_of(intact[0]) if intact and any(node.corruption for node in own.nodes) else cluster.node
     )
     groups = {view.own_number: own}
     answers = {}
@@ -59,7 +59,7 @@ async def ask_overview(cluster: ClusterClient, own: GroupStatus | None = None) -
     async def ask_shard(shard: ShardState) -> None:
         if shard.number not in groups:
             found = await collect_reports(cluster.for_nodes(Address(*node) for node in shard.nodes))
-            groups[shard.number] = judge_shard(shard, found.reports, found.refusals)
+            groups[shard.number] = assess_shard(shard, found.reports, found.refusals)
         group = groups[shard.number]
         if group.serves_reads:
             leader = next(node for node in group.nodes if node.id == group.leader)

@@ -35,7 +35,7 @@ from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.config.sources import config_from, read_toml
 from raftkv.server.core.keyspace.ownership import SlotRanges
 from raftkv.server.core.session.session import SUPERVISOR_NAME
-from raftkv.server.monitoring.verdict import REFUSAL_MARKS, GroupStatus, NodeSummary, judge
+from raftkv.server.monitoring.health import REFUSAL_LABELS, GroupStatus, NodeSummary, assess_group
 from raftkv.server.sharding.state.table import count_slots
 from raftkv.server.sharding.state.views import ClusterView
 
@@ -166,7 +166,7 @@ class Supervisor:
             found = await collect_reports(cluster)
         for reason in found.join_reasons:
             self._on_waiting(reason)
-        status = judge(found.reports, found.refusals)
+        status = assess_group(found.reports, found.refusals)
         by_id = {node.id: node for node in status.nodes}
         by_address = {node.address: node for node in status.nodes}  # the latest member at each address
         leader = status.leader
@@ -175,7 +175,7 @@ class Supervisor:
             refusal = found.refusals.get(str(address))
             unknown = NodeSummary(node_id, str(address), suffrage="removed" if status.leader else None)
             if refusal is not None:
-                unknown = replace(unknown, state=REFUSAL_MARKS[refusal], reachable=True, refusal=refusal)
+                unknown = replace(unknown, state=REFUSAL_LABELS[refusal], reachable=True, refusal=refusal)
             node = by_address.get(str(address)) or by_id.get(node_id, unknown)
             if node.id == status.leader:
                 leader = node_id

@@ -329,12 +329,12 @@ class CorruptionCheck:
             return
         names = ", ".join(map(str, sorted(state.corrupt or state.differing)))
         if state.corrupt:
-            verdict = f"the data of node {names} differs from the majority, and will be replaced"
+            summary = f"the data of node {names} differs from the majority, and will be replaced"
         elif names:
-            verdict = f"the data of node {names} differs; a resync needs a majority that agrees on all data"
+            summary = f"the data of node {names} differs; a resync needs a majority that agrees on all data"
         else:
-            verdict = "no node is known to have different data any more"
+            summary = "no node is known to have different data any more"
         index = self.comparison.index
         event = "data_differ" if names else "data_same"
         fields = {"event": event, "index": index, "differing": sorted(state.differing)}
-        log.log(logging.ERROR if names else logging.INFO, "entry %d: %s", index, verdict, extra=fields)
+        log.log(logging.ERROR if names else logging.INFO, "entry %d: %s", index, summary, extra=fields)

@@ -147,7 +147,7 @@ def _state_of(probe: NodeProbe, session: Session) -> SourceState:
         is_leader=probe.engine.group.is_serving,
         applied_index=status.raft.last_applied,
         members=[(each.host, each.port) for each in status.members],
-        corrupt_ids=[each.node_id for each in status.members if each.is_corrupt or each.has_other_data],
+        corrupt_ids=[each.node_id for each in status.members if each.is_corrupt or each.is_inconsistent],
         state_bytes=probe.engine.disks.kv_store.table_bytes(),
     )
 

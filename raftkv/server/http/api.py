@@ -1,6 +1,6 @@
 """The /v1 endpoints, which run Redis commands as the authenticated user; see docs/start/clients.md.
 
-The route handlers raise HttpRefusal, which `server` turns into an error response.
+The route handlers raise HttpError, which `server` turns into an error response.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftkv.server.core.commands.data.stream_groups import parse_stream_read
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.keyspace.slots import tag_of
 from raftkv.server.core.resp.replies import CommandError
-from raftkv.server.http.caller import Caller, HttpRefusal
+from raftkv.server.http.caller import Caller, HttpError
 from raftkv.server.http.connections import HttpConnection
 
 JSON_BYTES_MAX: Final = 1 << 20
@@ -83,14 +83,14 @@ class _NewLeader(msgspec.Struct, forbid_unknown_fields=True):
 async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     """Handle GET /v1/keys/KEY: respond with the key's string value, ETag and remaining TTL.
 
-    Raises HttpRefusal if the key does not exist or the read fails.
+    Raises HttpError if the key does not exist or the read fails.
     """
     await _read_query(request, caller)
     key = _key_of(request)
-    ttl = [(b"pttl", key)] if caller.may(b"pttl", key) else []
+    ttl = [(b"pttl", key)] if caller.is_allowed(b"pttl", key) else []
     value, *ttl_ms = await caller.call_all([(b"get", key), *ttl])
     if value is None:
-        raise HttpRefusal("ERR no such key", 404)
+        raise HttpError("ERR no such key", 404)
     headers = {"ETag": _etag_of(value), "Content-Length": str(len(value))}
     if ttl_ms and ttl_ms[0] >= 0:
         headers["X-Ttl-Ms"] = str(ttl_ms[0])
@@ -101,7 +101,7 @@ async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
 async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     """Handle PUT /v1/keys/KEY: store the request body as the key's string value.
 
-    Raises HttpRefusal if the request is invalid, a precondition is not met, or the write fails.
+    Raises HttpError if the request is invalid, a precondition is not met, or the write fails.
     """
     query = await _read_query(request, caller, "ttl")
     key = _key_of(request)
@@ -118,7 +118,7 @@ async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
         case None, str(etags):
             options += [b"ifdeq", await _expected_digest(request, caller, key, etags)]
         case _:
-            raise HttpRefusal("ERR unsupported precondition; use either If-Match or If-None-Match: *")
+            raise HttpError("ERR unsupported precondition; use either If-Match or If-None-Match: *")
     if await caller.call(*_once(request, caller, [b"set", key, value, *options])) is None:
         raise _condition_failed()
     return web.Response(status=204, headers={"ETag": _etag_of(value)})
@@ -127,19 +127,19 @@ async def put_key(request: web.BaseRequest, caller: Caller) -> web.StreamRespons
 async def delete_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     """Handle DELETE /v1/keys/KEY: delete the key, subject to an optional If-Match precondition.
 
-    Raises HttpRefusal if the key is missing, a precondition is unsupported or not met, or the write fails.
+    Raises HttpError if the key is missing, a precondition is unsupported or not met, or the write fails.
     """
     await _read_query(request, caller)
     key = _key_of(request)
     etags = request.headers.get("If-Match")
     if "If-None-Match" in request.headers:
-        raise HttpRefusal("ERR unsupported precondition; DELETE only supports If-Match")
+        raise HttpError("ERR unsupported precondition; DELETE only supports If-Match")
     if etags is None or etags == "*":
         command = [b"del", key]
     else:
         command = [b"delex", key, b"ifdeq", await _expected_digest(request, caller, key, etags)]
     if not await caller.call(*_once(request, caller, command)):
-        raise HttpRefusal("ERR no such key", 404) if etags is None else _condition_failed()
+        raise HttpError("ERR no such key", 404) if etags is None else _condition_failed()
     return web.Response(status=204)
 
 
@@ -171,13 +171,13 @@ async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes,
     """Convert the If-Match header value `etags` into the digest argument for the IFDEQ option.
 
     IFDEQ takes a single digest, so if the header lists several ETags, the key's current digest is used.
-    Raises HttpRefusal if the current digest is not among them.
+    Raises HttpError if the current digest is not among them.
     """
     digests = [found[1].encode() for found in map(_ETAG.fullmatch, etags.split(",")) if found]
     if len(digests) == 1:
         return digests[0]
     if digests and "Idempotency-Key" in request.headers:  # a retry could pick a different digest
-        raise HttpRefusal("ERR If-Match must contain only one ETag when used with Idempotency-Key")
+        raise HttpError("ERR If-Match must contain only one ETag when used with Idempotency-Key")
     digest: bytes | None = await caller.call(b"digest", key)
     if digest is None or digest not in digests:
         raise _condition_failed()
@@ -187,20 +187,20 @@ async def _expected_digest(request: web.BaseRequest, caller: Caller, key: bytes,
 def _once(request: web.BaseRequest, caller: Caller, command: list[bytes]) -> list[bytes]:
     """Return the write `command`, wrapped in ONCE if the request has an Idempotency-Key header.
 
-    ONCE stores the reply so that a retry does not repeat the write. Raises HttpRefusal.
+    ONCE stores the reply so that a retry does not repeat the write. Raises HttpError.
     """
     if "Idempotency-Key" not in request.headers:
         return command
     found = _IDEMPOTENCY_KEY.fullmatch(request.headers["Idempotency-Key"])
     if found is None:
-        raise HttpRefusal("ERR Idempotency-Key must be 1 to 255 printable ASCII characters")
+        raise HttpError("ERR Idempotency-Key must be 1 to 255 printable ASCII characters")
     user = caller.session.user
     prefix = b"idempotency:%b:" % user.name
     once = [b"once", prefix + found[2].encode(), b"%d" % IDEMPOTENCY_SECONDS]
     spec = caller.server.commands.lookup(b"once")
     if spec is not None and user.denial(spec, once):
         rules = f"+once ~{decode_text(prefix)}*"
-        raise HttpRefusal(f"NOPERM Idempotency-Key requires the ACL rules {rules}")
+        raise HttpError(f"NOPERM Idempotency-Key requires the ACL rules {rules}")
     if caller.shard and caller.session.db == 0:
         once[1] = _record_in_slot(caller, prefix, found[2].encode(), caller.slot_of(command))
     return once + command
@@ -210,23 +210,23 @@ def _record_in_slot(caller: Caller, prefix: bytes, name: bytes, slot: int | None
     """Return the key under which a shard stores the reply for the Idempotency-Key `name`.
 
     A hash tag places this key in the same `slot` as the written key, so that both migrate together.
-    Raises HttpRefusal if there is no slot, or if `name` was used before the cluster was sharded.
+    Raises HttpError if there is no slot, or if `name` was used before the cluster was sharded.
     """
     if slot is None:
-        raise HttpRefusal("ERR in a sharded cluster, Idempotency-Key requires a valid command with a key")
+        raise HttpError("ERR in a sharded cluster, Idempotency-Key requires a valid command with a key")
     if caller.server.lacks_users:
-        raise HttpRefusal(errors.BEHIND.text)
+        raise HttpError(errors.BEHIND.text)
     # A node with a slot table has already applied every write that preceded `raftkv shard init`.
     keyspace = caller.server.executor.begin_read(0)
     if keyspace.serves(0, prefix + name) and keyspace.peek(prefix + name) is not None:
-        raise HttpRefusal(
+        raise HttpError(
             "ERR this Idempotency-Key was used before the cluster was sharded, nothing was done", 422
         )
     return b"%b{%b}%b" % (prefix, tag_of(slot), name)
 
 
-def _condition_failed() -> HttpRefusal:
-    return HttpRefusal("ERR precondition failed, nothing was done", 412)
+def _condition_failed() -> HttpError:
+    return HttpError("ERR precondition failed, nothing was done", 412)
 
 
 # -- arbitrary commands -------------------------------------------------------------------------
@@ -235,7 +235,7 @@ def _condition_failed() -> HttpRefusal:
 async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     """Run the Redis command in the request's JSON body, and send its reply as JSON.
 
-    Raises HttpRefusal if the command is invalid, fails, or requires a persistent connection (e.g. BLPOP).
+    Raises HttpError if the command is invalid, fails, or requires a persistent connection (e.g. BLPOP).
     """
     await _read_query(request, caller)
     words = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _Command)
@@ -252,7 +252,7 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
             with suppress(CommandError):  # running the command reports the error
                 needs_connection = parse_stream_read(args).timeout_ms is not None
         if needs_connection:
-            raise HttpRefusal(f"ERR '{spec.name.decode()}' is not supported over HTTP; use a Redis client")
+            raise HttpError(f"ERR '{spec.name.decode()}' is not supported over HTTP; use a Redis client")
         if (spec.wrapped or spec).name in (b"eval", b"evalsha", b"fcall"):
             call = caller.call_script
         if "readonly" not in spec.flags:  # ONCE rejects commands it cannot make idempotent, such as PUBLISH
@@ -261,7 +261,7 @@ async def run_command(request: web.BaseRequest, caller: Caller) -> web.StreamRes
 
 
 def _argument_of(word: bytes) -> bytes:
-    """Convert a JSON number, string or base64 object into a command argument. Raises HttpRefusal."""
+    """Convert a JSON number, string or base64 object into a command argument. Raises HttpError."""
     if word[0] in b"-0123456789":
         return word
     return _decode(word, str).encode() if word.startswith(b'"') else _decode(word, _Binary).base64
@@ -278,14 +278,14 @@ async def list_members(request: web.BaseRequest, caller: Caller) -> web.StreamRe
 async def add_member(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     """Handle POST /v1/members: add the node at the given address, and respond with its node id.
 
-    Raises HttpRefusal if the body is invalid, or RAFT ADD fails.
+    Raises HttpError if the body is invalid, or RAFT ADD fails.
     """
     await _read_query(request, caller)
     wanted = _decode(await _read_body(request, caller, JSON_BYTES_MAX), _NewMember)
     try:
         host, port, peer_port = parse_address(wanted.address)
     except ValueError as refusal:
-        raise HttpRefusal(f"ERR the address {refusal}") from None
+        raise HttpError(f"ERR the address {refusal}") from None
     learner = [b"learner"] if wanted.learner else []
     address = (host.encode(), b"%d" % port, b"peerport", b"%d" % peer_port)
     return json_response({"id": await caller.call(b"raft", b"add", *learner, *address)}, status=201)
@@ -298,12 +298,12 @@ async def remove_member(request: web.BaseRequest, caller: Caller) -> web.StreamR
 
 
 async def get_leader(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
-    """Respond with the leader's id, host and port. Raises HttpRefusal, for example if no leader is known."""
+    """Respond with the leader's id, host and port. Raises HttpError, for example if no leader is known."""
     await _read_query(request, caller)
     for member in await _members(caller):
         if member["role"] == "leader":
             return json_response({name: member[name] for name in ("id", "host", "port")})
-    raise HttpRefusal("CLUSTERDOWN no leader is known")
+    raise HttpError("CLUSTERDOWN no leader is known")
 
 
 async def change_leader(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
@@ -353,7 +353,7 @@ async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> 
     pairs = parse_qsl(text, keep_blank_values=True, errors="surrogateescape")
     query = {name: value.encode("utf-8", "surrogateescape") for name, value in pairs}
     if len(query) < len(pairs) or query.keys() - {"db", *names}:
-        raise HttpRefusal(f"ERR unknown or duplicate query parameter; allowed: {', '.join([*names, 'db'])}")
+        raise HttpError(f"ERR unknown or duplicate query parameter; allowed: {', '.join([*names, 'db'])}")
     if (db := query.pop("db", b"0")) != b"0":
         await caller.call(b"select", db)
         if caller.shard > FIRST_SHARD and caller.session.db != 0:
@@ -364,26 +364,26 @@ async def _read_query(request: web.BaseRequest, caller: Caller, *names: str) -> 
 async def _read_body(request: web.BaseRequest, caller: Caller, bytes_max: int) -> bytes:
     too_large = f"ERR request body is larger than {bytes_max} bytes, nothing was done"
     if request.headers.get("Content-Encoding", "identity") != "identity":
-        raise HttpRefusal("ERR request body must not be compressed", 415)
+        raise HttpError("ERR request body must not be compressed", 415)
     if request.headers.get("Transfer-Encoding", "chunked").lower() != "chunked":
-        raise HttpRefusal("ERR unsupported Transfer-Encoding; only chunked is supported", 501)
+        raise HttpError("ERR unsupported Transfer-Encoding; only chunked is supported", 501)
     if request.content_length is None and "Transfer-Encoding" not in request.headers:
-        raise HttpRefusal("ERR missing Content-Length header", 411)
+        raise HttpError("ERR missing Content-Length header", 411)
     if "Content-Range" in request.headers:
-        raise HttpRefusal("ERR Content-Range is not supported")
+        raise HttpError("ERR Content-Range is not supported")
     if (request.content_length or 0) > bytes_max:
-        raise HttpRefusal(too_large, 413)
+        raise HttpError(too_large, 413)
     await caller.reserve(request.content_length or 0)
     body = bytearray()
     try:
         async for chunk in caller.http.body(request):
             if len(body) + len(chunk) > bytes_max:
-                raise HttpRefusal(too_large, 413)
+                raise HttpError(too_large, 413)
             if request.content_length is None:
                 await caller.reserve(len(chunk))
             body += chunk
     except web.RequestPayloadError:
-        raise HttpRefusal("ERR malformed request body, nothing was done") from None
+        raise HttpError("ERR malformed request body, nothing was done") from None
     return bytes(body)
 
 
@@ -391,7 +391,7 @@ def _decode(text: bytes, kind: type[_Body]) -> _Body:
     try:
         return msgspec.json.decode(text or b"{}", type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as fault:
-        raise HttpRefusal(f"ERR invalid body: {fault}") from None
+        raise HttpError(f"ERR invalid body: {fault}") from None
 
 
 def json_response(value: object, *, status: int = 200) -> web.Response:

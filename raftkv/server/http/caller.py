@@ -56,7 +56,7 @@ _NOT_RUN: Final = (
 )
 
 
-class HttpRefusal(Exception):
+class HttpError(Exception):
     """Aborts an HTTP request with an error response. The message starts with a Redis prefix, such as ERR."""
 
     def __init__(self, text: str, status: int = 0) -> None:
@@ -66,7 +66,7 @@ class HttpRefusal(Exception):
         self.status = status or _STATUSES.get(text.partition(" ")[0], known[0] if known else 400)
 
 
-class Elsewhere(HttpRefusal):
+class HttpRedirect(HttpError):
     """Aborts an HTTP request with a 307 redirect to a node in another shard."""
 
     def __init__(self, text: str, url: str) -> None:
@@ -89,7 +89,7 @@ class Caller(asyncio.Transport):
         self.http = http
         self._reader = hiredis.Reader(notEnoughData=_INCOMPLETE)
         self._unparsed: deque[memoryview] = deque()
-        self._has_news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         #: True while a read-only command runs. Dropping any other reply leaves the outcome unknown.
         self._is_reading = False
         #: The error that closed the connection, or None while it is open.
@@ -103,33 +103,33 @@ class Caller(asyncio.Transport):
         self._budget = server.clients.context.budget
         self._budget.add(self.session.client_id, self)
 
-    async def log_in(self, credentials: tuple[bytes, bytes] | None) -> None:
+    async def authenticate(self, credentials: tuple[bytes, bytes] | None) -> None:
         """Authenticate with `credentials`, a username and password, or as the default user if None.
 
-        Raises HttpRefusal if authentication fails or the node has too many concurrent HTTP requests.
+        Raises HttpError if authentication fails or the node has too many concurrent HTTP requests.
         """
         # HELLO needs no permission, and blocks until the node can determine whether a password is required.
         self._connection.client.set_ignores_pause(True)
         try:
             await self.call(b"hello", b"2", *((b"auth", *credentials) if credentials else ()))
-        except HttpRefusal as refusal:
+        except HttpError as refusal:
             if str(refusal).startswith("NOAUTH"):
-                raise HttpRefusal("NOAUTH authentication required; use HTTP Basic authentication") from None
+                raise HttpError("NOAUTH authentication required; use HTTP Basic authentication") from None
             raise
         self._connection.client.set_ignores_pause(False)
         if not self.http.maybe_admit():
-            raise HttpRefusal(_OVERLOADED)
+            raise HttpError(_OVERLOADED)
         # A command may be queued this long behind long-running commands; see `DeadlineClock`.
-        self.http.allow(REQUEST_SECONDS + 2 * self.server.settings.config.busy_ms_max / 1000)
+        self.http.set_timeout(REQUEST_SECONDS + 2 * self.server.settings.config.busy_ms_max / 1000)
 
     def check(self, *args: bytes) -> None:
-        """Raise HttpRefusal unless the user may run this command. A denial appears in ACL LOG."""
+        """Raise HttpError unless the user may run this command. A denial appears in ACL LOG."""
         try:
             check_permissions(self.session, self.server.commands.resolve([*args]), [*args])
         except CommandError as refused:
-            raise HttpRefusal(refused.reply.text) from None
+            raise HttpError(refused.reply.text) from None
 
-    def may(self, *args: bytes) -> bool:
+    def is_allowed(self, *args: bytes) -> bool:
         """True if the user's ACL rules allow the command `args`. Raises CommandError if it is invalid.
 
         Returns False if the command must wait for this node to catch up, because its ACLs may be stale.
@@ -140,23 +140,23 @@ class Caller(asyncio.Transport):
     async def reserve(self, size_bytes: int) -> None:
         """Reserve `size_bytes` in the memory budget for the request body, waiting if necessary.
 
-        Raises HttpRefusal if the request is aborted while waiting, due to memory pressure or shutdown.
+        Raises HttpError if the request is aborted while waiting, due to memory pressure or shutdown.
         """
 
         def on_granted() -> None:
             self._body_bytes += _COPIES * size_bytes
             self._awaits_memory = False
-            self._has_news.set()
+            self._wakeup.set()
 
         self._awaits_memory = True
         client_id = self.session.client_id
         if self._end is None and self._budget.maybe_grant_input(client_id, _COPIES * size_bytes, on_granted):
             on_granted()
         while self._awaits_memory and self._end is None:
-            self._has_news.clear()
-            await self._has_news.wait()
+            self._wakeup.clear()
+            await self._wakeup.wait()
         if self._end is not None:
-            raise HttpRefusal(_OVERLOADED)
+            raise HttpError(_OVERLOADED)
 
     def measure(self) -> Usage:
         """Return this request's memory usage and transfer progress, for the memory budget."""
@@ -177,12 +177,12 @@ class Caller(asyncio.Transport):
         self._connection.cut_off("total", "its HTTP request holds memory that other clients need")
 
     async def call(self, *args: bytes) -> Any:
-        """Run a Redis command and return its reply. Raises HttpRefusal on an error reply."""
+        """Run a Redis command and return its reply. Raises HttpError on an error reply."""
         (reply,) = await self.call_all([args])
         return reply
 
     async def call_script(self, *args: bytes) -> Any:
-        """Run a script that may write, and return its reply. Raises HttpRefusal on an error reply.
+        """Run a script that may write, and return its reply. Raises HttpError on an error reply.
 
         Errors returned by the script itself always get HTTP status 422, even if they look like server errors.
         Otherwise a client might retry a script that has already modified data.
@@ -192,16 +192,16 @@ class Caller(asyncio.Transport):
         raised = self._connection.replies.record_errors()
         try:
             return await self.call(*args)
-        except Elsewhere:
+        except HttpRedirect:
             raise
-        except HttpRefusal as refusal:
+        except HttpError as refusal:
             was_not_run = any(error is each for error in raised for each in _NOT_RUN)
             if not (was_not_run or refusal.status == 504 or self.is_closing()):
                 refusal.status = 422
             raise
 
     async def call_all(self, commands: Sequence[Sequence[bytes]]) -> list[Any]:
-        """Run commands as a pipeline, and return their replies. Raises HttpRefusal at the first error."""
+        """Run commands as a pipeline, and return their replies. Raises HttpError at the first error."""
         specs = [self.server.commands.find([*args]) for args in commands]
         self._is_reading = all(spec is not None and "readonly" in spec.flags for spec in specs)
         self._check_slot(commands[0])
@@ -211,14 +211,14 @@ class Caller(asyncio.Transport):
             if first:
                 await self.http.wait_for_time_slice()
             if self._end is not None or self.session.is_closing:
-                raise HttpRefusal(_NOT_STARTED)
+                raise HttpError(_NOT_STARTED)
             self._connection.data_received(data[first : first + _STEP_BYTES])
         try:
             return [await self._next_reply() for _ in commands]
-        except HttpRefusal as refusal:
+        except HttpError as refusal:
             if self.shard and str(refusal).startswith("MOVED "):  # the slot migrated after the check
                 self._check_slot(commands[0])
-                raise HttpRefusal("TRYAGAIN the slot was just migrated to another shard") from None
+                raise HttpError("TRYAGAIN the slot was just migrated to another shard") from None
             raise
 
     # -- shards -----------------------------------------------------------------------------
@@ -234,22 +234,22 @@ class Caller(asyncio.Transport):
         return first_slot_of(spec, [*args]) if spec is not None and spec.accepts(len(args)) else None
 
     def _check_slot(self, args: Sequence[bytes]) -> None:
-        """Raise HttpRefusal if the command's keys are in another shard."""
+        """Raise HttpError if the command's keys are in another shard."""
         slot = self.slot_of(args)
         if slot is not None and self.server.shards.redirects.is_elsewhere(slot):
             raise self.redirect(self.server.shards.map.owner_of(slot), f"slot {slot}")
 
-    def redirect(self, number: int, what: str) -> HttpRefusal:
+    def redirect(self, number: int, what: str) -> HttpError:
         """Return a redirect to shard `number`, or an error if no HTTP address is known for that shard.
 
         `what` names the requested data in the error text, such as "slot 7".
         """
         if number == self.shard or self.server.shards.map.report_for(number) is None:
-            return HttpRefusal(f"CLUSTERDOWN the nodes that serve {what} are not known yet")
+            return HttpError(f"CLUSTERDOWN the nodes that serve {what} are not known yet")
         if url := self.url_of(number):
-            return Elsewhere(f"MOVED {what} is in shard {number}, at {url}", url)
+            return HttpRedirect(f"MOVED {what} is in shard {number}, at {url}", url)
         port = "an HTTP port with TLS" if self.server.settings.config.http_tls else "an HTTP port"
-        return HttpRefusal(f"ERR {what} is in shard {number}, which has no node with {port}", 421)
+        return HttpError(f"ERR {what} is in shard {number}, which has no node with {port}", 421)
 
     def url_of(self, number: int) -> str | None:
         """Return the URL of a node of shard `number`, preferably a reachable one. None if none is known.
@@ -274,12 +274,12 @@ class Caller(asyncio.Transport):
                     self._unparsed.appendleft(rest)
                 await self.http.wait_for_time_slice()
             elif self._end is not None:
-                raise HttpRefusal(self._end)
+                raise HttpError(self._end)
             else:
-                self._has_news.clear()
-                await self._has_news.wait()
+                self._wakeup.clear()
+                await self._wakeup.wait()
         if isinstance(reply, hiredis.ReplyError):
-            raise HttpRefusal(str(reply))
+            raise HttpError(str(reply))
         return reply
 
     # -- transport interface used by `Connection` -------------------------------------------
@@ -288,7 +288,7 @@ class Caller(asyncio.Transport):
         if self._end is None:
             self._reply_bytes += _COPIES * len(data)
             self._unparsed.append(memoryview(data))
-            self._has_news.set()
+            self._wakeup.set()
 
     def close(self) -> None:
         # Only reads are pipelined here, so an unstarted command means that the request has written nothing.
@@ -302,7 +302,7 @@ class Caller(asyncio.Transport):
     def _finish(self, reason: str) -> None:
         if self._end is None:
             self._end = reason
-            self._has_news.set()
+            self._wakeup.set()
             asyncio.get_running_loop().call_soon(self._connection.connection_lost, None)
 
     def is_closing(self) -> bool:

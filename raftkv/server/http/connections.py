@@ -128,7 +128,7 @@ class HttpConnection(asyncio.Protocol):
         #: Bytes of the current request body fed to aiohttp so far.
         self._body_bytes = 0
         self._is_malformed = False
-        self._has_logged_in = False
+        self._has_authenticated = False
         #: True while the rest of a request body is being discarded after the response. Such connections are
         #: evicted first at the connection limit.
         self.is_discarding = False
@@ -157,7 +157,7 @@ class HttpConnection(asyncio.Protocol):
         """Finish the current request, if any, and start feeding the next request's headers to aiohttp."""
         if self in self._connections.busy:
             self._connections.busy.remove(self)
-            self._has_logged_in = True
+            self._has_authenticated = True
         if self in self._connections.open and not self._is_malformed:  # else aiohttp closes the connection
             self._body_bytes = 0
             self._feeding_header = asyncio.create_task(self._feed_header())
@@ -166,7 +166,7 @@ class HttpConnection(asyncio.Protocol):
         left_bytes = HEADER_BYTES_MAX
         has_begun = False
         await self._has_input.wait()
-        if not self._has_logged_in and unsent_bytes_of(self._transport) > ANONYMOUS_UNREAD_BYTES_MAX:
+        if not self._has_authenticated and unsent_bytes_of(self._transport) > ANONYMOUS_UNREAD_BYTES_MAX:
             self.abort()
             return
         while left_bytes:
@@ -224,7 +224,7 @@ class HttpConnection(asyncio.Protocol):
 
     # -- the socket -------------------------------------------------------------------------
 
-    def allow(self, seconds: float) -> None:
+    def set_timeout(self, seconds: float) -> None:
         """Set the connection to be aborted `seconds` from now, replacing any previous deadline."""
         if self in self._connections.open:
             self._forget()
@@ -245,7 +245,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)  # uvloop transports do not subclass it
         self._connections.make_space()
         self._connections.open[self] = None
-        self.allow(FIRST_HEADER_SECONDS)
+        self.set_timeout(FIRST_HEADER_SECONDS)
         self._protocol.connection_made(transport)
         self.next_request()
 

@@ -32,7 +32,7 @@ from raftkv.engine.transport.acceptor import AcceptLimits
 from raftkv.server.core.clients.listener import backlog
 from raftkv.server.core.session.auth import with_passwords
 from raftkv.server.http.api import HEADERS, ROUTES, ApiHandler, json_response
-from raftkv.server.http.caller import Caller, Elsewhere, HttpRefusal
+from raftkv.server.http.caller import Caller, HttpError, HttpRedirect
 from raftkv.server.http.connections import (
     DISCARD_SECONDS,
     HTTP_CONNECTIONS_MAX,
@@ -75,9 +75,9 @@ async def serve_http(node: RunningNode) -> AsyncIterator[None]:
         closing(StatusCollector()) as collector,
     ):
         web_server = web.Server(
-            _Site(node, collector).answer,
+            _Site(node, collector).handle,
             request_factory=_make_request,
-            lingering_time=0,  # `answer` discards the rest of a body
+            lingering_time=0,  # `handle` discards the rest of a body
             handler_cancellation=True,
             auto_decompress=False,
             max_line_size=LINE_BYTES_MAX,
@@ -128,31 +128,31 @@ class _Site:
         for method, path, route in routes:
             self._routes.setdefault(re.compile(path, re.DOTALL), {})[method] = route
 
-    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Handle one HTTP request within its deadline, converting any error into an error response.
 
         Raises ConnectionError if the client disconnected before the request started.
         """
         connection = _connection_of(request)
-        connection.allow(REQUEST_SECONDS)
+        connection.set_timeout(REQUEST_SECONDS)
         try:
             await connection.wait_for_time_slice()
             try:
                 response = await self._route(request)
-            except HttpRefusal as refusal:
+            except HttpError as refusal:
                 response = _error_response(refusal)
-                if isinstance(refusal, Elsewhere):
+                if isinstance(refusal, HttpRedirect):
                     response.headers["Location"] = refusal.url + request.rel_url.raw_path_qs
             except ConnectionError:
                 raise
             except Exception:  # a bug must not affect other connections
                 log.exception("failed to handle HTTP request")
-                response = _error_response(HttpRefusal("UNKNOWN internal error", 500))
+                response = _error_response(HttpError("UNKNOWN internal error", 500))
             response.headers.update(HEADERS)
             await response.prepare(request)
             await response.write_eof()
             if not request.content.is_eof():
-                connection.allow(DISCARD_SECONDS)
+                connection.set_timeout(DISCARD_SECONDS)
                 connection.is_discarding = True
                 with suppress(web.RequestPayloadError):  # aiohttp then closes the connection
                     async for _ in connection.body(request):
@@ -164,7 +164,7 @@ class _Site:
             connection.abort()
             return web.Response(status=500)
         finally:
-            connection.allow(REQUEST_SECONDS)
+            connection.set_timeout(REQUEST_SECONDS)
             connection.is_discarding = False
             connection.next_request()
 
@@ -172,20 +172,20 @@ class _Site:
         path = request.rel_url.path_safe
         handlers = next((each for pattern, each in self._routes.items() if pattern.fullmatch(path)), None)
         if handlers is None:
-            raise HttpRefusal("ERR not found", 404)
+            raise HttpError("ERR not found", 404)
         if request.method not in handlers:
-            response = _error_response(HttpRefusal("ERR method not allowed", 405))
+            response = _error_response(HttpError("ERR method not allowed", 405))
             response.headers["Allow"] = ",".join(sorted(handlers))
             return response
         if "Expect" in request.headers and request.version == HttpVersion11:
             if request.headers["Expect"].lower() != "100-continue":
-                raise HttpRefusal("ERR unsupported Expect header; only 100-continue is supported", 417)
+                raise HttpError("ERR unsupported Expect header; only 100-continue is supported", 417)
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         return await handlers[request.method](request)
 
     def _server(self) -> Server:
         if self._node.server is None:
-            raise HttpRefusal("LOADING this node is starting or waiting for the other nodes")
+            raise HttpError("LOADING this node is starting or waiting for the other nodes")
         return self._node.server
 
     # -- health and metrics -----------------------------------------------------------------
@@ -213,14 +213,14 @@ class _Site:
         server = self._server()
         _check_origin(request, server)  # no Host check, because Prometheus may scrape by any hostname
         if not server.settings.config.http_metrics_open:
-            async with self._logged_in(request) as caller:
+            async with self._authenticated(request) as caller:
                 caller.check(b"info")
-        verdict = None
+        group_status = None
         if server.engine.group.is_leader:
-            verdict = await self._collector.group_status(server.probe)
+            group_status = await self._collector.group_status(server.probe)
             await _connection_of(request).wait_for_time_slice()
         return web.Response(
-            body=render_metrics(self._server().probe, verdict), headers={"Content-Type": _METRICS_TYPE}
+            body=render_metrics(self._server().probe, group_status), headers={"Content-Type": _METRICS_TYPE}
         )
 
     # -- the API ----------------------------------------------------------------------------
@@ -228,7 +228,7 @@ class _Site:
     async def _api(self, handler: ApiHandler, request: web.BaseRequest) -> web.StreamResponse:
         server = self._server()
         _check_origin(request, server)
-        async with self._logged_in(request) as caller:
+        async with self._authenticated(request) as caller:
             if (
                 "Authorization" not in request.headers
                 or with_passwords(server, caller.session.user).is_nopass
@@ -237,24 +237,24 @@ class _Site:
             return await handler(request, caller)
 
     @asynccontextmanager
-    async def _logged_in(self, request: web.BaseRequest) -> AsyncIterator[Caller]:
-        """Yield a Redis client authenticated with the request's credentials. Raises HttpRefusal."""
+    async def _authenticated(self, request: web.BaseRequest) -> AsyncIterator[Caller]:
+        """Yield a Redis client authenticated with the request's credentials. Raises HttpError."""
         connection = _connection_of(request)
         assert request.transport is not None, "the connection was just checked to be open"
         with closing(Caller(self._server(), connection, request.transport)) as caller:
-            await caller.log_in(_credentials_of(request))
+            await caller.authenticate(_credentials_of(request))
             yield caller
 
     async def _status(self, request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
         """Handle GET /v1/status, and GET /v1/console, which adds chart data, slow commands and events."""
         caller.check(b"raft", b"info")
         if self._node.reports is None:
-            raise HttpRefusal("TRYAGAIN this node is shutting down")
+            raise HttpError("TRYAGAIN this node is shutting down")
         if request.path == "/v1/status":
             status = await self._collector.status(caller.server.probe)
         else:
             # Also check before waiting: the node may catch up after admitting this client with stale ACLs.
-            may_see_requests = caller.may(b"slowlog", b"get")
+            may_see_requests = caller.is_allowed(b"slowlog", b"get")
             status, activities = await asyncio.gather(
                 self._collector.status(caller.server.probe), self._collector.activities(self._node.reports)
             )
@@ -263,7 +263,9 @@ class _Site:
             status["activity"] = [
                 {"id": each.node_id, "time_ms": each.time_ms, "samples": each.samples} for each in activities
             ]
-            if may_see_requests and caller.may(b"slowlog", b"get"):  # both can reveal keys or addresses
+            if may_see_requests and caller.is_allowed(
+                b"slowlog", b"get"
+            ):  # both can reveal keys or addresses
                 status["slow"] = {each.node_id: each.slow for each in activities}
                 status["events"] = self._collector.events()
         await caller.http.wait_for_time_slice()  # many requests may have waited for the same reports
@@ -301,23 +303,23 @@ def _credentials_of(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
     except ValueError:
         colon = b""
     if scheme.lower() != "basic" or not colon:
-        raise HttpRefusal("NOAUTH invalid Authorization header; expected the Basic scheme with user:password")
+        raise HttpError("NOAUTH invalid Authorization header; expected the Basic scheme with user:password")
     return name or b"default", password
 
 
 def _check_origin(request: web.BaseRequest, server: Server) -> None:
-    """Raise HttpRefusal if a browser sent the request from a page of another origin."""
+    """Raise HttpError if a browser sent the request from a page of another origin."""
     host = request.headers.get("Host", "").lower()
     origin = request.headers.get("Origin")
     # Behind a proxy, Host may be this node's address while Origin is the proxy's.
     allowed = {host, *server.settings.config.http_host_names} - {""}
     is_foreign = origin is not None and origin.lower().partition("://")[2] not in allowed
     if is_foreign or request.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
-        raise HttpRefusal("NOPERM cross-origin requests are not allowed")
+        raise HttpError("NOPERM cross-origin requests are not allowed")
 
 
 def _check_host(request: web.BaseRequest, server: Server) -> None:
-    """Raise HttpRefusal unless the Host header is an IP address, localhost, a member, or in `http_hosts`.
+    """Raise HttpError unless the Host header is an IP address, localhost, a member, or in `http_hosts`.
 
     An attacker may have pointed any other name at this node (DNS rebinding).
     """
@@ -329,10 +331,10 @@ def _check_host(request: web.BaseRequest, server: Server) -> None:
         try:
             ipaddress.ip_address(name)
         except ValueError:
-            raise HttpRefusal("NOPERM requests without a password must use a host in http_hosts") from None
+            raise HttpError("NOPERM requests without a password must use a host in http_hosts") from None
 
 
-def _error_response(refusal: HttpRefusal) -> web.Response:
+def _error_response(refusal: HttpError) -> web.Response:
     fields = {"error": str(refusal).encode(errors="replace").decode()}
     if str(refusal).startswith("UNKNOWN "):
         fields["outcome"] = "unknown"

@@ -15,26 +15,26 @@ from typing import Any, Final, Generic, TypeVar
 
 from raftkv.engine.transport.handshake import REPORT, Address, Refused, decode_struct
 from raftkv.raft.types import ProtocolError
-from raftkv.server.monitoring.overview import judge_shard, overview_of, sharded_status, without_table
+from raftkv.server.monitoring.health import GroupStatus, assess_group
+from raftkv.server.monitoring.overview import assess_shard, overview_of, sharded_status, without_table
 from raftkv.server.monitoring.probe import NodeProbe
 from raftkv.server.monitoring.report import NodeReport
 from raftkv.server.monitoring.reporter import ACTIVITY, Activity, Reporter, node_report
-from raftkv.server.monitoring.verdict import GroupStatus, judge
 from raftkv.server.sharding.commands.shard import cluster_view
 from raftkv.server.sharding.state.views import ClusterView
 
 #: Timeout for a peer's response, and also how long responses are cached.
-_ASK_SECONDS: Final = 0.9
-#: Maximum number of shards queried concurrently, and per `_ASK_SECONDS`. Each request opens a connection.
-_ASKED_SHARDS_MAX: Final = 16
+_FETCH_SECONDS: Final = 0.9
+#: Maximum number of shards queried concurrently, and per `_FETCH_SECONDS`. Each request opens a connection.
+_CONCURRENT_SHARDS_MAX: Final = 16
 _EVENTS_MAX: Final = 50
 _EVENT_CHARS_MAX: Final = 400
 
 _Result = TypeVar("_Result")
-_Answer = TypeVar("_Answer", NodeReport, Activity)
+_Response = TypeVar("_Response", NodeReport, Activity)
 
 
-class _Shared(Generic[_Result]):
+class _CachedFetch(Generic[_Result]):
     """Caches the result of an asynchronous fetch briefly, so that concurrent requests share one fetch."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class _Shared(Generic[_Result]):
         self._started_at = 0.0
 
     async def get(
-        self, fetch: Callable[[], Coroutine[None, None, _Result]], seconds: float = _ASK_SECONDS
+        self, fetch: Callable[[], Coroutine[None, None, _Result]], seconds: float = _FETCH_SECONDS
     ) -> _Result:
         now = asyncio.get_running_loop().time()
         if self._task is None or (self._task.done() and now >= self._started_at + seconds):
@@ -64,9 +64,9 @@ class StatusCollector(logging.Handler):
     def __init__(self) -> None:
         super().__init__(logging.INFO)
         self._events: deque[dict[str, object]] = deque(maxlen=_EVENTS_MAX)
-        self._group: _Shared[GroupStatus] = _Shared()
-        self._shards: _Shared[tuple[ClusterView, dict[int, GroupStatus]]] = _Shared()
-        self._activities: _Shared[list[Activity]] = _Shared()
+        self._group: _CachedFetch[GroupStatus] = _CachedFetch()
+        self._shards: _CachedFetch[tuple[ClusterView, dict[int, GroupStatus]]] = _CachedFetch()
+        self._activities: _CachedFetch[list[Activity]] = _CachedFetch()
         logging.getLogger("raftkv").addHandler(self)
 
     def close(self) -> None:
@@ -87,8 +87,8 @@ class StatusCollector(logging.Handler):
         """Fetch status reports from the members of this node's Raft group, and return the group's health."""
 
         async def fetch() -> GroupStatus:
-            others = await _ask_all(probe, _peers_of(probe), b"", NodeReport)
-            return judge([node_report(probe), *others], {})
+            others = await _fetch_all(probe, _peers_of(probe), b"", NodeReport)
+            return assess_group([node_report(probe), *others], {})
 
         return await self._group.get(fetch)
 
@@ -99,17 +99,17 @@ class StatusCollector(logging.Handler):
             return asdict(own)
         if probe.shards.map.own_table is None:
             return sharded_status(own, without_table(own))
-        seconds = _ASK_SECONDS * max(1, len(probe.shards.map.reports) / _ASKED_SHARDS_MAX)
-        view, others = await self._shards.get(lambda: _ask_shards(probe), seconds)
-        answers = {view.own_number: view} if view.is_leader else {}
-        return sharded_status(own, overview_of(view, {**others, view.own_number: own}, answers))
+        seconds = _FETCH_SECONDS * max(1, len(probe.shards.map.reports) / _CONCURRENT_SHARDS_MAX)
+        view, others = await self._shards.get(lambda: _fetch_shards(probe), seconds)
+        leader_views = {view.own_number: view} if view.is_leader else {}
+        return sharded_status(own, overview_of(view, {**others, view.own_number: own}, leader_views))
 
     async def activities(self, reports: Reporter) -> list[Activity]:
         """Return recent request statistics for this node and every other reachable member."""
 
         async def fetch() -> list[Activity]:
             own = reports.activity()
-            others = await _ask_all(reports.probe, _peers_of(reports.probe), ACTIVITY, Activity)
+            others = await _fetch_all(reports.probe, _peers_of(reports.probe), ACTIVITY, Activity)
             return [own, *(each for each in others if each.cluster_id == own.cluster_id)]
 
         return await self._activities.get(fetch)
@@ -119,35 +119,37 @@ def _peers_of(probe: NodeProbe) -> Iterable[Address]:
     return probe.engine.address_book.peer_addresses(probe.engine.group.core.membership.member_ids).values()
 
 
-async def _ask_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupStatus]]:
+async def _fetch_shards(probe: NodeProbe) -> tuple[ClusterView, dict[int, GroupStatus]]:
     """Query all other shards. Return this node's cluster view, and their health by shard number."""
     view = cluster_view(probe.shards, probe.node, is_tls=False)
     known = probe.shards.map.others()
     groups = {}
     pending = (shard for shard in view.shards if shard.number != view.own_number)
 
-    async def ask_pending() -> None:
+    async def fetch_pending() -> None:
         for shard in pending:
             addresses = [(each.node.peer_host, each.node.peer_port) for each in known[shard.number].members]
-            groups[shard.number] = judge_shard(shard, await _ask_all(probe, addresses, b"", NodeReport), {})
+            groups[shard.number] = assess_shard(
+                shard, await _fetch_all(probe, addresses, b"", NodeReport), {}
+            )
 
-    await asyncio.gather(*(ask_pending() for _ in range(_ASKED_SHARDS_MAX)))
+    await asyncio.gather(*(fetch_pending() for _ in range(_CONCURRENT_SHARDS_MAX)))
     return view, groups
 
 
-async def _ask_all(
-    probe: NodeProbe, addresses: Iterable[Address], body: bytes, kind: type[_Answer]
-) -> list[_Answer]:
+async def _fetch_all(
+    probe: NodeProbe, addresses: Iterable[Address], body: bytes, kind: type[_Response]
+) -> list[_Response]:
     """Send a report request to all peer `addresses` concurrently. Return the responses, decoded as `kind`.
 
     Nodes that fail or time out are omitted. The transport logs connection failures.
     """
 
-    async def ask(address: Address) -> _Answer | None:
+    async def fetch_one(address: Address) -> _Response | None:
         with suppress(OSError, Refused, ProtocolError):
-            async with asyncio.timeout(_ASK_SECONDS):
-                answer = await probe.engine.links.request_from(address, body, kind=REPORT)
-            return decode_struct(kind, answer)
+            async with asyncio.timeout(_FETCH_SECONDS):
+                response = await probe.engine.links.request_from(address, body, kind=REPORT)
+            return decode_struct(kind, response)
         return None
 
-    return [each for each in await asyncio.gather(*map(ask, addresses)) if each is not None]
+    return [each for each in await asyncio.gather(*map(fetch_one, addresses)) if each is not None]

@@ -185,7 +185,7 @@ def _persistence(report: InfoReport) -> Fields:
     yield "disk_free_bytes", health.free_bytes
     yield "disk_free_min_bytes", health.free_bytes_min
     yield "disk_low_on_space", int(health.is_low_on_space)
-    yield "disk_writes_refused", int(health.is_refusing_writes)
+    yield "disk_writes_rejected", int(health.is_refusing_writes)
     yield "disk_stalled", int(health.is_disk_stalled)
     yield "disk_stalls", health.disk_stalls_count
 
@@ -350,9 +350,9 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_cluster_version_held_back_by", status.held_back_by
     yield "raft_cluster_secret", status.cluster_secret
     yield "raft_tls_cluster", report.config.tls_cluster
-    yield "raft_plain_links", status.plain_links_count
-    differing = [member.node_id for member in status.members if member.has_other_data]
-    yield "raft_differing_nodes", ",".join(map(str, differing))
+    yield "raft_plaintext_links", status.plain_links_count
+    differing = [member.node_id for member in status.members if member.is_inconsistent]
+    yield "raft_inconsistent_nodes", ",".join(map(str, differing))
     comparison = status.comparison
     yield "raft_digest_in_progress", int(comparison.first is not None)
     yield "raft_digest_ranges", comparison.ranges_count
@@ -371,8 +371,8 @@ def _raft(report: InfoReport) -> Fields:
     yield "raft_lease_trusted", int(health.is_clock_trusted)
     yield "raft_clock_faults", health.clock_faults_count
     clocks = [each for each in status.members if each.clock_error_ms is not None]
-    yield "raft_clock_errors_ms", ",".join(f"{each.node_id}={each.clock_error_ms}" for each in clocks)
-    yield "raft_time_lead_ms", status.time_lead_ms
+    yield "raft_clock_offsets_ms", ",".join(f"{each.node_id}={each.clock_error_ms}" for each in clocks)
+    yield "raft_cluster_time_ahead_ms", status.time_lead_ms
     running = import_state(report.node.keyspace)
     yield "raft_importing", int(running is not None)
     if running is not None:

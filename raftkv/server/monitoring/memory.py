@@ -14,7 +14,7 @@ from raftkv.server.core.status import ProcessStatus
 from raftkv.server.monitoring.probe import NodeProbe
 
 #: MEMORY DOCTOR skips its checks if the process uses less memory than this.
-_LITTLE_BYTES = 128 << 20
+_DOCTOR_BYTES_MIN = 128 << 20
 #: MEMORY DOCTOR warns if the process uses more than this fraction of system memory. The remainder is needed
 #: for the page cache, which speeds up disk reads.
 _SHARE_MAX = 0.75
@@ -62,7 +62,7 @@ def diagnose(process: ProcessStatus, *, pending_bytes: int, budget_bytes: int) -
 
     `pending_bytes` is the size of all client buffers, and `budget_bytes` is the `memory` setting.
     """
-    if process.memory_bytes < _LITTLE_BYTES:
+    if process.memory_bytes < _DOCTOR_BYTES_MIN:
         return "This node uses little memory, so there is nothing to report."
     found = []
     if process.memory_bytes > _SHARE_MAX * process.memory_total_bytes:

@@ -20,8 +20,8 @@ from raftkv.engine.storage.errors import is_corruption
 from raftkv.engine.system import open_files_count, resident_bytes
 from raftkv.server.core.config.settings import REDIS_VERSION
 from raftkv.server.core.stats import BOUNDS_NS, Histogram
+from raftkv.server.monitoring.health import GroupStatus
 from raftkv.server.monitoring.probe import NodeProbe
-from raftkv.server.monitoring.verdict import GroupStatus
 from raftkv.server.scripting.stored_scripts import scripts_info
 from raftkv.server.sharding.state.table import count_slots, shared_version
 
@@ -35,9 +35,9 @@ _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 class Scrape:
     """The node state for one /metrics response, so that values shared by several metrics are read once."""
 
-    def __init__(self, probe: NodeProbe, verdict: GroupStatus | None) -> None:
+    def __init__(self, probe: NodeProbe, group_status: GroupStatus | None) -> None:
         self.probe = probe
-        self.verdict = verdict
+        self.group_status = group_status
         self.status = probe.node.status()
         self.raft = self.status.raft
         self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
@@ -55,7 +55,7 @@ class Scrape:
         self.table = probe.shards.map.own_table
 
 
-Found = float | Histogram | dict[Any, Any] | None
+MetricValue = float | Histogram | dict[Any, Any] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ class Metric:
     help: str
     #: Returns the value, or None to omit it. For a metric with labels, returns a dict keyed by label value,
     #: or by a tuple of label values if there are several labels.
-    read: Callable[[Scrape], Found]
+    read: Callable[[Scrape], MetricValue]
     labels: tuple[str, ...] = ()
 
 
@@ -81,7 +81,7 @@ def _served_slots_count(scrape: Scrape) -> int:
     return 0 if ownership is None else count_slots(ownership.ranges)
 
 
-def _moving_slots_count(scrape: Scrape) -> int:
+def _migrating_slots_count(scrape: Scrape) -> int:
     table = scrape.table
     return 0 if table is None or table.outgoing is None else count_slots(table.outgoing.move.slots)
 
@@ -102,12 +102,12 @@ METRICS: Final = {
         Metric(
             "raftkv_health", "gauge",
             "Health as reported by `raftkv status`: 2 is ok, 1 is degraded, 0 is failed. Leader only.",
-            lambda s: None if s.verdict is None else ("failed", "degraded", "ok").index(s.verdict.health),
+            lambda s: None if s.group_status is None else ("failed", "degraded", "ok").index(s.group_status.health),
         ),
         Metric(
-            "raftkv_survivable_failures", "gauge",
+            "raftkv_failure_tolerance", "gauge",
             "Number of additional node failures the cluster can tolerate. Leader only.",
-            lambda s: None if s.verdict is None else s.verdict.survivable_failures,
+            lambda s: None if s.group_status is None else s.group_status.failure_tolerance,
         ),
     ),
     "Node": (
@@ -141,7 +141,7 @@ METRICS: Final = {
             "1 if the clock is reliable enough for lease-based reads.", lambda s: s.health.is_clock_trusted,
         ),
         Metric(
-            "raftkv_clock_error_seconds", "gauge",
+            "raftkv_clock_offset_seconds", "gauge",
             "Clock offset of the member from the majority; positive if it is ahead. Leader only.",
             lambda s: {
                 each.node_id: each.clock_error_ms / 1000
@@ -150,7 +150,7 @@ METRICS: Final = {
             ("member",),
         ),
         Metric(
-            "raftkv_time_lead_seconds", "gauge",
+            "raftkv_cluster_time_ahead_seconds", "gauge",
             "How far cluster time is ahead of wall-clock time on a majority of nodes. 0 on followers.",
             lambda s: s.status.time_lead_ms / 1000,
         ),
@@ -245,7 +245,7 @@ METRICS: Final = {
             lambda s: sum(member.is_voter for member in s.status.members),
         ),
         Metric(
-            "raftkv_voters_heard", "gauge",
+            "raftkv_voters_active", "gauge",
             "Number of voters in recent contact with this node, including itself. Only the leader sees all.",
             lambda s: sum(member.is_voter for member in (s.status.myself, *s.heard)),
         ),
@@ -262,7 +262,7 @@ METRICS: Final = {
         Metric(
             "raftkv_digest_mismatch", "gauge",
             "1 if the member's data is inconsistent with the majority. Leader only.",
-            lambda s: {each.node_id: each.has_other_data for each in s.status.members if s.status.is_leader},
+            lambda s: {each.node_id: each.is_inconsistent for each in s.status.members if s.status.is_leader},
             ("member",),
         ),
         Metric(
@@ -285,7 +285,7 @@ METRICS: Final = {
         Metric(
             "raftkv_member_corrupt", "gauge",
             "1 if the member's state is corrupt. Leader only.",
-            lambda s: {n.id: is_corruption(n.corruption) for n in s.verdict.nodes} if s.verdict else None,
+            lambda s: {n.id: is_corruption(n.corruption) for n in s.group_status.nodes} if s.group_status else None,
             ("member",),
         ),
         Metric(
@@ -353,7 +353,7 @@ METRICS: Final = {
             lambda s: s.health.free_bytes_min,
         ),
         Metric(
-            "raftkv_writes_refused", "gauge",
+            "raftkv_writes_rejected", "gauge",
             "1 if writes that add data are rejected because of low disk space.",
             lambda s: s.health.is_refusing_writes,
         ),
@@ -375,7 +375,7 @@ METRICS: Final = {
             lambda s: s.probe.backups.completed_s,
         ),
         Metric(
-            "raftkv_backup_broken", "gauge",
+            "raftkv_backup_failing", "gauge",
             "1 if the backup agent cannot write to the archive, or the latest state cannot be restored.",
             lambda s: s.probe.engine.retention.holds.failure is not None,
         ),
@@ -403,16 +403,16 @@ METRICS: Final = {
             _shared_version,
         ),
         Metric(
-            "raftkv_shard_moving_slots", "gauge",
-            "Number of slots being migrated from this shard.", _moving_slots_count,
+            "raftkv_shard_migrating_slots", "gauge",
+            "Number of slots being migrated from this shard.", _migrating_slots_count,
         ),
         Metric(
-            "raftkv_shard_moved_rows_total", "counter",
+            "raftkv_shard_migrated_rows_total", "counter",
             "Total rows migrated from this node to other shards. Recorded on the leader.",
             lambda s: s.shards.sent_rows_count,
         ),
         Metric(
-            "raftkv_shard_moves_total", "counter",
+            "raftkv_shard_migrations_total", "counter",
             "Total finished slot migrations from this shard, by outcome. Counted on every node of the shard.",
             lambda s: s.shards.move_stats.ended_counts, ("outcome",),
         ),
@@ -441,12 +441,12 @@ METRICS: Final = {
 }  # fmt: skip
 
 
-def render_metrics(probe: NodeProbe, verdict: GroupStatus | None = None) -> bytes:
+def render_metrics(probe: NodeProbe, group_status: GroupStatus | None = None) -> bytes:
     """Return the /metrics response body in the Prometheus text format, version 0.0.4.
 
-    `verdict` is the health of the node's Raft group, and is only passed on the leader.
+    `group_status` is the health of the node's Raft group, and is only passed on the leader.
     """
-    scrape = Scrape(probe, verdict)
+    scrape = Scrape(probe, group_status)
     lines: list[str] = []
     shard = probe.shards.number
     for heading, metrics in METRICS.items():
@@ -456,7 +456,7 @@ def render_metrics(probe: NodeProbe, verdict: GroupStatus | None = None) -> byte
     return "".join(lines).encode(errors="replace")
 
 
-def metric_lines(metric: Metric, found: Found, shard: int = 0) -> list[str]:
+def metric_lines(metric: Metric, found: MetricValue, shard: int = 0) -> list[str]:
     """Return the Prometheus text lines of `metric`, whose current value or values are `found`.
 
     A `shard` number other than 0 is added as a label.

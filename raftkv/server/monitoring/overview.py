@@ -10,8 +10,15 @@ from raftkv.engine.config.addresses import join_address
 from raftkv.server.core.checks import INIT_OR_REPAIR
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
+from raftkv.server.monitoring.health import (
+    GroupStatus,
+    Health,
+    Refusal,
+    assess_group,
+    down_status,
+    tolerance_text,
+)
 from raftkv.server.monitoring.report import NodeReport
-from raftkv.server.monitoring.verdict import GroupStatus, Health, Refusal, down_status, judge, tolerance_text
 from raftkv.server.sharding.state.table import SharedVersion, count_slots, slots_text
 from raftkv.server.sharding.state.views import NO_LEADER, ClusterView, ShardState
 
@@ -22,7 +29,7 @@ class ShardSummary:
 
     shard: int
     health: Health
-    survivable_failures: int
+    failure_tolerance: int
     #: The shard's problems and slot migrations, or "ok" if there are none.
     state: str
     #: The first and the last slot of each range.
@@ -35,7 +42,7 @@ class ShardSummary:
     console: str | None
     voters_count: int
     #: Number of reachable voters. Like `keys` and `bytes`, it is None if the shard is down.
-    answering_count: int | None
+    reachable_count: int | None
     keys: int | None
     bytes: int | None
 
@@ -47,7 +54,7 @@ class Overview:
     In the JSON status, these fields override the fields of `GroupStatus` that have the same names.
     """
 
-    verdict: str
+    summary: str
     #: Messages such as "shard 2 has stale users and settings".
     problems: list[str]
     notes: list[str]
@@ -56,7 +63,7 @@ class Overview:
     is_serving: bool = False
     serves_reads: bool = False
     #: Number of additional node failures tolerated: the minimum over all shards, since all may hit one shard.
-    survivable_failures: int = 0
+    failure_tolerance: int = 0
     #: The highest backup lag of any shard. None unless continuous backup is working for all shards.
     backup_lag_ms: int | None = None
     backup_failure: str | None = None
@@ -66,10 +73,10 @@ class Overview:
 
 def sharded_status(own: GroupStatus, overview: Overview) -> dict[str, Any]:
     """Return the JSON status of a sharded cluster by merging `overview` into the queried shard's status."""
-    return asdict(own) | {"shard_verdict": own.verdict} | asdict(overview)
+    return asdict(own) | {"shard_summary": own.summary} | asdict(overview)
 
 
-def judge_shard(
+def assess_shard(
     shard: ShardState, reports: Sequence[NodeReport], refusals: Mapping[str, Refusal]
 ) -> GroupStatus:
     """Return the health of `shard`, given the `reports` of the nodes at its addresses.
@@ -81,19 +88,19 @@ def judge_shard(
     restored = [each for each in reports if each.shard == shard.number and each.repair_advice]
     if reports and not (listed or restored):
         return down_status("its addresses are in use by another Raft group")
-    return judge(listed or restored, refusals)
+    return assess_group(listed or restored, refusals)
 
 
 def overview_of(
-    view: ClusterView, groups: Mapping[int, GroupStatus], answers: Mapping[int, ClusterView]
+    view: ClusterView, groups: Mapping[int, GroupStatus], leader_views: Mapping[int, ClusterView]
 ) -> Overview:
     """Combine the health of all shards in one node's `view` into the health of the cluster.
 
-    `groups` maps each shard number to its health. `answers` maps shard numbers to their leaders' views, where
+    `groups` maps each shard number to its health. `leader_views` maps shard numbers to their leaders' views, where
     available, because only a shard's leader can report the progress of its slot migration.
     """
-    states = [_newest_state(each, answers) for each in view.shards]
-    newest = next((each.shared for each in states if each.number == FIRST_SHARD), None)
+    states = [_latest_state(each, leader_views) for each in view.shards]
+    latest = next((each.shared for each in states if each.number == FIRST_SHARD), None)
     problems = []
     notes = []
     moves = []
@@ -106,11 +113,11 @@ def overview_of(
             failure = seen.failure  # the shard is not registered
         elif seen.failure and not group.nodes:
             failure += f"; {seen.failure}"
-        faults = [f"is down: {failure}"] if failure else _faults_of(shard, group, newest)
+        faults = [f"is down: {failure}"] if failure else _faults_of(shard, group, latest)
         if seen.failure and not (failure or is_own):
             faults.append(f"is up, but unreachable from shard {view.own_number}: {seen.failure}")
-        sending = _sending(shard, answers.get(shard.number))
-        if (awaited := answers.get(FIRST_SHARD, view).leaving.get(shard.number)) is not None:
+        sending = _outgoing_migration(shard, leader_views.get(shard.number))
+        if (awaited := leader_views.get(FIRST_SHARD, view).leaving.get(shard.number)) is not None:
             sending.append(f"is being removed: {awaited}")
         problems += [f"shard {shard.number} {text}" for text in faults]
         problems += _in_shard(shard.number, group.problems)
@@ -128,26 +135,26 @@ def overview_of(
     failed = [each for each in summaries if each.health == "failed"]
     count = f"{len(summaries) - len(down)}/{len(summaries)} shards up"
     is_serving = not (failed or unlisted_count)
-    survivable_failures = min(each.survivable_failures for each in summaries) if is_serving else 0
+    failure_tolerance = min(each.failure_tolerance for each in summaries) if is_serving else 0
     if unlisted_count:
-        verdict = f"Unavailable: shard {view.own_number} is not in the shard list; check its leader's log"
+        summary = f"Unavailable: shard {view.own_number} is not in the shard list; check its leader's log"
     elif down:
-        verdict = f"Unavailable in {_name_shards(down)}: {count}"
+        summary = f"Unavailable in {_name_shards(down)}: {count}"
     elif failed:
-        verdict = f"Read-only in {_name_shards(failed)}: {count}"
+        summary = f"Read-only in {_name_shards(failed)}: {count}"
     else:
-        tolerance = tolerance_text(survivable_failures, "node failure")
-        verdict = f"{'Degraded' if problems else 'Healthy'}: {count}, {tolerance}"
+        tolerance = tolerance_text(failure_tolerance, "node failure")
+        summary = f"{'Degraded' if problems else 'Healthy'}: {count}, {tolerance}"
     backup_failure = next((each.backup_failure for each in groups.values() if each.backup_failure), None)
     lags_ms = [each.backup_lag_ms for each in groups.values() if each.backup_lag_ms is not None]
     return Overview(
-        verdict,
+        summary,
         problems,
         notes,
         health="failed" if not is_serving else "degraded" if problems else "ok",
         is_serving=is_serving,
         serves_reads=not (down or unlisted_count),
-        survivable_failures=survivable_failures,
+        failure_tolerance=failure_tolerance,
         backup_lag_ms=None if backup_failure or len(lags_ms) < len(groups) else max(lags_ms, default=None),
         backup_failure=backup_failure,
         moves=moves,
@@ -163,12 +170,12 @@ def without_table(own: GroupStatus) -> Overview:
     """
     number = own.shard
     advice = INIT_OR_REPAIR if number == FIRST_SHARD else "its leader will create one"
-    verdict = f"Unavailable: shard {number} has no slot table yet; {advice}"
+    summary = f"Unavailable: shard {number} has no slot table yet; {advice}"
     if own.repair_advice:
-        verdict = f"Unavailable: shard {number} {own.repair_advice}"
+        summary = f"Unavailable: shard {number} {own.repair_advice}"
     elif any(node.corruption for node in own.nodes):  # the slot table is part of the corrupt state
-        verdict = f"Unknown: a corrupt node cannot list the shards; [shard {number}] {own.verdict}"
-    return Overview(verdict, _in_shard(number, own.problems), _in_shard(number, own.notes))
+        summary = f"Unknown: a corrupt node cannot list the shards; [shard {number}] {own.summary}"
+    return Overview(summary, _in_shard(number, own.problems), _in_shard(number, own.notes))
 
 
 def _in_shard(number: int, sentences: list[str]) -> list[str]:
@@ -181,39 +188,39 @@ def _name_shards(summaries: list[ShardSummary]) -> str:
     )
 
 
-def _newest_state(shard: ShardState, answers: Mapping[int, ClusterView]) -> ShardState:
-    answer = answers.get(shard.number)
-    return shard if answer is None or answer.own is None else answer.own
+def _latest_state(shard: ShardState, leader_views: Mapping[int, ClusterView]) -> ShardState:
+    leader_view = leader_views.get(shard.number)
+    return shard if leader_view is None or leader_view.own is None else leader_view.own
 
 
-def _faults_of(shard: ShardState, group: GroupStatus, newest: SharedVersion | None) -> list[str]:
+def _faults_of(shard: ShardState, group: GroupStatus, latest: SharedVersion | None) -> list[str]:
     faults = [] if group.is_serving else ["is read-only"]
-    if newest is not None and not (shard.shared and shard.shared.includes(newest)):
+    if latest is not None and not (shard.shared and shard.shared.includes(latest)):
         faults.append("has stale users and settings")
     return faults
 
 
-def _sending(shard: ShardState, answer: ClusterView | None) -> list[str]:
+def _outgoing_migration(shard: ShardState, leader_view: ClusterView | None) -> list[str]:
     """Describe the outgoing slot migration of `shard` as a one-item list, or return [] if there is none.
 
-    `answer` is the shard leader's view, if available, which provides the migration's progress.
+    `leader_view` is the shard leader's view, if available, which provides the migration's progress.
     """
     if shard.outgoing is None:
         return []
     move = shard.outgoing.move
     verb = "has released" if shard.outgoing.is_released else "is migrating"
     text = f"{verb} slots {slots_text(move.slots)} to shard {move.target}"
-    if answer is not None:
-        text += f": {answer.obstacle or f'{answer.sent_rows_count:,} rows sent'}"
+    if leader_view is not None:
+        text += f": {answer.obstacle or f'{leader_view.sent_rows_count:,} rows sent'}"
     return [text]
 
 
 def _summary_of(
     shard: ShardState, group: GroupStatus, faults: list[str], sending: list[str], *, is_up: bool
 ) -> ShardSummary:
-    doings = [*faults, *group.problems, *sending]
+    details = [*faults, *group.problems, *sending]
     if shard.incoming is not None:
-        doings.append(
+        details.append(
             f"is importing slots {slots_text(shard.incoming.slots)} from shard {shard.incoming.source}"
         )
     nodes = [join_address(*node) for node in shard.nodes]
@@ -221,15 +228,15 @@ def _summary_of(
     return ShardSummary(
         shard=shard.number,
         health="failed" if not is_serving else "degraded" if faults else group.health,
-        survivable_failures=group.survivable_failures if is_serving else 0,
-        state="; ".join(doings) or "ok",
+        failure_tolerance=group.failure_tolerance if is_serving else 0,
+        state="; ".join(details) or "ok",
         slots=[(first, end - 1) for first, end in shard.slots],
         slots_count=count_slots(shard.slots),
         leader=next(node.address for node in group.nodes if node.id == group.leader) if is_up else None,
         nodes=nodes,
         console=shard.http_url or None,
         voters_count=len(group.voters) or len(nodes),
-        answering_count=group.answering_count if is_up else None,
+        reachable_count=group.reachable_count if is_up else None,
         keys=shard.keys_count if is_up else None,
         bytes=shard.size_bytes if is_up else None,
     )

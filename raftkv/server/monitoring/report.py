@@ -20,13 +20,13 @@ class MemberReport(Struct, array_like=True):
     suffrage: str
     zone: str
 
-    # Except for `has_other_data`, the remaining fields are only set by the leader.
+    # Except for `is_inconsistent`, the remaining fields are only set by the leader.
 
     #: True if the member responded to the leader within the last election timeout.
-    is_heard: bool
+    is_active: bool
     #: True if the member has requested a snapshot to replace its corrupt state.
     is_corrupt: bool
-    has_other_data: bool
+    is_inconsistent: bool
     snapshot_percent: int | None
     clock_error_ms: int | None
 
@@ -101,9 +101,9 @@ class NodeReport(Struct):
     unlisted_voters: list[int]
     sentinel_name: str
     #: True if the node has a cluster_secret, but also accepts peers without that secret.
-    is_open: bool
+    is_secret_optional: bool
     #: Number of inbound and outbound peer connections without TLS. None if `tls_cluster` is off.
-    plain_links: int | None
+    plaintext_links: int | None
 
     #: The last index that `raftkv backup --follow` reported as archived, and the backup lag.
     archived_index: int = 0

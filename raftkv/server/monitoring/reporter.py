@@ -38,10 +38,10 @@ _TIMING_SETTINGS: Final = ("election_timeout_ms", "heartbeat_interval_ms", "cloc
 _TEXT_CHARS_MAX: Final = 300
 
 
-def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
-    """Return this node's status report. `asking` is the requesting client, or None if a node requested it."""
+def node_report(probe: NodeProbe, requester: Session | None = None) -> NodeReport:
+    """Return this node's status report. `requester` is the requesting client, or None if a node requested it."""
     node = probe.node
-    status = node.status() if asking is None else asking.cluster_status()
+    status = node.status() if requester is None else requester.cluster_status()
     raft = status.raft
     config = node.settings.config
     health = probe.engine.health.status()
@@ -55,9 +55,9 @@ def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
             ports=tuple(getattr(member.ports, kind) for kind in ADDRESS_KINDS),
             suffrage=member.suffrage.value,
             zone=member.zone,
-            is_heard=member in heard,
+            is_active=member in heard,
             is_corrupt=member.is_corrupt,
-            has_other_data=member.has_other_data,
+            is_inconsistent=member.is_inconsistent,
             snapshot_percent=None if member.snapshot is None else member.snapshot.percent,
             clock_error_ms=member.clock_error_ms,
         )
@@ -83,32 +83,32 @@ def node_report(probe: NodeProbe, asking: Session | None = None) -> NodeReport:
         quorums=[ids for ids in (status.membership.voters, status.membership.outgoing) if ids],
         drained_ids=sorted(status.membership.drained_ids),
         cluster_version=status.cluster_version,
-        cluster_version_held_back_by=_shortened(status.held_back_by),
+        cluster_version_held_back_by=_truncated(status.held_back_by),
         time_lead_ms=status.time_lead_ms,
-        corruption=_shortened(health.corruption),
+        corruption=_truncated(health.corruption),
         disk=health.disk_state,
         disk_free_bytes=health.free_bytes,
         is_refusing_writes=health.is_refusing_writes,
         is_commit_stalled=health.is_commit_stalled,
-        repair_advice=repair_advice(_shortened(repair_reason)) if repair_reason else "",
-        import_source=None if running is None else _shortened(printable(running.source)),
+        repair_advice=repair_advice(_truncated(repair_reason)) if repair_reason else "",
+        import_source=None if running is None else _truncated(printable(running.source)),
         keys_count=sum(count.keys for count in node.keyspace.counts_by_db().values()),
         data_bytes=process.state_bytes + process.log_bytes,
         memory_bytes=process.memory_bytes,
-        clients_count=probe.clients.connected_count - (asking is not None),
+        clients_count=probe.clients.connected_count - (requester is not None),
         clients_max=config.clients_max,
         timing={name: getattr(config, name) for name in _TIMING_SETTINGS},
         unlisted_voters=[each.node_id for each in probe.engine.address_book.unlisted_voters()],
         sentinel_name=config.sentinel_name,
-        is_open=status.cluster_secret == "optional",
-        plain_links=None if config.tls_cluster == "no" else status.plain_links_count,
+        is_secret_optional=status.cluster_secret == "optional",
+        plaintext_links=None if config.tls_cluster == "no" else status.plain_links_count,
         archived_index=probe.engine.retention.holds.archived_index,
         backup_lag_ms=probe.backup_lag_ms(),
         backup_failure=probe.engine.retention.holds.failure,
     )
 
 
-def _shortened(text: str) -> str:
+def _truncated(text: str) -> str:
     """Truncate `text` for a status report, and replace surrogates, which cannot be encoded as JSON."""
     return text[:_TEXT_CHARS_MAX].encode(errors="replace").decode()
 

@@ -16,7 +16,7 @@ from raftkv.admin.connection import Address, Login, NodeUnavailable, PasswordRef
 from raftkv.cli.options import given_password
 from raftkv.cli.status import changes, table_of
 from raftkv.engine.config.settings import ConfigError
-from raftkv.server.monitoring.verdict import GroupStatus
+from raftkv.server.monitoring.health import GroupStatus
 from tests.support.admin import status_at
 from tests.support.cli import COMMAND, environment, raftkv
 from tests.support.ports import free_port_run

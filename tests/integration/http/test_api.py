@@ -268,7 +268,7 @@ def test_own_names_and_those_in_http_hosts_are_accepted(call: Any) -> None:
 def test_every_node_shows_the_whole_cluster(nodes: Cluster, call: Any) -> None:
     leader = nodes.wait_for_leader()
     status = nodes.wait_for(lambda: (got := call("GET", "/v1/status").json)["health"] == "ok" and got, "ok")
-    assert (status["verdict"], status["leader"]) == (
+    assert (status["summary"], status["leader"]) == (
         "Healthy: 3/3 voters up, can tolerate 1 failure",
         leader.node_id,
     )
@@ -300,7 +300,7 @@ def test_health_and_errors_from_the_start_to_the_loss_of_the_majority(tmp_path: 
         assert (refused.status, refused.headers["Retry-After"]) == (503, "1")
         assert call("POST", "/v1/commands", ["EVAL", "return 1", 0]).status == 503
         status = call("GET", "/v1/status").json
-        assert (status["health"], status["verdict"]) == ("failed", "Unavailable: no quorum, 1/2 voters up")
+        assert (status["health"], status["summary"]) == ("failed", "Unavailable: no quorum, 1/2 voters up")
         assert status["problems"] == ["node 2 is unreachable"]
         assert [call("GET", path).status for path in ("/livez", "/metrics")] == [200, 200]
         assert first.terminate() == 0

@@ -277,7 +277,7 @@ async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world
         done = await world.cli("status", "--json", node=node, code=None)
         found = json.loads(done.stdout)
         assert (done.returncode, found["is_serving"]) in ((0, True), (3, False))
-        assert found["is_serving"] == found["verdict"].startswith(("Healthy", "Degraded"))
+        assert found["is_serving"] == found["summary"].startswith(("Healthy", "Degraded"))
         return found["shards"][1]["state"].startswith(state)
 
     state = f"is down: no quorum, 1/2 voters up; node {leader.id} is unreachable"

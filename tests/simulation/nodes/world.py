@@ -23,7 +23,7 @@ from greenlet import getcurrent
 from raftkv.admin.connection import Address, AdminError, Login
 from raftkv.cli.main import main as command_line
 from raftkv.engine.storage.errors import StorageFailure
-from raftkv.server.monitoring.verdict import GroupStatus
+from raftkv.server.monitoring.health import GroupStatus
 from tests.simulation.nodes.disk import Disk
 from tests.simulation.nodes.kernel import Host, Kernel, Process, Thread
 from tests.simulation.nodes.machine import CLUSTER_PORT, STANDALONE_PORT, Machine
@@ -270,7 +270,7 @@ class World:
                     status = await self.status(voters[0])
                     if is_ready and status.health == "ok":
                         return status
-                    problems = [status.verdict, *status.problems]
+                    problems = [status.summary, *status.problems]
                 except AdminError as failure:
                     problems = [str(failure)]
                 assert self.now < deadline, f"{voters} are not healthy after {seconds} s: {problems}"

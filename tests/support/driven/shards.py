@@ -7,7 +7,7 @@ from typing import Any
 
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
-from raftkv.server.monitoring.overview import Overview, judge_shard, overview_of
+from raftkv.server.monitoring.overview import Overview, assess_shard, overview_of
 from raftkv.server.monitoring.reporter import node_report
 from raftkv.server.sharding.messages import Request, Transfer
 from raftkv.server.sharding.state.table import SlotTable
@@ -213,5 +213,5 @@ def overview_in(shards: Shards, view: ClusterView, answers: dict[int, ClusterVie
     groups = {}
     for shard in view.shards:
         reports = [node_report(node.server.probe) for node in shards[shard.number].nodes.values()]
-        groups[shard.number] = judge_shard(shard, reports, {})
+        groups[shard.number] = assess_shard(shard, reports, {})
     return overview_of(view, groups, answers)

@@ -18,15 +18,15 @@ groups:
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is unavailable: it has no leader, or all nodes are down."
 
-      - alert: RaftkvNothingCommitted
+      - alert: RaftkvCommitsStalled
         expr: max by (job, shard) (raftkv_commit_stalled and raftkv_server_is_leader == 1) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has a leader but cannot commit writes."
 
-      - alert: RaftkvWritesRefused
-        expr: raftkv_writes_refused == 1
+      - alert: RaftkvWritesRejected
+        expr: raftkv_writes_rejected == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -39,8 +39,8 @@ groups:
         annotations:
           summary: "Data on node {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is inconsistent with the other nodes."
 
-      - alert: RaftkvTimeAhead
-        expr: max by (job, shard) (raftkv_time_lead_seconds) > 1
+      - alert: RaftkvClusterTimeAhead
+        expr: max by (job, shard) (raftkv_cluster_time_ahead_seconds) > 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -53,7 +53,7 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} of {{ $labels.job }} is unavailable because it is stale, or was restored or replaced."
 
-      - alert: RaftkvReleaseStuck
+      - alert: RaftkvSlotMigrationStuck
         expr: max by (job, shard) (raftkv_shard_release_age_seconds) > 10
         labels: {severity: critical}
         annotations:
@@ -66,8 +66,8 @@ groups:
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is read-only until `raftkv import` is finished or aborted."
 
-      - alert: RaftkvNoFailureToSpare
-        expr: max by (job, shard) (raftkv_survivable_failures and raftkv_voters > 2) == 0
+      - alert: RaftkvNoFailureTolerance
+        expr: max by (job, shard) (raftkv_failure_tolerance and raftkv_voters > 2) == 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -102,7 +102,7 @@ groups:
         annotations:
           summary: "The disk on {{ $labels.instance }} is stalled or much slower than on the other nodes."
 
-      - alert: RaftkvClientsRefused
+      - alert: RaftkvConnectionsRejected
         expr: increase(redis_rejected_connections_total{job=~"raftkv.*"}[5m]) > 0
         labels: {severity: warning}
         annotations:
@@ -115,7 +115,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down or cannot be scraped."
 
-      - alert: RaftkvNodeRestartsOften
+      - alert: RaftkvFrequentRestarts
         expr: changes(process_start_time_seconds{job=~"raftkv.*"}[30m]) >= 4
         labels: {severity: warning}
         annotations:
@@ -142,7 +142,7 @@ groups:
           summary: "{{ $labels.instance }} cannot reach shard {{ $labels.other }}, although that shard has a leader."
 
       # Compares against the version from 90 s ago, because nodes are scraped at different times.
-      - alert: RaftkvSharedRowsLag
+      - alert: RaftkvShardSettingsStale
         expr: >
           max by (job, shard) (raftkv_shard_shared_version)
           < on (job) group_left () max by (job) (min_over_time(raftkv_shard_shared_version{shard="1"}[90s]))
@@ -151,7 +151,7 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} of {{ $labels.job }} has stale users and settings."
 
-      - alert: RaftkvFollowerBehind
+      - alert: RaftkvReplicationLag
         expr: >
           raftkv_follower_lag_entries > 100 and deriv(raftkv_follower_lag_entries[5m]) > 0
           and raftkv_network_peer_connected == 1
@@ -161,7 +161,7 @@ groups:
           summary: "Replication lag on node {{ $labels.To }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is {{ $value }} entries and growing."
 
       # Allows for one leader change per node restart.
-      - alert: RaftkvLeaderChangesOften
+      - alert: RaftkvFrequentLeaderChanges
         expr: >
           max by (job, shard) (increase(raftkv_server_leader_changes_seen_total[15m]))
           - sum by (job, shard) (changes(process_start_time_seconds{job=~"raftkv.*"}[15m])) >= 4
@@ -169,7 +169,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} had at least 4 leader changes in 15 minutes."
 
-      - alert: RaftkvDiskFullSoon
+      - alert: RaftkvDiskFillingUp
         expr: >
           (raftkv_disk_free_bytes - raftkv_disk_free_min_bytes) / raftkv_disk_size_bytes < 0.25
           and (
@@ -182,7 +182,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is low on disk space, or will be within a day: {{ $value | humanizePercentage }} is left for writes."
 
-      - alert: RaftkvFsyncSlow
+      - alert: RaftkvHighFsyncLatency
         expr: histogram_quantile(0.99, rate(raftkv_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.5
         for: 10m
         labels: {severity: warning}
@@ -190,7 +190,7 @@ groups:
           summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}."
 
       # Request alerts use short ranges. Longer ones would merge the elections of a rolling restart into one incident.
-      - alert: RaftkvRequestsSlow
+      - alert: RaftkvHighRequestLatency
         expr: >
           histogram_quantile(0.99, sum by (job, shard, kind, le) (rate(raftkv_request_duration_seconds_bucket[2m]))) > 0.25
         for: 10m
@@ -199,7 +199,7 @@ groups:
           summary: "p99 latency of {{ $labels.kind }} requests in {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is {{ $value | humanizeDuration }}."
 
       # A cache is normally full, so this only applies to clusters without eviction.
-      - alert: RaftkvMaxmemorySoon
+      - alert: RaftkvNearMaxmemory
         expr: >
           max by (job, shard) (redis_memory_used_bytes / (redis_memory_max_bytes > 0) and raftkv_eviction_enabled == 0) > 0.9
         for: 5m
@@ -207,7 +207,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is using {{ $value | humanizePercentage }} of maxmemory."
 
-      - alert: RaftkvOutcomesUnknown
+      - alert: RaftkvUnknownWriteOutcomes
         expr: >
           sum by (job, shard) (rate(raftkv_server_proposals_failed_total{reason="unknown"}[2m]))
           > 0.001 * sum by (job, shard) (rate(raftkv_request_duration_seconds_count{kind!="read"}[2m]))
@@ -216,14 +216,14 @@ groups:
         annotations:
           summary: "More than 0.1% of writes to {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} return -UNKNOWN."
 
-      - alert: RaftkvClockWrong
-        expr: abs(max by (job, shard, member) (raftkv_clock_error_seconds)) > 1
+      - alert: RaftkvClockSkew
+        expr: abs(max by (job, shard, member) (raftkv_clock_offset_seconds)) > 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The clock on node {{ $labels.member }} of {{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} is off by {{ $value | humanizeDuration }}."
 
-      - alert: RaftkvCertificateExpires
+      - alert: RaftkvCertificateExpiring
         expr: raftkv_tls_certificate_expiry_timestamp_seconds - time() < 14 * 24 * 3600
         labels: {severity: warning}
         annotations:
@@ -248,8 +248,8 @@ groups:
           summary: "{{ $labels.job }}{{ with $labels.shard }} (shard {{ . }}){{ end }} has had no successful backup in the last 24 hours."
 
       # The delay gives the agent time to replace a missing object, or to wait out a previous agent's lease.
-      - alert: RaftkvBackupBroken
-        expr: max by (job, shard) (raftkv_backup_broken) == 1
+      - alert: RaftkvBackupFailing
+        expr: max by (job, shard) (raftkv_backup_failing) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -257,7 +257,7 @@ groups:
 
       # Ignores partitioned nodes, which are missing the latest entries. A restarted node exports no lag until the
       # agent reports again, so this also fires if the metric has disappeared from all nodes.
-      - alert: RaftkvBackupLags
+      - alert: RaftkvBackupLagging
         expr: >
           min by (job, shard) (raftkv_backup_lag_seconds and on (job, instance) raftkv_server_has_leader == 1) > 60
           or (

@@ -44,8 +44,8 @@ function showShards({ shard: own, shards = [], moves = [] }) {
       ["kind", name, " ", make("small", "", each.shard === own ? "this shard" : "")],
       [each.health, each.health],
       ["extra", each.leader ?? "–"],
-      ["number", isUp ? `${each.answering_count}/${each.voters_count}` : "–"],
-      ["number extra", each.health === "failed" ? "–" : each.survivable_failures],
+      ["number", isUp ? `${each.reachable_count}/${each.voters_count}` : "–"],
+      ["number extra", each.health === "failed" ? "–" : each.failure_tolerance],
       ["number", each.keys?.toLocaleString("en") ?? "–"],
       ["number extra", isUp ? showBytes(each.bytes) : "–"],
       ["number", each.slots_count.toLocaleString("en")],
@@ -60,7 +60,7 @@ function showShards({ shard: own, shards = [], moves = [] }) {
 
 function showNodes(view) {
   const rows = view.nodes.map((node) => {
-    const isOut = !node.reachable || node.corruption || node.is_cut_off;
+    const isOut = !node.reachable || node.corruption || node.is_partitioned;
     return row(
       ["kind", `${node.id} `, make("small", "", node.id === view.node_id ? "this node" : "")],
       [isOut ? "failed" : node.id === view.leader ? "leader" : "", node.state],

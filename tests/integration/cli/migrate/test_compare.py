@@ -41,8 +41,8 @@ def differences(source_port: int, port: int) -> list[str]:
     """Compare, and return the differences without the verdict."""
     done = raftkv("compare", f"redis://127.0.0.1:{source_port}", "--node", f"127.0.0.1:{port}", cwd=Path("/"))
     assert done.stderr == ""
-    *lines, verdict = done.stdout.splitlines()
-    assert (done.returncode, verdict.startswith("no difference")) == ((1, False) if lines else (0, True))
+    *lines, summary = done.stdout.splitlines()
+    assert (done.returncode, summary.startswith("no difference")) == ((1, False) if lines else (0, True))
     return sorted(line.removeprefix("database 0: ") for line in lines)
 
 

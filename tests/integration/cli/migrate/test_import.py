@@ -201,8 +201,8 @@ def test_keys_that_raftkv_lacks_are_listed_and_can_be_skipped(node: NodeProcess,
         write(source, [("XGROUP", "CREATE", "log", "g" * 1025, 0, "MKSTREAM")])
         write(source, ["SELECT 17", "SET far 1", "SAVE"])
         checked = raftkv("import", "check", url_of(source), cwd=tmp_path)
-    *lines, verdict = checked.stdout.splitlines()
-    assert (checked.returncode, verdict) == (1, "5 keys, 4 can't be imported")
+    *lines, summary = checked.stdout.splitlines()
+    assert (checked.returncode, summary) == (1, "5 keys, 4 can't be imported")
     assert sorted((line.split()[2], line.partition(": ")[2]) for line in lines) == [
         ("'array'", "raftkv has no arrays"),
         ("'far'", "raftkv has 16 databases"),

@@ -27,16 +27,16 @@ def test_command_line_api_and_metrics_give_the_same_verdict(tmp_path: Path) -> N
         leader = nodes.start_and_wait()
         follower = nodes.followers()[0]
 
-        def agree_on(code: int, health: str, survivable: int, problems: list[str]) -> bool:
+        def agree_on(code: int, health: str, tolerance: int, problems: list[str]) -> bool:
             done = raftkv("status", "--json", "--port", str(follower.port), cwd=tmp_path)
             printed = json.loads(done.stdout)
             served = fetch(follower.http_port, "GET", "/v1/status").json
             for status in (printed, served):
                 status["nodes"] = [list(row) for row in status["nodes"]]  # their figures change
             page = fetch(nodes.node(printed["leader"] or 1).http_port, "GET", "/metrics").body
-            found = done.returncode, printed["health"], printed["survivable_failures"], printed["problems"]
-            is_scraped = b"\nraftkv_survivable_failures %d\n" % survivable in page
-            return printed == served and is_scraped and found == (code, health, survivable, problems)
+            found = done.returncode, printed["health"], printed["failure_tolerance"], printed["problems"]
+            is_scraped = b"\nraftkv_failure_tolerance %d\n" % tolerance in page
+            return printed == served and is_scraped and found == (code, health, tolerance, problems)
 
         wait_until(lambda: agree_on(0, "ok", 1, []), "a healthy cluster")
         with contextlib.ExitStack() as connections:
@@ -74,8 +74,8 @@ def test_a_cluster_that_does_not_serve_ends_the_command_with_code_3(
             )
 
     done = asyncio.run(ask())
-    verdict = json.loads(done.stdout)["verdict"] if options else done.stdout.splitlines()[0]
-    assert (done.returncode, verdict) == (3, "Unavailable: no quorum, 1/3 voters up")
+    summary = json.loads(done.stdout)["summary"] if options else done.stdout.splitlines()[0]
+    assert (done.returncode, summary) == (3, "Unavailable: no quorum, 1/3 voters up")
     assert options or done.stdout.splitlines()[-1] == "raftkv 0.2.1"
 
 

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Iterable
 import msgspec
 
 from raftkv.admin.connection import Address
+from raftkv.server.monitoring.health import GroupStatus, NodeSummary
 from raftkv.server.monitoring.reporter import node_report
-from raftkv.server.monitoring.verdict import GroupStatus, NodeSummary
 from tests.support.driven.cluster import single_node
 from tests.support.ports import free_port_run
 from tests.support.wire import bulk
@@ -23,7 +23,7 @@ def replies_of(node_id: int, places: dict[int, Address], *, role: str, leader: i
     report = node_report(single_node().server.probe)
     report.members = [
         msgspec.structs.replace(
-            report.myself, node_id=each, host=place.host, port=place.port, is_heard=role == "leader"
+            report.myself, node_id=each, host=place.host, port=place.port, is_active=role == "leader"
         )
         for each, place in places.items()
     ]

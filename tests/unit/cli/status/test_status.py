@@ -13,7 +13,7 @@ from rich.console import Console
 from raftkv.admin import status as status_module
 from raftkv.admin.connection import Address, Login, NodeUnavailable
 from raftkv.cli.status import changes, headline, releases, table_of
-from raftkv.server.monitoring.verdict import GroupStatus
+from raftkv.server.monitoring.health import GroupStatus
 from tests.support.admin import status_at
 from tests.unit.cli.status.reports import cluster, listener, node, places_of, replies_of
 
@@ -77,7 +77,7 @@ def test_what_is_no_ready_node_is_said_to_be_none(replies: list[bytes], reason: 
 
 def test_silent_node_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every request has a time limit."""
-    monkeypatch.setattr(status_module, "ANSWER_SECONDS_MAX", 0.05)
+    monkeypatch.setattr(status_module, "REPLY_SECONDS_MAX", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         place = Address("127.0.0.1", silent.getsockname()[1])
         with pytest.raises(NodeUnavailable, match=r"did not answer within 0\.05 s"):
@@ -130,7 +130,7 @@ def test_damage_and_a_removal_are_lines() -> None:
 def test_a_node_that_lets_in_strangers_is_marked() -> None:
     """This is only meant for the time in which cluster_secret is introduced."""
     console = Console(width=120, record=True, file=io.StringIO())
-    console.print(table_of(cluster(replace(node(1, "leader"), is_open=True), leader=1), notes={}))
+    console.print(table_of(cluster(replace(node(1, "leader"), is_secret_optional=True), leader=1), notes={}))
     assert "leader, accepts nodes without cluster_secret" in console.export_text()
 
 

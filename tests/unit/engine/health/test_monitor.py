@@ -222,7 +222,7 @@ def test_a_node_alone_refuses_all_writes_when_its_disk_is_full() -> None:
     assert [str(refusal).split()[0] for refusal in refusals] == ["MISCONF"] * 3
     assert node.core.last_index == last_index
     assert node.ask("GET a") == [b"1"]
-    assert info(node.cluster, 1, "persistence")["disk_writes_refused"] == "1"
+    assert info(node.cluster, 1, "persistence")["disk_writes_rejected"] == "1"
     node.cluster.run(2_000)
     assert node.ask("GET b", "DBSIZE") == [None, 1]
     fill(node, free_mb=1_000)

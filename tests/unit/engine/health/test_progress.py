@@ -9,8 +9,8 @@ import pytest
 from raftkv.engine.transport.transport import _BULK_MESSAGES
 from raftkv.raft.codec import decode
 from raftkv.raft.types import Busy
+from raftkv.server.monitoring.health import assess_group
 from raftkv.server.monitoring.reporter import node_report
-from raftkv.server.monitoring.verdict import judge
 from tests.support.driven.cluster import Cluster
 from tests.unit.engine.health.disks import fill
 
@@ -188,8 +188,8 @@ def test_a_stalled_leader_that_no_other_can_replace_serves_reads_and_reports_the
     assert (cluster.term, cluster.stalled_ids()) == (1, [1, 2])
     servers = cluster[1].server, cluster[2].server
     assert [each.unready_reason() for each in servers] == ["commits stalled"] * 2
-    verdict = "Unavailable: leader (node 1) cannot commit, 2/3 voters up"
-    assert judge([node_report(each.probe) for each in servers], {}).verdict == verdict
+    summary = "Unavailable: leader (node 1) cannot commit, 2/3 voters up"
+    assert assess_group([node_report(each.probe) for each in servers], {}).summary == summary
     assert cluster[1].ask("GET large") == [None]
     cluster.narrow.clear()
     cluster.run(300)

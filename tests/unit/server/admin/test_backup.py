@@ -11,8 +11,8 @@ from raftkv.engine.group.log_holds import HOLD_SECONDS, REPORT_SECONDS, SILENCE_
 from raftkv.engine.snapshots.backups import READ_BYTES_MAX
 from raftkv.raft.codec import decode_entry
 from raftkv.server.core.resp.replies import NOT_AN_INTEGER, SYNTAX_ERROR, Error
+from raftkv.server.monitoring.health import GroupStatus, assess_group
 from raftkv.server.monitoring.reporter import node_report
-from raftkv.server.monitoring.verdict import GroupStatus, judge
 from tests.support.driven.cluster import (
     Node,
     node_without_leader,
@@ -105,7 +105,7 @@ def test_the_lag_is_the_age_of_the_latest_restore_point() -> None:
     leader = cluster[1]
 
     def status() -> GroupStatus:
-        return judge([node_report(cluster[each].server.probe) for each in (3, 2, 1)], {})
+        return assess_group([node_report(cluster[each].server.probe) for each in (3, 2, 1)], {})
 
     def report() -> None:
         ask(leader, "MARK")

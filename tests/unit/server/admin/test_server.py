@@ -153,10 +153,10 @@ def test_raft_section_has_redisrafts_names() -> None:
         "raft_disk": "ok",
         "raft_cluster_secret": "none",
         "raft_tls_cluster": "no",
-        "raft_plain_links": "0",
+        "raft_plaintext_links": "0",
         "raft_cluster_version": "1",
         "raft_cluster_version_held_back_by": "",
-        "raft_differing_nodes": "",
+        "raft_inconsistent_nodes": "",
         "raft_digest_in_progress": "0",
         "raft_digest_ranges": "0",
         "raft_digest_last_pass_ranges": "0",
@@ -165,8 +165,8 @@ def test_raft_section_has_redisrafts_names() -> None:
         "raft_lease_drift_percent": "5",
         "raft_lease_trusted": "1",
         "raft_clock_faults": "0",
-        "raft_clock_errors_ms": "",
-        "raft_time_lead_ms": "0",
+        "raft_clock_offsets_ms": "",
+        "raft_cluster_time_ahead_ms": "0",
         "raft_importing": "0",
     }
     assert fields(node_without_leader(), "raft")["raft_leader_id"] == "-1"

@@ -36,7 +36,7 @@ def test_the_leader_shows_which_follower_is_missing_and_behind() -> None:
     leader, follower = scraped(cluster[1]), scraped(cluster[2])
     assert [leader["raftkv_follower_lag_entries", to] for to in "23"] == [0, 1]
     assert [follower["raftkv_network_peer_connected", to] for to in "13"] == [1, 0]
-    assert (leader["raftkv_voters",], leader["raftkv_voters_heard",]) == (3, 2)
+    assert (leader["raftkv_voters",], leader["raftkv_voters_active",]) == (3, 2)
     assert (leader["raftkv_server_is_leader",], follower["raftkv_server_is_leader",]) == (1, 0)
     assert ("raftkv_follower_lag_entries", "3") not in follower
 

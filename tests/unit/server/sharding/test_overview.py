@@ -46,7 +46,7 @@ def test_metrics_follow_moves() -> None:
     assert shards.ask(1, "RAFT SHARD CANCEL") == [b"OK"]
     shards.start_move("t", 1, 2)
     shards.run(100)
-    assert scraped(leader)["raftkv_shard_moving_slots", "1"] == 1
+    assert scraped(leader)["raftkv_shard_migrating_slots", "1"] == 1
     assert scraped(leader)["raftkv_shard_release_age_seconds", "1"] == 0
 
     gate.let_pass(holds_last=True)
@@ -63,9 +63,15 @@ def test_metrics_follow_moves() -> None:
     assert shards.end_move(1) == ""
     shards.run(300)
     page = scraped(follower)
-    assert [page["raftkv_shard_moves_total", outcome, "1"] for outcome in ("moved", "cancelled")] == [1, 1]
-    assert (page["raftkv_shard_release_age_seconds", "1"], page["raftkv_shard_moving_slots", "1"]) == (0, 0)
-    assert scraped(leader)["raftkv_shard_moved_rows_total", "1"] >= 3
+    assert [page["raftkv_shard_migrations_total", outcome, "1"] for outcome in ("moved", "cancelled")] == [
+        1,
+        1,
+    ]
+    assert (page["raftkv_shard_release_age_seconds", "1"], page["raftkv_shard_migrating_slots", "1"]) == (
+        0,
+        0,
+    )
+    assert scraped(leader)["raftkv_shard_migrated_rows_total", "1"] >= 3
     assert scraped(shards[2][3])["raftkv_shard_slots", "2"] == 1
 
 
@@ -75,7 +81,7 @@ def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> No
     watcher = shards[1][2]
     shards.run(1500)
     assert (
-        overview_in(shards, view_of(watcher), {}).verdict
+        overview_in(shards, view_of(watcher), {}).summary
         == "Healthy: 2/2 shards up, can tolerate 1 node failure"
     )
     assert scraped(watcher)["raftkv_shard_reachable", "2", "1"] == 1
@@ -85,14 +91,14 @@ def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> No
     overview = overview_in(shards, view_of(watcher), {2: view_of(shards.leader(2))})
     assert (overview.is_serving, overview.shards[1].health) == (True, "degraded")
     assert "in shard 2, node 3 is disconnected from the leader" in overview.problems
-    assert [each.survivable_failures for each in overview.shards] == [1, 0]
-    assert overview.survivable_failures == 0
+    assert [each.failure_tolerance for each in overview.shards] == [1, 0]
+    assert overview.failure_tolerance == 0
 
     shards[2].isolate(2)
     shards.run(5000)
     for node in (watcher, shards[2][1]):
         overview = overview_in(shards, view_of(node), {})
-        assert overview.verdict == "Unavailable in shard 2: 1/2 shards up"
+        assert overview.summary == "Unavailable in shard 2: 1/2 shards up"
         assert (overview.is_serving, overview.shards[1].leader) == (False, None)
     assert scraped(watcher)["raftkv_shard_reachable", "2", "1"] == 0
 
@@ -102,7 +108,7 @@ def test_full_disks_of_another_shard_are_a_failure() -> None:
     shards.leader(2).disk_usage = DiskUsage(free_bytes=200 << 20, disk_bytes=200 << 30)
     shards.run(1500)
     overview = overview_in(shards, view_of(shards.leader(1)), {})
-    assert overview.verdict == "Read-only in shard 2: 2/2 shards up"
+    assert overview.summary == "Read-only in shard 2: 2/2 shards up"
     assert (overview.health, overview.is_serving, overview.serves_reads) == ("failed", False, True)
 
 

@@ -1,6 +1,6 @@
 """Assesses the availability and failure tolerance of one Raft group from its nodes' status reports.
 
-`raftkv status`, `raftkv up`, /v1/status, the console and the metrics all call `judge`, and differ only
+`raftkv status`, `raftkv up`, /v1/status, the console and the metrics all call `assess_group`, and differ only
 in how they fetch the reports. `overview` aggregates the results across shards.
 """
 
@@ -28,15 +28,23 @@ DISK_TEXTS: Final[Mapping[str | None, str]] = {
     "stalled": "has a stalled disk",
     "slow": "has a much slower disk than the other nodes",
 }
-REFUSAL_MARKS: Final = {"maxclients": "at maxclients", "password": "auth failed", "loading": "loading"}
+REFUSAL_LABELS: Final = {"maxclients": "at maxclients", "password": "auth failed", "loading": "loading"}
 #: Replication lag above this many entries is reported as a problem.
 _LAG_MAX: Final = 1000
 #: Backup lag above this threshold is reported as a note, not a problem, because clients are not affected.
 _BACKUP_LAG_MS_MAX: Final = 60_000
 #: The fields that are copied from a `NodeReport` into its `NodeSummary`.
-_REPEATED: Final = (
-    *("role", "term", "commit_index", "applied_index", "last_index", "pid", "release", "is_open"),
-    *("plain_links", "disk", "disk_free_bytes", "keys_count", "data_bytes", "memory_bytes", "clients_count"),
+_COPIED_FIELDS: Final = (
+    *("role", "term", "commit_index", "applied_index", "last_index", "pid", "release", "is_secret_optional"),
+    *(
+        "plaintext_links",
+        "disk",
+        "disk_free_bytes",
+        "keys_count",
+        "data_bytes",
+        "memory_bytes",
+        "clients_count",
+    ),
     "is_commit_stalled",
 )
 
@@ -60,13 +68,13 @@ class NodeSummary:
     #: Number of entries committed by the leader but not yet applied by this node.
     lag: int | None = None
     #: True if the node responds to the status request but is disconnected from the leader.
-    is_cut_off: bool = False
+    is_partitioned: bool = False
     #: Why the node's state is corrupt, or None if it is intact.
     corruption: str | None = None
 
     # See `MemberReport`.
     zone: str | None = None
-    has_other_data: bool = False
+    is_inconsistent: bool = False
     snapshot_percent: int | None = None
     clock_error_ms: int | None = None
 
@@ -85,8 +93,8 @@ class NodeSummary:
     clients_count: int | None = None
     pid: int | None = None
     release: str | None = None
-    is_open: bool | None = None
-    plain_links: int | None = None
+    is_secret_optional: bool | None = None
+    plaintext_links: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +105,7 @@ class GroupStatus:
     """
 
     #: The status line, such as "Healthy: 3/3 voters up, can tolerate 1 failure".
-    verdict: str = "Unavailable: no nodes are reachable"
+    summary: str = "Unavailable: no nodes are reachable"
     #: Why the group cannot serve reads, or "" if it can.
     outage: str = "no nodes are reachable"
     #: Why the shard requires `raftkv shard repair`, or ""; see `NodeReport`.
@@ -108,7 +116,7 @@ class GroupStatus:
     #: True if the group serves reads, even if low disk space or an import blocks writes.
     serves_reads: bool = False
     #: Number of additional node failures, in the worst case, that leave reads and writes available.
-    survivable_failures: int = 0
+    failure_tolerance: int = 0
     #: Messages such as "node 2 is unreachable". Notes are advisory and do not affect `health`.
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -121,7 +129,7 @@ class GroupStatus:
     leader: int | None = None
     voters: list[int] = field(default_factory=list)
     #: Number of reachable voters.
-    answering_count: int = 0
+    reachable_count: int = 0
     cluster_version: int | None = None
     cluster_version_held_back_by: str = ""
     #: The members' client addresses as HOST:PORT, keyed like `ADDRESS_KINDS`.
@@ -135,57 +143,57 @@ class GroupStatus:
     nodes: list[NodeSummary] = field(default_factory=list)
 
 
-def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> GroupStatus:
+def assess_group(received: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> GroupStatus:
     """Return the health of a Raft group, given its nodes' status reports.
 
     The first report identifies the group; reports with a different cluster id are ignored. `refusals` gives
     the reason for each running node that rejected the status request, by client HOST:PORT.
     """
-    if not answers:
+    if not received:
         reasons = [f"{address} {REFUSAL_TEXTS[refusal]}" for address, refusal in refusals.items()]
         return down_status(reasons[0]) if reasons else GroupStatus()
-    reports = {each.node_id: each for each in answers if each.cluster_id == answers[0].cluster_id}
-    newest = max(reports.values(), key=_authority)
-    if not any(newest.quorums):
-        return down_status(f"node {newest.node_id} is waiting for its initial sync; try another node")
+    reports = {each.node_id: each for each in received if each.cluster_id == received[0].cluster_id}
+    latest = max(reports.values(), key=_authority)
+    if not any(latest.quorums):
+        return down_status(f"node {latest.node_id} is waiting for its initial sync; try another node")
     # A removed node may still be running and report itself as a member.
     members = {each.node_id: each.myself for each in reports.values()}
-    members |= {each.node_id: each for each in newest.members}
-    nodes = [_summary_of(members[each], reports.get(each), newest, refusals) for each in sorted(members)]
+    members |= {each.node_id: each for each in latest.members}
+    nodes = [_summary_of(members[each], reports.get(each), latest, refusals) for each in sorted(members)]
 
-    voters = sorted({node_id for quorum in newest.quorums for node_id in quorum})
-    answering = {node.id for node in nodes if node.reachable}
-    answering_count = len(answering.intersection(voters))
-    count = f"{answering_count}/{len(voters)} voters up"
+    voters = sorted({node_id for quorum in latest.quorums for node_id in quorum})
+    reachable_ids = {node.id for node in nodes if node.reachable}
+    reachable_count = len(reachable_ids.intersection(voters))
+    count = f"{reachable_count}/{len(voters)} voters up"
     # The leader may be able to reach voters that the caller cannot.
-    heard = {each.node_id for each in newest.members if each.is_heard}
-    is_read_only = newest.is_refusing_writes or newest.import_source is not None
+    heard = {each.node_id for each in latest.members if each.is_active}
+    is_read_only = latest.is_refusing_writes or latest.import_source is not None
     outage = ""
-    if _spare_votes(newest, answering | heard) < 0:
+    if _spare_votes(latest, reachable_ids | heard) < 0:
         outage = f"no quorum, {count}"
-    elif newest.repair_advice:
-        outage = f"it {newest.repair_advice}"
-    elif blocker := _blocker(newest, nodes):
+    elif latest.repair_advice:
+        outage = f"it {latest.repair_advice}"
+    elif blocker := _blocker(latest, nodes):
         outage = f"{blocker}, {count}"
     serves_reads = not outage
     is_serving = serves_reads and not is_read_only
     # An import does not reduce failure tolerance, so it must not trigger the failure tolerance alert.
-    can_commit = serves_reads and not newest.is_refusing_writes
-    survivable_failures = _survivable_failures(newest, nodes) if can_commit else 0
+    can_commit = serves_reads and not latest.is_refusing_writes
+    failure_tolerance = _failure_tolerance(latest, nodes) if can_commit else 0
 
     problems = [f"node {node.id} {text}" for node in nodes for _, text in _faults_of(node)]
-    if newest.time_lead_ms > SKEW_MS_MAX:
-        problems.append(f"cluster time is {newest.time_lead_ms / 1000:.0f} s ahead of wall-clock time")
-    if newest.import_source is not None:
-        problems.append(f"writes are blocked until the import of {newest.import_source} finishes")
+    if latest.time_lead_ms > SKEW_MS_MAX:
+        problems.append(f"cluster time is {latest.time_lead_ms / 1000:.0f} s ahead of wall-clock time")
+    if latest.import_source is not None:
+        problems.append(f"writes are blocked until the import of {latest.import_source} finishes")
     if outage:
-        verdict = f"Unavailable: {outage}"
+        summary = f"Unavailable: {outage}"
     elif is_read_only:
-        verdict = f"Read-only: {count}"
+        summary = f"Read-only: {count}"
     else:
-        verdict = f"{'Degraded' if problems else 'Healthy'}: {count}, {tolerance_text(survivable_failures)}"
-    addresses = _addresses_in(newest)
-    notes = _list_notes(reports, voters) + _zone_notes(newest, voters) + _timing_notes(reports)
+        summary = f"{'Degraded' if problems else 'Healthy'}: {count}, {tolerance_text(failure_tolerance)}"
+    addresses = _addresses_in(latest)
+    notes = _member_list_notes(reports, voters) + _zone_notes(latest, voters) + _timing_notes(reports)
     # The backup agent may not reach every node, and a partitioned node is missing the latest entries.
     informed = max(
         reports.values(),
@@ -197,25 +205,25 @@ def judge(answers: Sequence[NodeReport], refusals: Mapping[str, Refusal]) -> Gro
     if lag_ms is not None and lag_ms > _BACKUP_LAG_MS_MAX:
         notes.append("the backup is falling behind; check the `raftkv backup --follow` log")
     return GroupStatus(
-        verdict=verdict,
+        summary=summary,
         outage=outage,
         repair_advice=next(filter(None, (each.repair_advice for each in reports.values())), ""),
         health="failed" if not is_serving else "degraded" if problems else "ok",
         is_serving=is_serving,
         serves_reads=serves_reads,
-        survivable_failures=survivable_failures,
+        failure_tolerance=failure_tolerance,
         problems=problems,
         notes=notes,
-        cluster_id=newest.cluster_id,
+        cluster_id=latest.cluster_id,
         shard=max(each.shard for each in reports.values()),  # a corrupt node may report 0
-        term=newest.term,
-        leader=newest.leader_id,
+        term=latest.term,
+        leader=latest.leader_id,
         voters=voters,
-        answering_count=answering_count,
-        cluster_version=newest.cluster_version,
-        cluster_version_held_back_by=newest.cluster_version_held_back_by,
+        reachable_count=reachable_count,
+        cluster_version=latest.cluster_version,
+        cluster_version_held_back_by=latest.cluster_version_held_back_by,
         addresses=addresses,
-        sentinel_name=newest.sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
+        sentinel_name=latest.sentinel_name if addresses.keys() & {"sentinel", "tls_sentinel"} else None,
         backup_lag_ms=lag_ms,
         backup_failure=informed.backup_failure,
         nodes=nodes,
@@ -250,9 +258,9 @@ def _authority(report: NodeReport) -> tuple[int, ...]:
     )
 
 
-def _blocker(newest: NodeReport, nodes: list[NodeSummary]) -> str:
+def _blocker(latest: NodeReport, nodes: list[NodeSummary]) -> str:
     """Return why a group is unavailable even though a quorum is running, or "" if it is available."""
-    leader = next((node for node in nodes if node.id == newest.leader_id), None)
+    leader = next((node for node in nodes if node.id == latest.leader_id), None)
     voting = [node for node in nodes if node.suffrage in ("voter", "outgoing")]
     if all(node.corruption for node in voting if node.reachable):
         return "all reachable voters are corrupt"
@@ -262,21 +270,21 @@ def _blocker(newest: NodeReport, nodes: list[NodeSummary]) -> str:
         return f"leader (node {leader.id}) is unreachable"
     # If the leader rejected the request, this is a follower's report. A current follower implies a
     # working leader.
-    if newest.is_commit_stalled:
+    if latest.is_commit_stalled:
         return f"leader (node {leader.id}) cannot commit"
-    return "" if newest.is_current else f"leader (node {leader.id}) is not ready"
+    return "" if latest.is_current else f"leader (node {leader.id}) is not ready"
 
 
-def _spare_votes(newest: NodeReport, present: Set[int]) -> int:
+def _spare_votes(latest: NodeReport, present: Set[int]) -> int:
     """Return how many of the `present` nodes can fail without losing quorum.
 
-    The voter sets come from the `newest` report. The result is negative if quorum is already lost.
+    The voter sets come from the `latest` report. The result is negative if quorum is already lost.
     """
-    spares = (len(present & set(quorum)) - len(quorum) // 2 - 1 for quorum in newest.quorums)
+    spares = (len(present & set(quorum)) - len(quorum) // 2 - 1 for quorum in latest.quorums)
     return min(spares, default=-1)
 
 
-def _survivable_failures(newest: NodeReport, nodes: list[NodeSummary]) -> int:
+def _failure_tolerance(latest: NodeReport, nodes: list[NodeSummary]) -> int:
     """Return how many more nodes can fail, in the worst case, without interrupting reads or writes.
 
     The group needs a quorum of voters that can persist entries, and one voter with intact data to be the
@@ -285,20 +293,20 @@ def _survivable_failures(newest: NodeReport, nodes: list[NodeSummary]) -> int:
     storing = [
         node
         for node in nodes
-        if node.reachable and not (node.is_cut_off or node.is_commit_stalled)
+        if node.reachable and not (node.is_partitioned or node.is_commit_stalled)
         if node.disk not in ("low", "stalled")
     ]
-    sound_count = sum(
-        node.suffrage == "voter" and not (node.corruption or node.has_other_data) for node in storing
+    intact_count = sum(
+        node.suffrage == "voter" and not (node.corruption or node.is_inconsistent) for node in storing
     )
-    return max(0, min(_spare_votes(newest, {node.id for node in storing}), sound_count - 1))
+    return max(0, min(_spare_votes(latest, {node.id for node in storing}), intact_count - 1))
 
 
 def _summary_of(
-    member: MemberReport, report: NodeReport | None, newest: NodeReport, refusals: Mapping[str, Refusal]
+    member: MemberReport, report: NodeReport | None, latest: NodeReport, refusals: Mapping[str, Refusal]
 ) -> NodeSummary:
     address = join_address(member.host, member.port)
-    is_member = member in newest.members and member.suffrage != NON_MEMBER.value
+    is_member = member in latest.members and member.suffrage != NON_MEMBER.value
     node = NodeSummary(
         member.node_id,
         address,
@@ -307,7 +315,7 @@ def _summary_of(
         suffrage=member.suffrage if is_member else "removed",
         corruption="see the node's log" if member.is_corrupt else None,
         zone=member.zone or None,
-        has_other_data=member.has_other_data,
+        is_inconsistent=member.is_inconsistent,
         snapshot_percent=member.snapshot_percent,
         clock_error_ms=member.clock_error_ms,
     )
@@ -318,19 +326,19 @@ def _summary_of(
             refusal="maxclients" if report.clients_count >= report.clients_max else None,
             corruption=report.corruption or None,
             # The node's report may be more recent than the leader's, which would make the lag negative.
-            lag=max(0, newest.commit_index - report.applied_index) if newest.leader_id else None,
-            **{name: getattr(report, name) for name in _REPEATED},
+            lag=max(0, latest.commit_index - report.applied_index) if latest.leader_id else None,
+            **{name: getattr(report, name) for name in _COPIED_FIELDS},
         )
-    if newest.role == "leader":
-        is_cut_off = node.reachable and not member.is_heard
+    if latest.role == "leader":
+        is_partitioned = node.reachable and not member.is_active
     else:
-        is_cut_off = report is not None and newest.leader_id is not None and report.leader_id is None
-    node = replace(node, is_cut_off=is_cut_off)
+        is_partitioned = report is not None and latest.leader_id is not None and report.leader_id is None
+    node = replace(node, is_partitioned=is_partitioned)
 
-    role = node.role or ("leader" if node.reachable and node.id == newest.leader_id else "")
+    role = node.role or ("leader" if node.reachable and node.id == latest.leader_id else "")
     words = [role if node.suffrage in ("voter", "removed") else member.suffrage]
     words += [mark for mark, _ in _faults_of(node)]
-    if node.id in newest.drained_ids:
+    if node.id in latest.drained_ids:
         words.append("drained")
     if node.snapshot_percent is not None:
         words.append(f"snapshot {node.snapshot_percent}%")
@@ -347,9 +355,9 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
     if node.corruption:
         text = f"is corrupt and unavailable until it resyncs from a healthy leader: {node.corruption}"
         faults.append(("CORRUPT", text))
-    elif node.has_other_data:
+    elif node.is_inconsistent:
         faults.append(("INCONSISTENT", "has data that is inconsistent with the majority"))
-    if node.is_cut_off:
+    if node.is_partitioned:
         faults.append(("partitioned", "is disconnected from the leader"))
     elif node.is_commit_stalled:
         faults.append(("commits stalled", "is waiting on stalled commits"))
@@ -360,34 +368,34 @@ def _faults_of(node: NodeSummary) -> list[tuple[str, str]]:
     if node.clock_error_ms is not None and abs(node.clock_error_ms) > SKEW_MS_MAX:
         faults.append((f"clock {node.clock_error_ms / 1000:+.0f} s", "has excessive clock skew"))
     if node.refusal is not None:
-        faults.append((REFUSAL_MARKS[node.refusal], REFUSAL_TEXTS[node.refusal]))
+        faults.append((REFUSAL_LABELS[node.refusal], REFUSAL_TEXTS[node.refusal]))
     return faults
 
 
-def _zone_notes(newest: NodeReport, voters: list[int]) -> list[str]:
+def _zone_notes(latest: NodeReport, voters: list[int]) -> list[str]:
     """Return a warning for each availability zone whose outage would break a multi-zone group's quorum."""
     ids_by_zone: dict[str, list[int]] = {}
-    for member in newest.members:
+    for member in latest.members:
         if member.zone and member.node_id in voters:
             ids_by_zone.setdefault(member.zone, []).append(member.node_id)
     return [
         f"an outage of zone {zone} ({name_nodes(ids)}) would break quorum; spread voters across more zones"
         for zone, ids in sorted(ids_by_zone.items())
-        if len(ids_by_zone) > 1 and _spare_votes(newest, set(voters) - set(ids)) < 0
+        if len(ids_by_zone) > 1 and _spare_votes(latest, set(voters) - set(ids)) < 0
     ]
 
 
-def _list_notes(reports: Mapping[int, NodeReport], voters: list[int]) -> list[str]:
+def _member_list_notes(reports: Mapping[int, NodeReport], voters: list[int]) -> list[str]:
     """Return a warning if a voter is missing from any node's `members` setting."""
-    lacking = {
+    missing = {
         node_id: unlisted
         for node_id, report in reports.items()
         if (unlisted := set(report.unlisted_voters).intersection(voters))
     }
-    if not lacking:
+    if not missing:
         return []
     return [
-        f"`members` on {name_nodes(lacking)} is missing {name_nodes(set().union(*lacking.values()))}:"
+        f"`members` on {name_nodes(missing)} is missing {name_nodes(set().union(*missing.values()))}:"
         " list all voters, or the listed nodes could bootstrap a second cluster if they all lose their data"
     ]
 

@@ -10,10 +10,10 @@ import pytest
 from msgspec import json
 from msgspec.structs import replace
 
+from raftkv.server.monitoring.health import GroupStatus, assess_group
 from raftkv.server.monitoring.metrics import render_metrics
 from raftkv.server.monitoring.report import NodeReport
 from raftkv.server.monitoring.reporter import node_report
-from raftkv.server.monitoring.verdict import GroupStatus, judge
 from tests.support.driven.cluster import Cluster, three_nodes
 
 HEALTHY = "Healthy: 3/3 voters up, can tolerate 1 failure"
@@ -32,7 +32,7 @@ def reports_of(cluster: Cluster) -> list[NodeReport]:
 
 
 def gist(status: GroupStatus) -> tuple[str, str, int, list[str]]:
-    return status.verdict, status.health, status.survivable_failures, status.problems
+    return status.summary, status.health, status.failure_tolerance, status.problems
 
 
 @pytest.fixture(scope="module")
@@ -52,12 +52,12 @@ def with_member(report: NodeReport, node_id: int, **changes: Any) -> NodeReport:
 
 def test_full_disks_are_a_failure() -> None:
     cluster = three_nodes()
-    assert gist(judge(reports_of(cluster), {})) == (HEALTHY, "ok", 1, [])
+    assert gist(assess_group(reports_of(cluster), {})) == (HEALTHY, "ok", 1, [])
     for node in cluster.nodes.values():
         node.disk_usage = replace_field(node.disk_usage, free_bytes=200 << 20)
     cluster.run(1500)
     assert str(cluster[1].ask("SET a 1")[0]).startswith("MISCONF")
-    status = judge(reports_of(cluster), {})
+    status = assess_group(reports_of(cluster), {})
     problems = [f"node {node_id} is low on disk space" for node_id in (1, 2, 3)]
     assert gist(status) == ("Read-only: 3/3 voters up", "failed", 0, problems)
     assert (status.is_serving, status.serves_reads) == (False, True)
@@ -66,7 +66,7 @@ def test_full_disks_are_a_failure() -> None:
 def test_a_cluster_is_not_healthy_while_an_import_makes_it_read_only() -> None:
     cluster = three_nodes()
     cluster[1].ask("RAFT IMPORT BEGIN x dump.rdb")
-    status = judge(reports_of(cluster), {})
+    status = assess_group(reports_of(cluster), {})
     assert gist(status) == (
         "Read-only: 3/3 voters up",
         "failed",
@@ -74,7 +74,7 @@ def test_a_cluster_is_not_healthy_while_an_import_makes_it_read_only() -> None:
         ["writes are blocked until the import of dump.rdb finishes"],
     )
     lines = render_metrics(cluster[1].server.probe, status).splitlines()
-    assert {b"raftkv_health 0", b"raftkv_survivable_failures 1", b"raftkv_importing 1"} <= set(lines)
+    assert {b"raftkv_health 0", b"raftkv_failure_tolerance 1", b"raftkv_importing 1"} <= set(lines)
 
 
 def test_a_voter_that_answers_but_is_cut_off_is_not_spare() -> None:
@@ -82,27 +82,27 @@ def test_a_voter_that_answers_but_is_cut_off_is_not_spare() -> None:
     cluster.isolate(3)
     cluster.run(1500)
     problems = ["node 3 is disconnected from the leader"]
-    assert gist(judge(reports_of(cluster), {})) == (DEGRADED[0], "degraded", 0, problems)
+    assert gist(assess_group(reports_of(cluster), {})) == (DEGRADED[0], "degraded", 0, problems)
     cluster[2].is_stopped = cluster[3].is_stopped = True
-    assert judge(reports_of(cluster), {}).verdict == "Unavailable: no quorum, 1/3 voters up"
+    assert assess_group(reports_of(cluster), {}).summary == "Unavailable: no quorum, 1/3 voters up"
 
 
 def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_report() -> None:
     """The command line is refused like any client. Other nodes ask at the peer port."""
     cluster = three_nodes(clients_max=1)
-    assert judge(reports_of(cluster), {}).health == "ok", "the connection that asks does not count"
+    assert assess_group(reports_of(cluster), {}).health == "ok", "the connection that asks does not count"
     cluster = three_nodes(clients_max=1)
     cluster[1].connect()
     reports = [node_report(node.server.probe) for node in cluster.nodes.values()]
-    by_peers = judge(reports, {})
-    by_client = judge(reports[1:], {by_peers.nodes[0].address: "maxclients"})
+    by_peers = assess_group(reports, {})
+    by_client = assess_group(reports[1:], {by_peers.nodes[0].address: "maxclients"})
     problems = ["node 1 has reached maxclients and is rejecting new connections"]
     assert gist(by_peers) == gist(by_client) == (DEGRADED[1], "degraded", 1, problems)
     assert by_peers.nodes[0].state == by_client.nodes[0].state == "leader, at maxclients"
 
 
 @pytest.mark.parametrize(
-    ("changes", "survivable", "mark", "problem"),
+    ("changes", "tolerance", "mark", "problem"),
     [
         (CORRUPT, 1, "CORRUPT", f"{IS_CORRUPT}: bad block"),
         ({"disk": "slow"}, 1, "disk slow", "has a much slower disk than the other nodes"),
@@ -113,10 +113,10 @@ def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_repor
     ],
 )
 def test_a_fault_of_one_follower_degrades_the_cluster(
-    healthy: list[NodeReport], changes: dict[str, Any], survivable: int, mark: str, problem: str
+    healthy: list[NodeReport], changes: dict[str, Any], tolerance: int, mark: str, problem: str
 ) -> None:
-    status = judge(changed(healthy, {1: {"commit_index": 1}, 3: changes}), {})
-    assert gist(status) == (DEGRADED[survivable], "degraded", survivable, [f"node 3 {problem}"])
+    status = assess_group(changed(healthy, {1: {"commit_index": 1}, 3: changes}), {})
+    assert gist(status) == (DEGRADED[tolerance], "degraded", tolerance, [f"node 3 {problem}"])
     assert status.nodes[2].state == f"follower, {mark}"
 
 
@@ -134,7 +134,7 @@ def test_the_reason_for_an_outage_does_not_depend_on_the_node_that_was_asked(
     healthy: list[NodeReport], changes: dict[int, dict[str, Any]], reason: str
 ) -> None:
     for reports in permutations(changed(healthy, changes)):
-        assert gist(judge(reports, {}))[:3] == (
+        assert gist(assess_group(reports, {}))[:3] == (
             f"Unavailable: {reason}, 3/3 voters up",
             "failed",
             0,
@@ -142,16 +142,16 @@ def test_the_reason_for_an_outage_does_not_depend_on_the_node_that_was_asked(
 
 
 def test_a_silent_leader_does_not_serve(healthy: list[NodeReport]) -> None:
-    verdict = "Unavailable: leader (node 1) is unreachable, 2/3 voters up"
-    assert judge(healthy[1:], {}).verdict == verdict
-    assert judge([*healthy[1:], replace(healthy[0], cluster_id="ff")], {}).verdict == verdict
+    summary = "Unavailable: leader (node 1) is unreachable, 2/3 voters up"
+    assert assess_group(healthy[1:], {}).summary == summary
+    assert assess_group([*healthy[1:], replace(healthy[0], cluster_id="ff")], {}).summary == summary
 
 
 def test_the_leader_names_faults_that_the_nodes_do_not_report(healthy: list[NodeReport]) -> None:
     """A damaged node has no users, so it can't check a login."""
-    leader = with_member(healthy[0], 2, has_other_data=True, clock_error_ms=-5000)
+    leader = with_member(healthy[0], 2, is_inconsistent=True, clock_error_ms=-5000)
     leader = with_member(leader, 3, is_corrupt=True, snapshot_percent=37)
-    status = judge([leader, healthy[1]], {judge(healthy, {}).nodes[2].address: "loading"})
+    status = assess_group([leader, healthy[1]], {assess_group(healthy, {}).nodes[2].address: "loading"})
     states = ["leader", "follower, INCONSISTENT, clock -5 s", "CORRUPT, loading, snapshot 37%"]
     assert [node.state for node in status.nodes] == states
     assert gist(status)[:3] == (DEGRADED[0], "degraded", 0)
@@ -162,7 +162,7 @@ def test_a_removed_node_is_shown_as_one() -> None:
     cluster.isolate(3)
     cluster[1].ask("RAFT REMOVE 3")
     cluster.run(200)
-    status = judge(reports_of(cluster)[::-1], {})
+    status = assess_group(reports_of(cluster)[::-1], {})
     assert gist(status) == (
         "Degraded: 2/2 voters up, cannot tolerate any failures",
         "degraded",
@@ -177,13 +177,15 @@ def test_a_majority_in_one_zone_of_several_is_noted(healthy: list[NodeReport], z
     leader = healthy[0]
     for node_id, zone in enumerate(zones.split(","), 1):
         leader = with_member(leader, node_id, zone=zone)
-    status = judge([leader, *healthy[1:]], {})
+    status = assess_group([leader, *healthy[1:]], {})
     note = "an outage of zone a (nodes 1 and 3) would break quorum; spread voters across more zones"
     assert (status.health, status.notes) == ("ok", [note] if zones == "a,b,a" else [])
 
 
 def test_different_timing_is_only_a_note(healthy: list[NodeReport]) -> None:
-    status = judge(changed(healthy, {2: {"timing": healthy[1].timing | {"election_timeout_ms": 5000}}}), {})
+    status = assess_group(
+        changed(healthy, {2: {"timing": healthy[1].timing | {"election_timeout_ms": 5000}}}), {}
+    )
     usual = healthy[0].timing["election_timeout_ms"]
     assert gist(status) == (HEALTHY, "ok", 1, [])
     assert status.notes == [
@@ -192,7 +194,7 @@ def test_different_timing_is_only_a_note(healthy: list[NodeReport]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("quorums", "down", "corrupt", "survivable"),
+    ("quorums", "down", "corrupt", "tolerance"),
     [
         ([(1,)], (), (), 0),
         ([(1, 2)], (), (), 0),
@@ -213,14 +215,14 @@ def test_survivable_failures_need_each_majority_and_a_sound_voter(
     quorums: list[tuple[int, ...]],
     down: tuple[int, ...],
     corrupt: tuple[int, ...],
-    survivable: int | None,
+    tolerance: int | None,
 ) -> None:
     """Of five members, those in no quorum are learners. None stands for a group that does not serve."""
     leader, follower, _ = healthy
     suffrages = dict.fromkeys(quorums[-1], "outgoing") | dict.fromkeys(quorums[0], "voter")
     members = [
         replace(
-            leader.myself, node_id=each, suffrage=suffrages.get(each, "learner"), is_heard=each not in down
+            leader.myself, node_id=each, suffrage=suffrages.get(each, "learner"), is_active=each not in down
         )
         for each in range(1, 6)
     ]
@@ -229,9 +231,9 @@ def test_survivable_failures_need_each_majority_and_a_sound_voter(
         for each in range(1, 6)
         if each not in down
     ]
-    status = judge(changed(reports, dict.fromkeys(corrupt, CORRUPT)), {})
-    assert (status.survivable_failures if status.is_serving else None) == survivable
-    assert status.verdict.endswith("can tolerate 2 failures") == (survivable == 2)
+    status = assess_group(changed(reports, dict.fromkeys(corrupt, CORRUPT)), {})
+    assert (status.failure_tolerance if status.is_serving else None) == tolerance
+    assert status.summary.endswith("can tolerate 2 failures") == (tolerance == 2)
 
 
 def test_a_list_that_lacks_a_voter_is_a_warning() -> None:
@@ -239,6 +241,6 @@ def test_a_list_that_lacks_a_voter_is_a_warning() -> None:
     cluster.tell_addresses()
     cluster.restart(2, members=cluster[2].settings.config.members[:2])
     cluster.run(500)
-    status = judge(reports_of(cluster), {})
+    status = assess_group(reports_of(cluster), {})
     assert status.health == "ok"
     assert [note.partition(":")[0] for note in status.notes] == ["`members` on node 2 is missing node 3"]
