@@ -220,7 +220,7 @@ class BlockedKeys:
                     continue
                 available_count = wanted.available(keyspace, key)
                 if not available_count and isinstance(wanted, EntriesForGroup):
-                    self._set_timer(name, wanted.due_ms(keyspace, key))
+                    self._set_timer(name, wanted.claimable_ms(keyspace, key))
                 self._wake(name, queue, available_count)
             if self._is_overdue():
                 break

@@ -248,7 +248,7 @@ class EntriesForGroup:
             return count + 1
         return count + len(stream.delivered_until(group, self.now_ms() - self.idle_ms_min))
 
-    def due_ms(self, keyspace: Keyspace, key: bytes) -> int | None:
+    def claimable_ms(self, keyspace: Keyspace, key: bytes) -> int | None:
         """Return when the next pending entry becomes claimable. None if only a write can unblock the client.
 
         Call this only if nothing is `available`, which implies that the group exists.
