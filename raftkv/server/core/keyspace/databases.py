@@ -1,7 +1,7 @@
 """Maps the database numbers that clients select to physical databases: the numbers used in row keys.
 
-The two numbers are equal until SWAPDB swaps two databases. A swap changes at most four rows, regardless of the
-number of keys.
+The two numbers are equal until SWAPDB swaps two databases. A swap changes at most four rows, regardless of
+the number of keys.
 
 Invariant: `_moved` equals the `db map` rows. A database that maps to itself has no such row.
 """

@@ -2,9 +2,9 @@
 
     *  any bytes    ?  one byte    [a-c], [^x]  a class    \\x  x itself
 
-Between two stars, the leftmost match is as good as any other, so it is matched as an atomic group. A malicious
-pattern such as a*a*a*a*b therefore cannot cause backtracking. However, a segment between stars may still be
-tried at every position of a name; see `matching_work`.
+Between two stars, the leftmost match is as good as any other, so it is matched as an atomic group. A
+malicious pattern such as a*a*a*a*b therefore cannot cause backtracking. However, a segment between stars may
+still be tried at every position of a name; see `matching_work`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Reads and writes byte ranges of strings. A large string is split into chunks on its first partial update.
 
-Later updates write only the affected chunks and the key's row; see `pages.StringHead` for the format. Commands
-that replace the whole value, such as SET, store it in one row again.
+Later updates write only the affected chunks and the key's row; see `pages.StringHead` for the format.
+Commands that replace the whole value, such as SET, store it in one row again.
 """
 
 from __future__ import annotations

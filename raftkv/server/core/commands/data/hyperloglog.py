@@ -1,7 +1,7 @@
 """PFADD, PFCOUNT and PFMERGE, which estimate the number of distinct elements with a HyperLogLog.
 
-An element's hash selects one of 16384 registers and determines a rank. Each register keeps the highest rank so
-far. The value is a string in the Redis format, so GET and SET can copy it between raftkv and Redis:
+An element's hash selects one of 16384 registers and determines a rank. Each register keeps the highest rank
+so far. The value is a string in the Redis format, so GET and SET can copy it between raftkv and Redis:
 
     "HYLL" | 0: dense, 1: sparse | unused 3 | cached estimate 8, little-endian, top bit: stale | registers
 

@@ -373,16 +373,8 @@ def _deliver_again(
 ) -> list[Any]:
     """Redeliver up to `count` of the consumer's pending entries after `last_id`, and return their replies.
 
-    <<<<<<< current
-        The first entry is returned even if the size budget `partial_reply` is spent, because an empty list would tell the
-        client that nothing is pending.
-    ||||||| base
-        The first entry is returned even if the size budget `room` is spent, because an empty list would tell the
-        client that nothing is pending.
-    =======
-        The first entry is returned even if the reply size budget is exhausted, because an empty list would
-        indicate that nothing is pending.
-    >>>>>>> yours
+    The first entry is returned even if the reply size budget is exhausted, because an empty list would
+    indicate that nothing is pending.
     """
     stream = update.stream
     found: list[Any] = []
