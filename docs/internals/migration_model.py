@@ -1,35 +1,35 @@
-"""An executable specification of slot migration between Raft groups. `sharding.state.handover` follows it.
+"""An executable specification of slot migration between Raft groups, implemented by `state.migration`.
 
     python docs/internals/migration_model.py exhaustive      all states within small bounds
-    python docs/internals/migration_model.py random          random runs, each with a check of progress
+    python docs/internals/migration_model.py random          random runs, each with a liveness check
     python docs/internals/migration_model.py broken          every broken variant must be caught
 
 Raft is assumed to be correct. A group is its committed log, plus the overlay of its leader. An election
-commits any prefix of the overlay, and loses the rest. The deposed leader keeps its overlay, and goes on
+commits any prefix of the overlay and loses the rest. The deposed leader keeps its overlay and continues
 sending.
 
-The network is the worst possible one. A piece depends only on the sender's state and on a position. So any
-step may deliver the piece that any node could have made at any earlier time, for any position that the target
-ever had. The same holds for answers. That includes all lost, late, repeated and reordered messages.
+The network is adversarial. A chunk depends only on the sender's state and a position, so any step may deliver
+a chunk that any node could have built at any earlier time, for any position that the target ever had. The
+same holds for responses. This covers all lost, delayed, duplicated and reordered messages.
 
-These hold in every state:
+These invariants hold in every state:
 * No slot has two owners, and a released slot is not lost.
-* Each write continues from the last committed value of its key, in whichever group that was.
-* Each read that a node may answer returns that value.
+* Each write sees the last committed value of its key, regardless of which group committed it.
+* Each read that a node can serve returns that value.
 
-A restore takes a group back to any state that it ever had, also while others wait for their repair. Only the
-slots that the group held may lose writes. They continue from a state that they once had, or empty. The steps
-of the repair are those of `sharding.state.repair`, and moves go on between them. Any plan that was ever
-made may arrive at any time. The model omits expiry, versions, counters, the cache, and the map for clients.
+A restore rolls a group back to any earlier state, even while other groups await repair. Only the slots that
+the group held may lose writes, and they resume from an earlier state or empty. The repair steps match
+`sharding.state.repair`, and migrations interleave with them. Any plan that was ever made may arrive at any
+time. The model omits expiry, versions, counters, the cache, and the slot map for clients.
 
-A *cut* restores all groups to one log time. Their clocks may differ by any amount, so only two rules order
-their entries: a last piece is no earlier than its release, and a finish no earlier than its last piece. In
-each cut that these rules allow, the repair must give every slot to its last writer, with all keys.
+A *cut* restores all groups to the same log time. Clock skew is unbounded, so only two rules order their
+entries: a last chunk is no earlier than its release, and a finish is no earlier than its last chunk. In each
+cut that these rules allow, the repair must assign every slot to its last writer, with all keys.
 
-A group stops if a state of another one proves that it must (`sharding.state.proofs`). No state that any
-group ever had may be such a proof, unless an operator has made a *mistake*: put a group back without a new
-incarnation, or initialized a second first group. The promises above end with that. But once the groups have
-talked and the repairs have ended, each slot must have one owner again, and no old incarnation may serve.
+A group stops if another group's state proves that it must (`sharding.state.proofs`). No past or present state
+may be such a proof unless an operator made a *mistake*: rolled a group back without a new incarnation, or
+initialized a duplicate first group. A mistake voids the invariants above. But once the groups have exchanged
+tables and all repairs are complete, each slot must have one owner again, and no old incarnation may serve it.
 """
 
 from __future__ import annotations
@@ -42,62 +42,62 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import product
 from typing import NamedTuple, TypeVar
 
-#: The rules that can be broken, by the name that functions get as `bug`. "" breaks none.
+#: The bugs that can be injected, keyed by the `bug` argument of the functions below. "" injects none.
 BROKEN = {
-    "rows_from_overlay": "a piece contains uncommitted rows",
-    "release_from_overlay": "the last piece is sent before the release is committed",
-    "done_from_overlay": "the target answers 'done' before its entry is committed",
+    "rows_from_overlay": "a chunk contains uncommitted rows",
+    "release_from_overlay": "the last chunk is sent before the release is committed",
+    "done_from_overlay": "the target replies 'done' before its entry is committed",
     "write_checks_store": "a write checks the owner in the stored state",
-    "read_checks_overlay": "a read checks the owner in the newest state",
+    "read_checks_overlay": "a read checks the owner in the uncommitted state",
     "read_checks_on_arrival": "a read checks the owner before it waits for its read index",
     "new_leader_reads_early": "a new leader reads before it has applied the earlier terms",
     "lease_outlives_term": "a deposed leader still has its lease",
-    "cancel_after_release": "a released move is cancelled, for example by a timeout",
-    "no_epoch_check": "the target accepts a piece of an old move",
-    "epoch_forgotten": "a group forgets the epoch of a slot that it has given away",
-    "epoch_reused": "a cancelled move gives its epoch back",
-    "any_done_counts": "the source accepts the 'done' of an earlier move",
-    "no_position_check": "the target accepts a piece for another position",
-    "sender_lags": "a node sends a piece although it has not applied the position's index",
-    "deletions_not_sent": "a piece omits deleted rows",
-    "last_piece_too_early": "a piece is marked as the last one although changes remain",
+    "cancel_after_release": "a migration is canceled after the release, for example by a timeout",
+    "no_epoch_check": "the target accepts a chunk from an old migration",
+    "epoch_forgotten": "a group discards the epoch of a slot that it migrated away",
+    "epoch_reused": "the epoch of a canceled migration is reused",
+    "any_done_counts": "the source accepts a 'done' from an earlier migration",
+    "no_position_check": "the target accepts a chunk for another position",
+    "sender_lags": "a node sends a chunk although it has not applied the position's index",
+    "deletions_not_sent": "a chunk omits deleted rows",
+    "last_chunk_too_early": "a chunk is marked as the last one although changes remain",
     "release_index_too_low": "the copy counts as complete one entry before the release",
-    "trimmed_log_ignored": "a piece skips entries that the log no longer has",
-    "flush_not_sent": "a piece skips a FLUSHALL of the source",
+    "trimmed_log_ignored": "a chunk skips entries that the log no longer has",
+    "flush_not_sent": "a chunk skips a FLUSHALL of the source",
     "flush_keeps_import": "FLUSHALL at the target keeps the position of the import",
     "flush_while_released": "FLUSHALL at the source deletes released rows",
     "import_over_old_rows": "an import begins before old rows of its slots are purged",
-    "purge_while_released": "the source purges before it has heard 'done'",
+    "purge_while_released": "the source purges before it receives 'done'",
     "restored_without_repair": "a restored group serves the slots of its backup",
-    "old_pieces_accepted": "pieces that a group sent before its restore are accepted",
+    "old_chunks_accepted": "chunks that a group sent before its restore are accepted",
     "old_done_accepted": "a 'done' that a group sent before its restore is accepted",
-    "source_wins_tie": "at equal epochs, the repair prefers the source of a move to its target",
-    "repair_skips_open_move": "the repair gives a restored group the epoch of an open move to it",
-    "import_survives_fence": "a group keeps the copy that it has got from a group before its restore",
+    "source_wins_tie": "at equal epochs, the repair prefers the source of a migration to its target",
+    "repair_skips_open_move": "the repair gives a restored group the epoch of an unfinished migration to it",
+    "import_survives_fence": "a group keeps a partial copy after its source was restored",
     "survey_before_fence": "the repair uses a table although its group still accepts old messages",
     "backup_beats_running": "a higher epoch in a backup takes a slot from a running group",
     "backups_not_compared": "a plan uses the table of only one of the restored groups",
-    "arrival_ignored": "the repair lets a move begin again, although the target has passed a slot on",
+    "arrival_ignored": "the repair restarts a migration although the target has passed a slot on",
     "lost_slot_not_emptied": "a restored group serves an incomplete copy",
-    "return_before_finish": "a group takes slots back before it has heard that they arrived",
+    "return_before_finish": "a group takes slots back before their arrival is acknowledged",
     "old_plan_accepted": "a group accepts a plan that was made before another restore",
-    "follower_decides": "a group stops because the state of a lagging node is outdated",
+    "follower_decides": "a group stops because a lagging node's state is stale",
     "old_group_testifies": "the epochs of a replaced incarnation count as proof",
     "any_other_id_replaces": "a list from before a repair counts as proof against the new incarnation",
     "any_later_claim_stops": "a later claim counts as proof, although the slot is another group's",
-    "established_group_stops": "a second first group stops the groups that do not know it",
+    "established_group_stops": "a duplicate first group stops the groups that do not list it",
     "later_claim_ignored": "a group serves a slot although it has seen a later claim",
-    "forgotten_arrival_ignored": "a group goes on although it lacks a slot that has reached it",
-    "tie_ignored": "two groups go on although both name themselves at the same epoch, or each other",
-    "replacement_ignored": "an old incarnation serves although it has seen the list that replaces it",
-    "duplicate_goes_on": "a second first group serves although the others expect another one",
+    "forgotten_arrival_ignored": "a group continues although it is missing a slot that it received",
+    "tie_ignored": "two groups continue although they disagree on a slot's owner at the same epoch",
+    "replacement_ignored": "an old incarnation serves slots although it has seen the list that replaces it",
+    "duplicate_goes_on": "a duplicate first group serves slots although its peers expect a different one",
     "stop_gives_slots_up": "a group that stops lets the purge delete its keys, before any repair",
-    "target_keeps_its_time": "the last piece may have an earlier log time than the release",
-    "source_keeps_its_time": "a finish may have an earlier log time than the last piece",
+    "target_keeps_its_time": "the last chunk may have an earlier log time than the release",
+    "source_keeps_its_time": "a finish may have an earlier log time than the last chunk",
 }
 KEYS_PER_SLOT = 2
 OVERLAY_MAX = 2
-#: In a list of incarnations: a group that the list lacks.
+#: Marks a group that is missing from a list of incarnations.
 UNLISTED = -1
 
 _Item = TypeVar("_Item")
@@ -113,7 +113,7 @@ class Move(NamedTuple):
 class Export(NamedTuple):
     move: Move
     target: int
-    #: The length of the log with the entry of the release. 0 before the release.
+    #: The log length including the release entry. 0 before the release.
     release_index: int = 0
 
     @property
@@ -138,7 +138,7 @@ class Rows(NamedTuple):
     data: tuple[int, ...]
     owned: frozenset[int]
     epochs: tuple[int, ...]
-    #: For each slot: whether the move of its epoch has arrived, and the owner.
+    #: For each slot: whether the migration at its epoch has arrived, and the owner.
     owners: tuple[tuple[bool, int], ...]
     #: The number of the group.
     number: int
@@ -155,7 +155,7 @@ class Rows(NamedTuple):
 
     @property
     def complete(self) -> frozenset[int]:
-        """The slots of which the group has all keys."""
+        """The slots for which the group has all keys."""
         return self.owned.union(self.outgoing.move.slots if self.outgoing else ())
 
     def claim(self, slot: int) -> Claim:
@@ -185,9 +185,9 @@ class Chunk(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What a repair tells the restored groups."""
+    """The slot owners that a repair sends to the restored groups."""
 
-    #: The incarnations for which it was made.
+    #: The incarnations for which the plan was made.
     listed: tuple[int, ...]
     claims: tuple[Claim, ...]
 
@@ -195,7 +195,7 @@ class Plan(NamedTuple):
 class Group(NamedTuple):
     log: Log
     overlay: Log = ()
-    #: The applied length of a new leader's log, or 0 once it serves.
+    #: The applied length of a new leader's log, or 0 once it has caught up.
     catching_up: int = 0
     #: The log and the overlay of each former leader.
     deposed: tuple[tuple[Log, Log], ...] = ()
@@ -221,7 +221,7 @@ class Group(NamedTuple):
 
 
 class Budget(NamedTuple):
-    """How often each kind of step may still be taken."""
+    """How many more times each kind of step may be taken."""
 
     write: int = 0
     start: int = 0
@@ -230,7 +230,7 @@ class Budget(NamedTuple):
     drop: int = 0
     flush: int = 0
     restore: int = 0
-    #: Pieces that only advance the index.
+    #: Chunks that only advance the index.
     idle: int = 0
 
 
@@ -244,7 +244,7 @@ class World(NamedTuple):
     plans: frozenset[Plan] = frozenset()
     #: True once a group was restored.
     has_gone_back: bool = False
-    #: True after a mistake. `truth` means nothing from then on.
+    #: True after an operator mistake. `truth` is meaningless from then on.
     has_mistake: bool = False
 
 
@@ -254,7 +254,7 @@ Step = Callable[[World, int, str], Choices]
 
 
 class Violation(Exception):
-    """A promise of the protocol is broken."""
+    """A protocol invariant was violated."""
 
 
 def keys_of(slots: Iterable[int]) -> list[int]:
@@ -286,7 +286,7 @@ def initial(groups: int, slots: int, budget: Budget) -> World:
 def make_chunk(
     log: Log, position: Position | None, upto: int, bug: str, is_trimmed: bool = False
 ) -> Chunk | None:
-    """Return the piece for a position, with the changes of log[index:upto]. None if no piece is due."""
+    """Return the chunk for a position, with the changes of log[index:upto]. None if no chunk is due."""
     rows = log[-1].rows
     assert rows.outgoing is not None
     move = rows.outgoing.move
@@ -305,7 +305,7 @@ def make_chunk(
         sent = {key for key in sent if rows.data[key]}
     sent.update(key for key in keys[cursor : cursor + 1] if rows.data[key])  # a scan sees no absent keys
     cursor = min(cursor + 1, len(keys))
-    has_all = upto >= last_index or bug == "last_piece_too_early"
+    has_all = upto >= last_index or bug == "last_chunk_too_early"
     is_last = rows.outgoing.is_released and cursor == len(keys) and has_all
     puts = tuple((key, rows.data[key]) for key in sorted(sent))
     return Chunk(move, position, (cursor, upto), puts, is_last, rows.number)
@@ -315,9 +315,9 @@ def is_done(rows: Rows, move: Move) -> bool:
     return any(rows.epochs[slot] >= move.epoch for slot in move.slots)
 
 
-def take_chunk(rows: Rows, piece: Chunk, bug: str) -> Entry | None:
-    """Return the target's entry for a piece. None if the piece changes nothing."""
-    move = piece.move
+def take_chunk(rows: Rows, chunk: Chunk, bug: str) -> Entry | None:
+    """Return the target's entry for a chunk. None if the chunk changes nothing."""
+    move = chunk.move
     if is_done(rows, move) and bug != "no_epoch_check":
         return None
     if rows.incoming is None:
@@ -327,18 +327,18 @@ def take_chunk(rows: Rows, piece: Chunk, bug: str) -> Entry | None:
         is_leaving = rows.outgoing and set(rows.outgoing.move.slots) & set(move.slots)
         if is_leaving and bug != "return_before_finish":
             return None
-    elif (rows.incoming.move, rows.incoming.source) != (move, piece.source):
+    elif (rows.incoming.move, rows.incoming.source) != (move, chunk.source):
         return None
-    if piece.start != (rows.incoming and rows.incoming.position) and bug != "no_position_check":
+    if chunk.start != (rows.incoming and rows.incoming.position) and bug != "no_position_check":
         return None
-    if piece.end is None:
+    if chunk.end is None:
         return Entry(rows._replace(incoming=None))
-    rows = rows._replace(data=changed(rows.data, piece.puts), incoming=Import(move, piece.end, piece.source))
-    if piece.is_last:
+    rows = rows._replace(data=changed(rows.data, chunk.puts), incoming=Import(move, chunk.end, chunk.source))
+    if chunk.is_last:
         epochs = changed(rows.epochs, [(slot, move.epoch) for slot in move.slots])
         owners = changed(rows.owners, [(slot, (True, rows.number)) for slot in move.slots])
         rows = rows._replace(owned=rows.owned | set(move.slots), epochs=epochs, owners=owners, incoming=None)
-    return Entry(rows, tuple(key for key, _ in piece.puts))
+    return Entry(rows, tuple(key for key, _ in chunk.puts))
 
 
 def garbage(rows: Rows, bug: str) -> list[int]:
@@ -352,7 +352,7 @@ def garbage(rows: Rows, bug: str) -> list[int]:
 
 
 def is_proof(rows: Rows, witness: Rows, bug: str) -> bool:
-    """True if a running group must stop, given any state in which another one has run."""
+    """True if `witness`, any past state of another group, proves that the group at `rows` must stop."""
     own = rows.number
     other = witness.number
     if UNLISTED in rows.listed:
@@ -364,7 +364,7 @@ def is_proof(rows: Rows, witness: Rows, bug: str) -> bool:
     if witness.listed[own] != rows.listed[own]:
         is_replaced = witness.listed[own] > rows.listed[own] or bug == "any_other_id_replaces"
         return is_replaced and bug != "replacement_ignored"
-    if witness.listed[other] > rows.listed[other]:  # it has forgotten a fence
+    if witness.listed[other] > rows.listed[other]:  # this group lost a fence
         return True
     if witness.incoming and witness.incoming.source == own and not is_done(rows, witness.incoming.move):
         return True
@@ -417,7 +417,7 @@ def committed(world: World, own: int, count: int) -> World:
 def commit(world: World, own: int, _bug: str) -> Choices:
     group = world.groups[own]
     if group.catching_up:
-        yield "the new leader serves", with_group(world, own, group._replace(catching_up=0))
+        yield "the new leader catches up", with_group(world, own, group._replace(catching_up=0))
     elif group.overlay:
         yield "commit", committed(world, own, 1)
 
@@ -472,7 +472,7 @@ def start(world: World, own: int, bug: str) -> Choices:
 
 
 def release(world: World, own: int, bug: str) -> Choices:
-    """The product waits until little remains to be sent. Safety must not depend on that."""
+    """Release the migrating slots at any time. Safety must not depend on the copy being nearly complete."""
     group = world.groups[own]
     rows = group.newest
     if not (export := rows.outgoing) or export.is_released or not is_answering(world, rows, export):
@@ -490,7 +490,7 @@ def release(world: World, own: int, bug: str) -> Choices:
 
 
 def is_answering(world: World, rows: Rows, export: Export) -> bool:
-    """False if the incarnation that a source accepts as its target has never taken a piece."""
+    """False if the target incarnation in the source's list awaits repair, and so never accepted a chunk."""
     return not world.groups[export.target].logs[rows.listed[export.target]][-1].rows.is_restored
 
 
@@ -534,7 +534,7 @@ def purge(world: World, own: int, bug: str) -> Choices:
 
 
 def restore(world: World, own: int, bug: str) -> Choices:
-    """A group goes back to any earlier state, as a new incarnation."""
+    """Roll the group `own` back to any earlier state, as a new incarnation."""
     lost = world.groups[own]
     for rows in dict.fromkeys(entry.rows for log in lost.logs for entry in log):
         entry = Entry(rows._replace(is_restored=bug != "restored_without_repair"))
@@ -545,7 +545,7 @@ def restore(world: World, own: int, bug: str) -> Choices:
 
 
 def safe_slots(world: World, lost: Rows) -> set[int]:
-    """Return the slots that running groups serve, or have released in a move that has not arrived."""
+    """Return the slots that running groups serve, or have released in a migration that has not arrived."""
     states = [group.stored for group in world.groups]
     safe: set[int] = set()
     for rows in states:
@@ -558,7 +558,7 @@ def safe_slots(world: World, lost: Rows) -> set[int]:
 
 
 def recover(world: World, own: int, _bug: str) -> Choices:
-    """A group becomes a new incarnation with all of its log. Then no write may be lost."""
+    """Turn the group `own` into a new incarnation that keeps its full state, so no write may be lost."""
     lost = world.groups[own]
     if world.budget.restore and not world.has_gone_back:
         entry = Entry(lost.stored._replace(is_restored=True))
@@ -566,7 +566,7 @@ def recover(world: World, own: int, _bug: str) -> Choices:
 
 
 def mistakes(world: World, own: int) -> Iterator[World]:
-    """A group goes back to an earlier table as the same incarnation, or a second first group replaces it."""
+    """Yield each operator mistake: a rollback without a new incarnation, or a duplicate first group."""
     group = world.groups[own]
     world = world._replace(has_mistake=True)
     for end in {entry.rows._replace(data=()): end for end, entry in enumerate(group.log, 1)}.values():
@@ -579,7 +579,7 @@ def mistakes(world: World, own: int) -> Iterator[World]:
 
 
 def must_stop(world: World, rows: Rows, bug: str) -> bool:
-    """True if a running group has a proof against this state now."""
+    """True if the current state of any running group proves that the group at `rows` must stop."""
     witnesses = [group.stored for group in world.groups if group.stored.number != rows.number]
     return not rows.is_restored and any(
         is_proof(rows, each, bug) for each in witnesses if not each.is_restored
@@ -587,7 +587,7 @@ def must_stop(world: World, rows: Rows, bug: str) -> bool:
 
 
 def stop(world: World, own: int, bug: str) -> Choices:
-    """A group that sees a proof becomes a new incarnation, which waits for its repair."""
+    """Stop the group `own` if a peer proves it stale. It becomes a new incarnation that awaits repair."""
     group = world.groups[own]
     if not group.overlay and must_stop(world, group.stored, bug):
         rows = group.stored._replace(is_restored=True)
@@ -599,7 +599,7 @@ def stop(world: World, own: int, bug: str) -> Choices:
 
 
 def fence(world: World, own: int, bug: str) -> Choices:
-    """A group refuses the messages of replaced incarnations from now on."""
+    """Make the group `own` reject messages from replaced incarnations."""
     rows = world.groups[own].newest
     listed = tuple(group.incarnation for group in world.groups)
     is_repairing = any(group.stored.is_restored for group in world.groups)
@@ -614,7 +614,7 @@ def fence(world: World, own: int, bug: str) -> Choices:
 
 
 def survey(world: World, own: int, bug: str) -> Choices:
-    """The repair reads a group's table. It makes a plan once all groups have listed each other."""
+    """Read a group's table for the repair, and create a plan once all groups are fenced."""
     group = world.groups[own]
     if not any(each.stored.is_restored for each in world.groups):
         return
@@ -644,7 +644,7 @@ def decide(states: list[Rows], last: int, bug: str) -> tuple[Claim, ...]:
         return export.is_released and states[export.target].is_restored and is_passed
 
     def decide_slot(slot: int) -> Claim:
-        # At a tie, the first claim wins: that of a group which names itself.
+        # The first claim wins a tie, so a group's claim to its own slot goes first.
         known = [rows.claim(slot) for rows in running if rows.claim(slot).owner == rows.number]
         known += [rows.claim(slot) for rows in running]
         for _, export in exports:
@@ -667,7 +667,7 @@ def decide(states: list[Rows], last: int, bug: str) -> tuple[Claim, ...]:
 
 
 def settle(world: World, own: int, bug: str) -> Choices:
-    """A restored group takes the claims of a plan, and serves again."""
+    """Apply a repair plan to the restored group `own`, which returns it to service."""
     group = world.groups[own]
     rows = group.newest
     for listed, claims in sorted(world.plans) if rows.is_restored else ():
@@ -675,7 +675,7 @@ def settle(world: World, own: int, bug: str) -> Choices:
             continue
         owned = frozenset(slot for slot, claim in enumerate(claims) if claim.owner == own)
         if any(rows.data[key] for key in keys_of(owned - rows.complete)) and bug != "lost_slot_not_emptied":
-            continue  # the purge has not ended
+            continue  # the purge is not complete
         epochs = tuple(claim.epoch for claim in claims)
         owners = tuple((claim.has_arrived, claim.owner) for claim in claims)
         yield "settle", propose(world, own, Entry(Rows(rows.data, owned, epochs, owners, own, rows.listed)))
@@ -684,7 +684,7 @@ def settle(world: World, own: int, bug: str) -> Choices:
 def senders(group: Group, accepted: int, bug: str) -> Iterator[Log]:
     """Yield each log that any node of a group has had at any time, if its incarnation is the accepted one."""
     for incarnation, log in enumerate(group.logs):
-        if incarnation == accepted or bug == "old_pieces_accepted":
+        if incarnation == accepted or bug == "old_chunks_accepted":
             yield from (log[:end] for end in range(1, len(log) + 1) if not log[end - 1].rows.is_restored)
     for log, overlay in (*group.deposed, (group.log, group.overlay)):
         if overlay and bug == "rows_from_overlay":
@@ -700,7 +700,7 @@ def deliver(world: World, own: int, bug: str) -> Choices:
     target = world.groups[own]
     rows = target.newest
     entries: dict[Entry, tuple[Chunk, bool]] = {}
-    # `take_chunk` refuses all other positions, unless it is broken.
+    # `take_chunk` rejects all other positions, unless that check is disabled.
     positions = [rows.incoming.position if rows.incoming else None]
     if bug == "no_position_check":
         positions += [None, *(entry.rows.incoming.position for entry in target.log if entry.rows.incoming)]
@@ -714,16 +714,16 @@ def deliver(world: World, own: int, bug: str) -> Choices:
                 if position and position[1] < (export.release_index or len(log)):
                     choices += [(position[1] + 1, False)] + [(len(log), True)] * bool(world.budget.drop)
                 for upto, is_trimmed in choices:
-                    piece = make_chunk(log, position, upto, bug, is_trimmed)
-                    if piece and (entry := take_chunk(rows, piece, bug)) and entry.rows != rows:
-                        entries.setdefault(entry, (piece, is_trimmed))
-    for entry, (piece, is_trimmed) in entries.items():
+                    chunk = make_chunk(log, position, upto, bug, is_trimmed)
+                    if chunk and (entry := take_chunk(rows, chunk, bug)) and entry.rows != rows:
+                        entries.setdefault(entry, (chunk, is_trimmed))
+    for entry, (chunk, is_trimmed) in entries.items():
         is_idle = (
-            piece.start and piece.end and piece.start[0] == piece.end[0] and not (piece.puts or piece.is_last)
+            chunk.start and chunk.end and chunk.start[0] == chunk.end[0] and not (chunk.puts or chunk.is_last)
         )
-        cost = "drop" if is_trimmed or not piece.end else "idle" if is_idle else ""  # keeps the logs finite
+        cost = "drop" if is_trimmed or not chunk.end else "idle" if is_idle else ""  # keeps the logs finite
         if not cost or getattr(world.budget, cost):
-            yield piece, propose(world, own, entry, cost)
+            yield chunk, propose(world, own, entry, cost)
 
 
 STEPS: tuple[Step, ...] = (
@@ -758,10 +758,10 @@ def successors(world: World, own: int, step: Step, bug: str) -> Iterable[tuple[o
 
 
 def readers(group: Group, bug: str) -> Iterator[tuple[Rows, Rows]]:
-    """For each possible read, yield the state that decides on the owner, and the state that is read.
+    """For each possible read, yield the state used for the ownership check, and the state that is read.
 
-    A read by lease or by ReadIndex uses a state that was the committed one at some moment during the read.
-    So it is enough to check the committed state at every moment.
+    A lease or ReadIndex read uses a state that was the committed state at some point during the read, so it
+    is enough to check every committed state.
     """
     yield group.stored, group.stored
     if bug == "read_checks_overlay":
@@ -792,27 +792,27 @@ def check(world: World, bug: str) -> None:
 
 
 def check_no_proof(world: World, bug: str, culprit: int | None = None) -> None:
-    """No state that any group ever had may stop a group, except the one that a mistake has just hit."""
+    """Check that no past or present state stops any group except `culprit`, the victim of a mistake."""
     states = {entry.rows for group in world.groups for log in group.logs for entry in log}
     witnesses = [rows for rows in states if not rows.is_restored]
     for own, group in enumerate(world.groups):
         rows = group.log[len(group.log) // 2 if bug == "follower_decides" else -1].rows
         if own != culprit and not rows.is_restored and any(is_proof(rows, each, bug) for each in witnesses):
-            raise Violation("a sound group stops")
+            raise Violation("a healthy group stops")
 
 
 def check_one_owner(world: World, bug: str) -> None:
-    """After all repairs, each slot must have one owner, and old nodes must stop when they start again."""
+    """Check that after all repairs, each slot has one owner, and old incarnations stop if restarted."""
     for slot in range(len(world.groups[0].stored.epochs)):
         if (count := sum(slot in group.stored.served for group in world.groups)) != 1:
             raise Violation(f"a slot has {count} owners in the end")
     for rows in (log[-1].rows for group in world.groups for log in group.lost_logs):
         if rows.served and not must_stop(world, rows, bug):
-            raise Violation("an old incarnation goes on serving")
+            raise Violation("an old incarnation keeps serving slots")
 
 
 def check_revived(world: World, rows: Rows, slot: int) -> None:
-    """After a restore, a slot must continue from a state that it once had, or be empty."""
+    """Check that a restored slot is empty or matches one of its earlier states."""
     states = [entry.rows for group in world.groups for log in group.logs for entry in log]
     known = [[each.data[key] for key in keys_of([slot])] for each in states if slot in each.complete]
     if any(values := [rows.data[key] for key in keys_of([slot])]) and values not in known:
@@ -824,7 +824,7 @@ def cuts(world: World, bug: str) -> Iterator[list[Rows]]:
 
     Of the successive states with the same slots and outgoing move, only the last one is used.
     """
-    #: By step and move: the group that has logged the step, and the length of its log with that entry.
+    #: By step and migration: the group that logged the step, and its log length including that entry.
     steps: dict[tuple[str, Move], tuple[int, int]] = {}
     lengths = [[len(group.log)] for group in world.groups]
     for own, group in enumerate(world.groups):
@@ -832,7 +832,7 @@ def cuts(world: World, bug: str) -> Iterator[list[Rows]]:
             before = group.log[length - 2].rows
             rows = group.log[length - 1].rows
             if arrived := sorted(rows.owned - before.owned):
-                steps["last piece", Move(rows.epochs[arrived[0]], tuple(arrived))] = own, length
+                steps["last chunk", Move(rows.epochs[arrived[0]], tuple(arrived))] = own, length
             elif rows.outgoing == before.outgoing:
                 continue
             elif rows.outgoing and rows.outgoing.is_released:
@@ -842,9 +842,9 @@ def cuts(world: World, bug: str) -> Iterator[list[Rows]]:
             lengths[own].append(length - 1)
     causes = {}
     if bug != "target_keeps_its_time":
-        causes["last piece"] = "release"
+        causes["last chunk"] = "release"
     if bug != "source_keeps_its_time":
-        causes["finish"] = "last piece"
+        causes["finish"] = "last chunk"
     for cut in product(*lengths):
         taken = {step for step, (own, length) in steps.items() if length <= cut[own]}
         if all((causes[name], move) in taken for name, move in taken if name in causes):
@@ -852,7 +852,7 @@ def cuts(world: World, bug: str) -> Iterator[list[Rows]]:
 
 
 def check_cuts(world: World, bug: str) -> None:
-    """After a restore of all groups to one time, the repair must give each slot to its last writer."""
+    """Check that after a point-in-time restore of all groups, repair gives each slot to its last writer."""
     if any(group.lost_logs for group in world.groups):
         return
     for states in cuts(world, bug):
@@ -861,11 +861,11 @@ def check_cuts(world: World, bug: str) -> None:
             if slot not in states[claim.owner].complete:
                 raise Violation("a cut loses a slot")
             if any(slot in rows.owned and rows.number != claim.owner for rows in states):
-                raise Violation("the repair of a cut takes a slot from a group that has served it then")
+                raise Violation("the repair of a cut takes a slot from the group that was serving it")
 
 
 def check_progress(world: World, bug: str) -> World:
-    """Without further faults, all repairs and moves must end, and all garbage must go. Return that world."""
+    """Check that all repairs, migrations and purges complete once faults stop. Return the final world."""
     world = world._replace(budget=Budget())
 
     def run(own: int, entries: Iterable[Entry]) -> None:
@@ -890,7 +890,7 @@ def check_progress(world: World, bug: str) -> World:
             rows = source.stored
             sent = [group.stored.outgoing for group in world.groups]
             if rows.incoming and not any(export and export.move == rows.incoming.move for export in sent):
-                run(own, [Entry(rows._replace(incoming=None))])  # no piece arrives, so it times out
+                run(own, [Entry(rows._replace(incoming=None))])  # no chunk arrives, so it times out
             if (export := rows.outgoing) and not any(group.stored.is_restored for group in world.groups):
                 theirs = world.groups[export.target].stored
                 position = (
@@ -898,10 +898,10 @@ def check_progress(world: World, bug: str) -> World:
                     if theirs.incoming and theirs.incoming.move == export.move
                     else None
                 )
-                piece = make_chunk(source.log, position, len(source.log), bug)
-                if piece and (taken := take_chunk(theirs, piece, bug)):
+                chunk = make_chunk(source.log, position, len(source.log), bug)
+                if chunk and (taken := take_chunk(theirs, chunk, bug)):
                     run(export.target, [taken])
-                elif piece is None and world.has_mistake:  # the copy is ahead of the source, and times out
+                elif chunk is None and world.has_mistake:  # the copy is ahead of the source, and times out
                     run(export.target, [Entry(theirs._replace(incoming=None))])
         if not any(
             rows.is_restored
@@ -913,14 +913,14 @@ def check_progress(world: World, bug: str) -> World:
         ):
             check_one_owner(world, bug)
             return world
-    raise Violation("a move does not end")
+    raise Violation("a migration never completes")
 
 
 # -- searches --------------------------------------------------------------------------------------
 
 
 def exhaustive(world: World) -> int:
-    """Check every state that can be reached, and return their number. Raises Violation."""
+    """Check all reachable states, and return their count. Raises Violation."""
     seen = {hash(world)}  # 64-bit hashes stand for the states
     queue = deque([world])
     while queue:
@@ -951,7 +951,7 @@ def random_run(seed: int, bug: str = "") -> Counter[str]:
         Budget(20, 8 + seed % 2 * 4, 3, 5, 3, 2, seed % 2 * 4, 5),
     )
     usual = (8, 0.2, 1.5, 0.1, 2, 1, 0.2, 4, 0.1, 4, 8, 0.2)
-    weights = [weight * chance.choice((0.2, 1, 1, 3)) for weight in usual]  # each run has its own character
+    weights = [weight * chance.choice((0.2, 1, 1, 3)) for weight in usual]  # vary the step mix per run
     steps = STEPS
     if world.budget.restore:
         steps = (*STEPS[:-1], chance.choice((restore, restore, recover)), *REPAIR_STEPS)
@@ -992,7 +992,7 @@ def random_run(seed: int, bug: str = "") -> Counter[str]:
     return counts
 
 
-#: By broken variant: a seed that catches it. It is tried first, because a search takes minutes.
+#: A seed that catches each injected bug. It is tried first, because a search takes minutes.
 KNOWN_SEEDS = {
     "rows_from_overlay": 384,
     "release_from_overlay": 44,
@@ -1010,7 +1010,7 @@ KNOWN_SEEDS = {
     "no_position_check": 8,
     "sender_lags": 72,
     "deletions_not_sent": 2,
-    "last_piece_too_early": 176,
+    "last_chunk_too_early": 176,
     "release_index_too_low": 18,
     "trimmed_log_ignored": 2,
     "flush_not_sent": 18,
@@ -1019,7 +1019,7 @@ KNOWN_SEEDS = {
     "import_over_old_rows": 9,
     "purge_while_released": 0,
     "restored_without_repair": 17,
-    "old_pieces_accepted": 37,
+    "old_chunks_accepted": 37,
     "old_done_accepted": 1,
     "source_wins_tie": 313,
     "repair_skips_open_move": 11,
@@ -1048,7 +1048,7 @@ KNOWN_SEEDS = {
 
 
 def first_violation(bug: str, seeds: Iterable[int]) -> str | None:
-    """Return the first violation that random runs with a broken rule find, or None."""
+    """Return the first violation that random runs find with `bug` injected, or None."""
     for seed in seeds:
         try:
             random_run(seed, bug)

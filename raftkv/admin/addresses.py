@@ -1,10 +1,10 @@
-"""Parses the addresses and URLs with which the command line names servers.
+"""Parses the server addresses and URLs given on the command line.
 
     HOST:PORT
     redis://[[USER]:PASSWORD@]HOST[:PORT]
     rediss://[[USER]:PASSWORD@]HOST[:PORT][?cacert=FILE&cert=FILE&key=FILE]
 
-No message contains a URL, because it may contain a password.
+Error messages never include the URL, because it may contain a password.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from raftkv.engine.config.addresses import parse_address
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.transport.sockets import failure_text
 
-#: The password of the Redis or Valkey server in a URL that has none.
+#: Environment variable with the password of the Redis or Valkey server, used if its URL has none.
 SOURCE_PASSWORD_VARIABLE = "RAFTKV_SOURCE_PASSWORD"
 _URL_PORT: Final = 6379
 _PLAIN_SCHEMES: Final = ("redis", "valkey")
 _TLS_SCHEMES: Final = ("rediss", "valkeys")
 _TLS_FILES: Final = frozenset(("cacert", "cert", "key"))
-#: One item of a list. A comma in the password of a URL does not end the item.
+#: Matches one item of an address list. A comma in a URL's password does not end the item.
 _ITEM: Final = re.compile(r"\w+://(?:[^/]*@)?[^,\s]*|[^,\s]+")
 
 
 @dataclass(frozen=True, slots=True)
 class Url:
-    """The parts of a URL. Comparisons ignore the address, so equal URLs have the same login and TLS."""
+    """A parsed server URL. Equality compares only the credentials and TLS options, not the address."""
 
     address: Address = field(compare=False)
     user: str = ""
@@ -43,17 +43,17 @@ class Url:
 
 
 def is_url(text: str) -> bool:
-    """True if the text is meant as a URL, not as an address or the name of a file."""
+    """True if `text` looks like a URL rather than an address or a file name."""
     return "://" in text
 
 
 def split_list(text: str) -> list[str]:
-    """Return the addresses and URLs that commas or spaces separate. A blank text is one invalid item."""
+    """Split a comma- or space-separated list of addresses and URLs. Blank input gives one invalid item."""
     return _ITEM.findall(text) or [text]
 
 
 def address_of(text: str, tls: ssl.SSLContext | None = None, *, source: str = "--node") -> Address:
-    """Parse HOST:PORT. Raises ConfigError, which names the `source` of the text."""
+    """Parse HOST:PORT. Raises ConfigError, citing `source` as the option that has the invalid value."""
     try:
         host, port, _ = parse_address(text, for_clients=True)
     except ValueError as refusal:
@@ -64,7 +64,11 @@ def address_of(text: str, tls: ssl.SSLContext | None = None, *, source: str = "-
 
 
 def parse_url(text: str, *, source: str, password_variable: str) -> Url:
-    """Parse a URL. Raises ConfigError, which names the `source`, and may recommend `password_variable`."""
+    """Parse a redis:// or rediss:// URL.
+
+    Raises ConfigError, citing `source` as the option that has the invalid value. If the password contains
+    reserved characters, the error suggests the environment variable `password_variable`.
+    """
     try:
         parts = urlsplit(text)
         port = parts.port or _URL_PORT
@@ -73,23 +77,23 @@ def parse_url(text: str, *, source: str, password_variable: str) -> Url:
     if parts is None or parts.scheme not in _PLAIN_SCHEMES + _TLS_SCHEMES or not parts.hostname:
         raise ConfigError("must be redis://[USER:PASSWORD@]HOST:PORT, or rediss://... for TLS", source=source)
     if "@" in parts.path + parts.query + parts.fragment:
-        reason = f"has /, ? or # in its password; put the password into {password_variable}"
+        reason = f"has /, ? or # in its password; pass the password in {password_variable} instead"
         raise ConfigError(reason, source=source)
     if parts.path not in ("", "/", "/0"):
-        raise ConfigError("must not name a database, because all databases are used", source=source)
+        raise ConfigError("must not specify a database, because all databases are used", source=source)
     files = dict(parse_qsl(parts.query, keep_blank_values=True))
     has_tls = parts.scheme in _TLS_SCHEMES
     if files and not (has_tls and files.keys() <= _TLS_FILES):
-        reason = "may only have the parameters cacert, cert and key, and only with rediss://"
+        reason = "supports only the parameters cacert, cert and key, and only with rediss://"
         raise ConfigError(reason, source=source)
     password = unquote(parts.password or "", errors="surrogateescape")
     return Url(Address(parts.hostname, port), unquote(parts.username or ""), password, has_tls, files)
 
 
 def client_context(cacert: str = "", cert: str = "", key: str = "") -> ssl.SSLContext:
-    """Return a context that checks the node's certificate and host name. Raises ConfigError."""
+    """Return a TLS context that verifies the server's certificate and hostname. Raises ConfigError."""
     if key and not cert:
-        raise ConfigError("needs --cert", source="--key")
+        raise ConfigError("requires --cert", source="--key")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     source = "--cacert"
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -102,5 +106,5 @@ def client_context(cacert: str = "", cert: str = "", key: str = "") -> ssl.SSLCo
         if cert:
             context.load_cert_chain(cert, key or None)
     except OSError as failure:
-        raise ConfigError(f"can't be used: {failure_text(failure)}", source=source) from None
+        raise ConfigError(f"cannot be loaded: {failure_text(failure)}", source=source) from None
     return context

@@ -1,8 +1,8 @@
-"""The client with which all tools find and ask the nodes of a cluster, or of one of its shards.
+"""The client that all tools use to discover and query the nodes of a cluster or shard.
 
-There is one retry policy. A request that fails temporarily moves on to the next known node, until the
-deadline. It gives up earlier only if waiting is unlikely to help: when all nodes have failed, and either
-none has ever answered, which suggests a wrong address, or one has refused the password.
+All requests share one retry policy: after a temporary failure, try the next known node until the deadline.
+The client gives up early only if waiting is unlikely to help, which is when all nodes have failed and either
+none has ever responded (probably a wrong address) or one rejected the password.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from raftkv.server.monitoring.report import NodeReport
 _Value = TypeVar("_Value")
 Word = str | bytes | int
 
-#: The interval between two attempts.
+#: The retry interval.
 POLL_SECONDS: Final = 0.2
-#: The default timeout of one attempt. It is longer than a script may block a node.
+#: The default timeout per attempt. It exceeds the longest time that a script can block a node.
 _REPLY_SECONDS: Final = 100.0
-#: The timeout of RAFT MEMBERS while looking for the leader, which is the delay that a frozen node causes.
+#: The RAFT MEMBERS timeout during leader discovery. It bounds the delay caused by a hung node.
 _MEMBERS_SECONDS: Final = 2.0
 #: The timeout of `select_node`.
 _SELECT_SECONDS: Final = 10.0
@@ -66,7 +66,7 @@ class MemberRow:
     port: int
     peer_port: int
     match_index: int | None
-    #: Number of committed entries that it does not have yet.
+    #: The replication lag, in committed entries.
     lag: int | None
     heard_ms_ago: int | None
     state: str | None
@@ -82,7 +82,7 @@ class MemberRow:
 
     @property
     def is_voting(self) -> bool:
-        """True if the member votes and is not about to leave."""
+        """True if the member is a voter and is not being removed."""
         return self.role in ("leader", "voter")
 
     def is_at(self, host: str, port: int, peer_port: int) -> bool:
@@ -96,22 +96,23 @@ class MemberRow:
 
 @dataclass(slots=True)
 class _Pool:
-    """The connections that the clients of all shards share."""
+    """A connection pool shared by the clients of all shards."""
 
     resolver: Resolver = field(default_factory=Resolver)
     idle: defaultdict[tuple[Address, Login], list[NodeClient]] = field(
         default_factory=lambda: defaultdict(list)
     )
-    #: The address that has answered for a node. For a Sentinel port, that is the node's cluster port.
+    #: The address at which each node last responded. A Sentinel port maps to the node's cluster port.
     redirects: dict[Address, Address] = field(default_factory=dict)
 
 
 class ClusterClient:
     """Sends commands to the leader, to any node, or to all nodes of one Raft group.
 
-    Several tasks may use it at once. Connections are pooled, so commands must not leave state on them. Use it
-    as a context manager inside the event loop. Strings in replies are `bytes`. All requests raise AdminError:
-    Refused for an error reply, and NodeUnavailable if a node is unreachable or rejects the login.
+    Safe for concurrent use by several tasks. Connections are pooled, so commands must not change connection
+    state. Use the client as a context manager inside the event loop. Strings in replies are `bytes`. Failed
+    requests raise AdminError: Refused for an error reply, and NodeUnavailable if a node is unreachable or
+    authentication fails.
     """
 
     def __init__(
@@ -124,10 +125,10 @@ class ClusterClient:
         waits_for_start: bool = False,
         pool: _Pool | None = None,
     ) -> None:
-        """Begin with the first of `nodes`, whose TLS context also applies to the members found later.
+        """Create a client for the seed `nodes`. The first one's TLS context also applies to discovered nodes.
 
-        `timeout_seconds` sets the deadline for all retries together. `reporter` is told why requests are
-        retried. With `waits_for_start`, they are retried even if no node has ever answered.
+        `timeout_seconds` is the overall timeout, including retries. `reporter` receives the reason for each
+        retry. With `waits_for_start`, requests are retried even if no node has ever responded.
         """
         #: All known nodes, in the order in which they are tried.
         self.nodes = list(dict.fromkeys(nodes))
@@ -135,10 +136,10 @@ class ClusterClient:
         self.login = login
         self.reporter = reporter
         self.timeout_seconds = timeout_seconds
-        #: The number of the shard, once its members are known. 0 in a cluster without shards.
+        #: The shard number, once the members are discovered. 0 if the cluster is not sharded.
         self.shard = 0
         self._deadline_s = time.monotonic() + timeout_seconds
-        #: The names of all members so far, which differ between clusters.
+        #: All member names seen so far. Names are unique across clusters.
         self._member_names: set[str] = set()
         self._retries_outages = waits_for_start
         self._pool = pool or _Pool()
@@ -150,7 +151,7 @@ class ClusterClient:
         self.close()
 
     def close(self) -> None:
-        """Close the idle connections, also those of `for_nodes`. Later requests open new ones."""
+        """Close all idle connections in the shared pool. Later requests open new ones."""
         for connections in self._pool.idle.values():
             while connections:
                 connections.pop().close()
@@ -158,9 +159,9 @@ class ClusterClient:
     def for_nodes(
         self, nodes: Iterable[Address], *, seconds_max: float = math.inf, login: Login | None = None
     ) -> ClusterClient:
-        """Return a client of these nodes, such as another shard's, that shares this client's connections.
+        """Return a client for `nodes`, for example another shard, that shares this client's connection pool.
 
-        Its timeout begins now, and is at most `seconds_max`.
+        The new client's timeout starts now and is capped at `seconds_max`.
         """
         return ClusterClient(
             [replace(node, tls=self.tls) for node in nodes],
@@ -172,7 +173,7 @@ class ClusterClient:
 
     @property
     def node(self) -> Address:
-        """The node that gets the next request. After `on_any` or `on_leader`, it is the one that answered."""
+        """The node that gets the next request. After `on_any` or `on_leader`, the node that responded."""
         return self._pool.redirects.get(self.nodes[0], self.nodes[0])
 
     # -- requests without retries ------------------------------------------------------------
@@ -193,7 +194,7 @@ class ClusterClient:
         try:
             replies = await connection.ask(*requests, seconds_max=seconds_max)
         except ConnectionBroken:
-            while idle:  # after a power loss, they would all time out in turn
+            while idle:  # after a power loss, they would all time out one by one
                 idle.pop().close()
             raise
         idle.append(connection)
@@ -214,10 +215,10 @@ class ClusterClient:
         seconds_max: float = _REPLY_SECONDS,
         is_sufficient: Callable[[Any], bool] = lambda _reply: True,
     ) -> tuple[dict[Address, Any], dict[Address, NodeUnavailable]]:
-        """Send a command to all known nodes at once. Return the replies and the failures, in node order.
+        """Send a command to all known nodes concurrently. Return the replies and failures, in node order.
 
-        With `reply_type`, the replies are decoded from JSON. Once a reply `is_sufficient`, the other nodes
-        get one more second, and slower ones are left out of both results.
+        With `reply_type`, the replies are decoded from JSON. Once a reply satisfies `is_sufficient`, the
+        remaining nodes have one more second to respond. Slower nodes are omitted from both results.
         """
         nodes = list(self.nodes)
         replies = {}
@@ -244,10 +245,10 @@ class ClusterClient:
         )
 
     async def select_node(self, *, needs_one_group: bool = False) -> None:
-        """Choose the healthiest of the nodes that a user has named, and forget those outside its group.
+        """Select the healthiest seed node, and discard the seed nodes that belong to other Raft groups.
 
-        With `needs_one_group`, nodes of different shards or clusters are an error, because the same member id
-        would mean another node whenever the first one is down.
+        With `needs_one_group`, nodes from different shards or clusters are an error, because a member id
+        would then refer to a different node whenever the first seed node is down.
         """
         if len(self.nodes) == 1:
             return
@@ -258,7 +259,7 @@ class ClusterClient:
             is_sufficient=lambda report: report.is_current and not report.corruption,
         )
         if needs_one_group and len({report.cluster_id for report in reports.values()}) > 1:
-            raise AdminError("these nodes belong to different shards or clusters; name only nodes of one")
+            raise AdminError("the nodes belong to different shards or clusters; specify nodes from only one")
         if reports:
             ranked = sorted(
                 reports, key=lambda node: (bool(reports[node].corruption), not reports[node].is_current)
@@ -267,14 +268,14 @@ class ClusterClient:
                 node for node in ranked if reports[node].cluster_id == reports[ranked[0]].cluster_id
             ]
         elif running := [node for node, failure in failures.items() if isinstance(failure, NotPermitted)]:
-            self.nodes = running[:1]  # the user may not read reports, but may have other permissions
+            self.nodes = running[:1]  # the user cannot read reports, but may have other permissions
         else:
             raise combined(failures.values())
 
     # -- requests with retries ---------------------------------------------------------------
 
     async def on_any(self, *words: Word, seconds_max: float = _REPLY_SECONDS) -> Any:
-        """Send an idempotent command to one node after the other until it is answered, and return the reply.
+        """Send an idempotent command to any node and return the reply. On failure, try the next node.
 
         `seconds_max` is the timeout of each attempt. Call `discover` first to include all members.
         """
@@ -296,7 +297,7 @@ class ClusterClient:
                 if refusal.code not in (*_TEMPORARY_CODES, "UNKNOWN"):
                     raise
                 self._retries_outages = True
-                reason = f"{node} answers {refusal}"
+                reason = f"{node} returned {refusal}"
             else:
                 self._retries_outages = True
                 return reply
@@ -304,9 +305,9 @@ class ClusterClient:
             await self.wait(reason)
 
     async def discover(self, *, seconds_max: float = _REPLY_SECONDS) -> list[MemberRow]:
-        """Ask any node for the members, add them to the known nodes, and return them.
+        """Fetch the member list from any node, add the members to the known nodes, and return them.
 
-        An address may pass to another cluster, so a node that knows none of the earlier members is skipped.
+        Another cluster may reuse an address, so a node that lists no previously seen member is skipped.
         """
         while True:
             try:
@@ -327,36 +328,36 @@ class ClusterClient:
         return rows
 
     async def members(self) -> list[MemberRow]:
-        """Find the leader, and return the members as it sees them. The next request goes to the leader."""
+        """Find the leader and return its view of the members. The next request goes to the leader."""
         was_redirected = False
         while True:
             rows = await self.discover(seconds_max=_MEMBERS_SECONDS)
             leader = next((row for row in rows if row.role == "leader"), None)
             if leader is None:
-                self._try_last(self.nodes[0])  # it may be partitioned from the others
+                self._try_last(self.nodes[0])  # the node may be partitioned from the cluster
             elif leader.state == "self":
                 return rows
             else:
                 self._try_first(leader.address)
             if leader is None or was_redirected:
-                await self.wait("no leader is known")
+                await self.wait("no known leader")
             was_redirected = leader is not None
 
     async def on_leader(self, *words: Word) -> Any:
-        """Send an idempotent command to the leader until it is answered, and return the reply."""
+        """Send an idempotent command to the leader, with retries, and return the reply."""
         while True:
             await self.members()
             if (reply := await self.try_on_leader(*words)) is not None:
                 return reply
-            await self.wait("the leader has not answered")
+            await self.wait("no response from the leader")
 
     async def try_on_leader(self, *words: Word) -> Any:
         """Run a command that only the leader accepts, at most once. Call `members` first.
 
-        Return the reply, or None if it is unknown whether the command has taken effect.
+        Return the reply, or None if it is unknown whether the command took effect.
         """
         if not any(each.is_connected for each in self._pool.idle[self.nodes[0], self.login]):
-            await self.members()  # a new connection may reach another process than the one that was checked
+            await self.members()  # a new connection may reach a different process, so check again
         while True:
             node = self.nodes[0]
             try:
@@ -385,16 +386,16 @@ class ClusterClient:
     async def pause(self, reason: str, *, seconds: float = POLL_SECONDS) -> None:
         """Sleep before the next attempt. After the deadline, raise an AdminError with `reason` instead."""
         if self._seconds_left() <= POLL_SECONDS:
-            raise AdminError(f"not complete after {self.timeout_seconds:g} s: {reason}")
+            raise AdminError(f"timed out after {self.timeout_seconds:g} s: {reason}")
         await asyncio.sleep(seconds)
 
     async def wait(self, reason: str, *, seconds: float = POLL_SECONDS) -> None:
-        """Report `reason` to the user, and `pause`."""
+        """Report `reason` to the user and sleep until the next attempt. Raises AdminError on timeout."""
         self.reporter.waiting(reason)
         await self.pause(reason, seconds=seconds)
 
     def restart_timeout(self) -> None:
-        """Move the deadline, for an operation that has made progress."""
+        """Reset the deadline to `timeout_seconds` from now. Call it when an operation makes progress."""
         self._deadline_s = time.monotonic() + self.timeout_seconds
 
     def _seconds_left(self) -> float:
@@ -402,7 +403,7 @@ class ClusterClient:
 
 
 def combined(failures: Collection[NodeUnavailable]) -> AdminError:
-    """Return one error for the failures of all nodes. A refused password wins, so the CLI can ask for it."""
+    """Merge per-node failures into one error. A password error takes precedence, so the CLI can prompt."""
     for failure in failures:
         if isinstance(failure, PasswordRefused) or len(failures) == 1:
             return failure
@@ -410,7 +411,7 @@ def combined(failures: Collection[NodeUnavailable]) -> AdminError:
 
 
 def decode_reply(node: Address, reply: Any, reply_type: type[_Value]) -> _Value:
-    """Decode a node's reply from JSON. Raises NodeUnavailable if it has another shape."""
+    """Decode a node's JSON reply. Raises NodeUnavailable if it does not match `reply_type`."""
     try:
         return msgspec.json.decode(reply, type=reply_type)
     except (msgspec.DecodeError, TypeError) as error:

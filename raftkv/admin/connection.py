@@ -20,11 +20,11 @@ _READ_BYTES = 1 << 18
 
 
 class AdminError(Exception):
-    """An operation has failed. The text tells the operator why."""
+    """An administrative operation failed. The message is meant for the operator."""
 
 
 class Refused(AdminError):
-    """A node has answered with an error. Match `code`, because the wording may change between releases."""
+    """A node returned an error reply. Match on `code`, because the wording may change between releases."""
 
     def __init__(self, reply: object) -> None:
         #: The first word of the error, such as TRYAGAIN or an `ErrorCode`, and the text after it.
@@ -33,7 +33,7 @@ class Refused(AdminError):
 
 
 class NodeUnavailable(AdminError):
-    """A node can't be reached, or its replies are not those of a raftkv node."""
+    """A node is unreachable, or does not respond like a raftkv node."""
 
     def __init__(self, address: str, reason: str) -> None:
         super().__init__(f"{address} {reason}")
@@ -41,32 +41,32 @@ class NodeUnavailable(AdminError):
 
 
 class PasswordRefused(NodeUnavailable):
-    """The node requires a password, or another one (redis NOAUTH, WRONGPASS)."""
+    """The password is missing or wrong (redis NOAUTH, WRONGPASS)."""
 
 
 class NotPermitted(NodeUnavailable):
-    """The user lacks the right for a request (redis NOPERM)."""
+    """The user does not have permission to run a command (redis NOPERM)."""
 
 
 class ConnectionBroken(NodeUnavailable):
-    """The connection failed. The request can be repeated over a new one."""
+    """The connection failed. The request can be retried on a new connection."""
 
 
 class TooManyClients(ConnectionBroken):
-    """The node has refused the connection, because it has reached `maxclients`."""
+    """The node refused the connection because it has reached `maxclients`."""
 
 
 class NotMemberYet(ConnectionBroken):
-    """The node runs, but waits to form or join a cluster."""
+    """The node is running, but is still waiting to bootstrap or join a cluster."""
 
 
 class UsersNotLoaded(NodeUnavailable):
-    """The node can't check the login, because it has not caught up or is damaged."""
+    """The node cannot authenticate clients, because it is still catching up or its data is corrupt."""
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """The address of a node for clients."""
+    """The address at which clients connect to a node."""
 
     host: str
     port: int
@@ -87,22 +87,22 @@ def encode_request(*words: str | bytes | int) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """The arguments of AUTH. If `user` is empty, AUTH names no user, as Redis before 6 requires."""
+    """Credentials for AUTH. If `user` is empty, only the password is sent, as required before Redis 6."""
 
     user: str = "default"
     password: str = field(default="", repr=False)
-    #: If not empty, the login is a HELLO that gives the connection this name.
+    #: If set, the client authenticates with HELLO and gives the connection this name.
     client_name: bytes = b""
 
 
 class NodeClient:
-    """A connection to a node. The first request opens it, and the next one after a failure opens another."""
+    """A connection to a node. It connects on the first request, and reconnects on demand after a failure."""
 
-    #: What the user has to do to connect with TLS.
+    #: The hint in error messages on how to enable TLS.
     tls_hint = "add --cacert"
 
     def __init__(self, address: Address, *, login: Login, resolver: Resolver | None = None) -> None:
-        #: A Sentinel port is replaced by the node's cluster port, at the first RAFT command.
+        #: The first RAFT command replaces a Sentinel port with the node's cluster port.
         self.address = address
         self._resolver = resolver or Resolver()
         self._login = login
@@ -116,7 +116,7 @@ class NodeClient:
     async def ask(self, *requests: bytes, seconds_max: float) -> list[object]:
         """Send encoded requests and return the replies. Errors are returned as hiredis.ReplyError.
 
-        Looking up the host does not count for `seconds_max`. Raises PasswordRefused, ConnectionBroken,
+        DNS resolution does not count toward `seconds_max`. Raises PasswordRefused, ConnectionBroken or
         NodeUnavailable.
         """
         is_new = self._streams is None
@@ -137,28 +137,28 @@ class NodeClient:
             is_done = True
             return replies
         except TimeoutError:
-            raise ConnectionBroken(address, f"did not answer within {seconds_max:.3g} s") from None
+            raise ConnectionBroken(address, f"did not respond within {seconds_max:.3g} s") from None
         except ssl.SSLError as failure:
-            raise NodeUnavailable(address, f"can't be reached with TLS: {failure_text(failure)}") from None
+            raise NodeUnavailable(address, f"is unreachable over TLS: {failure_text(failure)}") from None
         except OSError as failure:
-            # The system's message, without the addresses that asyncio adds.
+            # Use the OS error message, without the addresses that asyncio adds.
             found = re.search(r"\[Errno (\d+)\]", str(failure))
             reason = os.strerror(int(found[1])) if found else failure.strerror or str(failure)
-            raise ConnectionBroken(address, f"can't be reached: {reason}") from None
+            raise ConnectionBroken(address, f"is unreachable: {reason}") from None
         except UnicodeError:
             raise NodeUnavailable(
-                address, f"can't be reached: {self.address.host!r} is not a host name"
+                address, f"is unreachable: {self.address.host!r} is not a valid hostname"
             ) from None
         except hiredis.ProtocolError:
-            raise NodeUnavailable(address, "does not speak Redis's protocol") from None
+            raise NodeUnavailable(address, "does not speak the Redis protocol") from None
         finally:
             if not is_done:
                 self.close()
 
     def detach(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Hand the connection of the last `ask` to the caller, for replies that are not RESP.
+        """Give up the open connection and return its streams, so that the caller can read non-RESP data.
 
-        The caller closes it, with `writer.transport.abort()`.
+        The caller must close the connection with `writer.transport.abort()`.
         """
         streams = self._streams
         assert streams is not None, "no request has opened the connection"
@@ -167,11 +167,11 @@ class NodeClient:
 
     def close(self) -> None:
         if self._streams is not None:
-            self._streams[1].transport.abort()  # with TLS, `close` would need the loop for longer
+            self._streams[1].transport.abort()  # a graceful TLS shutdown could outlive the event loop
             self._streams = None
 
     async def _open(self, ips: tuple[str, ...]) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Connect to the first address that accepts. The certificate must have the host, not that address."""
+        """Connect to the first reachable address in `ips`. TLS verifies the hostname, not the IP address."""
         host = self.address.host
         port = self.address.port
         tls = self.address.tls
@@ -192,7 +192,7 @@ class NodeClient:
             password = self._login.password
             if password and (name := self._login.client_name):
                 login = (encode_request("HELLO", 2, "AUTH", user, password, "SETNAME", name),)
-            elif password or user not in ("", "default"):  # users without a password accept any
+            elif password or user not in ("", "default"):  # a `nopass` user accepts any password
                 login = (
                     encode_request("AUTH", user, password) if user else encode_request("AUTH", password),
                 )
@@ -204,7 +204,7 @@ class NodeClient:
             received = await reader.read(_READ_BYTES)
             if not received:
                 may_need_tls = is_new and self.address.tls is None
-                hint = f"; if that port has TLS, {self.tls_hint}" if may_need_tls else ""
+                hint = f"; if the port uses TLS, {self.tls_hint}" if may_need_tls else ""
                 raise ConnectionResetError(f"the node closed the connection{hint}")
             parser.feed(received)
             while (reply := parser.gets()) is not False:
@@ -214,7 +214,7 @@ class NodeClient:
         return replies[len(login) :]
 
     def _check_admission(self, error: str, *, is_login: bool) -> None:
-        """Raise NodeUnavailable if an error reply refuses the connection or its user."""
+        """Raise NodeUnavailable if the reply `error` means that the connection or the user was rejected."""
         address = str(self.address)
         code, _, reason = error.partition(" ")
         if error.startswith("ERR max number of clients"):  # Redis defines this text, without a code
@@ -222,18 +222,18 @@ class NodeClient:
         if code == ErrorCode.NOT_MEMBER:
             raise NotMemberYet(address, f"is not a member yet: {reason}")
         if code in ("NOAUTH", "WRONGPASS"):
-            verb = "requires a" if code == "NOAUTH" else "refuses the"
+            verb = "requires a" if code == "NOAUTH" else "rejected the"
             raise PasswordRefused(address, f"{verb} password: {error}")
         if code == "NOPERM":
-            raise NotPermitted(address, f"refuses the user: {error}")
+            raise NotPermitted(address, f"denied access: {error}")
         if is_login and code == "LOADING":
-            raise UsersNotLoaded(address, f"can't check the login yet: {error}")
+            raise UsersNotLoaded(address, f"cannot authenticate clients yet: {error}")
         if is_login:
-            raise NodeUnavailable(address, f"refuses the user: {error}")
+            raise NodeUnavailable(address, f"denied access: {error}")
 
 
 def _referred_port(replies: list[object]) -> int | None:
-    """Return the port to which a Sentinel port refers in one of these replies. None if none does."""
+    """Return the cluster port that a Sentinel port redirects to in `replies`. None without a redirect."""
     for reply in replies:
         if isinstance(reply, hiredis.ReplyError) and Refused(reply).code == ErrorCode.WRONG_PORT:
             return int(str(reply).split()[1])
@@ -241,11 +241,11 @@ def _referred_port(replies: list[object]) -> int | None:
 
 
 def as_map(reply: list[Any]) -> dict[Any, Any]:
-    """Return a map that RESP2 has sent as a list."""
+    """Convert a flat RESP2 list of alternating keys and values to a dict."""
     return dict(zip(reply[::2], reply[1::2], strict=True))
 
 
 def info_fields(text: str) -> dict[str, str]:
-    """Parse lines of name:value (redis INFO)."""
+    """Parse the `name:value` lines of an INFO reply into a dict."""
     lines = (line.partition(":") for line in text.splitlines() if not line.startswith("#"))
     return {name: value for name, colon, value in lines if colon}

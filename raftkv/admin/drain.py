@@ -1,6 +1,6 @@
-"""`raftkv drain`: repeats RAFT DRAIN at one node until that node may stop.
+"""Implements `raftkv drain`: polls a node with RAFT DRAIN until it is safe to stop.
 
-The node asks its leader itself; see `raftkv.engine.membership.drain`.
+The node requests the drain permit from its leader; see `raftkv.engine.membership.drain`.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from raftkv.admin.connection import (
 )
 
 _POLL_SECONDS: Final = 0.25
-#: How long a node may be unable to check the login. Without a leader, that would never end.
+#: How long to wait for a node that cannot authenticate clients yet. Without a leader, it never will.
 _LOGIN_SECONDS_MAX: Final = 30
 
 
 async def drain(cluster: ClusterClient) -> str:
-    """Wait until the client's only node is safe to stop, and return the reason why it is.
+    """Wait until the client's only node is safe to stop, and return the reason why it is safe.
 
     Raises NodeUnavailable, and AdminError after the timeout.
     """
@@ -43,9 +43,9 @@ async def drain(cluster: ClusterClient) -> str:
             reason = str(failure)
         except Refused as refusal:
             if refusal.code != "TRYAGAIN" and not (refusal.code == "LOADING" and may_be_loading):
-                raise AdminError(f"{node} refuses to drain: {refusal}") from None
+                raise AdminError(f"failed to drain {node}: {refusal}") from None
             reason = refusal.reason
         if waited_s >= cluster.timeout_seconds:
-            raise AdminError(f"{node} may not stop after {cluster.timeout_seconds:g} s: {reason}")
+            raise AdminError(f"{node} is not safe to stop after {cluster.timeout_seconds:g} s: {reason}")
         cluster.reporter.waiting(reason)
         await asyncio.sleep(_POLL_SECONDS)

@@ -1,4 +1,4 @@
-"""Adds, promotes and removes the members of a running cluster, and transfers its leadership."""
+"""Adds, promotes and removes the members of a running cluster, and transfers leadership."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftkv.admin.reporter import BYTES, Reporter
 from raftkv.engine.config.addresses import join_address, name_nodes
 from raftkv.engine.status import ErrorCode
 
-#: Longest wait for a node that is to be added. It may be starting, or restarting after its removal.
+#: How long to wait for a joining node, which may still be starting, or restarting after its removal.
 _START_SECONDS = 10.0
 _IN_PROGRESS = "the change is in progress; check it with `raftkv member list`"
 
@@ -23,7 +23,7 @@ MemberName = int | tuple[str, int, int]
 
 
 async def id_of(cluster: ClusterClient, name: MemberName) -> int:
-    """Return the id of a member. Raises AdminError unless an address belongs to exactly one member."""
+    """Resolve a member id or address to an id. Raises AdminError if an address has no unique match."""
     if isinstance(name, int):
         return name
     rows = await cluster.members()
@@ -33,7 +33,7 @@ async def id_of(cluster: ClusterClient, name: MemberName) -> int:
         known = ", ".join(str(row.address) for row in rows)
         raise AdminError(f"no member has the address {address}; the members are at {known}")
     if len(ids) > 1:
-        raise AdminError(f"{name_nodes(ids)} have the address {address}; name one of them by its id")
+        raise AdminError(f"{name_nodes(ids)} share the address {address}; specify the member by id")
     return ids[0]
 
 
@@ -45,9 +45,9 @@ async def add(
     is_learner: bool = False,
     replaced_id: int | None = None,
 ) -> MemberRow:
-    """Add the node at `address`, in place of the voter `replaced_id` if that is given.
+    """Add the node at `address` to the cluster, optionally replacing the voter `replaced_id`.
 
-    Return once it votes or, as a learner, has caught up, and the replaced member is removed.
+    Return the new member once it is a voter (or a caught-up learner) and any replaced member is removed.
     """
     words = ["ADD"] if replaced_id is None else ["REPLACE", str(replaced_id)]
     words += ["LEARNER"] * is_learner + [address.host, str(address.port), "PEERPORT", str(peer_port)]
@@ -84,7 +84,7 @@ async def add(
 
 
 async def promote(cluster: ClusterClient, node_id: int) -> MemberRow:
-    """Make a learner a voter once it has caught up, and return it. Raises AdminError."""
+    """Wait for a learner to catch up, promote it to voter, and return the member. Raises AdminError."""
     while True:
         row = next((row for row in await cluster.members() if row.id == node_id), None)
         if row is None:
@@ -97,7 +97,7 @@ async def promote(cluster: ClusterClient, node_id: int) -> MemberRow:
 
 
 async def maybe_promote(cluster: ClusterClient, row: MemberRow) -> bool:
-    """Promote a learner if it has caught up. Return True if it votes now. Raises AdminError."""
+    """Promote a learner if it has caught up. Return True if it was promoted. Raises AdminError."""
     if row.role != "learner":  # the leader promotes a staged learner automatically
         return False
     try:
@@ -109,7 +109,7 @@ async def maybe_promote(cluster: ClusterClient, row: MemberRow) -> bool:
 
 
 async def remove(cluster: ClusterClient, node_id: int) -> bool:
-    """Remove a member. Return False if it had been removed before. Raises AdminError."""
+    """Remove a member. Return False if it was already removed. Raises AdminError."""
     was_asked = False
     while True:
         await cluster.members()
@@ -125,7 +125,7 @@ async def remove(cluster: ClusterClient, node_id: int) -> bool:
 
 
 async def transfer(cluster: ClusterClient, node_id: int | None) -> int:
-    """Transfer leadership, to `node_id` if that is given, and return the new leader's id."""
+    """Transfer leadership to `node_id`, or to any follower if None. Return the new leader's id."""
     before = await cluster.members()
     old_id = next(row.id for row in before if row.role == "leader")
     to = () if node_id is None else (str(node_id),)
@@ -136,7 +136,7 @@ async def transfer(cluster: ClusterClient, node_id: int | None) -> int:
     new_id = next(row.id for row in await cluster.members() if row.role == "leader")
     if new_id == node_id or (node_id is None and new_id != old_id):
         return new_id
-    raise AdminError(f"the connection was lost during the transfer; node {new_id} is the leader now")
+    raise AdminError(f"the connection was lost during the transfer; node {new_id} is now the leader")
 
 
 def _report_catch_up(reporter: Reporter, row: MemberRow) -> None:

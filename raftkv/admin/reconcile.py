@@ -1,7 +1,7 @@
-"""`raftkv member set`: makes the members of a running cluster equal to a list of addresses.
+"""Implements `raftkv member set`: reconciles the cluster membership with a list of addresses.
 
-Each step is chosen from the leader's current members. So the command can be interrupted and repeated, and
-nodes may join or replace themselves meanwhile. No member is removed before all listed nodes vote.
+Each step is derived from the leader's current membership, so the command can be interrupted and rerun, and
+nodes can join or rejoin concurrently. No member is removed until all listed nodes are voters.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ _POLL_SECONDS = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The differences between a cluster's members and a list."""
+    """The changes needed to get from the current membership to the desired member list."""
 
     #: The listed nodes that are not members.
     to_add: list[Member]
-    #: The listed members that do not vote yet.
+    #: The listed members that are not voters yet.
     to_promote: list[MemberRow]
-    #: The members that are not listed, in the order of their removal.
+    #: The members that are not listed, in removal order.
     to_remove: list[MemberRow]
 
     def addresses(self) -> dict[str, list[str]]:
@@ -39,10 +39,10 @@ class Plan:
 
 
 def plan_for(rows: Sequence[MemberRow], listed: Sequence[Member], ids: Mapping[Member, int]) -> Plan:
-    """Compare the members in `rows` with a list.
+    """Return the changes that turn the current members, `rows`, into the desired members, `listed`.
 
-    `ids` has the ids with which listed nodes have answered an invitation. The cluster may know such a node
-    under another name of its host.
+    `ids` maps listed nodes to the member ids that RAFT ADD returned for them. It is needed because a node may
+    be registered under a different hostname.
     """
     to_add = []
     kept: dict[int, MemberRow] = {}
@@ -53,13 +53,13 @@ def plan_for(rows: Sequence[MemberRow], listed: Sequence[Member], ids: Mapping[M
             if row.id == ids.get(member) or row.is_at(member.host, member.port, member.peer_port)
         ]
         if found:
-            # A node that replaces its former self shares the address with it, and has the higher id.
+            # A rejoining node shares its address with its old member entry, and has the higher id.
             newest = max(found, key=lambda row: row.id)
             kept[newest.id] = newest
         else:
             to_add.append(member)
-    # Unreachable members go first, so that the others stay a majority. The leader goes last, so that it
-    # hands over only once, and to a node that stays.
+    # Remove unreachable members first to preserve quorum. Remove the leader last, so that leadership is
+    # transferred only once, and to a remaining node.
     to_remove = sorted(
         (row for row in rows if row.id not in kept),
         key=lambda row: (row.state != "unreachable", row.role == "leader"),
@@ -70,10 +70,10 @@ def plan_for(rows: Sequence[MemberRow], listed: Sequence[Member], ids: Mapping[M
 async def set_members(
     cluster: ClusterClient, listed: Sequence[Member], *, keeps_others: bool
 ) -> list[MemberRow]:
-    """Make the listed nodes the voters, remove the others unless `keeps_others`, and return the members.
+    """Make the `listed` nodes voters, remove all other members unless `keeps_others`, and return the members.
 
-    It waits for listed nodes that do not run yet. Raises AdminError if the leader refuses a change, or after
-    the deadline of `cluster`.
+    Waits for listed nodes that are not running yet. Raises AdminError if the leader rejects a change, or if
+    `cluster` times out.
     """
     ids: dict[Member, int] = {}
     while True:
@@ -86,7 +86,7 @@ async def set_members(
                 reply = await cluster.try_on_leader("RAFT", "ADD", *words)
             except Refused as refusal:
                 if refusal.code != ErrorCode.NOT_JOINING:
-                    raise AdminError(f"{member.address} can't be added: {refusal}") from None
+                    raise AdminError(f"failed to add {member.address}: {refusal}") from None
                 awaited.append(f"{member.address}: {refusal}")
                 continue
             if isinstance(reply, int):
@@ -97,7 +97,7 @@ async def set_members(
                 awaited.append(f"node {row.id} at {row.address} has not caught up")
 
         if plan.to_add or plan.to_promote:
-            await cluster.wait("; ".join(awaited) or "the members are changing", seconds=_POLL_SECONDS)
+            await cluster.wait("; ".join(awaited) or "membership change in progress", seconds=_POLL_SECONDS)
         elif plan.to_remove and not keeps_others:
             row = plan.to_remove[0]
             await remove(cluster, row.id)

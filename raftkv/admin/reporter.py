@@ -1,10 +1,10 @@
-"""The interface through which long operations report their progress. `raftkv.cli.output` displays it."""
+"""The progress reporting interface for long-running operations. `raftkv.cli.output` implements it."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: The unit of progress that is displayed as a size.
+#: Progress in this unit is displayed as a human-readable size.
 BYTES: Final = "bytes"
 
 
@@ -21,7 +21,7 @@ class Reporter:
         """Report an event or a warning."""
 
     def waiting(self, reason: str) -> None:
-        """Report why the operation can't continue yet. A polling loop may repeat the same reason."""
+        """Report why the operation is blocked. A polling loop may repeat the same reason."""
 
 
 SILENT: Final = Reporter()

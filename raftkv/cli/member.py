@@ -1,6 +1,6 @@
-"""The command line of `raftkv member ...`, `raftkv transfer-leader` and `raftkv drain`.
+"""Defines the `raftkv member`, `raftkv transfer-leader` and `raftkv drain` commands.
 
-Exit codes: 0 done, 1 failed, 2 the command line is wrong.
+Exit codes: 0 success, 1 failure, 2 usage error.
 """
 
 from __future__ import annotations
@@ -28,18 +28,19 @@ _Outcome = TypeVar("_Outcome")
 app = typer.Typer(
     cls=Group,
     no_args_is_help=True,
-    help="List and change the nodes of a running cluster.\n\nExamples:\n raftkv member list",
+    help="Manage the members of a running cluster.\n\nExamples:\n raftkv member list",
 )
 
-#: The default timeout of commands that wait for a copy of all data. With 100 GB, that can exceed an hour.
+#: The default timeout for commands that wait for a full sync, which can take over an hour with 100 GB.
 _CATCH_UP_SECONDS = 6 * 3600
 
-_Member = Annotated[str, typer.Argument(metavar="MEMBER", help="A member's id, or its HOST:PORT.")]
+_Member = Annotated[str, typer.Argument(metavar="MEMBER", help="Member ID or HOST:PORT.")]
 _Address = Annotated[
     str,
     typer.Argument(
         metavar="HOST:PORT[@PEER_PORT]",
-        help="A running node: empty, a learner, moved or removed. PEER_PORT defaults to PORT + 10000.",
+        help="Address of a running node that is empty, is a learner, has changed address or was removed."
+        " PEER_PORT defaults to PORT + 10000.",
     ),
 ]
 
@@ -47,7 +48,7 @@ _Address = Annotated[
 @app.command("list", cls=Command)
 @with_options(timeout_s=10)
 def list_members(options: Options) -> None:
-    """List the members, with what the leader knows of each.
+    """List the members and their replication status.
 
     Examples:
         raftkv member list --node db1:7001
@@ -67,14 +68,14 @@ def set_members(
     options: Options,
     texts: Annotated[
         list[str],
-        typer.Argument(metavar="ADDRESS...", help="All nodes that shall vote, as in the setting members."),
+        typer.Argument(metavar="ADDRESS...", help="Desired voters, in the format of the members setting."),
     ],
     is_dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
-    keeps_others: Annotated[bool, typer.Option("--keep-others", help="Remove no member.")] = False,
+    keeps_others: Annotated[bool, typer.Option("--keep-others", help="Keep unlisted members.")] = False,
 ) -> None:
-    """Make the listed nodes the voters, and then remove all other members, including learners.
+    """Make the listed nodes voters, then remove all other members, including learners.
 
-    It waits for listed nodes that do not run yet. After an interruption, run it again.
+    Waits for listed nodes that are not running yet. If interrupted, run the command again to resume.
 
     Examples:
         raftkv member set db1:7001 db2:7001 db4:7001 --node db1:7001
@@ -106,10 +107,10 @@ def add(
     options: Options,
     address: _Address,
     is_learner: Annotated[
-        bool, typer.Option("--learner", help="Replicate all data to the node, but do not let it vote.")
+        bool, typer.Option("--learner", help="Add the node as a learner (non-voting member).")
     ] = False,
 ) -> None:
-    """Add a node, and wait until it has all data and votes.
+    """Add a node, and wait until it has caught up and become a voter.
 
     Examples:
         raftkv member add db4:7001 --node db1:7001
@@ -124,7 +125,7 @@ def add(
 @app.command(cls=Command)
 @with_options(timeout_s=_CATCH_UP_SECONDS)
 def promote(options: Options, member: _Member) -> None:
-    """Make a learner a voter, as soon as it has all data.
+    """Promote a learner to voter once it has caught up.
 
     Examples:
         raftkv member promote 4
@@ -144,7 +145,7 @@ def promote(options: Options, member: _Member) -> None:
 @app.command(cls=Command)
 @with_options(timeout_s=_CATCH_UP_SECONDS)
 def replace(options: Options, member: _Member, address: _Address) -> None:
-    """Replace a voter by a new node, and wait until the new node has all data and votes.
+    """Replace a voter with a new node, and wait until the new node has caught up and become a voter.
 
     Examples:
         raftkv member replace 3 db4:7001
@@ -161,14 +162,14 @@ def replace(options: Options, member: _Member, address: _Address) -> None:
         return old_id, row
 
     replaced_id, row = _run(options, work)
-    text = f"node {row.id} at {row.address} has replaced node {replaced_id}"
+    text = f"node {row.id} at {row.address} replaced node {replaced_id}"
     write_result(text, row.as_json(), is_json=options.is_json)
 
 
 @app.command(cls=Command)
 @with_options(timeout_s=30)
 def remove(options: Options, member: _Member) -> None:
-    """Remove a member. With the id of a member that was removed before, it succeeds too.
+    """Remove a member. Succeeds if the given member ID was already removed.
 
     Examples:
         raftkv member remove 3
@@ -184,7 +185,7 @@ def remove(options: Options, member: _Member) -> None:
 
     node_id, was_member = _run(options, work)
     outcome = "was removed; you can stop it and delete its data directory"
-    text = f"node {node_id} {outcome if was_member else 'had already been removed'}"
+    text = f"node {node_id} {outcome if was_member else 'was already removed'}"
     write_result(text, {"id": node_id, "was_member": was_member}, is_json=options.is_json)
 
 
@@ -196,11 +197,11 @@ def transfer_leader(
         typer.Option(
             "--to",
             metavar="MEMBER",
-            help="Id or HOST:PORT of the new leader. Default: the node with the longest log.",
+            help="ID or HOST:PORT of the new leader. Default: the most up-to-date node.",
         ),
     ] = None,
 ) -> None:
-    """Make another node the leader.
+    """Transfer leadership to another node.
 
     Examples:
         raftkv transfer-leader --to 2
@@ -218,7 +219,7 @@ def transfer_leader(
 
 @with_options(timeout_s=3600)
 def drain(options: Options) -> None:
-    """Wait until the node in --node is not the leader, and is safe to stop without losing quorum.
+    """Move leadership off the node given by --node, and wait until it can stop without losing quorum.
 
     The node keeps running. Stop it within a minute, or run this command again.
 
@@ -229,10 +230,10 @@ def drain(options: Options) -> None:
 
     address, *others = options.addresses
     if others:
-        raise ConfigError("must name only the node that is to stop", source="--node")
+        raise ConfigError("must specify exactly one node to drain", source="--node")
     reason = options.run(drain_node)
     value = {"node": str(address), "reason": reason}
-    write_result(f"{address} may stop: {reason}", value, is_json=options.is_json)
+    write_result(f"{address} is safe to stop: {reason}", value, is_json=options.is_json)
 
 
 def add_to(root: typer.Typer) -> None:
@@ -246,7 +247,7 @@ def _run(
     work: Callable[[ClusterClient], Awaitable[_Outcome]],
     starting_nodes: Sequence[Address] = (),
 ) -> _Outcome:
-    """Run `work` in one Raft group. With shards, name the shard, because member ids repeat among shards."""
+    """Run `work` against one Raft group. Print the shard number, if any, because member ids are per shard."""
 
     async def run(cluster: ClusterClient) -> _Outcome:
         outcome = await work(cluster)
@@ -264,24 +265,24 @@ def _name_in(text: str, *, source: str = "MEMBER") -> MemberName:
     try:
         return parse_address(text, for_clients=True)
     except ValueError:
-        raise ConfigError(f"{text!r} must be a member's id, or its HOST:PORT", source=source) from None
+        raise ConfigError(f"{text!r} must be a member ID or HOST:PORT", source=source) from None
 
 
 def _listed_in(texts: list[str]) -> tuple[Member, ...]:
-    """Parse addresses in the form of the setting `members`. Raises ConfigError."""
+    """Parse addresses in the format of the `members` setting. Raises ConfigError."""
     try:
         listed = Members().parse(",".join(texts))
     except ValueError as refusal:
         raise ConfigError(str(refusal), source="ADDRESS") from None
     if not listed:
-        raise ConfigError("must name at least one node", source="ADDRESS")
+        raise ConfigError("must specify at least one node", source="ADDRESS")
     if len({each.address for each in listed}) < len(listed):
-        raise ConfigError("names a node twice", source="ADDRESS")
+        raise ConfigError("contains a duplicate node", source="ADDRESS")
     return listed
 
 
 def _joining_node_of(text: str) -> tuple[Address, int]:
-    """Parse HOST:PORT[@PEER_PORT]. Raises ConfigError."""
+    """Parse HOST:PORT[@PEER_PORT] into a client address and a peer port. Raises ConfigError."""
     try:
         host, port, peer_port = parse_address(text)
     except ValueError as refusal:

@@ -1,4 +1,4 @@
-"""The command line of `raftkv shard ...`. `moves` sends the requests to the cluster."""
+"""Defines the `raftkv shard` commands. `raftkv.admin.shards` implements them."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
 
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")]
 _IgnoreClocks = Annotated[
-    bool, typer.Option("--ignore-clocks", help="Move even if the clocks of the shards differ by over 2 s.")
+    bool, typer.Option("--ignore-clocks", help="Migrate even if the clock skew between shards exceeds 2 s.")
 ]
 _Weights = Annotated[
     list[str] | None,
     typer.Option(
-        "--weight", metavar="SHARD=WEIGHT", help="A shard's share of the slots. Default: 1. Can be repeated."
+        "--weight", metavar="SHARD=WEIGHT", help="Relative weight of a shard. Default: 1. Can be repeated."
     ),
 ]
 
 app = typer.Typer(
     cls=Group,
     no_args_is_help=True,
-    help="Create, list, remove and repair shards, and move slots.\n\nExamples:\n raftkv shard list",
+    help="Create, list, remove and repair shards, and migrate slots.\n\nExamples:\n raftkv shard list",
 )
 
 
@@ -47,9 +47,9 @@ def init(
     is_confirmed: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     is_dry_run: _DryRun = False,
 ) -> None:
-    """Make a running cluster shard 1, with its data. It first explains what changes for clients, and asks.
+    """Convert a running cluster into shard 1, keeping its data.
 
-    After an interruption, run it again.
+    Shows the impact on clients and asks for confirmation. If interrupted, run the command again to resume.
 
     Examples:
         raftkv shard init --dry-run
@@ -61,12 +61,12 @@ def init(
         (sys.stderr if options.is_json else sys.stdout).write(first_shard.explanation_of(found) + "\n")
         sys.stdout.flush()
         if not (is_dry_run or is_confirmed or ask_for_confirmation("yes, shard it")):
-            raise AdminError("cancelled, nothing was changed")
+            raise AdminError("canceled, nothing was changed")
     if is_dry_run:
-        text = "this is shard 1 already" if found.state.has_table else "nothing was changed"
+        text = "this is already shard 1" if found.state.has_table else "nothing was changed"
     else:
         options.run(first_shard.init_and_wait)
-        text = "this is shard 1; add `shard = 1` to the settings of its nodes, and start the other shards"
+        text = "this is shard 1; add `shard = 1` to each node's configuration, then start the other shards"
     value = {
         "shard": 1,
         "is_done": not is_dry_run,
@@ -80,7 +80,7 @@ def init(
 @app.command("list", cls=Command)
 @with_options(timeout_s=10)
 def list_shards(options: Options) -> None:
-    """List the shards with their health, slots, sizes and moves.
+    """List the shards with their health, slots, size and active migrations.
 
     Examples:
         raftkv shard list --node db1:7001
@@ -104,13 +104,13 @@ def list_shards(options: Options) -> None:
 def move_slots(
     options: Options,
     text: Annotated[str, typer.Argument(metavar="SLOTS", help="Slots and ranges, such as 0-4095,5000.")],
-    target: Annotated[
-        int, typer.Option("--to", min=1, metavar="SHARD", help="The number of their new shard.")
-    ],
+    target: Annotated[int, typer.Option("--to", min=1, metavar="SHARD", help="Target shard number.")],
     ignores_clocks: _IgnoreClocks = False,
     is_dry_run: _DryRun = False,
 ) -> None:
-    """Move slots with their keys to a shard, while clients use them. After an interruption, run it again.
+    """Migrate slots and their keys to another shard online.
+
+    If interrupted, run the command again to resume.
 
     Examples:
         raftkv shard move 0-4095 --to 2
@@ -127,13 +127,13 @@ def move_slots(
         for source, batch in moves.plan(state, slots, target):
             by_source[source.number] = union(by_source.get(source.number, ()), batch)
         planned = [PlannedMove(number, target, each) for number, each in by_source.items()]
-        last_line = "" if planned else f"shard {target} owns these slots already"
+        last_line = "" if planned else f"shard {target} already owns these slots"
         _write_moves(options, planned, last_line, is_dry_run=True)
         return
     moved_count = options.run(
         lambda cluster: moves.move(cluster, slots, target, ignores_clocks=ignores_clocks),
     )
-    result = f"shard {target} owns the slots {slots_text(slots)}; {moved_count} of them were moved"
+    result = f"shard {target} owns slots {slots_text(slots)} ({moved_count} moved)"
     write_result(
         result, {"to": target, "slots": slots_text(slots), "moved": moved_count}, is_json=options.is_json
     )
@@ -147,7 +147,9 @@ def rebalance(
     ignores_clocks: _IgnoreClocks = False,
     is_dry_run: _DryRun = False,
 ) -> None:
-    """Give all shards equal numbers of slots, with few moves. After an interruption, run it again.
+    """Distribute slots evenly across shards, moving as few as possible.
+
+    If interrupted, run the command again to resume.
 
     Examples:
         raftkv shard rebalance --weight 2=1.5 --dry-run
@@ -163,7 +165,7 @@ def rebalance(
         return planned
 
     planned = options.run(work)
-    last_line = "" if is_dry_run and planned else "each shard has its share of the slots"
+    last_line = "" if is_dry_run and planned else "slots are balanced"
     _write_moves(options, planned, last_line, is_dry_run=is_dry_run)
 
 
@@ -171,12 +173,14 @@ def rebalance(
 @with_options(timeout_s=3600)
 def remove(
     options: Options,
-    number: Annotated[int, typer.Argument(metavar="SHARD", min=1, help="The number of the shard.")],
+    number: Annotated[int, typer.Argument(metavar="SHARD", min=1, help="Number of the shard to remove.")],
     weight_texts: _Weights = None,
     ignores_clocks: _IgnoreClocks = False,
     is_dry_run: _DryRun = False,
 ) -> None:
-    """Give a shard's slots to the others, and remove it permanently. After an interruption, run it again.
+    """Migrate all slots off a shard, then remove it permanently.
+
+    If interrupted, run the command again to resume.
 
     Examples:
         raftkv shard remove 3
@@ -191,7 +195,7 @@ def remove(
         return await resize.remove(cluster, number, weights, ignores_clocks=ignores_clocks)
 
     planned = options.run(work)
-    last_line = f"shard {number} is removed; stop its nodes, and delete their data"
+    last_line = f"shard {number} was removed; stop its nodes and delete their data"
     if is_dry_run and planned is not None:
         last_line = f"would remove shard {number}"
     _write_moves(options, planned or [], last_line, is_dry_run=is_dry_run)
@@ -203,21 +207,21 @@ def repair(
     options: Options,
     others: Annotated[
         list[str] | None,
-        typer.Argument(metavar="HOST:PORT...", help="A node of each other shard that has new addresses."),
+        typer.Argument(metavar="HOST:PORT...", help="One node of each other shard whose addresses changed."),
     ] = None,
     is_whole: Annotated[
         bool,
-        typer.Option("--whole-cluster", help="Confirm that all shards were restored, and no other one runs."),
+        typer.Option("--whole-cluster", help="Confirm that all shards were restored and no others exist."),
     ] = False,
     accepts_loss: Annotated[
         bool,
-        typer.Option("--accept-loss", help="Give up keys that no backup has, or that a second owner has."),
+        typer.Option("--accept-loss", help="Accept losing split-brain writes and keys missing from backups."),
     ] = False,
     is_dry_run: _DryRun = False,
 ) -> None:
-    """Let shards serve again that were restored, recovered or replaced, or have stopped as outdated.
+    """Bring restored, recovered, replaced or stale shards back into service.
 
-    It needs a leader in every shard. After an interruption, run it again.
+    Requires a leader in every shard. If interrupted, run the command again to resume.
 
     Examples:
         raftkv shard repair --node db1:7001 db4:7001
@@ -238,15 +242,15 @@ def repair(
                 if (stop := each.table.stop)
             )
             raise AdminError(
-                f"all shards that were found are restored or stopped: {numbers}.{stops}"
-                " Their lists may lack a shard, such as one that was added after the backups. If it still"
-                " runs, name one of its nodes. If not, add --whole-cluster"
+                f"all discovered shards are restored or stopped: {numbers}.{stops}"
+                " Their shard lists may be incomplete, for example if a shard was added after the backup. If"
+                " such a shard is still running, specify one of its nodes. Otherwise, add --whole-cluster"
             )
         return effects_of(surveys) if is_dry_run else await job.run(surveys, accepts_loss=accepts_loss)
 
     effects = options.run(work)
     lines = [line for effect in effects for line in effect.lines()]
-    outcome = "nothing was changed" if is_dry_run else "all shards serve their slots"
+    outcome = "nothing was changed" if is_dry_run else "all shards are serving their slots"
     rows = [
         {
             "shard": effect.number,
@@ -259,7 +263,7 @@ def repair(
         for effect in effects
     ]
     write_result(
-        "\n".join([*lines, outcome]) if effects else "no shard needs a repair", rows, is_json=options.is_json
+        "\n".join([*lines, outcome]) if effects else "no shard needs repair", rows, is_json=options.is_json
     )
 
 
@@ -293,7 +297,7 @@ def parse_slots(text: str) -> SlotRanges:
     for part in text.split(","):
         found = re.fullmatch(r"\s*([0-9]{1,5})(?:-([0-9]{1,5}))?\s*", part)
         if found is None or not int(found[1]) <= int(found[2] or found[1]) < SLOT_COUNT:
-            reason = f"{part!r} is neither a slot from 0 to {SLOT_COUNT - 1}, nor a range such as 0-4095"
+            reason = f"{part!r} must be a slot from 0 to {SLOT_COUNT - 1} or a range such as 0-4095"
             raise ConfigError(reason, source="SLOTS")
         ranges.append((int(found[1]), int(found[2] or found[1]) + 1))
     return union(ranges)

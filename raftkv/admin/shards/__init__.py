@@ -1,1 +1,1 @@
-"""`raftkv shard`: initializes, rebalances, removes and repairs shards. `main` has the commands."""
+"""Initializes, rebalances, removes and repairs shards. `raftkv.cli.shard` defines the commands."""

@@ -1,6 +1,6 @@
-"""Does the work of `raftkv shard init`: explains what will change, and makes a cluster shard 1.
+"""Implements `raftkv shard init`: explains the impact on clients, and converts a cluster into shard 1.
 
-The leader completes the work even if this program is gone. So it can be interrupted and run again.
+The leader completes the conversion even if the command exits, so the command can be interrupted and rerun.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ _LINE_WIDTH: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class InitPreview:
-    """What the cluster knows about the effects of `init`."""
+    """The information that `raftkv shard init` shows before it asks for confirmation."""
 
-    #: The leader's.
+    #: The state as reported by the leader.
     state: InitState
     #: HOST:PORT of the members' cluster ports.
     addresses: list[str]
-    #: Like that of `InitState`, for all nodes that have answered.
+    #: `InitState.clients_by_host`, summed over all nodes that responded.
     clients_by_host: Counter[str]
     silent_ids: list[int]
 
 
 async def preview(cluster: ClusterClient) -> InitPreview:
-    """Ask all nodes. Raises AdminError, also if the cluster can't become shard 1."""
+    """Query all nodes for the impact of sharding. Raises AdminError if the cluster cannot become shard 1."""
     leader = client_of(cluster)
     state = await _ask_leader(leader)
     if state.shard > FIRST_SHARD:
         raise AdminError(
-            f"this is shard {state.shard}, which registers by itself; only shard 1 is initialized"
+            f"this is shard {state.shard}, which registers automatically; only shard 1 must be initialized"
         )
     if state.replaces_first_shard:
         raise AdminError(INIT_OF_REPLACEMENT.text.removeprefix("ERR "))
@@ -76,43 +76,43 @@ def explanation_of(found: InitPreview) -> str:
     keys_by_db = found.state.keys_by_db
     others_count = sum(count for db, count in keys_by_db.items() if db)
     changes = [
-        f"Database 0 ({_counted(keys_by_db.get(0, 0), 'key')}) is sharded. It needs a client for Redis"
-        f" Cluster, and the cluster ports: {', '.join(found.addresses)}. Standalone and Sentinel clients get"
-        " errors in it.",
-        "In database 0, the keys of each command must share a slot, also in scripts and over HTTP."
-        " SWAPDB, MOVE and COPY can't take keys into it or out of it.",
-        f"The databases 1 to 15 ({_counted(others_count, 'key')}) stay on the standalone and Sentinel"
-        " ports of these nodes, and work as before. FLUSHALL only flushes the databases of its port.",
-        "Once slots move, the HTTP API redirects requests for their keys with the status 307.",
-        "Restricted users of raftkv status, backup, import, export and compare also need +raft|shards.",
+        f"Database 0 ({_counted(keys_by_db.get(0, 0), 'key')}) is sharded. It requires a Redis Cluster client"
+        f" that connects to the cluster ports: {', '.join(found.addresses)}. Standalone and Sentinel clients"
+        " can no longer access it.",
+        "In database 0, all keys of a command must hash to the same slot, including in scripts and over HTTP."
+        " SWAPDB, MOVE and COPY cannot transfer keys into or out of it.",
+        f"Databases 1 to 15 ({_counted(others_count, 'key')}) remain available on the standalone and Sentinel"
+        " ports of these nodes. FLUSHALL flushes only the databases served on the port that receives it.",
+        "The HTTP API redirects requests for keys in migrated slots with status 307.",
+        "Restricted ACL users need +raft|shards to run raftkv status, backup, import, export and compare.",
     ]
     paragraphs = [
-        "This cluster becomes shard 1, without a restart. That can't be undone. For its clients:",
+        "This cluster will become shard 1 without a restart. This cannot be undone. Impact on clients:",
         "\n".join(textwrap.fill(f"* {each}", _LINE_WIDTH, subsequent_indent="  ") for each in changes),
         textwrap.fill(_clients_text(found), _LINE_WIDTH),
     ]
     free_db = next((db for db in range(1, DATABASE_COUNT) if db not in keys_by_db), None)
     if free_db is not None and (found.clients_by_host or keys_by_db.get(0)):
         paragraphs.append(
-            "To keep an application working that needs a single server, do this first:\n"
+            "If an application does not support Redis Cluster, do this first:\n"
             f"  stop it, run `SWAPDB 0 {free_db}` on a standalone port, and start it with a URL that ends in"
-            f" /{free_db}.\nThat takes ALL keys out of database 0, so they are not sharded."
+            f" /{free_db}.\nThis moves ALL keys out of database 0, so they will not be sharded."
         )
     return "\n\n".join(paragraphs) + "\n"
 
 
 def _clients_text(found: InitPreview) -> str:
     clients = found.clients_by_host
-    text = "No standalone or Sentinel client has selected database 0 now."
+    text = "No standalone or Sentinel client is currently using database 0."
     if clients:
         hosts = [f"{count} from {host}" for host, count in clients.most_common(_HOSTS_SHOWN_MAX)]
         hosts += ["..."] * (len(clients) > _HOSTS_SHOWN_MAX)
         text = (
-            f"WARNING: database 0 is selected by {_counted(clients.total(), 'connection')} of standalone or"
-            f" Sentinel clients ({', '.join(hosts)}). Their commands on keys will fail."
+            f"WARNING: database 0 is in use by {_counted(clients.total(), 'connection')} from standalone or"
+            f" Sentinel clients ({', '.join(hosts)}). Their commands that access keys will fail."
         )
     if found.silent_ids:
-        text += f" This omits the clients of {name_nodes(found.silent_ids)}, which did not answer."
+        text += f" This excludes the clients of {name_nodes(found.silent_ids)}, which did not respond."
     return text
 
 
@@ -121,7 +121,7 @@ def _counted(count: int, noun: str) -> str:
 
 
 async def init_and_wait(cluster: ClusterClient) -> None:
-    """Make a cluster shard 1, and wait until slots can move. Raises AdminError."""
+    """Convert a cluster into shard 1, and wait until it is ready for slot migration. Raises AdminError."""
     await init(cluster)
     leader = client_of(cluster)
     last = None
@@ -129,10 +129,10 @@ async def init_and_wait(cluster: ClusterClient) -> None:
         state = await _ask_leader(leader)
         if state.has_table and state.relocation is None:
             return
-        doing = "the leader has changed"
+        doing = "leader changed"
         if state.relocation is not None:
             doing = f"{_counted(state.relocation.copied_pages_count, 'page')} of renamed collections copied"
-            doing += "; paused, because a disk is nearly full" * state.is_low_on_space
+            doing += "; paused because a disk is nearly full" * state.is_low_on_space
             checked_count = state.relocation.checked_keys_count
             total = state.keys_by_db.get(0, 0)
             cluster.reporter.progress("checking", checked_count, total, unit="keys", detail=doing)
@@ -140,5 +140,5 @@ async def init_and_wait(cluster: ClusterClient) -> None:
             last = state.relocation
             leader.restart_timeout()
         await leader.pause(
-            f"the cluster is shard 1, and goes on without this command; {doing}", seconds=_POLL_SECONDS
+            f"initialization of shard 1 continues in the background; {doing}", seconds=_POLL_SECONDS
         )

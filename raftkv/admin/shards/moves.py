@@ -1,7 +1,7 @@
-"""Does the work of `raftkv shard`: creates the first shard, and moves slots in batches.
+"""Creates the first shard and migrates slots in batches, for `raftkv shard`.
 
-It only sends commands, and keeps no state. The source's leader ends a batch even if this program is gone.
-So an interrupted command can be run again, and continues with the slots that are left.
+This module is stateless: it only sends commands. The source shard's leader completes a batch even if the
+command exits, so an interrupted command can be rerun and resumes with the remaining slots.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftkv.server.sharding.state.removal import removed_text
 from raftkv.server.sharding.state.table import count_slots, slots_text
 from raftkv.server.sharding.state.views import ClusterView, ShardState
 
-#: Slots with keys that move together. They all wait if the target fails just after their release.
+#: Batch size for non-empty shards. The whole batch is unavailable if the target fails just after the release.
 BATCH_SLOTS_MAX: Final = 256
 _POLL_SECONDS: Final = 0.02
 
@@ -31,30 +31,30 @@ _POLL_SECONDS: Final = 0.02
 def client_of(
     cluster: ClusterClient, shard: ShardState | None = None, *, seconds_max: float = math.inf
 ) -> ClusterClient:
-    """Return a client of a shard, by default of `cluster`'s own. Its timeout begins now.
+    """Return a new client for `shard`, by default for the shard that `cluster` is connected to.
 
-    So the timeout applies to each step of an operation, such as one batch of slots.
+    The client's timeout starts now, so each step of an operation, such as a batch of slots, gets its own.
     """
     nodes = [Address(*node) for node in shard.nodes] if shard else cluster.nodes
     return cluster.for_nodes(nodes, seconds_max=seconds_max)
 
 
 async def ask_state(leader: ClusterClient) -> ClusterView:
-    """Return all shards as a leader sees them. It is sure only of its own. Raises AdminError."""
+    """Return a leader's view of all shards, which is authoritative only for its own. Raises AdminError."""
     while True:
         state = json.decode(await leader.on_leader("RAFT", "SHARDS"), type=ClusterView)
         if state.is_leader:
             return state
-        await leader.pause("the leader has changed")
+        await leader.pause("leader changed")
 
 
 async def init(cluster: ClusterClient) -> None:
-    """Make a cluster shard 1, unless it is. Raises AdminError."""
+    """Convert a cluster into shard 1. Idempotent. Raises AdminError."""
     await client_of(cluster).on_leader("RAFT", "SHARD", "INIT")
 
 
 def find_shard(state: ClusterView, number: int) -> ShardState:
-    """Raises AdminError if there is no such shard."""
+    """Return shard `number` from `state`. Raises AdminError if there is no such shard."""
     for shard in state.shards:
         if shard.number == number:
             return shard
@@ -62,13 +62,13 @@ def find_shard(state: ClusterView, number: int) -> ShardState:
         raise AdminError(removed_text(number))
     numbers = ", ".join(str(shard.number) for shard in state.shards)
     raise AdminError(
-        f"there is no shard {number}, only {numbers}. A new shard needs the settings shard and first_shard,"
-        " and the cluster secret of the others. The log of its leader says why it is not registered"
+        f"unknown shard {number} (known shards: {numbers}). A new shard needs the shard and first_shard"
+        " settings and the same cluster secret. Check its leader's log for registration errors"
     )
 
 
 def plan(state: ClusterView, slots: SlotRanges, target: int) -> list[tuple[ShardState, SlotRanges]]:
-    """Return the batches that bring slots to a shard, each with its source. Raises AdminError."""
+    """Split the migration of `slots` to shard `target` into (source, slots) batches. Raises AdminError."""
     find_shard(state, target)
     batches = []
     for source in state.shards:
@@ -85,12 +85,15 @@ def _batches_of(slots: SlotRanges, size: int) -> Iterator[SlotRanges]:
 
 
 async def move(cluster: ClusterClient, slots: SlotRanges, target: int, *, ignores_clocks: bool) -> int:
-    """Move slots to a shard, from wherever they are. Return how many it lacked. Raises AdminError."""
+    """Migrate `slots` from their current owners to shard `target`. Return how many had to move.
+
+    With `ignores_clocks`, clock skew between the shards does not cancel the migration. Raises AdminError.
+    """
     state = await ask_state(client_of(cluster))
     report = partial(cluster.reporter.progress, f"moving to shard {target}", unit="slots")
     total_count = None
     while True:
-        # Only the target is sure of what it owns.
+        # Only the target's view of its own slots is authoritative.
         leader = client_of(cluster, find_shard(state, target))
         while True:
             state = await ask_state(leader)
@@ -111,7 +114,7 @@ async def move(cluster: ClusterClient, slots: SlotRanges, target: int, *, ignore
 
 
 async def _move_batch(leader: ClusterClient, batch: SlotRanges, words: list[str]) -> AsyncIterator[str]:
-    """Move those slots of a batch that the source still owns, and yield what happens meanwhile."""
+    """Migrate the slots in `batch` that the source shard still owns, and yield progress messages."""
     epoch: int | None = None
     while True:
         state = await ask_state(leader)
@@ -121,13 +124,13 @@ async def _move_batch(leader: ClusterClient, batch: SlotRanges, words: list[str]
         if own.outgoing is not None:
             doing = state.blocker or f"{state.sent_rows_count:,} rows sent"
             yield (text := f"slots {slots_text(own.outgoing.move.slots)}: {doing}")
-            await leader.pause(f"the move goes on without this command; {text}", seconds=_POLL_SECONDS)
+            await leader.pause(f"the migration continues in the background; {text}", seconds=_POLL_SECONDS)
             continue
         for ended in own.ended:
             if (ended.move.epoch, ended.move.slots) == (epoch, batch) and ended.failure:
-                raise AdminError(f"the slots {slots_text(batch)} stay in shard {own.number}: {ended.failure}")
+                raise AdminError(f"slots {slots_text(batch)} remain in shard {own.number}: {ended.failure}")
         if not (batch := common(batch, own.slots)):
-            await asyncio.sleep(_POLL_SECONDS * (epoch is None))  # the plan came from an outdated map
+            await asyncio.sleep(_POLL_SECONDS * (epoch is None))  # the plan was based on a stale slot map
             return
         bounds = chain.from_iterable((str(first), str(end - 1)) for first, end in batch)
         epoch = await leader.try_on_leader("RAFT", "SHARD", "MOVE", *words, *bounds)

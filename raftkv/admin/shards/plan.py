@@ -1,7 +1,7 @@
 """Plans which slots `raftkv shard rebalance` and `raftkv shard remove` move.
 
-A plan depends only on who owns the slots now. After a part of it was done, the next plan ends with the same
-numbers of slots, and moves no slot twice.
+A plan depends only on the current slot owners. Replanning after a partial run reaches the same slot counts
+and never moves a slot twice.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ class PlannedMove:
 
 
 def plan_rebalance(owned: Mapping[int, SlotRanges], weights: Mapping[int, float]) -> list[PlannedMove]:
-    """Return moves of the fewest slots that give each shard its share. Some weight must be above 0."""
+    """Plan the fewest slot moves that give each shard its weighted share. Some weight must be positive."""
     return _moves_to(owned, _filled(dict.fromkeys(owned, 0), owned, weights))
 
 
 def plan_drain(
     owned: Mapping[int, SlotRanges], weights: Mapping[int, float], number: int
 ) -> list[PlannedMove]:
-    """Return moves that give the slots of one shard to those that have the fewest for their weight."""
+    """Plan the moves that empty shard `number`, favoring shards with the fewest slots for their weight."""
     counts = {each: count_slots(slots) for each, slots in owned.items()}
     return _moves_to(owned, _filled({**counts, number: 0}, owned, {**weights, number: 0}))
 
@@ -38,7 +38,7 @@ def plan_drain(
 def _filled(
     counts: dict[int, int], owned: Mapping[int, SlotRanges], weights: Mapping[int, float]
 ) -> dict[int, int]:
-    """Raise `counts` until they cover all slots. In a tie, a shard that has the slot already wins."""
+    """Increase the per-shard slot `counts` by weight until they cover all slots. Ties avoid moving a slot."""
     present = {number: count_slots(slots) for number, slots in owned.items()}
 
     def rank(number: int) -> tuple[float, bool, int]:
@@ -54,7 +54,7 @@ def _filled(
 
 
 def _moves_to(owned: Mapping[int, SlotRanges], counts: Mapping[int, int]) -> list[PlannedMove]:
-    """Return moves after which the shards have these numbers of slots, in few ranges."""
+    """Plan the moves that give each shard the slot count in `counts`, keeping fragmentation low."""
     owned = dict(owned)
     moves: list[PlannedMove] = []
     while True:
@@ -68,7 +68,7 @@ def _moves_to(owned: Mapping[int, SlotRanges], counts: Mapping[int, int]) -> lis
         ]
         if not pairs:
             return moves
-        # A slot that goes to a neighbour makes no new range.
+        # Moving slots to the owner of an adjacent range avoids creating a new range.
         source, target = next((pair for pair in pairs if _touch(owned[pair[0]], owned[pair[1]])), pairs[0])
         slots = _take(owned[source], min(surplus[source], -surplus[target]), owned[target])
         moves.append(PlannedMove(source, target, slots))
@@ -82,7 +82,7 @@ def _touch(slots: SlotRanges, others: SlotRanges) -> bool:
 
 
 def _take(slots: SlotRanges, count: int, neighbours: SlotRanges) -> SlotRanges:
-    """Choose so many slots: first from the ranges that touch `neighbours`, then from the shortest ones."""
+    """Choose `count` of `slots`, preferring ranges adjacent to `neighbours`, and then the shortest ranges."""
     ends = {end for _, end in neighbours}
     taken = []
     for first, end in sorted(slots, key=lambda each: (not _touch((each,), neighbours), each[1] - each[0])):

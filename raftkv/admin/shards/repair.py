@@ -1,8 +1,6 @@
-"""Does the work of `raftkv shard repair`: finds all shards, and sends them the repair steps.
+"""Implements `raftkv shard repair`: discovers all shards and sends them the repair steps.
 
-`server.sharding.state.repair` decides on these steps.
-
-It keeps no state, so it can be interrupted and run again.
+`server.sharding.state.repair` plans the steps. The command is stateless, so it can be interrupted and rerun.
 """
 
 from __future__ import annotations
@@ -32,47 +30,47 @@ _RANGES_SHOWN_MAX: Final = 12
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """What the repair does to a restored or stopped shard."""
+    """The effect of `raftkv shard repair` on the slots and data of one restored or stopped shard."""
 
     number: int
-    #: It serves these with the keys that it has.
+    #: Slots that the shard will serve with its existing keys.
     kept: SlotRanges
-    #: It has keys of these, and deletes them, because the slots have another owner by now.
+    #: Slots whose keys the shard will delete, because another shard now owns them.
     given_away: SlotRanges
-    #: It serves these without the keys that the cluster had in them.
+    #: Slots that the shard will serve, but whose keys are lost.
     lost: SlotRanges
-    #: True if its backup was made during `raftkv import`.
+    #: True if the shard's backup was taken during `raftkv import`.
     is_importing: bool
-    #: Why it has stopped. None if it has not, and so took no writes beside another owner.
+    #: Why the shard stopped itself. None if it did not, in which case there was no split brain.
     proof: Proof | None
 
     def losses(self) -> Iterator[str]:
-        """Yield a sentence for each loss that the operator must accept."""
+        """Yield a description of each data loss that requires `--accept-loss`."""
         shard = f"shard {self.number}"
         if self.lost:
-            yield f"{shard} lacks the keys of {_text_of(self.lost)}, which belong to it"
+            yield f"{shard} owns but is missing the keys of {_text_of(self.lost)}"
         if self.proof and self.given_away:
-            yield f"{shard} may have taken writes beside the owner of {_text_of(self.given_away)}"
+            yield f"{shard} may have accepted split-brain writes to {_text_of(self.given_away)}"
         if self.proof and self.proof.kind == "replaced":
-            yield f"{shard} lacks the writes of the group that had replaced it"
+            yield f"{shard} is missing the writes of the group that replaced it"
 
     def lines(self) -> Iterator[str]:
         cause = self.proof.text if self.proof else "was restored, recovered or replaced"
         yield f"shard {self.number} {cause}"
         yield f"  it keeps {_text_of(self.kept)}"
         if self.proof and self.proof.kind == "replaced":
-            yield "  it takes the place of that group, and LOSES THE WRITES that the group took"
+            yield "  it takes over from that group and LOSES THE WRITES that the group accepted"
         if self.given_away and self.proof:
-            yield f"  it DELETES ITS KEYS, with any writes as a second owner, of {_text_of(self.given_away)}"
+            yield f"  it DELETES ITS KEYS, including any split-brain writes, in {_text_of(self.given_away)}"
         elif self.given_away:
-            yield f"  it has given away, and deletes its old keys of, {_text_of(self.given_away)}"
+            yield f"  it no longer owns, and deletes its stale keys in, {_text_of(self.given_away)}"
         if self.lost:
-            yield f"  it has LOST ALL KEYS of {_text_of(self.lost)}"
+            yield f"  it has LOST ALL KEYS in {_text_of(self.lost)}"
         if self.lost and self.proof and self.proof.kind == "duplicate":
             yield "  in these slots it keeps only the keys that were written to these nodes"
         if self.is_importing:
-            yield "  its data is from the middle of an import, so its clients can only read"
-            yield "  continue that import, or keep the data as it is with `raftkv import finish --force`"
+            yield "  its data is from an unfinished import, so it is read-only"
+            yield "  resume the import, or keep the data as is with `raftkv import finish --force`"
 
 
 def _text_of(slots: SlotRanges) -> str:
@@ -102,19 +100,19 @@ def effects_of(surveys: Sequence[Survey]) -> list[Effect]:
 
 
 class Repair:
-    """One run of the command."""
+    """One run of `raftkv shard repair`. Call `survey` to collect the state of all shards, then `run`."""
 
     def __init__(self, cluster: ClusterClient, others: Sequence[Address]) -> None:
-        """`others` are nodes of more shards than that of `cluster.node`."""
+        """Start shard discovery from `cluster.node` and from `others`, which are nodes of other shards."""
         self._cluster = cluster
         self._named = [cluster.node, *others]
-        #: By number: the shards that were found.
+        #: A client for each discovered shard, by shard number.
         self._leaders: dict[int, ClusterClient] = {}
-        #: By number: the addresses that have led to them. Those that the members announce may differ.
+        #: The addresses at which each shard was discovered. They may differ from the advertised addresses.
         self._addresses: dict[int, list[Address]] = {}
 
     async def survey(self) -> list[Survey]:
-        """Return a survey of each shard. Raises AdminError, also if the shards can't be repaired."""
+        """Discover all shards and return their states. Raises AdminError if they cannot be repaired."""
         found: dict[int, Survey] = {}
         for number, leader in self._leaders.items():
             found[number] = await _survey(leader)
@@ -128,11 +126,11 @@ class Repair:
             except AdminError as failure:
                 if _has_answered(failure):
                     raise AdminError(
-                        f"shard {listed.number} can't be asked: {failure}\nAll shards must accept the same"
-                        " user and password. If the shard has new addresses, name one of them"
+                        f"failed to query shard {listed.number}: {failure}\nAll shards must accept the same"
+                        " user and password. If the shard has new addresses, pass one of them as an argument"
                     ) from None
                 self._cluster.reporter.message(
-                    f"shard {listed.number} is not at its last addresses: {failure}"
+                    f"shard {listed.number} is unreachable at its last known addresses: {failure}"
                 )
             if listed.number not in found:
                 break
@@ -144,21 +142,21 @@ class Repair:
         return surveys
 
     async def _add(self, nodes: list[Address], found: dict[int, Survey]) -> None:
-        """Survey the shard that has these nodes."""
+        """Connect to the shard at `nodes`, and add its state to `found`."""
         leader = await self._connect(nodes)
         survey = await _survey(leader)
         number = survey.group.number
         if found.setdefault(number, survey).group.cluster_id != survey.group.cluster_id:
-            raise AdminError(f"two groups of nodes claim to be shard {number}; name only the one that stays")
+            raise AdminError(f"two Raft groups claim to be shard {number}; specify only the one to keep")
         self._leaders[number] = leader
         self._addresses[number] = nodes
 
     async def _connect(self, nodes: list[Address]) -> ClusterClient:
         cluster = self._cluster
-        cluster.close()  # a pooled connection would hide that its login is no longer valid
+        cluster.close()  # a pooled connection would hide that its credentials are no longer valid
         failures = []
         for node in nodes:
-            # An empty group knows only the default user.
+            # An empty group has only the default user.
             for user in dict.fromkeys((cluster.login.user, "default")):
                 leader = cluster.for_nodes([node], login=replace(cluster.login, user=user))
                 try:
@@ -172,13 +170,16 @@ class Repair:
         raise next(filter(_has_answered, failures), failures[0])
 
     async def run(self, surveys: list[Survey], *, accepts_loss: bool) -> list[Effect]:
-        """Repair the surveyed shards, and return what was done to them. Raises AdminError."""
+        """Repair the surveyed shards, and return the effect on each repaired shard.
+
+        Raises AdminError on failure, or if data would be lost and `accepts_loss` is False.
+        """
         done = {}
         while steps := repair.next_steps(surveys):
             effects = {effect.number: effect for effect in effects_of(surveys)}
             losses = [text for effect in effects.values() for text in effect.losses()]
             if losses and not accepts_loss:
-                advice = "Bring back newer data of the shard, or add --accept-loss to give up these keys"
+                advice = "Restore the shard from more recent data, or add --accept-loss to discard these keys"
                 raise AdminError("\n".join([*losses, advice]))
             source = repair.shared_source(surveys)
             shared = None
@@ -188,23 +189,23 @@ class Repair:
             for number, step in steps:
                 if isinstance(step, Fence):
                     self._cluster.reporter.message(
-                        f"shard {number}: refusing the old nodes of the restored shards"
+                        f"shard {number}: fencing the old nodes of the restored shards"
                     )
                     request = json.encode(step)
                 else:
-                    self._cluster.reporter.message(f"shard {number}: taking its slots")
+                    self._cluster.reporter.message(f"shard {number}: assigning slots")
                     request = json.encode(structs.replace(step, shared=shared))
-                    done[number] = effects[number]  # now, because the reply may be lost
+                    done[number] = effects[number]  # record it first, because the reply may be lost
                 if not await self._send(number, request):
-                    await self._cluster.pause(f"shard {number} does not confirm its step")
+                    await self._cluster.pause(f"shard {number} did not confirm the repair step")
                     break
             surveys = await self.survey()
         return list(done.values())
 
     async def _send(self, number: int, step: bytes) -> bool:
-        """Send a step once. Return False if it was outdated, or if its outcome is unknown.
+        """Send a repair step to shard `number` once. Return False if it is stale or its outcome is unknown.
 
-        A shard that takes the users of the others may close the connection, and need another login.
+        Reconnects afterward, because a shard whose users were replaced may require different credentials.
         """
         leader = self._leaders[number]
         members = await leader.members()
@@ -215,15 +216,16 @@ class Repair:
 
 
 def _has_answered(failure: AdminError) -> bool:
-    """True if a server runs at the address, but refuses this program."""
+    """True if `failure` means that a server is running at the address but rejected this client."""
     return isinstance(failure, NodeUnavailable) and not isinstance(failure, ConnectionBroken)
 
 
 def _next_to_ask(surveys: list[Survey]) -> ListedShard | None:
-    """Return the next shard to survey, and its addresses. None if no other shard may be asked.
+    """Return the next shard to survey, with its addresses. None if no other shard is safe to contact.
 
-    A shard that was restored onto new addresses may be part of a copy. Its list then leads to the original,
-    which must not be disturbed. So only a list that has the addresses of its own shard counts.
+    A shard restored to new addresses may belong to a cloned cluster. Its shard list then points to the
+    original cluster, which must not be touched. A restored list is therefore trusted only if it has a current
+    address of its own shard.
     """
     trusted = []
     for each in surveys:

@@ -1,4 +1,4 @@
-"""Does the work of `raftkv shard rebalance` and `raftkv shard remove`. Like `moves`, it keeps no state."""
+"""Implements `raftkv shard rebalance` and `raftkv shard remove`. Both are stateless and can be rerun."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.sharding.state.table import is_partition, slots_text
 from raftkv.server.sharding.state.views import ClusterView, ShardState
 
-#: A shard counts as down if it has no leader for so long.
+#: A shard is considered down if it has no leader for this long.
 _ANSWER_SECONDS: Final = 10
 #: Time for the other shards to confirm a removal.
 _CONFIRM_SECONDS: Final = 30
 
 
 async def _settled_state(cluster: ClusterClient) -> ClusterView:
-    """Return each shard as its own leader sees it, at a time without moves. Raises AdminError.
+    """Wait until no migration is in progress, and return each shard's state as reported by its own leader.
 
-    A plan from one node's map could be outdated, and would then move too many slots.
+    A single node's slot map could be stale, which would make a plan move too many slots. Raises AdminError.
     """
 
     async def own_view(shard: ShardState) -> ShardState:
@@ -42,7 +42,7 @@ async def _settled_state(cluster: ClusterClient) -> ClusterView:
         moving = [shard.outgoing.move for shard in state.shards if shard.outgoing and not shard.failure]
         if not moving and is_partition(shard.slots for shard in state.shards):
             return state
-        doing = "another move is in progress"
+        doing = "another migration is in progress"
         if moving:
             doing += f": slots {slots_text(moving[0].slots)} to shard {moving[0].target}"
         await leader.wait(doing)
@@ -51,7 +51,7 @@ async def _settled_state(cluster: ClusterClient) -> ClusterView:
 async def plan(cluster: ClusterClient, given: Mapping[int, float], *, drained: int = 0) -> list[PlannedMove]:
     """Return the moves that balance all shards, or only empty the shard `drained`. Raises AdminError.
 
-    `given` has the weights that are not 1.
+    `given` maps shard numbers to weights. The default weight is 1.
     """
     state = await _settled_state(cluster)
     for number in given:
@@ -62,20 +62,20 @@ async def plan(cluster: ClusterClient, given: Mapping[int, float], *, drained: i
         for number in owned
     }
     if not any(weights.values()):
-        raise AdminError("no shard could take the slots; at least one needs a weight above 0")
+        raise AdminError("no shard can receive the slots; at least one must have a weight above 0")
     planned = plan_drain(owned, weights, drained) if drained else plan_rebalance(owned, weights)
     for each in planned:
         if failure := find_shard(state, each.source).failure:
-            raise AdminError(f"shard {each.source} has to give slots away, but is down: {failure}")
+            raise AdminError(f"cannot migrate slots from shard {each.source} because it is down: {failure}")
         if failure := find_shard(state, each.target).failure:
             raise AdminError(
-                f"shard {each.target} is down: {failure}. To leave it out, add --weight {each.target}=0"
+                f"shard {each.target} is down: {failure}. To exclude it, add --weight {each.target}=0"
             )
     return planned
 
 
 async def carry_out(cluster: ClusterClient, planned: list[PlannedMove], *, ignores_clocks: bool) -> None:
-    """Do the moves, one after the other. Raises AdminError."""
+    """Run the `planned` slot migrations one at a time. Raises AdminError."""
     for done_count, each in enumerate(planned):
         cluster.reporter.progress("rebalancing", done_count, len(planned), unit="moves")
         await move(cluster, each.slots, each.target, ignores_clocks=ignores_clocks)
@@ -84,10 +84,10 @@ async def carry_out(cluster: ClusterClient, planned: list[PlannedMove], *, ignor
 async def plan_removal(
     cluster: ClusterClient, number: int, weights: Mapping[int, float]
 ) -> list[PlannedMove] | None:
-    """Return the moves that must precede a shard's removal. None if it was removed. Raises AdminError."""
+    """Plan the moves that empty shard `number` for removal. None if already removed. Raises AdminError."""
     if number == FIRST_SHARD:
         raise AdminError(
-            "shard 1 can't be removed, because it keeps the list of shards, the users and the settings."
+            "cannot remove shard 1, because it stores the shard list, users and cluster settings."
             " To empty it, run `raftkv shard rebalance --weight 1=0`"
         )
     state = await ask_state(client_of(cluster))
@@ -99,7 +99,7 @@ async def plan_removal(
 async def remove(
     cluster: ClusterClient, number: int, weights: Mapping[int, float], *, ignores_clocks: bool
 ) -> list[PlannedMove]:
-    """Empty a shard, and remove it from the list. Return the moves that were needed. Raises AdminError."""
+    """Migrate all slots off shard `number` and remove it. Return the moves performed. Raises AdminError."""
     done: list[PlannedMove] = []
     while (planned := await plan_removal(cluster, number, weights)) is not None:
         await carry_out(cluster, planned, ignores_clocks=ignores_clocks)
@@ -110,7 +110,7 @@ async def remove(
 
 
 async def _remove_empty(cluster: ClusterClient, number: int) -> bool:
-    """Let shard 1 remove an empty shard. Return False if that has slots after all. Raises AdminError."""
+    """Remove the empty shard `number`. Return False if it turns out to own slots. Raises AdminError."""
     first = find_shard(await ask_state(client_of(cluster)), FIRST_SHARD)
     leader = client_of(cluster, first, seconds_max=_CONFIRM_SECONDS)
     while number not in (state := await ask_state(leader)).removed:
@@ -119,7 +119,7 @@ async def _remove_empty(cluster: ClusterClient, number: int) -> bool:
             return False
         if number in state.leaving:
             cluster.reporter.waiting(f"removing shard {number}: {state.leaving[number]}")
-            await leader.pause(f"{state.leaving[number]}. The removal goes on without this command")
+            await leader.pause(f"{state.leaving[number]}. The removal continues in the background")
         else:
             await leader.try_on_leader("RAFT", "SHARD", "REMOVE", str(number))
     return True

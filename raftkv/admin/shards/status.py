@@ -1,6 +1,6 @@
-"""Asks the nodes of all shards for their state, for `raftkv status` and `raftkv shard list`.
+"""Collects the status of all shards, for `raftkv status` and `raftkv shard list`.
 
-Unlike the commands that change shards, it waits for no leader: a shard without one is reported as down.
+Unlike the commands that modify shards, these do not wait for a leader: a leaderless shard is shown as down.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftkv.server.sharding.state.views import ClusterView, ShardState
 
 
 async def sharded_overview(cluster: ClusterClient, own: GroupStatus) -> Overview:
-    """Like `ask_overview`, but a shard without a usable slot table is reported as failed, and is no error."""
+    """Return the status of all shards. If the shard `own` has no usable slot table, report it as failed."""
     try:
         return await ask_overview(cluster, own)
     except Refused as refusal:
@@ -34,9 +34,9 @@ async def sharded_overview(cluster: ClusterClient, own: GroupStatus) -> Overview
 
 
 async def ask_overview(cluster: ClusterClient, own: GroupStatus | None = None) -> Overview:
-    """Ask the client's node for the shards, then ask all their nodes. Raises AdminError.
+    """Fetch the shard list from `cluster.node`, and return the status of all shards. Raises AdminError.
 
-    `own` is the status of that node's shard, if the caller has it already.
+    `own` is the status of that node's shard, if the caller already has it.
     """
     own = own or await fetch_group_status(cluster)
 
@@ -48,7 +48,7 @@ async def ask_overview(cluster: ClusterClient, own: GroupStatus | None = None) -
         host, port, _ = parse_address(node.address, for_clients=True)
         return Address(host, port, cluster.tls)
 
-    # A damaged node has no slot table.
+    # A corrupt node has no slot table.
     intact = [node for node in own.nodes if node.role and not node.corruption]
     view = await ask(
         address_of(intact[0]) if intact and any(node.corruption for node in own.nodes) else cluster.node
@@ -63,7 +63,7 @@ async def ask_overview(cluster: ClusterClient, own: GroupStatus | None = None) -
         group = groups[shard.number]
         if group.serves_reads:
             leader = next(node for node in group.nodes if node.id == group.leader)
-            with suppress(AdminError):  # only the progress of its move is missing then
+            with suppress(AdminError):  # a failure only hides the migration progress
                 answers[shard.number] = await ask(address_of(leader))
 
     await asyncio.gather(*map(ask_shard, view.shards))

@@ -1,4 +1,4 @@
-"""Reads the reply to RAFT SHARDS, for the commands that work with and without shards."""
+"""Fetches the shard layout with RAFT SHARDS, for commands that support sharded and unsharded clusters."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from raftkv.server.sharding.state.views import ClusterView
 
 
 async def ask_view(cluster: ClusterClient) -> ClusterView | None:
-    """Return the shards as any node sees them, or None if the cluster is not sharded. Raises AdminError."""
+    """Return any node's view of all shards, or None if the cluster is not sharded. Raises AdminError."""
     try:
         reply = await cluster.on_any("RAFT", "SHARDS")
     except Refused as refusal:
         if refusal.code == ErrorCode.NO_SHARDS:  # even users without the permission get this reply
             return None
         raise AdminError(
-            f"{cluster.node} is not a raftkv node, or does not list its shards: {refusal}"
+            f"{cluster.node} is not a raftkv node, or failed to list its shards: {refusal}"
         ) from None
     return decode_reply(cluster.node, reply, ClusterView)

@@ -1,7 +1,7 @@
-"""The Sentinel ports, which tell clients where the leader's standalone port is.
+"""The Sentinel ports, through which clients discover the leader's standalone port.
 
-Start with `sentinel`, which follows the leader and publishes its changes. `commands` answers the clients.
+Start with `sentinel`, which tracks the leader and publishes failover events. `commands` has the handlers.
 
 Raft elects the leader, and these ports only report the result. Each port has its own command table and
-subscriptions, so its clients reach neither the data nor the application's channels.
+subscriptions, so Sentinel clients cannot access the data or the application's channels.
 """

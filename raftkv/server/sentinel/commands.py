@@ -1,12 +1,12 @@
-"""The commands of the Sentinel port, which tells clients where the leader's standalone port is.
+"""The commands of the Sentinel port, through which clients discover the leader's standalone port.
 
-Each node plays one Sentinel that monitors one master, which has replicas only with `report_replicas`. The
-port has a command table of its own, so no request can reach the data or the application's channels. Clients
-may use it without a login, so every command here takes little time, and reveals only the nodes' addresses.
+Each node acts as one Sentinel that monitors one master. Replicas are listed only with `report_replicas`. The
+port has its own command table, so no request can reach the data or the application's channels. Clients may be
+unauthenticated, so every command here is cheap and reveals only node addresses.
 
-The replies have the fields of Redis Sentinel 7.2. Fields about its pings and failovers are constant.
+Replies have the same fields as in Redis Sentinel 7.2. The ping and failover fields are constants.
 
-Handlers that check the master name raise CommandError if it is not the setting `sentinel_name`.
+Handlers that check the master name raise CommandError if it does not match the `sentinel_name` setting.
 """
 
 from __future__ import annotations
@@ -37,28 +37,28 @@ from raftkv.server.monitoring.info import Fields, section_text
 
 #: The commands, and the subcommands of CLIENT, that are the same as on the data ports.
 _SHARED: Final = (b"ping", b"hello", b"auth", b"quit", b"unsubscribe", b"punsubscribe")
-#: Clients use one handshake for all their connections, so each option that Redis Sentinel accepts is needed.
-#: The subcommands about other connections are left out, because they would reach those of the data ports.
+#: Clients use the same handshake on all connections, so every option that Redis Sentinel accepts must work.
+#: Subcommands that act on other connections are omitted, because they would expose data port clients.
 _SHARED_OF_CLIENT: Final = (
     *(b"id", b"setname", b"getname", b"setinfo", b"info", b"reply"),
     *(b"tracking", b"caching", b"trackinginfo", b"getredir"),
 )
 
-#: Limits of one client, far below those of the data ports. Sentinel has about 40 channels with short names.
+#: Per-client limits, much lower than on the data ports. Sentinel has about 40 channels with short names.
 _SUBSCRIPTIONS_MAX: Final = 64
 _CHANNEL_BYTES_MAX: Final = 64
 
-#: Redis's text.
+#: Same message as in Redis.
 _NO_SUCH_MASTER: Final = Error("ERR No such master with that name")
-#: Without a leader, each question gets the reply after which its clients ask the next Sentinel at once:
-#: * MASTER gets this error. node-redis stays with a Sentinel that answers with the flag s_down.
-#: * MASTERS gets that flag. redis-py raises most errors, and retries LOADING there for seconds.
-#:   Celery pays that for each of its many pools.
-#: * GET-MASTER-ADDR-BY-NAME gets nil. redis-rb 4 raises any error.
-_NO_LEADER: Final = loading("this node knows no leader; ask another Sentinel")
-_NO_PUBLISHING: Final = Error("ERR only the node itself publishes on the Sentinel port")
+#: Without a leader, each subcommand returns the reply that makes clients try the next Sentinel immediately:
+#: * MASTER returns this error, because node-redis keeps using a Sentinel that reports the s_down flag.
+#: * MASTERS returns the s_down flag, because redis-py raises most errors and retries LOADING for seconds.
+#:   Celery would incur that delay for each of its many pools.
+#: * GET-MASTER-ADDR-BY-NAME returns nil, because redis-rb 4 raises any error.
+_NO_LEADER: Final = loading("this node has no leader; try another Sentinel")
+_NO_PUBLISHING: Final = Error("ERR clients cannot publish on the Sentinel port")
 _TOO_MANY_SUBSCRIPTIONS: Final = Error(
-    f"ERR a Sentinel client may have {_SUBSCRIPTIONS_MAX} subscriptions of up to {_CHANNEL_BYTES_MAX} bytes"
+    f"ERR Sentinel clients are limited to {_SUBSCRIPTIONS_MAX} subscriptions of {_CHANNEL_BYTES_MAX} bytes"
 )
 
 _HELP: Final = """SENTINEL has these subcommands:
@@ -79,7 +79,7 @@ HELP
 
 
 def _sentinel_of(session: Session) -> SentinelView:
-    assert session.sentinel is not None, "a command of the Sentinel port has run on another port"
+    assert session.sentinel is not None, "a Sentinel command ran on a data port"
     return session.sentinel
 
 
@@ -166,9 +166,9 @@ def _describe_master(session: Session) -> Reply:
 
 
 def on_replicas(session: Session, args: list[bytes]) -> Reply:
-    """Answer SENTINEL REPLICAS. The list is empty without `report_replicas`.
+    """Handle SENTINEL REPLICAS. The list is empty unless `report_replicas` is set.
 
-    Every standalone port reports the role master then, and some clients refuse such a replica.
+    By default, every standalone port reports the master role, which some clients reject in replicas.
     """
     _check_name(session, args[2])
     sentinel = _sentinel_of(session)
@@ -227,7 +227,7 @@ def on_ckquorum(session: Session, args: list[bytes]) -> Reply:
     status = session.node.status()
     count = sum(member.is_voter and member.is_reachable for member in status.members)
     if count < _quorum(status):
-        return Error(f"NOQUORUM {count} usable Sentinels. An election needs {_quorum(status)} voters")
+        return Error(f"NOQUORUM {count} usable Sentinels. An election requires {_quorum(status)} voters")
     return Simple(f"OK {count} usable Sentinels. Quorum and failover authorization can be reached")
 
 
@@ -241,15 +241,15 @@ def on_role(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_raft(session: Session, _args: list[bytes]) -> Reply:
-    """Refer a tool to the cluster port of this node."""
+    """Handle RAFT on the Sentinel port: redirect the client to this node's cluster port."""
     port = session.cluster_status().myself.port
     return Error(f"{ErrorCode.WRONG_PORT} {port} is this node's cluster port; send RAFT commands there")
 
 
 def on_info(session: Session, args: list[bytes]) -> Reply:
-    """Answer INFO on the Sentinel port, with only the sections Server and Sentinel.
+    """Handle INFO on the Sentinel port, returning only the Server and Sentinel sections.
 
-    The other sections would tell unauthenticated clients about the use of the data ports.
+    The other sections would expose data port activity to unauthenticated clients.
     """
     wanted = {arg.lower() for arg in args[1:]}
     wants_all = not wanted or bool(wanted & {b"default", b"all", b"everything"})
@@ -302,13 +302,13 @@ def on_subscribe(kind: TopicKind, session: Session, args: list[bytes]) -> Reply:
 
 
 def on_no_evict(_session: Session, args: list[bytes]) -> Reply:
-    """Accept CLIENT NO-EVICT without effect, so that a stranger can't outlast clients of the data ports."""
+    """Accept CLIENT NO-EVICT as a no-op, so that unauthenticated clients cannot avoid eviction."""
     client.read_switch(args)
     return OK
 
 
 def _refused(words: str, reason: str) -> list[CommandSpec]:
-    """Return the specs of subcommands that always answer with the reason why they are not supported."""
+    """Return specs that reject each space-separated SENTINEL subcommand in `words` with `reason`."""
     return [unsupported(f"sentinel|{word}", -2, reason) for word in words.split()]
 
 
@@ -317,7 +317,7 @@ def _answer(reply: Reply, _session: Session, _args: list[bytes]) -> Reply:
 
 
 def build_sentinel_table() -> CommandTable:
-    """Return the command table of the Sentinel port. The node answers all these commands without Raft."""
+    """Return the command table of the Sentinel port. All its commands run locally, without Raft."""
     sentinel = container(
         "sentinel",
         command("sentinel|get-master-addr-by-name", 3, on_get_master_addr, traits=["needs_master"]),
@@ -333,14 +333,14 @@ def build_sentinel_table() -> CommandTable:
         command("sentinel|myid", 2, on_myid),
         *_refused(
             "monitor remove reset set config flushconfig debug info-cache pending-scripts",
-            "a node monitors only its own cluster, with the settings of its configuration",
+            "a node monitors only its own cluster and uses its own configuration",
         ),
         *_refused(
             "failover simulate-failure is-master-down-by-addr is-primary-down-by-addr",
-            "the nodes elect their leader. Change it with `raftkv transfer-leader`",
+            "the leader is elected by Raft. Use `raftkv transfer-leader` to change it",
         ),
     )
-    # The usual HELP is made from `docs.json`, which describes the commands of the data ports.
+    # The standard HELP is generated from `docs.json`, which covers only the data port commands.
     help_spec = command("sentinel|help", 2, partial(_answer, [Simple(line) for line in _HELP.splitlines()]))
     (client_spec,) = client.COMMANDS
     return CommandTable(
@@ -375,15 +375,15 @@ def build_sentinel_table() -> CommandTable:
 
 
 def on_sentinel(session: Session, _args: list[bytes]) -> Reply:
-    """Tell a Sentinel client that it has connected to a data port."""
+    """Handle SENTINEL on a data port: return an error that points to the Sentinel port."""
     config = session.node.settings.config
     if session.connection.is_tls:
         port = config.tls_sentinel_port or config.sentinel_port
     else:
         port = config.sentinel_port or config.tls_sentinel_port
-    advice = f"use this node's Sentinel port {port}" if port else "set sentinel_port, and use that port"
+    advice = f"use this node's Sentinel port {port}" if port else "set sentinel_port and use that port"
     return Error(f"ERR SENTINEL is not supported on this port: {advice}")
 
 
-#: The command SENTINEL of the data ports, which only refers clients to the Sentinel port.
+#: The SENTINEL command on the data ports, which only points clients to the Sentinel port.
 COMMANDS: tuple[CommandSpec, ...] = (command("sentinel", -1, on_sentinel, "noscript loading stale"),)

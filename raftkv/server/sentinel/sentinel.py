@@ -1,6 +1,6 @@
-"""Names the master and the replicas to the clients of a Sentinel port, and publishes their changes as events.
+"""Tracks the master and replicas that a Sentinel port reports, and publishes changes as Sentinel events.
 
-`raftkv.server.sentinel.commands` has the commands of the port.
+The command handlers are in `raftkv.server.sentinel.commands`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftkv.server.sentinel.commands import build_sentinel_table
 class Sentinel:
     """One Sentinel port of a node. Implements `SentinelView`.
 
-    The ports with and without TLS name different addresses, so each has its own subscribers.
+    The TLS and plaintext ports report different addresses, so each has its own subscribers.
     """
 
     def __init__(
@@ -45,16 +45,16 @@ class Sentinel:
         self._itself = NamedMaster(config.node_id, config.member.host, own_port)
         self.last_master = self._itself
         self._has_named = False
-        #: By host and port: True for the replicas that were last published as up, False for those as down.
+        #: The last published state of each replica, by host and port.
         self._is_replica_up: dict[tuple[str, int], bool] = {}
 
     def on_tick(self) -> None:
-        """Notice a change of the master, and tell the subscribers."""
+        """Publish `+switch-master` to subscribers if the master has changed."""
         new = self.master
         old = self.last_master
         if new is None or (new == old and self._has_named):
             return
-        # The first master is published too: a subscriber may still use one from before this node's restart.
+        # Publish the first master too: a subscriber may still use the master from before this node restarted.
         self._has_named = True
         self.last_master = new
         switch = f"{self._name} {old.host} {old.port} {new.host} {new.port}"
@@ -63,12 +63,12 @@ class Sentinel:
         self._pubsub.publish_events([[b"+switch-master", switch.encode()], demotion])
 
     def on_second(self) -> None:
-        """Publish the replicas that have appeared, gone down or come back.
+        """Publish an event for each replica that appeared, went down or recovered.
 
-        Lettuce and rueidis ask for the replicas again only after such an event.
+        Lettuce and rueidis refresh their replica list only after such an event.
         """
         if self.master != self.last_master:
-            return  # without a master, clients should keep the replicas that they have
+            return  # without a master, clients should keep their current replicas
         before = self._is_replica_up
         now = {(each.member.host, each.port): not each.is_down for each in self.replicas()}
         events = []
@@ -90,25 +90,25 @@ class Sentinel:
     def master(self) -> NamedMaster | None:
         """The leader's standalone port, or None while there is no leader that this node can reach.
 
-        Any standalone port would serve. But if each node named itself, the death of a follower would cause no
-        event, and clients that rely on events, such as Jedis, would stay with the dead node.
+        Any standalone port would work. But if each node reported itself, a follower failure would trigger no
+        event, and clients that rely on events, such as Jedis, would keep using the failed node.
         """
         leader_id = self._group.leader_id
         if leader_id == self._itself.node_id:
             return self._itself
         leader = self._address_book.member(leader_id)
         # A killed leader's connections close long before the election. Clients should wait for its successor.
-        # They ask within a millisecond, so a value from the last tick would still name the dead node.
+        # They query within a millisecond, so a value cached at the last tick would still be the dead node.
         if leader is None or not self._links.is_connected(leader_id):
             return None
         port = self._links.client_ports.get(leader_id, NO_PORTS).standalone_for(is_tls=self._is_tls)
-        # The leader lacks the port while a change of the settings is rolled out. This node then forwards.
+        # The leader may not have the port during a configuration rollout. This node then forwards requests.
         return NamedMaster(leader_id, leader.host, port) if port else self._itself
 
     def replicas(self) -> list[NamedReplica]:
         """Return the other members that have a standalone port, or none without `report_replicas`.
 
-        Without a master, all are down, because this node knows of none that can serve.
+        Without a master, all replicas are reported as down, because none is known to be available.
         """
         if not self._node.settings.config.report_replicas:
             return []

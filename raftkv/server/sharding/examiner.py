@@ -1,8 +1,8 @@
-"""Detects that this node's shard is outdated or replaced, by comparing slot owners with other shards.
+"""Detects that this node's shard is stale or was replaced, by comparing slot tables with other shards.
 
-A contradiction may just mean that this node lags behind its leader, so the node decides nothing. It submits
-the internal write `Examine`. The leader then repeats the comparison with its newest state, and stops the
-shard if the rules in `state.proofs` confirm the contradiction.
+A conflict may only mean that this node lags behind its leader, so the node does not act on it directly.
+Instead, it submits the internal write `Examine`. The leader repeats the comparison against its
+uncommitted state, and stops the shard if the rules in `state.proofs` confirm the conflict.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ class Examiner:
         self._shard = shard
         self._writer = writer
         self._random_bytes = random_bytes
-        #: The steps that wait for a leader, by the number of the shard whose table contradicts this shard's.
+        #: Checks waiting to be submitted, keyed by the shard that has the conflicting table.
         self._pending: dict[int, Examine] = {}
-        #: No step is submitted before this time. NEVER_NS while one is under way.
+        #: No step is submitted before this time. NEVER_NS while one is in flight.
         self._resume_ns = 0
 
     def on_witness(self, witness: SlotTable, *, has_lost_first: bool = False) -> None:
@@ -58,10 +58,10 @@ class Examiner:
         return step.proof_in(self._executor.keyspace, table, self._group.now_ms()) is not None
 
     def advance(self) -> None:
-        """Ask the leader to check whether this shard is outdated, if another shard's slot table suggests so.
+        """Submit a staleness check to the leader if another shard's slot table conflicts with this shard's.
 
-        Such tables wait in a queue, and are submitted one at a time. A table that no longer contradicts this
-        shard's own table is dropped.
+        Conflicting tables are queued and submitted one at a time. A table is dropped from the queue if the
+        conflict has disappeared.
         """
         group = self._group
         while self._pending and group.is_current and group.clock.now_ns() >= self._resume_ns:

@@ -1,7 +1,7 @@
 """Carries requests between the nodes of different shards.
 
-A link is a call on the peer port, so the cluster secret and TLS protect it. It has one request under way at a
-time. Each message is preceded by its length in 4 bytes.
+A link is a connection to the peer port, so it is protected by the cluster secret and TLS. Each link has at
+most one request in flight. Messages have a 4-byte length prefix.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class _Connection(asyncio.Protocol, ABC):
         self._splitter.feed(data)
         if (body := self._splitter.take()) is not None:
             if self._splitter.has_bytes:
-                raise ProtocolError("another shard has sent two messages at once")
+                raise ProtocolError("received overlapping messages from another shard")
             self.on_message(body)
 
     @abstractmethod
@@ -76,7 +76,7 @@ class _Outgoing(_Connection):
 
     def on_message(self, body: bytes) -> None:
         if self._answer is None or self._answer.done():
-            raise ProtocolError("another shard has sent an answer without a request")
+            raise ProtocolError("received an unsolicited response from another shard")
         self._answer.set_result(decode_answer(body))
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -99,11 +99,11 @@ class _Incoming(_Connection):
     def on_message(self, body: bytes) -> None:
         is_unread = self.transport is not None and self.transport.get_write_buffer_size() > 0
         if self._owes_answer or is_unread:
-            raise ProtocolError("another shard has sent a request before it had the last answer")
+            raise ProtocolError("another shard sent a request before reading the previous response")
         try:
             sender, request = decode_request(body)
         except DecodeError as error:
-            raise ProtocolError(f"invalid request of another shard: {error}") from None
+            raise ProtocolError(f"invalid request from another shard: {error}") from None
         self._owes_answer = True
         self._loop.call_soon(partial(self._on_request, sender, request, self._answer))
 
@@ -116,7 +116,7 @@ class PeerLinks:
     """Carries requests to and from other shards over the peer port. `Links` documents the methods."""
 
     def __init__(self, resources: Resources, own: Member) -> None:
-        assert resources.identity.cluster_id is not None, "the cluster is not formed yet"
+        assert resources.identity.cluster_id is not None, "the cluster is not bootstrapped yet"
         self._sender = resources.identity.cluster_id, (own.peer_host, own.peer_port)
         self._transport = resources.links
         self._loop = resources.loop

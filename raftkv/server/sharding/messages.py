@@ -1,4 +1,4 @@
-"""The requests that the nodes of different shards send each other, and their answers, as MessagePack."""
+"""The requests and responses exchanged between shards, encoded as MessagePack."""
 
 from __future__ import annotations
 
@@ -15,49 +15,49 @@ from raftkv.server.sharding.state.shared import ChangeOutcome, SharedCopy
 from raftkv.server.sharding.state.table import ListedShard, SharedVersion, SlotTable
 
 #: The version of a shard's report: its term, leader id, slot table revision, and version of the users and
-#: settings. When any of these changes, the report is sent at once.
+#: settings. When any of these changes, the report is sent immediately.
 Stamp = tuple[int, int, int, SharedVersion | None]
 
 
 class AskReport(Struct, array_like=True, tag=True):
     """A long poll for another shard's members and slot table.
 
-    Answered with `Reports` once the version of that shard's report differs from `seen`, or after a second.
+    The response, `Reports`, is sent once the shard's report version differs from `seen`, or after a second.
     """
 
-    #: The version of the last report received. None in the first request to a node, which then also passes on
-    #: its reports of all other shards.
+    #: The version of the last report received. None in the first request to a node, which then also returns
+    #: its cached reports for all other shards.
     seen: Stamp | None
     #: In a request to shard 1: the cluster id that the sender has listed for shard 1, if any.
     first_id: bytes = b""
-    #: The report of shard 1, if its leader asks a shard that has an outdated list.
+    #: Shard 1's report, included when its leader polls a shard that has a stale shard list.
     first: ShardReport | None = None
-    #: The sender's slot table, in its first request and after a change. It lets the addressee notice that it
-    #: is outdated, even if it does not know the sender.
+    #: The sender's slot table, included in the first request and after a change. It lets the recipient detect
+    #: that its own shard is stale, even if the sender is not in its shard list.
     witness: SlotTable | None = None
-    #: In a request to shard 1: True if none of its nodes has answered for some seconds.
+    #: In a request to shard 1: True if all nodes of shard 1 have been unresponsive for several seconds.
     has_lost_first: bool = False
 
 
 class AskRegistration(Struct, array_like=True, tag=True):
-    """Asks shard 1 to register a shard with these nodes. Answered with `Registered`."""
+    """A request to shard 1 to add or update a shard in the shard list. The response is `Registered`."""
 
     shard: ListedShard
-    #: The digests of the passwords in the sender's setting `requirepass`. Empty if it has none.
+    #: The password digests from the sender's `requirepass` setting. Empty if it is not set.
     password_digests: list[bytes]
 
 
 class Change(Struct, array_like=True, tag=True):
-    """Asks shard 1 to change users or settings.
+    """A client command that changes users or cluster settings, forwarded to shard 1.
 
-    Answered with `ChangeOutcome`, or with `RequestRefused` if nothing was done.
+    The response is `ChangeOutcome`, or `RequestRefused` if the command was not executed.
     """
 
     #: The number of the sender's shard.
     shard: int
     #: The cluster id that the sender expects shard 1 to have.
     cluster_id: bytes
-    #: The client's `Session.context`, and its user as the sender has stored it.
+    #: The client's `Session.context`, and the sender's copy of the client's ACL user.
     context: int
     user_name: bytes
     user_row: bytes | None
@@ -65,19 +65,19 @@ class Change(Struct, array_like=True, tag=True):
 
 
 class AskCopy(Struct, array_like=True, tag=True):
-    """Asks shard 1 for a copy of the users and cluster settings. Answered with `SharedCopy`."""
+    """A request to shard 1 for a copy of the users and cluster settings. The response is `SharedCopy`."""
 
     shard: int
     is_first: bool
 
 
 class Transfer(Struct, array_like=True, tag=True):
-    """Carries one batch of rows of a slot move to the target shard. Answered with `Taken`."""
+    """Carries one chunk of a slot migration to the target shard. The response is `Taken`."""
 
     source_cluster_id: bytes
     target_cluster_id: bytes
     cluster_version: int
-    #: True if the source has stopped serving the slots. The target must not refuse the piece then.
+    #: True if the source has stopped serving the slots, in which case the target must not reject the chunk.
     is_released: bool
     chunk: Chunk
     #: The source's version of the users and cluster settings. The target must not lag behind it.
@@ -85,64 +85,64 @@ class Transfer(Struct, array_like=True, tag=True):
 
 
 class Published(Struct, array_like=True, tag=True):
-    """Messages of PUBLISH for the subscribers of one node. Answered with `Accepted`."""
+    """A batch of pub/sub messages for one node of another shard. The response is `Accepted`."""
 
     #: The sending and the receiving node, each as the id of its Raft group and its node id.
     source: tuple[bytes, int]
     target: tuple[bytes, int]
-    #: Random bytes that are new at each start of the sending node.
+    #: Random bytes that change each time the sending node starts.
     run_id: bytes
-    #: Rises with each request of the sending node.
+    #: Increases with each request from the sending node.
     seq: int
-    #: Each is a channel and a text.
+    #: (channel, payload) pairs.
     messages: list[tuple[bytes, bytes]]
 
 
 class Reports(Struct, array_like=True, tag=True):
-    """The answer to `AskReport`: the state of the answering node's shard.
+    """The response to `AskReport`: the state of the responding node's shard.
 
-    A node that has seen no report yet also gets the known reports of the other shards.
+    The first response to a node also includes the cached reports of all other shards.
     """
 
-    #: The version of the report `own`. Both are None if the answering node has no leader or no slot table.
+    #: The version of the report `own`. Both are None if the responding node has no leader or no slot table.
     stamp: Stamp | None
     own: ShardReport | None
     others: list[ShardReport]
-    #: The answering node's slot table, so that the asking shard can notice that it is outdated. Only sent if
-    #: the request had a table too, or `stamp` has changed.
+    #: The responding node's slot table, which lets the requesting shard detect that it is stale. Only sent if
+    #: the request included a table, or `stamp` has changed.
     witness: SlotTable | None = None
 
 
 class Registered(Struct, array_like=True, tag=True):
-    """The answer to `AskRegistration`: shard 1 has stored the shard in the list of shards."""
+    """The response to `AskRegistration`: shard 1 has committed the shard to the shard list."""
 
 
 class Taken(Struct, array_like=True, tag=True):
-    """The answer to `Transfer`: tells the source how far the target's copy of the slots has come."""
+    """The target shard's response to a chunk of a slot migration, with the progress of its copy."""
 
     receipt: Receipt
-    #: The target shard's current time, with which the source detects clocks that differ.
+    #: The target shard's current time, which the source uses to detect clock skew.
     time_ms: int
 
 
 class Accepted(Struct, array_like=True, tag=True):
-    """The answer to `Published`: the node has queued the messages, or counted them as dropped."""
+    """The response to `Published`: the node queued the pub/sub messages, or counted them as dropped."""
 
 
 class RequestRefused(Struct, array_like=True, tag=True):
-    """The answer of a shard that has rejected a request, and would reject an immediate retry too."""
+    """An error response: the shard rejected the request, and would also reject an immediate retry."""
 
     reason: str
 
 
 class RequestFailed(Struct, array_like=True, tag=True):
-    """The answer to a request that has failed, but may succeed later or at another node.
+    """An error response: the request failed, but may succeed later or on another node.
 
-    It also stands for a missing answer, so the request may have had an effect.
+    It is also used when no response arrives, so the request may have taken effect.
     """
 
     reason: str
-    #: The code with which the node has refused the connection, if it has.
+    #: The handshake error code, if the node refused the connection.
     code: RefusalCode = RefusalCode.OTHER
 
 
@@ -163,22 +163,22 @@ def decode_answer(data: bytes) -> Answer:
     try:
         return _decode_answer(data)
     except DecodeError as error:
-        return RequestFailed(f"its answer is invalid: {error}")
+        return RequestFailed(f"invalid response: {error}")
 
 
 class Links(Protocol):
-    """A node's connections to other shards. Callbacks run in a later turn of the event loop."""
+    """A node's connections to other shards. Callbacks run in a later event loop iteration."""
 
     def serve(self, on_request: OnRequest) -> None:
-        """Begin to accept requests from other shards.
+        """Start accepting requests from other shards.
 
-        `on_request` must call its callback exactly once, with the answer.
+        `on_request` must call its callback exactly once, with the response.
         """
 
     def ask(
         self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
     ) -> None:
-        """Send `request` to the peer `address`, and call `on_answer` with the answer or `RequestFailed`.
+        """Send `request` to the peer `address`, and call `on_answer` with the response or `RequestFailed`.
 
         `name` selects a reusable connection, which must have no other request pending.
         """

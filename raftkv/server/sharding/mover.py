@@ -1,9 +1,8 @@
-"""Drives a slot move at the leader of the source shard.
+"""Drives a slot migration on the leader of the source shard.
 
-The mover sends the rows in batches, the pieces, and decides when to stop serving the slots or to cancel. It
-keeps nothing that a new leader would need: a new leader finds the move in the slot table, and learns from the
-target how far the copy has come. The decisions here only affect speed and availability, because
-`state.handover` is safe with any of them.
+The migrator sends the rows in chunks, and decides when to release the slots or cancel. It has no state that
+must survive a failover: a new leader finds the migration in the slot table, and gets the copy position from
+the target. Its decisions affect only speed and availability, because `state.migration` is safe regardless.
 """
 
 from __future__ import annotations
@@ -29,45 +28,45 @@ from raftkv.server.sharding.writer import StepWriter
 
 log = logging.getLogger(__name__)
 
-#: Once all rows are copied, the source sends this many full pieces of later changes. Then it stops serving
-#: the slots, even if more changes remain.
+#: After the initial copy, the source sends at most this many full chunks of changes. It then releases the
+#: slots, even if more changes remain.
 _CATCH_UP_CHUNKS_MAX: Final = 10
-#: While the source still serves the slots, it cancels a move whose copy restarts more often than this, or
-#: whose target accepts nothing for `_SILENCE_NS_MAX`.
+#: Before the release, a migration is canceled if its copy restarts more than this many times, or if the
+#: target accepts nothing for `_SILENCE_NS_MAX`.
 _RESTARTS_MAX: Final = 3
 _SILENCE_NS_MAX: Final = 15_000_000_000
-#: A move is cancelled if the clocks of its two shards differ by more than this.
+#: A migration is canceled if the clock skew between its two shards exceeds this.
 _CLOCK_ERROR_MS_MAX: Final = 2000
-#: At the end of a move, the source raises its log time to the target's, unless that is further ahead than
-#: this. A target with a wrong clock must not make all keys of the source expire.
+#: After a migration, the source advances its log time to the target's, unless the gap exceeds this limit.
+#: Otherwise a target with a wrong clock could expire all keys on the source.
 _RAISE_MS_MAX: Final = 10_000
-#: The longest pause between two pieces. The pause grows with the time that the last piece took, but that time
-#: may be due to an election at the target rather than to load.
+#: The maximum pause between chunks. The pause is proportional to the latency of the last chunk, and is capped
+#: because that latency may be due to an election on the target rather than to load.
 _PAUSE_NS_MAX: Final = 2_000_000_000
 _RETRY_NS: Final = 50_000_000
-#: Time for the target to commit a piece, plus a millisecond for every `_BYTES_PER_MS` bytes.
+#: The timeout for the target to commit a chunk, plus a millisecond for every `_BYTES_PER_MS` bytes.
 _ANSWER_MS: Final = 3000
 _BYTES_PER_MS: Final = 1000
 
 
 @dataclass(slots=True)
 class MoveProgress:
-    """The progress of an outgoing slot move, as the source's leader tracks it in memory."""
+    """The progress of an outgoing slot migration, tracked in memory by the source shard's leader."""
 
     move: Move
-    #: When the target last answered with a receipt, by `DeadlineClock`.
+    #: When the target last returned a receipt, on the `DeadlineClock`.
     heard_ns: int
-    #: `Group.logged_bytes` when the last piece was made.
+    #: `Group.logged_bytes` when the last chunk was built.
     logged_bytes: int
     position: CopyPosition | None = None
     rows_count: int = 0
-    #: Why the last piece was not taken. "" if it was.
+    #: Why the last chunk was not accepted. "" if it was.
     blocker: str = ""
     restarts_count: int = 0
     catch_up_count: int = 0
     #: Failed requests since the target's last receipt. The count selects which of its nodes is tried next.
     failures_count: int = 0
-    #: The node that has answered last. It is probably still the leader.
+    #: The node that responded last, which is probably still the leader.
     address: Address | None = None
     #: Nothing is sent before this time, unless the log grows fast: compaction might then remove entries whose
     #: changes the target still needs.
@@ -76,15 +75,15 @@ class MoveProgress:
 
 @dataclass(frozen=True, slots=True)
 class _Sent:
-    """A batch of rows that a slot move has sent, with its destination and the move's state at that time."""
+    """An in-flight chunk of a slot migration, with its destination and the migration state at send time."""
 
     chunk: Chunk
     outgoing: Outgoing
     address: Address
     target_cluster_id: bytes
-    #: True if no row and no change remains to be sent after this piece.
+    #: True if no rows or changes remain to be sent after this chunk.
     is_complete: bool
-    #: True if the log has applied entries that this piece does not cover.
+    #: True if the log contains applied entries that this chunk does not cover.
     is_behind: bool
     began_ns: int
     began_ms: int
@@ -109,15 +108,15 @@ class Mover:
         self._map = slot_map
         self._links = links
         self._writer = writer
-        #: The state of the outgoing move. None unless this node leads a shard that has one.
+        #: None unless this node is the leader of a shard with an outgoing migration.
         self.progress: MoveProgress | None = None
-        #: Rows that targets have taken from this node since it started.
+        #: Rows that target shards have accepted from this node since it started.
         self.sent_rows_count = 0
-        #: True while a piece or a step is under way, even one of an earlier move.
+        #: True while a chunk or step is in flight, even if it belongs to an earlier migration.
         self._is_waiting = False
 
     def advance(self) -> None:
-        """If this node leads a shard that is moving slots away, send the next batch of rows when due."""
+        """Send the next chunk of the outgoing slot migration, if this node is the leader and one is due."""
         group = self._group
         table = self._map.own_table
         may_send = group.is_serving and group.applier.is_state_readable
@@ -137,14 +136,14 @@ class Mover:
             return
         progress.logged_bytes += grown_bytes
         if group.writes.disk_pressure is DiskPressure.FULL and not outgoing.is_released:
-            # It can neither release nor cancel. Without pieces, the target soon takes other moves again.
-            progress.blocker = f"the disks of shard {table.shard} are full"
+            # The source can neither release nor cancel. Stop sending, so that the target drops the migration.
+            progress.blocker = f"shard {table.shard} is out of disk space"
             return
-        # The pieces must gain on the log. Reading the new entries costs far less than writing them did.
+        # The copy must outpace the log. Reading new entries is much cheaper than writing them.
         log_bytes_max = LOG_BYTES + 2 * grown_bytes
         stored = self._executor.keyspace
         chunk = make_chunk(stored, outgoing, progress.position, group.core.applied_entries, log_bytes_max)
-        if chunk is None:  # a newer leader has sent pieces
+        if chunk is None:  # a newer leader has already sent chunks
             return
         sent = _Sent(
             chunk,
@@ -186,19 +185,19 @@ class Mover:
         progress.failures_count += 1
         progress.resume_ns = self._group.clock.now_ns() + _RETRY_NS
         if isinstance(answer, RequestRefused):
-            progress.blocker = f"{target} refuses the slots: {answer.reason}"
+            progress.blocker = f"{target} rejected the slots: {answer.reason}"
             return Cancel(progress.move, progress.blocker)
-        progress.blocker = f"{target} does not take the slots: {answer.reason}"
+        progress.blocker = f"failed to send slots to {target}: {answer.reason}"
         is_silent = self._group.deadline_clock.now_ns - progress.heard_ns > _SILENCE_NS_MAX
         return Cancel(progress.move, progress.blocker) if is_silent else None
 
     def _on_taken(
         self, progress: MoveProgress, sent: _Sent, answer: Taken
     ) -> Release | Cancel | Finish | None:
-        """Update `progress` from the target's `answer` to the batch of rows `sent`.
+        """Update `progress` from the target's response to the chunk `sent`.
 
-        Return the step that the source must commit next: to stop serving the slots, to cancel the move, or to
-        finish it. Return None if the copying goes on.
+        Return the step that the source must commit next: release the slots, cancel the migration, or finish
+        it. Return None if copying continues.
         """
         move = progress.move
         receipt = answer.receipt
@@ -216,16 +215,16 @@ class Mover:
             return Finish(move, receipt.time_ms)
         if receipt.state == "busy":
             progress.position = None
-            progress.blocker = f"shard {move.target} receives other slots, or deletes old keys of these"
+            progress.blocker = f"shard {move.target} is busy receiving other slots or purging old keys"
             return None
 
-        # The target has read its clock at some moment between these two.
+        # The target read its clock between `began_ms` and now.
         error_ms = max(sent.began_ms - answer.time_ms, answer.time_ms - self._group.now_ms())
         if error_ms > _CLOCK_ERROR_MS_MAX and not (sent.outgoing.ignores_clocks or sent.outgoing.is_released):
-            clocks = (
-                f"the clocks of the shards {move.source} and {move.target} differ by {error_ms / 1000:.1f} s"
+            clocks = f"clock skew between shards {move.source} and {move.target} is {error_ms / 1000:.1f} s"
+            return Cancel(
+                move, f"{clocks}, so keys would expire early or late; fix it or use --ignore-clocks"
             )
-            return Cancel(move, f"{clocks}, so keys would expire early or late; correct them, or ignore that")
 
         progress.position = receipt.position
         if receipt.position != sent.chunk.start:
@@ -233,9 +232,7 @@ class Mover:
         if receipt.position is None and sent.chunk.start is not None:
             progress.restarts_count += 1
             progress.catch_up_count = 0
-            reason = (
-                "the copy had to begin again too often, because of FLUSHALL or because the log was trimmed"
-            )
+            reason = "the copy restarted too many times because of FLUSHALL or log compaction"
             return Cancel(move, reason) if progress.restarts_count > _RESTARTS_MAX else None
         if receipt.position is None or receipt.position != sent.chunk.end:
             return None
@@ -262,19 +259,19 @@ class Mover:
             progress.blocker = reply.text
             progress.resume_ns = self._group.clock.now_ns() + _RETRY_NS
         elif isinstance(step, Finish):
-            log.info(
-                "shard %d owns the slots %s now", step.move.target, slots, extra={"event": "slots_moved"}
-            )
+            log.info("migrated slots %s to shard %d", slots, step.move.target, extra={"event": "slots_moved"})
         elif isinstance(step, Cancel):
-            log.warning("the slots %s stay here: %s", slots, step.reason, extra={"event": "move_cancelled"})
+            log.warning(
+                "failed to migrate slots %s: %s", slots, step.reason, extra={"event": "move_cancelled"}
+            )
         self.advance()
 
 
 def _address_in(target: ShardReport, progress: MoveProgress) -> Address:
-    """Return the peer address of the node of the `target` shard that gets the next batch of rows.
+    """Return the peer address in the `target` shard to send the next chunk to.
 
-    That is the node that answered last. After failures, attempts alternate between the known leader, which
-    may be outdated, and each member in turn.
+    This is normally the node that responded last. After failures, attempts alternate between the last known
+    leader and the members in round-robin order.
     """
     if progress.address is not None:
         return progress.address

@@ -1,11 +1,11 @@
-"""Sends the messages of PUBLISH to the nodes of all other shards, at most once and in order.
+"""Sends PUBLISH messages to the nodes of all other shards, at most once and in order.
 
-The messages of one event loop turn form a batch, which is queued for every receiving node. Only one request
-per node is pending, and the next request carries all batches that were queued meanwhile. The queues share
-their batches and drop the oldest first, so together they need no more memory than the longest queue.
+The messages from one event loop iteration form a batch, which is queued for every receiving node. Only one
+request per node is in flight, and the next request carries all batches queued in the meantime. The queues
+share their batches and drop the oldest first, so together they use no more memory than the longest queue.
 
-No node relays messages within its shard. A failed relay would cost all subscribers of that shard their
-messages, and a change of the relay could reorder messages.
+Messages are not relayed within a shard, because a relay failure would drop the messages for all subscribers
+in that shard, and switching relays could reorder messages.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from raftkv.server.core.session.session import NodeView
 from raftkv.server.sharding.messages import Accepted, Answer, Links, Published, RequestRefused
 from raftkv.server.sharding.state.map import SlotMap
 
-#: Size of one node's queue. The oldest messages are dropped beyond it.
+#: Maximum queue size per node. Beyond it, the oldest messages are dropped.
 _QUEUE_BYTES_MAX: Final = 64 << 20
-#: Size after which a request takes no further batch.
+#: No more batches are added to a request once it reaches this size.
 _REQUEST_BYTES: Final = 2 << 20
-#: Size of all requests under way, each of which is a copy. Further requests wait.
+#: Maximum total size of in-flight requests, each of which holds its own copy. Further requests wait.
 _SENT_BYTES_MAX: Final = 64 << 20
-#: The memory of a message besides its channel and text.
+#: Memory overhead per message, excluding the channel and payload.
 _MESSAGE_BYTES: Final = 256
-#: Timeout of a request. It is long, so that a node which is busy with a slow command loses no messages.
+#: The request timeout. It is long so that a node that is busy with a slow command loses no messages.
 _ANSWER_MS: Final = 10_000
-#: After a failure, the messages for that node are dropped for so long.
+#: After a failure, messages for that node are dropped for this long.
 _RETRY_NS: Final = 100_000_000
 
 #: The id of a shard's Raft group, and a node's id in it.
@@ -40,7 +40,7 @@ _NodeName = tuple[bytes, int]
 
 
 class Subscribers(Protocol):
-    """This node's pub/sub subscribers, as sharding sees them. `core.clients.pubsub` implements it."""
+    """The interface to this node's pub/sub subscribers. `core.clients.pubsub` implements it."""
 
     def deliver_from_shard(self, messages: list[tuple[bytes, bytes]]) -> None:
         """Queue (channel, text) `messages` from another shard for the subscribers of this node only."""
@@ -57,7 +57,7 @@ class _Batch:
 
 @dataclass(slots=True)
 class _Queue:
-    """The pub/sub messages that wait to be sent to one node of another shard."""
+    """The pub/sub messages waiting to be sent to one node of another shard."""
 
     address: Address
     batches: deque[_Batch] = field(default_factory=deque)
@@ -85,10 +85,10 @@ class Publisher:
         self._subscribers = subscribers
         self._queues: dict[_NodeName, _Queue] = {}
         self._sent_bytes = 0
-        #: Tells the runs of this node apart, because `_seq` begins anew in each.
+        #: Identifies this run of the process, because `_seq` resets on restart.
         self._run_id = node.random_bytes(8)
         self._seq = 0
-        #: By sender: `run_id` and `seq` of its last request.
+        #: The `run_id` and `seq` of the last request from each sender.
         self._last_received: dict[_NodeName, tuple[bytes, int]] = {}
 
     def publish(self, published: Iterable[list[bytes]]) -> None:
@@ -146,13 +146,13 @@ class Publisher:
         self._sent_bytes -= queue.sent_bytes
         queue.sent_bytes = 0
         if not isinstance(answer, Accepted):
-            # The request is not repeated, because it may have arrived. The queue is dropped too: a node that
-            # comes back should not get old messages.
+            # Do not retry, because the request may have arrived. Drop the queue too, so that a recovering
+            # node does not receive stale messages.
             self._subscribers.count_dropped(messages_count)
             self._trim(queue, 0)
             queue.resume_ns = self._clock.now_ns() + _RETRY_NS
         if were_others_waiting:
-            self._queues[name] = self._queues.pop(name)  # they come first
+            self._queues[name] = self._queues.pop(name)  # let the waiting queues go first
             self._send_all()
         else:
             self._maybe_send(name, queue)
@@ -164,7 +164,7 @@ class Publisher:
         Such a request is ignored.
         """
         if request.target != self._name:
-            return RequestRefused("another node has its address")
+            return RequestRefused("the address belongs to a different node")
         run_id, seq = self._last_received.get(request.source, (b"", 0))
         if request.run_id != run_id or request.seq > seq:
             self._last_received[request.source] = request.run_id, request.seq

@@ -1,4 +1,4 @@
-"""Receives the rows of a slot move at the target shard's leader, and drops abandoned partial copies."""
+"""Receives migrating slots on the target shard's leader, and drops abandoned partial copies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.server.sharding.state.storage import StoredShard
 from raftkv.server.sharding.state.table import Move
 from raftkv.server.sharding.writer import StepWriter
 
-#: The partial copy of an incoming move is dropped if its source sends nothing for this long.
+#: The partial copy of an incoming migration is dropped if the source sends nothing for this long.
 _IDLE_NS_MAX: Final = 60_000_000_000
 
 
@@ -37,7 +37,7 @@ class Receiver:
         self._shard = shard
         self._map = slot_map
         self._writer = writer
-        #: When the source last sent a piece. It follows the clock while this node leads no incoming move.
+        #: When the last chunk arrived. Reset continuously unless this node is receiving a migration.
         self._active_ns = 0
         self._is_dropping = False
 
@@ -56,7 +56,7 @@ class Receiver:
             if isinstance(reply, bytes):
                 answer(Taken(decode_receipt(reply), group.now_ms()))
             else:
-                answer(RequestFailed(reply.text if isinstance(reply, Error) else "its reply is invalid"))
+                answer(RequestFailed(reply.text if isinstance(reply, Error) else "invalid reply"))
 
         self._writer.submit(Relayed(chunk.move.source, transfer.source_cluster_id, chunk), on_reply)
 
@@ -64,24 +64,24 @@ class Receiver:
         table = self._shard.table
         move = transfer.chunk.move
         if table is None or not self._group.is_serving:
-            return RequestFailed("the node does not lead it")
+            return RequestFailed("the node is not the shard's leader")
         if (table.shard, table.cluster_id) != (move.target, transfer.target_cluster_id):
-            return RequestFailed("another group of nodes has its address")
+            return RequestFailed("the address belongs to a different Raft group")
         source = table.shard_list.find(move.source)
         if source is None or source.cluster_id != transfer.source_cluster_id:
-            return RequestFailed(f"its list of shards lacks this shard {move.source}")
-        if transfer.is_released:  # no shard would serve the slots
+            return RequestFailed(f"its shard list does not include this group as shard {move.source}")
+        if transfer.is_released:  # rejecting now would leave the slots without an owner
             return None
         if transfer.cluster_version != (version := self._executor.cluster_version):
             return RequestRefused(
-                f"its cluster version is {version}, not {transfer.cluster_version}; end the upgrade"
+                f"its cluster version is {version}, not {transfer.cluster_version}; finish the upgrade first"
             )
         if not includes(self._shard.shared_version, transfer.shared):
-            return RequestFailed("it lacks the newest users and cluster settings; it must reach shard 1")
+            return RequestFailed("its users and cluster settings are stale; check its connection to shard 1")
         if self._executor.keyspace.is_importing:
-            return RequestRefused("it takes part in an import")
+            return RequestRefused("an import is in progress")
         if self._group.writes.disk_pressure:
-            return RequestRefused("it is short of disk space")
+            return RequestRefused("it is low on disk space")
         if self._settings.config.maxmemory:
             size_bytes = growth_bytes(self._executor.keyspace, transfer.chunk)
             if not self._executor.has_space_for(size_bytes):
@@ -89,9 +89,9 @@ class Receiver:
         return None
 
     def advance(self) -> None:
-        """Drop the partial copy of an incoming slot move if its source has cancelled or gone silent.
+        """Drop the partial copy of an incoming migration if the source canceled it or stopped sending.
 
-        A shard receives one move at a time, so the abandoned move would block all others.
+        A shard receives one migration at a time, so an abandoned one would block all others.
         """
         table = self._shard.table
         now_ns = self._group.deadline_clock.now_ns

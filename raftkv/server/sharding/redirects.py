@@ -1,8 +1,8 @@
 """Redirects clients with MOVED to the shard that serves a slot.
 
-At the end of a slot move, the source shard has stopped serving the slot, and the target has not yet begun.
-The source refuses requests for the slot in this gap, but delays the replies until MOVED can name the new
-owner.
+At the end of a slot migration, there is a gap in which the source has stopped serving the slot and the target
+has not started yet. The source rejects requests for the slot during this gap, but delays the replies until
+MOVED can point to the new owner.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from raftkv.server.core.resp.replies import Error, Reply, cluster_down, moved, t
 from raftkv.server.core.session.session import NodeView, Session
 from raftkv.server.sharding.state.map import SlotMap, report_of
 
-#: Redis's text.
+#: Same message as in Redis.
 _NO_OWNER: Final = cluster_down("Hash slot not served")
-_STILL_MOVING: Final = try_again("the slot is being handed over to another shard, nothing was done")
+_STILL_MOVING: Final = try_again("the slot is being migrated to another shard, nothing was done")
 
 
 @dataclass(slots=True)
@@ -32,13 +32,13 @@ class _Held:
     session: Session
     replies: Sequence[Reply]
     slots: set[int]
-    #: When the replies are delivered even without a new owner, as a time of `DeadlineClock`.
+    #: When to deliver the replies even without a new owner, on the `DeadlineClock`.
     deadline_ns: int
     deliver: Callable[[list[Reply]], None]
 
 
 class Redirects:
-    """Makes the MOVED replies for slots of other shards, and delays them while a slot is handed over."""
+    """Builds MOVED replies for slots owned by other shards, and delays them while a slot changes owner."""
 
     def __init__(self, node: NodeView, group: Group, executor: Executor, slot_map: SlotMap) -> None:
         self._node = node
@@ -52,9 +52,9 @@ class Redirects:
         return bool(self._held)
 
     def is_elsewhere(self, slot: int) -> bool:
-        """True if this shard neither serves `slot` nor is handing it over.
+        """True if this shard does not serve `slot`, and is not in the final phase of migrating it.
 
-        False on a node with a damaged state, which can't tell.
+        Always False on a corrupt node, which cannot determine slot ownership.
         """
         return not (self.is_served(slot) or self.is_in_transit(slot) or self._node.is_corrupt)
 
@@ -63,20 +63,20 @@ class Redirects:
         return ownership is None or ownership.has_slot(slot)
 
     def is_in_transit(self, slot: int) -> bool:
-        """True if this shard does not serve `slot`, but the slot map still names it as the owner.
+        """True if this shard does not serve `slot`, but the slot map still lists it as the owner.
 
-        That is the case at the end of a move, until the target is known to serve the slot.
+        This happens at the end of a migration, until the target is known to serve the slot.
         """
         return not self.is_served(slot) and self._map.owner_of(slot) == self._map.own_number != 0
 
     def to_owner(self, session: Session, slot: int) -> Error:
         """Return the MOVED error that sends a client to the master of the shard that serves `slot`.
 
-        Return another error if the slot is being handed over between shards, or has no known owner.
+        Return a different error if the slot is in transit between shards, or has no known owner.
         """
         if self.is_in_transit(slot):
             return _STILL_MOVING
-        if self.is_served(slot):  # it has arrived since the request was refused
+        if self.is_served(slot):  # the slot arrived after the request was rejected
             report = report_of(self._node.status())
         elif (found := self._map.report_for(self._map.owner_of(slot))) is not None:
             report = found
@@ -89,9 +89,9 @@ class Redirects:
     def resolve(
         self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
     ) -> Sequence[Reply] | None:
-        """Return `replies`, in which each refusal of a slot that is not served here has become MOVED.
+        """Return `replies`, replacing each error for a slot that this shard does not serve with MOVED.
 
-        If such a slot is being handed over, return None instead. `deliver` then gets the replies once the new
+        If such a slot is in transit, return None instead, and pass the replies to `deliver` once the new
         owner is known, or after `leader_wait_ms`.
         """
         slots = {slot for slot in map(unserved_slot, replies) if slot is not None}

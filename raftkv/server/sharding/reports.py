@@ -1,14 +1,14 @@
 """Keeps a node's slot map current, by long polling one node of every other shard for its report.
 
-The asked node holds the request until its leader, slot table or users change, or for a second. So changes
-arrive at once, and a silent node is noticed. The next request then goes to another member.
+The polled node holds the request until its leader, slot table or users change, or for up to a second. Changes
+therefore propagate immediately, and an unresponsive node is detected, so the next poll can go elsewhere.
 
-All nodes of a shard may get new addresses. The shard registers them, and the other shards find them in the
-shard list. If shard 1 itself has moved, the others can't fetch that list. So the leader of shard 1 sends its
-own report to any shard whose list is old.
+If all nodes of a shard change address, the shard registers the new addresses, and the other shards find them
+in the shard list. They cannot fetch that list if shard 1 itself has moved, so the leader of shard 1 pushes
+its own report to any shard with a stale list.
 
-Both sides also exchange their slot tables, at first and after each change, even if they do not know each
-other. That is how a shard learns that it is outdated or replaced; see `state.proofs`.
+Both sides also exchange slot tables on first contact and after each change, even if neither lists the other.
+This is how a shard detects that it is stale or was replaced; see `state.proofs`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 _HOLD_NS: Final = 1_000_000_000
 _ANSWER_MS: Final = 3000
-#: The pause after a failure. It grows with each further one, up to `_HOLD_NS`.
+#: The backoff after a failure. It grows linearly, up to `_HOLD_NS`.
 _RETRY_NS: Final = 50_000_000
 #: A warning is logged after this many consecutive failures, which take longer than an election.
 _LOGGED_FAILURES: Final = 12
@@ -53,21 +53,21 @@ _LOGGED_FAILURES: Final = 12
 
 @dataclass(slots=True)
 class _Subscription:
-    """The state of this node's polling for the reports of one other shard."""
+    """The state of this node's long poll for another shard's reports."""
 
-    #: The node that has sent the last report, and that report's version. Both are None after a failure.
+    #: The node that sent the last report, and that report's version. Both are None after a failure.
     address: Address | None = None
     seen: Stamp | None = None
-    #: The table that this node had at its last request.
+    #: This node's slot table as of its last request.
     shown: SlotTable | None = None
     is_waiting: bool = False
     resume_ns: int = 0
     failures_count: int = 0
-    #: Failed polls since any node of the shard last answered. An answer without a leader resets it too.
+    #: Failed polls since any node of the shard last responded, with or without a leader.
     absences_count: int = 0
     #: The reason for the last failure. "" after a report.
-    failure: str = "it has not answered yet"
-    #: The nodes that did not answer when they were asked, since the last report.
+    failure: str = "no response yet"
+    #: The nodes that have failed to respond to a poll since the last report.
     silent: set[Address] = field(default_factory=set)
 
 
@@ -97,7 +97,7 @@ class ReportExchange:
         self._own_report = own_report
         self._on_news = on_news
         self._subscriptions: dict[int, _Subscription] = {}
-        #: The unanswered long polls of other nodes, each with its deadline. Every connection has at most one.
+        #: Pending long polls from other nodes, with their deadlines. At most one per connection.
         self._held: list[tuple[AskReport, OnAnswer, int]] = []
         #: The cluster id of shard 1 according to the last node that polled this node as a member of shard 1.
         #: Empty if no node has done so.
@@ -108,21 +108,21 @@ class ReportExchange:
         return self._subscriptions.get(number, _Subscription()).failure
 
     def silent_nodes(self, number: int) -> set[Address]:
-        """Return the peer addresses in shard `number` that failed to answer since its last report."""
+        """Return the peer addresses in shard `number` that have failed to respond since its last report."""
         return self._subscriptions.get(number, _Subscription()).silent
 
     def address_of(self, number: int) -> Address | None:
         """Return the peer address of the node that reports for shard `number`.
 
-        None if the last poll has failed, or found the shard without a leader.
+        None if the last poll failed, or the shard had no leader.
         """
         return self._subscriptions.get(number, _Subscription()).address
 
     def is_clone(self, sender: Sender) -> bool:
-        """True if `sender` has the id of a shard that answers, but that shard has no member at its address.
+        """True if `sender` looks like a clone: it has a live shard's id, but not a member's address.
 
-        A shard whose nodes have all moved looks the same, until its old addresses have been silent for some
-        seconds. So does a new member, until its shard's next report.
+        The same applies to a shard whose nodes all changed address, until the old addresses have been
+        unreachable for several seconds, and to a new member, until its shard's next report.
         """
         group_id, address = sender
         for shard in self._map.shard_list.shards:
@@ -138,8 +138,8 @@ class ReportExchange:
     def advance(self) -> None:
         """Exchange status reports with the other shards, by long polling in both directions.
 
-        Answer their waiting polls if this shard's status has changed, or the wait has timed out. Then poll
-        each shard to which no request is pending.
+        Respond to pending polls if this shard's status has changed, or the poll has timed out. Then poll each
+        shard that has no request in flight.
         """
         now_ns = self._group.clock.now_ns()
         stamp = self._stamp()
@@ -196,7 +196,7 @@ class ReportExchange:
         self._links.ask(f"report {number}", address, request, _ANSWER_MS, on_answer)
 
     def _leader_with_old_list(self, number: int) -> Address | None:
-        """Return the peer address of the leader of shard `number` if its copy of the shard list is old.
+        """Return the peer address of the leader of shard `number` if its copy of the shard list is stale.
 
         None if the copy is current, or if this node is not the leader of shard 1.
         """
@@ -214,7 +214,7 @@ class ReportExchange:
         first = request.first
         known = self._map.shard_list.find(FIRST_SHARD)
         if first and first.table and known and known != first.table.shard_list.find(FIRST_SHARD):
-            self._map.add([first])  # it has other nodes, which this one may be unable to ask
+            self._map.add([first])  # shard 1 has new addresses, so this node may be unable to poll it
         self._held.append((request, answer, self._group.clock.now_ns() + _HOLD_NS))
         self.advance()
 
@@ -226,7 +226,7 @@ class ReportExchange:
         return group.core.current_term, group.leader_id, table.revision, self._shard.shared_version
 
     def _choose(self, number: int, failures_count: int) -> Address | None:
-        """Return the next node of a shard to ask. Followers come first, because leaders have more to do."""
+        """Return the next node of shard `number` to poll. Followers come first, to offload the leader."""
         addresses: list[Address] = []
         if (report := self._map.report_for(number)) is not None:
             replicas = report.replicas
@@ -244,7 +244,7 @@ class ReportExchange:
         subscription = self._subscriptions[number]
         subscription.is_waiting = False
         ownership = self._executor.keyspace.ownership
-        if ownership is not None and ownership.is_restored:  # it has stopped since the request
+        if ownership is not None and ownership.is_restored:  # this shard stopped after sending the request
             del self._subscriptions[number]
             return
         failure = "it has no leader, or no slot table yet"
@@ -264,11 +264,11 @@ class ReportExchange:
             if answer.own is not None:
                 known = self._map.reports.get(number)
                 is_that_shard = known is not None and known.listed_id == answer.own.listed_id
-                failure = "" if is_that_shard else "another group of nodes has its address"
+                failure = "" if is_that_shard else "the address belongs to a different Raft group"
         subscription.failure = failure
         if isinstance(answer, Reports) and not failure:
             if subscription.failures_count >= _LOGGED_FAILURES:
-                log.info("shard %d reports again", number, extra={"event": "shard_reports"})
+                log.info("shard %d is available again", number, extra={"event": "shard_reports"})
             subscription.address = address
             subscription.seen = answer.stamp
             subscription.failures_count = 0
@@ -282,7 +282,7 @@ class ReportExchange:
             subscription.seen = None
             subscription.failures_count += 1
             if subscription.failures_count == _LOGGED_FAILURES:
-                log.warning("shard %d does not report: %s", number, failure, extra={"event": "shard_silent"})
+                log.warning("shard %d is unavailable: %s", number, failure, extra={"event": "shard_silent"})
             pause_ns = min(_HOLD_NS, _RETRY_NS * subscription.failures_count)
             subscription.resume_ns = self._group.clock.now_ns() + pause_ns
         self._on_news()

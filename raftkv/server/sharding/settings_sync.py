@@ -1,11 +1,11 @@
-"""Keeps the users and cluster settings equal on all shards. `state.shared` has the rules.
+"""Keeps the users and cluster settings in sync across shards. `state.shared` has the rules.
 
-    a client's node      passes a change to any node of shard 1, which submits it like a client's write
+    the client's node    forwards a change to any node of shard 1, which submits it like a client write
     shard 1              reports the new version
-    the other leaders    ask for a copy, and log it
+    the other leaders    fetch a copy and commit it
     the client's node    replies once all shards report that version
 
-Only the version is pushed. So a shard that has missed changes needs nothing but one report to catch up.
+Only the version is pushed, so a single report is enough to make a shard catch up on all missed changes.
 """
 
 from __future__ import annotations
@@ -49,15 +49,15 @@ from raftkv.server.sharding.writer import NOT_TAKEN, StepWriter
 log = logging.getLogger(__name__)
 
 _COPY_MS: Final = 3000
-#: Added to `request_timeout_ms`, so that the node of shard 1 gives up first.
+#: Added to `request_timeout_ms`, so that the node in shard 1 times out first.
 _TRAVEL_MS: Final = 1000
-#: The pause after a failure.
+#: The retry delay after a failure.
 _RETRY_NS: Final = 100_000_000
 _LOG_INTERVAL_MS: Final = 10_000
 
 
 class SettingsSync:
-    """Spreads changes of users and cluster settings to all shards.
+    """Propagates changes to users and cluster settings to all shards.
 
     A node has up to three roles. It forwards its clients' changes to shard 1. In shard 1, it commits
     forwarded changes. As the leader of another shard, it copies the result from shard 1.
@@ -84,14 +84,14 @@ class SettingsSync:
         self._writer = writer
         self._reports = reports
         self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
-        #: No copy is requested before this time. NEVER_NS while one is under way.
+        #: No copy is requested before this time. NEVER_NS while a request is in flight.
         self._copy_ns = 0
         self._is_passing = False
 
     # -- the client's node ------------------------------------------------------------------
 
     async def change(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
-        """Commit `command`, a change of users or settings, in shard 1, and wait for all shards to copy it.
+        """Commit `command`, which changes users or settings, in shard 1, and wait for all shards to copy it.
 
         Return the command's reply, and an error if some shards still lag after the timeout. Raises
         CommandError; see `OtherShards.change_shared`.
@@ -99,7 +99,7 @@ class SettingsSync:
         ownership = self._executor.keyspace.ownership
         if ownership is None:
             return await task.write(command), None
-        if ownership.is_restored:  # the repair would replace the change
+        if ownership.is_restored:  # the repair would overwrite the change
             return needs_repair(ownership.repair_reason), None
         if ownership.is_first_shard:
             outcome = self._outcome_of(await task.write(command))
@@ -118,16 +118,16 @@ class SettingsSync:
         return outcome.reply, _shards_lag(lagging) if lagging else None
 
     async def _pass_to_first_shard(self, task: WritingTask, command: list[bytes]) -> ChangeOutcome | str:
-        """Forward `command`, a change of users or settings, to shard 1, and return the outcome.
+        """Forward `command`, which changes users or settings, to shard 1, and return the outcome.
 
-        If the command has certainly not run, return the reason as a string, so that the caller can retry.
+        If the command definitely did not run, return the reason as a string, so that the caller can retry.
         """
         address = self._reports.address_of(FIRST_SHARD)
         first = self._map.shard_list.find(FIRST_SHARD)
         if address is None or first is None:
             return self._reports.failure_of(FIRST_SHARD) or "it is not registered"
         if self._is_passing:
-            return "earlier changes wait for it"
+            return "earlier changes are still pending"
         name = task.session.user.name
         change = Change(
             self._map.own_number, first.cluster_id, task.session.context, name, self._row_of(name), command
@@ -137,13 +137,13 @@ class SettingsSync:
             return answer
         if isinstance(answer, RequestRefused):
             return answer.reason
-        reason = answer.reason if isinstance(answer, RequestFailed) else "its answer is invalid"
+        reason = answer.reason if isinstance(answer, RequestFailed) else "invalid response"
         text = f"the change was sent to shard 1, but its outcome is unknown: {reason}"
         return ChangeOutcome.of_error(unknown_outcome(text))
 
     def _send(self, address: Address, change: Change, on_answer: OnAnswer) -> None:
         def free_link(answer: Answer) -> None:
-            self._is_passing = False  # not in the task, which ends early if its client leaves
+            self._is_passing = False  # not in the task, which exits early if the client disconnects
             on_answer(answer)
 
         timeout_ms = self._node.settings.config.request_timeout_ms + _TRAVEL_MS
@@ -154,9 +154,9 @@ class SettingsSync:
         return self._executor.keyspace.rows.get(USERS_FIRST + user_name)
 
     def _outcome_of(self, reply: Reply) -> ChangeOutcome:
-        """In shard 1, describe a change of users or settings that has just run and got `reply`.
+        """In shard 1, build the outcome of a user or settings change that just returned `reply`.
 
-        After a success, the result also has the new version, and the shards that must copy it.
+        On success, the outcome includes the new version and the shards that must copy it.
         """
         if isinstance(reply, Error):
             return ChangeOutcome.of_error(reply)
@@ -174,41 +174,45 @@ class SettingsSync:
     # -- shard 1 ----------------------------------------------------------------------------
 
     def on_change(self, change: Change, answer: OnAnswer) -> None:
-        """In shard 1, commit a change of users or settings that another shard has forwarded.
+        """In shard 1, commit a user or settings change forwarded by another shard.
 
-        The change is refused if that shard has checked its client against an outdated copy of the ACL user.
+        The change is rejected if that shard authorized the client against a stale copy of the ACL user.
 
-        A shard without a leader can't log copies, so its nodes accept old passwords for any time. Comparing
-        the user's row keeps their clients out. The leader then checks the ACL version, as for any write.
+        A shard without a leader cannot commit updates, so its nodes accept old passwords indefinitely.
+        Comparing the user's row blocks such clients. The leader then checks the ACL version as usual.
         """
 
         def on_reply(reply: Reply) -> None:
-            answer(RequestRefused("it takes no writes") if reply is NOT_TAKEN else self._outcome_of(reply))
+            answer(
+                RequestRefused("it is not accepting writes")
+                if reply is NOT_TAKEN
+                else self._outcome_of(reply)
+            )
 
         table = self._map.own_table
         spec = self._executor.commands.known(change.command[0]) if change.command else None
         if table is None or table.cluster_id != change.cluster_id:
-            answer(RequestRefused("another group of nodes has its address"))
+            answer(RequestRefused("the address belongs to a different Raft group"))
         elif change.shard in table.shard_list.removed:
             answer(ChangeOutcome.of_error(Error(f"ERR {removed_text(change.shard)}")))
         elif change.user_row != self._row_of(change.user_name):
-            answer(RequestRefused("it has changed your user, and this shard has not copied that yet"))
+            answer(RequestRefused("your user was modified, and this shard has not received the update yet"))
         elif spec is not None and "first_shard_only" in spec.traits:
             self._group.ticker.on_input()
             self._writer.submit_command(change.command, change.context, on_reply)
         else:
-            answer(RequestRefused("it does not know this kind of change"))
+            answer(RequestRefused("it does not support this command"))
 
     def on_ask_copy(self, request: AskCopy, answer: OnAnswer) -> None:
-        """In shard 1, send the users and cluster settings to another shard that has asked for them.
+        """In shard 1, respond to another shard's request for the users and cluster settings.
 
-        The request fails until this node's stored shard list has the asking shard. So even a lagging follower
-        gives a new shard every change that was made before its registration.
+        The request fails until the requesting shard is in this node's stored shard list. This ensures that
+        even a lagging follower gives a new shard every change made before its registration.
         """
         version = self._shard.shared_version
         is_first_shard = self._map.own_number == FIRST_SHARD
         if not is_first_shard or version is None or self._map.shard_list.find(request.shard) is None:
-            answer(RequestFailed("the node does not list this shard yet"))
+            answer(RequestFailed("this shard is not in the node's shard list yet"))
         else:
             answer(make_copy(self._executor.keyspace, version, is_first=request.is_first))
 
@@ -217,7 +221,7 @@ class SettingsSync:
 
         The setting is not copied between shards, so normally both must share a password. If a stored password
         of the default user overrides the setting, the two may differ. But if this node has a `requirepass`,
-        the new shard must have one too, because RAFT CONFIG RESET puts the setting back in force.
+        the new shard must have one too, because RAFT CONFIG RESET makes the setting take effect again.
         """
         own = required_digests(self._node)
         if default_user(self._node).uses_requirepass:
@@ -251,7 +255,7 @@ class SettingsSync:
         if isinstance(reply, Error):
             self._retry(reply.text)
             return
-        text = "this shard has the users and cluster settings of shard 1, at version %d"
+        text = "synced users and cluster settings from shard 1 at version %d"
         log.info(text, copy.version.number, extra={"event": "shared_copied"})
         self._copy_ns = 0
         self.advance()
@@ -259,13 +263,13 @@ class SettingsSync:
     def _retry(self, reason: str) -> None:
         self._copy_ns = self._group.clock.now_ns() + _RETRY_NS
         if reason:
-            text = f"this shard lacks the newest users and cluster settings of shard 1: {reason}"
+            text = f"failed to sync users and cluster settings from shard 1: {reason}"
             self._limited_log.warn("lags", text, extra={"event": "shared_lags"})
 
 
 def _no_first_shard(reason: str) -> Error:
     return cluster_down(
-        f"users and cluster settings can't change without shard 1, nothing was done: {reason}"
+        f"cannot change users or cluster settings without shard 1, nothing was done: {reason}"
     )
 
 
@@ -275,4 +279,4 @@ def _shards_lag(numbers: list[int]) -> Error:
     The prefix is UNKNOWN, because any other error would tell the client that nothing was done.
     """
     names = ", ".join(f"shard {number}" for number in numbers)
-    return unknown_outcome(f"the change is stored and will reach all shards, but these still lag: {names}")
+    return unknown_outcome(f"the change is committed and will propagate, but has not yet reached {names}")

@@ -1,9 +1,9 @@
-"""Connects the sharding modules of one node, and keeps the node's shard in the cluster's shard list.
+"""Wires up a node's sharding components, and keeps its shard registered in the cluster's shard list.
 
-A new shard asks shard 1 to add it to the list. Shard 1 commits the new list, and reports it to the other
-shards. Each of them commits a copy, so that the shards find each other while shard 1 is down.
+A new shard registers with shard 1, which commits the new list and reports it to the other shards. Each shard
+commits a copy, so that the shards can find each other while shard 1 is down.
 
-All of this is inactive until the node has a stored slot table or the setting `shard`.
+Sharding is inactive until the node has a stored slot table or the `shard` setting.
 """
 
 from __future__ import annotations
@@ -61,34 +61,33 @@ from raftkv.server.sharding.writer import StepWriter
 
 log = logging.getLogger(__name__)
 
-#: Time between two comparisons of the shard's members with the list.
+#: How often the shard's membership is compared with the shard list.
 _LISTING_NS: Final = 250_000_000
 _REGISTER_MS: Final = 5000
 _LOG_INTERVAL_MS: Final = 10_000
 _CLONE: Final = (
-    "it knows this node's shard at other addresses; if the shard has moved, stop its old nodes. A cloned"
+    "this node's shard is registered at other addresses; if the shard has moved, stop its old nodes. A cloned"
     " cluster needs its own first_shard and cluster secret"
 )
 _NUMBER_IS_TAKEN: Final = (
-    "these nodes serve nothing, because another group is listed with this number; choose a new number, or run"
-    " `raftkv shard repair` if they replace that group"
+    "these nodes serve no slots, because another Raft group is registered with this shard number; choose a"
+    " new number, or run `raftkv shard repair` if they replace that group"
 )
 
 
 class MoveStats:
-    """Counts and times the shard's outgoing slot moves for the metrics, by watching its slot table."""
+    """Collects metrics on the shard's outgoing slot migrations by watching its slot table."""
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         self._clock_ns = clock_ns
-        #: The moves that have ended since the node started, by outcome.
+        #: The migrations that have ended since the node started, by outcome.
         self.ended_counts = {"moved": 0, "cancelled": 0}
-        #: When this node learned that the shard has stopped serving the slots of its outgoing move. None if
-        #: there is no such move.
+        #: When this node saw the release of the migrating slots. None unless released slots are in transit.
         self._released_ns: int | None = None
 
     @property
     def release_age_ns(self) -> int:
-        """How long ago this shard stopped serving the slots that it is still handing over. Else 0."""
+        """The time since this shard stopped serving the slots of an unfinished migration. Otherwise 0."""
         return 0 if self._released_ns is None else self._clock_ns() - self._released_ns
 
     def on_table(self, old: SlotTable | None, new: SlotTable | None) -> None:
@@ -102,9 +101,9 @@ class MoveStats:
 
 
 class Shards:
-    """The sharding feature of one node. Its commands are bound to this object.
+    """A node's entry point to sharding: it owns the slot map and all components that talk to other shards.
 
-    Implements `OtherShards`, which documents the methods for clients.
+    The sharding commands are bound to this object. Implements `OtherShards`, which documents its methods.
     """
 
     def __init__(
@@ -118,7 +117,7 @@ class Shards:
         *,
         subscribers: Subscribers,
     ) -> None:
-        """Raises DataDirRefused if the stored data belongs to another shard than the setting `shard`."""
+        """Create the components. Raises DataDirRefused if the data does not match the `shard` setting."""
         settings = node.settings
         self._node = node
         self.engine = engine
@@ -161,12 +160,12 @@ class Shards:
         self._has_strays = False
         #: True while a `Relocate` step awaits its reply.
         self._is_relocating = False
-        #: When this shard's item in the shard list is checked next. NEVER_NS while the list is being changed.
+        #: When to next check this shard's entry in the shard list. NEVER_NS while an update is in flight.
         self._listing_ns = 0
         self.move_stats = MoveStats(group.clock.now_ns)
-        #: Why the last attempt to register this shard with shard 1 has failed.
-        self._unregistered_reason = "it has not asked shard 1 yet"
-        #: The number of the shard when the settings were last checked.
+        #: Why the last attempt to register this shard with shard 1 failed.
+        self._unregistered_reason = "it has not contacted shard 1 yet"
+        #: The shard number when the settings were last checked.
         self._checked_number = 0
         self._adopt_table()
 
@@ -181,7 +180,7 @@ class Shards:
     def on_table_stored(self) -> None:
         """Update the slot map after the stored slot table, users or cluster settings have changed.
 
-        Raises DataDirRefused if the table belongs to another shard than the setting `shard`.
+        Raises DataDirRefused if the table does not match the `shard` setting.
         """
         self._adopt_table()
         self._loop.call_soon(self._advance)
@@ -191,32 +190,32 @@ class Shards:
         self._check_settings()
         before = self.map.own_table
         self.move_stats.on_table(before, table)
-        # The list of a restored shard may lead to the cluster of which this one is a copy.
+        # A restored shard may be a clone, whose shard list points to the original cluster.
         self.map.set_own_table(None if self.is_restored else table)
         self._has_strays = read_relocation(self._executor.keyspace) is not None
         if table is not None and table.is_removed and not (before and before.is_removed):
-            text = f"{removed_text(table.shard)}; stop its nodes, and delete their data"
+            text = f"{removed_text(table.shard)}; stop its nodes and delete their data"
             log.warning(text, extra={"event": "shard_removed"})
 
     def _check_settings(self) -> None:
-        """Warn once about settings that do not fit this node's shard.
+        """Warn once about settings that conflict with this node's shard number.
 
-        Raises DataDirRefused if the setting `shard` of an initial member differs from its stored slot table,
-        because that node was given the wrong directory. A node that has joined only warns: it may be a voter
-        by the time it receives the table, so it must not stop.
+        Raises DataDirRefused if an initial member's `shard` setting differs from its stored slot table, which
+        means that it was given the wrong directory. A node that joined later only logs a warning: it may be a
+        voter by the time it receives the table, so it must not stop.
         """
         config = self._node.settings.config
         number = self.number
         warnings = []
         if config.shard not in (0, number):
-            reason = f"belongs to shard {number}, but the setting shard is {config.shard}"
+            reason = f"belongs to shard {number}, but the shard setting is {config.shard}"
             if self.engine.admission.is_initial_member:
                 raise DataDirRefused(Path(config.data_dir), f"it {reason}")
-            warnings.append(f"this node {reason}; correct or delete that setting")
+            warnings.append(f"this node {reason}; fix or remove the setting")
         if number > FIRST_SHARD and (config.standalone_port or config.tls_standalone_port):
             warnings.append(
                 f"this is shard {number}, and only shard 1 serves standalone and Sentinel clients;"
-                " those ports of this node answer with an error"
+                " those ports return errors on this node"
             )
         if number != self._checked_number:
             self._checked_number = number
@@ -225,12 +224,12 @@ class Shards:
 
     @property
     def is_restored(self) -> bool:
-        """True while this shard serves nothing until `raftkv shard repair`. The slot map is empty then."""
+        """True if this shard is out of service until `raftkv shard repair` runs. Its slot map is empty."""
         return bool(self.repair_reason)
 
     @property
     def repair_reason(self) -> str:
-        """Why this shard needs `raftkv shard repair`, such as "was restored or recovered". Else ""."""
+        """Why this shard needs `raftkv shard repair`, such as "was restored or recovered". Otherwise ""."""
         ownership = self._executor.keyspace.ownership
         return "" if ownership is None else ownership.repair_reason
 
@@ -238,7 +237,7 @@ class Shards:
     def replaces_first_shard(self) -> bool:
         """True if this node's group seems to be the replacement of a lost shard 1.
 
-        The node has no slot table, yet other shards contact it as shard 1, and expect another cluster id.
+        In that case, other shards contact it as shard 1 with a different cluster id, and it has no table.
         """
         expected_id = self._reports.expected_first_id
         return self.stored.table is None and expected_id not in (b"", self._node.status().cluster_id)
@@ -250,16 +249,16 @@ class Shards:
 
     @property
     def tick_due_ns(self) -> int:
-        """When `on_tick` is needed next: NOW_NS while there is work, and else NEVER_NS.
+        """When `on_tick` must run next: NOW_NS while there is pending work, otherwise NEVER_NS.
 
-        Work is an outgoing slot move, a relocation of pages, or a delayed redirect. For everything else, the
-        rare ticks of an idle node suffice.
+        Pending work is an outgoing slot migration, a page relocation, or a delayed redirect. The infrequent
+        ticks of an idle node are enough for everything else.
         """
         is_busy = self._mover.progress is not None or self._has_strays or self.redirects.has_held
         return NOW_NS if is_busy else NEVER_NS
 
     def _relocate(self) -> None:
-        """As the leader, submit the next write that prepares data from before sharding for slot moves.
+        """On the leader, submit the next write that prepares pre-sharding data for slot migration.
 
         A renamed collection may still have its elements stored under the hash slot of its old name. The
         writes move these elements to the key's slot. At most one is submitted per tick, to leave time for
@@ -326,25 +325,25 @@ class Shards:
                 self.map.shard_list.find(shard.number) or self.settings_sync.fits_password(digests)
             ):
                 answer(
-                    RequestRefused("its requirepass differs from that of shard 1; give all nodes the same")
+                    RequestRefused("its requirepass does not match shard 1; use the same value on all nodes")
                 )
             case AskRegistration(shard):
                 self._writer.submit(Register(shard), lambda reply: answer(_answer_of(reply)))
 
-    # -- the list of shards -----------------------------------------------------------------
+    # -- the shard list ---------------------------------------------------------------------
 
     def listed_as(self, number: int) -> ListedShard:
-        """Describe this node's Raft group, with its id and members, as shard `number` of the shard list."""
+        """Return a shard list entry that describes this node's Raft group as shard `number`."""
         report = report_of(self._node.status())
         table = self.stored.table
         cluster_id = report.cluster_id if table is None else table.id_in(report.cluster_id)
         return ListedShard(number, cluster_id, tuple(each.node for each in report.members))
 
     def _keep_listed(self) -> None:
-        """As the leader, make the next change that brings the stored shard list up to date.
+        """On the leader, make the next change that brings the stored shard list up to date.
 
-        That is one of: create the slot table, register this shard's current members with shard 1, copy a
-        newer list from shard 1, or finish the removal of a shard.
+        The change creates the slot table, registers this shard's current members with shard 1, copies a newer
+        list from shard 1, or completes a shard removal.
         """
         table = self.stored.table
         number = self.number
@@ -353,7 +352,7 @@ class Shards:
         listed = newest.find(number)
         self._listing_ns = self._group.clock.now_ns() + _LISTING_NS
         if table is None:
-            if number != FIRST_SHARD:  # that one waits for `raftkv shard init`, because it takes all slots
+            if number != FIRST_SHARD:  # shard 1 waits for `raftkv shard init`, because it claims all slots
                 self._change_list(Create(own))
         elif number == FIRST_SHARD:
             if listed != own:
@@ -372,12 +371,12 @@ class Shards:
             request = AskRegistration(own, required_digests(self._node))
             self._links.ask("register", address, request, _REGISTER_MS, self._on_registered)
         elif listed != own:
-            self._warn_unregistered(f"shard 1 can't be asked: {self._reports.failure_of(FIRST_SHARD)}")
+            self._warn_unregistered(f"shard 1 is unavailable: {self._reports.failure_of(FIRST_SHARD)}")
 
     def removals(self) -> dict[int, FinishRemoval | str]:
         """Return the state of each pending shard removal, by shard number.
 
-        The value is the write that completes the removal, or a text that says why the removal must wait.
+        The value is the write that completes the removal, or the reason why the removal is blocked.
         """
         table = self.stored.table
         if table is None or table.shard != FIRST_SHARD:
@@ -400,7 +399,7 @@ class Shards:
 
     def _warn_unregistered(self, reason: str) -> None:
         self._unregistered_reason = reason
-        text = f"the list of shards lacks this shard, or its current nodes: {reason}"
+        text = f"failed to register this shard or its current members: {reason}"
         self._limited_log.warn("unregistered", text, extra={"event": "shard_unregistered"})
 
     # -- OtherShards ------------------------------------------------------------------------
@@ -423,9 +422,9 @@ class Shards:
     # -- for commands -----------------------------------------------------------------------
 
     def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
-        """Commit `step`, a change of the slot table, through the Raft log.
+        """Commit the slot table change `step` through the Raft log.
 
-        `on_reply` gets the reply in a later turn of the event loop.
+        `on_reply` is called with the reply in a later event loop iteration.
         """
         self._writer.submit(step, on_reply)
 
@@ -437,7 +436,7 @@ class Shards:
         """Return this shard's members, slot table and size, as this node reports them to other shards."""
         table = self.stored.table
         if table is not None and table.shard != FIRST_SHARD:
-            # Only the list of shard 1 is news.
+            # Only shard 1's list is authoritative, so other shards report just their revision.
             table = replace(table, shard_list=ShardList(table.shard_list.revision))
         counts = self._executor.keyspace.counts_by_db().values()
         return replace(
@@ -450,7 +449,7 @@ class Shards:
 
     @property
     def number(self) -> int:
-        """The number of this node's shard, also before it has a slot table. 0 without shards."""
+        """This node's shard number, available even before it has a slot table. 0 if not sharded."""
         return self._executor.keyspace.shard_number
 
     @property
@@ -458,15 +457,15 @@ class Shards:
         return self._mover.sent_rows_count
 
     def cached(self, name: str, inputs: object, build: Callable[[], bytes]) -> bytes:
-        """Return the result of `build`, cached under `name`. It is built again whenever `inputs` change."""
+        """Return the result of `build`, cached under `name`. It is rebuilt whenever `inputs` change."""
         if name not in self._cache or self._cache[name][0] != inputs:
             self._cache[name] = inputs, build()
         return self._cache[name][1]
 
     def failure_of(self, number: int) -> str:
-        """Return what is wrong with shard `number` from this node's point of view, or "" if nothing is.
+        """Return why shard `number` is unhealthy from this node's point of view, or "" if it is healthy.
 
-        For another shard, that is why it sends no reports. For this node's shard, it is why the shard is not
+        Another shard is unhealthy if it sends no reports. This node's shard is unhealthy if it is not
         registered with shard 1.
         """
         if number != self.map.own_number:
@@ -479,7 +478,7 @@ class Shards:
     def other_reports(self) -> dict[int, ShardReport]:
         """Return the latest report of each other shard, by number.
 
-        Members that have failed to answer this node since that report are marked as unreachable.
+        Members that have failed to respond to this node since that report are marked as unreachable.
         """
         reports = self.map.others()
         for number, report in reports.items():
@@ -490,7 +489,7 @@ class Shards:
                         each,
                         is_reachable=each.is_reachable
                         and (each.node.peer_host, each.node.peer_port) not in silent,
-                        has_failed=False,  # any of them may be the one that returns
+                        has_failed=False,  # any member may be the first to recover
                     )
                     for each in report.members
                 )
@@ -498,7 +497,7 @@ class Shards:
         return reports
 
     def move_progress(self) -> tuple[int, str]:
-        """Return how many rows this leader has sent in the outgoing move, and what delays it, if anything."""
+        """Return the rows sent by this leader in the outgoing migration, and why it is blocked, or ""."""
         progress = self._mover.progress
         return (0, "") if progress is None else (progress.rows_count, progress.blocker)
 

@@ -1,4 +1,4 @@
-"""Submits changes of the slot table (`state.handover`) to this node's shard, like a client's writes."""
+"""Submits slot table changes (`state.migration`) to this node's shard through the normal write path."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.server.core.session.session import Session
 from raftkv.server.sharding.state.migration import Step, command_of
 
 NOT_TAKEN: Final = try_again("the shard has no leader, or its leader is overloaded; nothing was done")
-_UNKNOWN: Final = unknown_outcome("the step was proposed, but its outcome could not be learned in time")
+_UNKNOWN: Final = unknown_outcome("the change was proposed, but timed out; its outcome is unknown")
 
 
 @dataclass(slots=True)
@@ -40,20 +40,20 @@ class _Sink:
 
 class StepWriter:
     def __init__(self, group: Group, loop: Loop, session: Session) -> None:
-        """Write to the Raft `group`. The writes have no client, so the slow log shows `session`."""
+        """Create a writer for `group`. Internal writes have no client, so the slow log shows `session`."""
         self._group = group
         self._loop = loop
         self._session = session
 
     def submit(self, step: Step, on_reply: Callable[[Reply], None]) -> None:
-        """Propose `step`, a change of the slot table, to this shard's Raft group.
+        """Propose the slot table change `step` to this shard's Raft group.
 
-        `on_reply` is called in a later turn of the event loop: with an error, or once the step is stored.
+        `on_reply` is called in a later event loop iteration, on error or once the step is applied.
         """
         self.submit_command(command_of(step), self._session.context, on_reply)
 
     def submit_command(self, command: list[bytes], context: int, on_reply: Callable[[Reply], None]) -> None:
-        """Propose `command`, a write that the node itself issues, to this shard's Raft group.
+        """Propose the internal write `command` to this shard's Raft group.
 
         `context` is the encoded client state with which the command runs, such as the selected database.
         `on_reply` gets the command's reply, or an error if the write could not be proposed. It is always

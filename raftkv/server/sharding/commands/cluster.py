@@ -2,15 +2,15 @@
 
 Without shards, one group owns all slots. A group's leader is the master of its slots. All other members,
 including learners, are its replicas, but clients are not sent to members that have yet to catch up. Without a
-leader, the last one stays the master in all replies, because clients fail on an empty slot map. Only CLUSTER
-INFO reports the failure, and only that of the node's own group. A node of a removed shard still shows clients
-the way to the others, but lists neither itself nor its shard.
+leader, all replies report the last leader as the master, because clients fail on an empty slot map. Only
+CLUSTER INFO reports the failure, and only for the node's own group. A node in a removed shard still directs
+clients to the remaining shards, but lists neither itself nor its shard.
 
-Invariant: nodes that know the same leaders and tables give the same replies, except for `myself` and the
-state of their links. `redis-cli --cluster check` compares them.
+Invariant: nodes with the same view of leaders and slot tables return the same replies, except `myself` and
+the link states. `redis-cli --cluster check` compares these replies.
 
-MEET, FORGET and FAILOVER request changes of the Raft group. `migration` has the subcommands that move slots,
-and `unsupported` the refused ones.
+MEET, FORGET and FAILOVER request membership and leader changes. `migration` has the slot migration
+subcommands, and `unsupported` has the rejected subcommands.
 """
 
 from __future__ import annotations
@@ -49,24 +49,24 @@ from raftkv.server.sharding.state.map import NodeState
 from raftkv.server.sharding.state.removal import removed_text
 from raftkv.server.sharding.state.table import RESTORED, ShardNode, count_slots, slots_text
 
-#: Redis's texts.
+#: Same messages as in Redis.
 _NOT_A_REPLICA = Error("ERR You should send CLUSTER FAILOVER to a replica")
 _MASTER_IS_DOWN = Error("ERR Master is down or failed, please use CLUSTER FAILOVER FORCE")
 
 _NO_TAKEOVER = Error(
-    "ERR CLUSTER FAILOVER TAKEOVER is not supported: a leader without the votes of a majority could lose "
-    "writes. Use FORCE, or `raftkv recover` if a majority of the nodes is lost permanently"
+    "ERR CLUSTER FAILOVER TAKEOVER is not supported: a leader elected without a quorum could lose "
+    "writes. Use FORCE, or `raftkv recover` if quorum is permanently lost"
 )
-_NO_VOTER = Error("ERR only voters can lead, and this node is not one; RAFT PROMOTE makes a learner a voter")
-_DISK_HANGS = Error("ERR this node can't lead, because its disk does not respond")
-#: Number of former ids that are checked to recognize a removed member by its name.
+_NO_VOTER = Error("ERR only voters can become leader; promote this node with RAFT PROMOTE first")
+_DISK_HANGS = Error("ERR this node cannot become leader because its disk is unresponsive")
+#: How many past member ids CLUSTER FORGET searches to recognize the name of a removed member.
 _FORMER_IDS_MAX = 4096
 
 
 async def on_meet(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Answer CLUSTER MEET: add the node at the given address, as a voter.
+    """Handle CLUSTER MEET: add the node at the given address as a voter.
 
-    Unlike Redis, reply only once the node is a member. Raises CommandError if it can't be added.
+    Unlike Redis, reply only once the node is a member. Raises CommandError if it cannot be added.
     """
     check_count(args, 5)
     await admit(engine, session, args[2:])
@@ -74,9 +74,9 @@ async def on_meet(engine: Engine, session: Session, args: list[bytes]) -> Reply:
 
 
 async def on_forget(shards: Shards, session: Session, args: list[bytes]) -> Reply:
-    """Remove a member. Reply OK if it was removed already (redis CLUSTER FORGET).
+    """Handle CLUSTER FORGET: remove a member. Reply OK if it was already removed, as Redis does.
 
-    Raises CommandError if the name is unknown, this node does not lead, or the removal fails.
+    Raises CommandError if the name is unknown, this node is not the leader, or the removal fails.
     """
     status = session.node.status()
     membership = status.membership
@@ -92,8 +92,8 @@ async def on_forget(shards: Shards, session: Session, args: list[bytes]) -> Repl
             return OK
         shard, _ = member_named(shards, session, args[2])
         return Error(
-            f"ERR this node belongs to shard {shard.number}; remove it with `raftkv member remove` at a node "
-            f"of that shard, or the whole shard with `raftkv shard remove {shard.number}`"
+            f"ERR the node belongs to shard {shard.number}; run `raftkv member remove` against that shard, "
+            f"or remove the whole shard with `raftkv shard remove {shard.number}`"
         )
     check_leader(session)
     await complete(session, shards.engine.remove_member(node_id))
@@ -101,11 +101,11 @@ async def on_forget(shards: Shards, session: Session, args: list[bytes]) -> Repl
 
 
 def on_failover(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Answer CLUSTER FAILOVER: ask the leader to transfer leadership to this node.
+    """Handle CLUSTER FAILOVER: request a leadership transfer to this node.
 
-    With FORCE, this node also starts an election at once. It still needs a majority, and voters that have
-    heard a leader within an election timeout refuse. TAKEOVER is refused, because it would bypass the
-    majority.
+    With FORCE, this node also starts an election immediately. It still needs a quorum, and voters deny their
+    vote within an election timeout of their last leader contact. TAKEOVER is rejected, because it would
+    bypass the quorum.
     """
     check_count(args, 3)
     option = args[2].lower() if len(args) == 3 else b""
@@ -129,7 +129,7 @@ def on_failover(engine: Engine, session: Session, args: list[bytes]) -> Reply:
     return OK
 
 
-#: Redis's texts.
+#: Same messages as in Redis.
 _INVALID_SLOT = Error("ERR Invalid slot")
 _INVALID_SLOT_OR_COUNT = Error("ERR Invalid slot or number of keys")
 _INVALID_LIMIT = Error(f"ERR Limit has to lie in between 1 and {SLOT_COUNT} (maximum number of slots).")
@@ -142,12 +142,12 @@ def role_name(role: Role) -> str:
 
 
 def on_slots(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Answer CLUSTER SLOTS: each slot range with its nodes, the master first. Raises CommandError."""
+    """Handle CLUSTER SLOTS: return each slot range with its nodes, master first. Raises CommandError."""
     is_tls = session.connection.is_tls
     serving = []
     for shard in known_shards(shards, session):
         report = shard.report
-        # Redis leaves out replicas that have failed, or have no data yet (isReplicaAvailable).
+        # Redis omits replicas that have failed or have no data yet (isReplicaAvailable).
         replicas = [each.node for each in report.replicas if each.is_ready and not each.has_failed]
         serving.append((report.cluster_id, [report.master.node, *replicas], shard.slots))
 
@@ -168,18 +168,18 @@ def on_slots(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
 
     if len(serving) == 1:
         return build()
-    # All clients ask after an election, and with 128 shards the reply takes 6 ms to build.
+    # Cached because all clients refresh after an election, and the reply takes 6 ms to build for 128 shards.
     name = f"slots {session.protocol} {is_tls}"
     return Encoded(shards.cached(name, serving, lambda: encode(build(), session.protocol)))
 
 
 def _zone_field(node: ShardNode) -> dict[bytes, Reply]:
-    """Return the node's availability zone as a field of a reply, if it is known (valkey CLUSTER SLOTS)."""
+    """Return the `availability-zone` reply field, or {} if the zone is unknown (valkey CLUSTER SLOTS)."""
     return {b"availability-zone": node.zone.encode()} if node.zone else {}
 
 
 def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Answer CLUSTER SHARDS: each shard with its slots and nodes. Raises CommandError."""
+    """Handle CLUSTER SHARDS: return each shard with its slots and nodes. Raises CommandError."""
     return [
         {
             b"slots": [slot for first, end in shard.slots for slot in (first, end - 1)],
@@ -210,11 +210,11 @@ def _node_of_shard(session: Session, shard: KnownShard, member: NodeState) -> Re
 
 
 def on_nodes(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Answer CLUSTER NODES with one line for each node of every shard. Raises CommandError."""
+    """Handle CLUSTER NODES: return one line for each node of every shard. Raises CommandError."""
     if session.node.keyspace.ownership is not None and shards.map.is_removed:
         return Error(f"ERR {removed_text(shards.map.own_number)}")
     status = session.node.status()
-    # `redis-cli --cluster backup` sends SYNC next, without REPLCONF. A replica never asks for the nodes.
+    # `redis-cli --cluster backup` sends SYNC next, without REPLCONF. Replicas never send CLUSTER NODES.
     session.rdb_form = session.rdb_form or "keys"
     lines = (
         line
@@ -227,7 +227,7 @@ def on_nodes(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
 def _node_lines(
     session: Session, status: NodeStatus, shard: KnownShard, members: Iterable[NodeState]
 ) -> Iterator[str]:
-    """Yield the line of CLUSTER NODES for each of the `members` of `shard`.
+    """Yield the CLUSTER NODES line for each of the `members` of `shard`.
 
     A line is `id host:port@peer_port flags master ping-sent pong-received epoch link-state slots`.
     """
@@ -259,9 +259,9 @@ def _node_lines(
 
 
 def on_info(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Answer CLUSTER INFO with the state of the cluster and of Raft. Raises CommandError.
+    """Handle CLUSTER INFO: return the cluster and Raft state. Raises CommandError.
 
-    The fields that begin with `cluster_raft_` have the names that are planned for Valkey.
+    The `cluster_raft_*` fields use the names planned for Valkey.
     """
     status = session.node.status()
     raft = status.raft
@@ -330,7 +330,7 @@ def on_getkeysinslot(session: Session, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_slot_stats(session: Session, args: list[bytes]) -> Reply | Sliced:
-    """Answer CLUSTER SLOT-STATS with the key counts of a slot range, or of the fullest or emptiest slots.
+    """Handle CLUSTER SLOT-STATS: return key counts for a slot range, or for the largest or smallest slots.
 
     This reads all keys of the slots. Raises CommandError if the arguments are invalid.
     """
@@ -383,14 +383,14 @@ def _read_order(words: list[bytes]) -> tuple[int, int]:
 
 
 def _keys_in(session: Session, slots: range) -> Iterator[Found]:
-    """Yield the keys of `slots`. The view of the rows is taken at the first one; see `LongReads.enqueue`."""
+    """Yield the keys in `slots`. The snapshot is taken when iteration starts; see `LongReads.enqueue`."""
     keyspace = session.node.keyspace
     keyspace.db = 0  # the only database of a Redis cluster (redis cluster spec)
     yield from keyspace.scans().keys_in_slots(slots)
 
 
 def on_replicas(shards: Shards, session: Session, args: list[bytes]) -> Reply:
-    """Answer CLUSTER REPLICAS with one line per replica. Raises CommandError if the node is unknown."""
+    """Handle CLUSTER REPLICAS: return one line per replica. Raises CommandError if the node is unknown."""
     shard, member = member_named(shards, session, args[2])
     if member is not shard.report.master:
         return _NOT_A_MASTER
@@ -400,7 +400,7 @@ def on_replicas(shards: Shards, session: Session, args: list[bytes]) -> Reply:
 
 
 def on_links(session: Session, _args: list[bytes]) -> Reply:
-    """Answer CLUSTER LINKS with two links, one per direction, for each connected member of this group."""
+    """Handle CLUSTER LINKS: return an inbound and an outbound link per connected member of this group."""
     status = session.node.status()
     now_ms = session.node.now_us() // 1000
     return [
@@ -418,7 +418,7 @@ def on_links(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_count_failure_reports(shards: Shards, session: Session, args: list[bytes]) -> Reply:
-    """Answer CLUSTER COUNT-FAILURE-REPORTS with 0: Raft nodes hold elections instead of reporting.
+    """Handle CLUSTER COUNT-FAILURE-REPORTS. Always return 0, because Raft does not use failure reports.
 
     Raises CommandError if the named node is unknown.
     """

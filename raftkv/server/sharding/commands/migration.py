@@ -1,14 +1,14 @@
-"""The subcommands of CLUSTER with which redis-cli and valkey-cli move slots. Both start an ordinary move.
+"""The CLUSTER subcommands that redis-cli and valkey-cli use for resharding, mapped to native slot migration.
 
 For each slot, redis-cli sends:
 
     SETSLOT IMPORTING    to the target     has no effect
-    SETSLOT MIGRATING    to the source     does the whole move before it replies
+    SETSLOT MIGRATING    to the source     runs the whole migration before it replies
     GETKEYSINSLOT        to the source     finds no keys, so no MIGRATE follows
     SETSLOT NODE         to each master    waits until the node's map agrees
 
-So no slot is ever left open, and `redis-cli --cluster fix` has nothing to do. valkey-cli sends MIGRATESLOTS
-to the source, and then asks GETSLOTMIGRATIONS for the outcome. The name of any node stands for its shard.
+As a result, no slot is ever left open, and `redis-cli --cluster fix` has nothing to do. valkey-cli sends
+MIGRATESLOTS to the source, then polls GETSLOTMIGRATIONS. A shard is identified by the name of any member.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from raftkv.server.sharding.shards import Shards
 from raftkv.server.sharding.state.migration import Cancel, Start
 from raftkv.server.sharding.state.table import Move, SlotTable
 
-#: SETSLOT MIGRATING replies after this time, even if the move has not ended.
+#: SETSLOT MIGRATING replies after this timeout, even if the migration is still in progress.
 _MOVE_MS_MAX: Final = 600_000
-_STILL_MOVING: Final = unknown_outcome("the move has not ended yet; `raftkv shard list` shows its state")
-_ONE_TARGET: Final = Error("ERR a shard moves slots to one target at a time; name only one NODE")
-#: Redis's and Valkey's texts.
+_STILL_MOVING: Final = unknown_outcome("the migration is still in progress; see `raftkv shard list`")
+_ONE_TARGET: Final = Error("ERR a shard migrates slots to one target at a time; specify only one NODE")
+#: Same messages as in Redis and Valkey.
 _INVALID_ACTION: Final = Error("ERR Invalid CLUSTER SETSLOT action or number of arguments. Try CLUSTER HELP")
 _NO_MIGRATION: Final = Error("ERR No migrations ongoing")
 
@@ -53,7 +53,7 @@ async def on_setslot(shards: Shards, session: Session, args: list[bytes]) -> Rep
     own_number = _table_of(shards).shard
     slot_map = shards.map
     slot = read_slot(args[2])
-    # Valkey's TIMEOUT limits a wait for the replicas. Here a majority has stored a step before its reply.
+    # Valkey's TIMEOUT limits the wait for replicas. Ignore it: each step is committed before its reply.
     words = args[3:-2] if len(args) > 5 and args[-2].lower() == b"timeout" else args[3:]
     match [words[0].lower(), *words[1:]]:
         case [b"stable"]:
@@ -72,7 +72,7 @@ async def on_setslot(shards: Shards, session: Session, args: list[bytes]) -> Rep
 
 
 async def _wait_for_owner(shards: Shards, session: Session, slot: int, number: int) -> Reply:
-    """Return OK once this node knows shard `number` as the owner of `slot`, or an error on a timeout."""
+    """Return OK once the slot map shows shard `number` as the owner of `slot`, or an error on timeout."""
 
     def poll() -> Reply:
         return OK if shards.map.owner_of(slot) == number else None
@@ -81,18 +81,18 @@ async def _wait_for_owner(shards: Shards, session: Session, slot: int, number: i
         return poll() or await wait_until(poll, session.node.settings.config.request_timeout_ms)
     except TimeoutError:
         return Error(
-            f"ERR shard {number} does not own the slot {slot}, and SETSLOT NODE does not move it;"
-            " use `raftkv shard move`, or SETSLOT MIGRATING at its owner"
+            f"ERR shard {number} does not own slot {slot}, and SETSLOT NODE does not migrate it;"
+            " use `raftkv shard move`, or send SETSLOT MIGRATING to the current owner"
         )
 
 
 async def _move_and_wait(shards: Shards, session: Session, step: Start) -> Reply:
-    """Begin the slot move that `step` describes, and reply when it has ended, even after an election."""
+    """Start the slot migration that `step` describes, and reply when it ends, even after a leader change."""
 
     def reply_if_ended(epoch: Reply) -> Reply:
         for ended in _table_of(shards).ended:
             if (ended.move.epoch, ended.move.slots) == (epoch, step.slots):
-                return Error(f"ERR the slot stays here: {ended.failure}") if ended.failure else OK
+                return Error(f"ERR failed to migrate the slot: {ended.failure}") if ended.failure else OK
         return None
 
     check_leader(session)
@@ -106,9 +106,9 @@ async def _move_and_wait(shards: Shards, session: Session, step: Start) -> Reply
 
 
 async def on_migrateslots(shards: Shards, session: Session, args: list[bytes]) -> Reply:
-    """Begin a slot move: `CLUSTER MIGRATESLOTS SLOTSRANGE first last [first last ...] NODE name`.
+    """Start a slot migration: `CLUSTER MIGRATESLOTS SLOTSRANGE first last [first last ...] NODE name`.
 
-    Raises CommandError if the arguments are invalid, or this node does not lead a shard.
+    Raises CommandError if the arguments are invalid, or this node is not a shard leader.
     """
     _table_of(shards)
     words = [word.lower().rstrip(b"\0") for word in args[2:]]  # valkey-cli 9.1 ends SLOTSRANGE with a NUL
@@ -133,9 +133,9 @@ async def on_cancelslotmigrations(shards: Shards, session: Session, _args: list[
 
 
 def on_getslotmigrations(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Answer CLUSTER GETSLOTMIGRATIONS with this shard's slot moves. Raises CommandError.
+    """Handle CLUSTER GETSLOTMIGRATIONS: list this shard's slot migrations. Raises CommandError.
 
-    The current and recent outgoing moves come first, from newest to oldest, and then the incoming move.
+    Current and recent outgoing migrations come first, from newest to oldest, followed by the incoming one.
     """
     table = shards.map.own_table
     if table is None:
@@ -161,7 +161,7 @@ def on_getslotmigrations(shards: Shards, session: Session, _args: list[bytes]) -
     for ended in reversed(table.ended):
         state = {"": b"success", CANCELLED: b"cancelled"}.get(ended.failure, b"failed")
         moves.append(describe(ended.move, state, ended.failure))
-    if table.incoming is not None:  # last, because valkey-cli takes the first item with its slots
+    if table.incoming is not None:  # last, because valkey-cli uses the first item with matching slots
         moves.append(describe(table.incoming, b"receiving-snapshot"))
     return moves
 

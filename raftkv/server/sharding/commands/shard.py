@@ -1,16 +1,16 @@
-"""RAFT SHARD and RAFT SHARDS: the cluster's side of `raftkv shard`.
+"""RAFT SHARD and RAFT SHARDS: the server side of `raftkv shard`.
 
     RAFT SHARDS                                             ->  a `ClusterView` as JSON
     RAFT SHARD INIT                                         ->  OK
     RAFT SHARD INITSTATE                                    ->  an `InitState` as JSON
-    RAFT SHARD MOVE target [IGNORECLOCKS] first last ...    ->  the move's epoch, once it has begun
+    RAFT SHARD MOVE target [IGNORECLOCKS] first last ...    ->  the migration's epoch, once it has started
     RAFT SHARD CANCEL                                       ->  OK
-    RAFT SHARD REMOVE number                                ->  OK, once the removal has begun
+    RAFT SHARD REMOVE number                                ->  OK, once the removal has started
     RAFT SHARD SURVEY                                       ->  a `Survey` as JSON; see `state.repair`
     RAFT SHARD SHARED                                       ->  a `SharedCopy` as JSON
-    RAFT SHARD REPAIR json                                  ->  1, or 0 if the `Fence` or `Settle` is outdated
+    RAFT SHARD REPAIR json                                  ->  1, or 0 if the `Fence` or `Settle` is stale
 
-All but SHARDS and INITSTATE need the leader, and may be repeated if their reply was lost.
+All except SHARDS and INITSTATE must be sent to the leader, and are safe to retry if the reply is lost.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ from raftkv.server.sharding.state.relocation import read_relocation
 from raftkv.server.sharding.state.repair import AskShared, AskSurvey, RepairStep, read_step
 from raftkv.server.sharding.state.views import NO_LEADER, ClusterView, InitState, ShardState
 
-#: The reason of a move that an operator has cancelled.
-CANCELLED: Final = "it was cancelled"
+#: The failure reason recorded when an operator cancels a migration.
+CANCELLED: Final = "canceled by an operator"
 
-_LATE: Final = unknown_outcome("no majority confirmed the step in time; it is safe to repeat it")
+_LATE: Final = unknown_outcome("timed out waiting for a quorum to commit the change; it is safe to retry")
 
 
 def _init_state_of(shards: Shards, node: NodeView) -> InitState:
@@ -78,7 +78,7 @@ async def on_shard(shards: Shards, session: Session, args: list[bytes]) -> Reply
     if word == b"init" and len(args) == 3:
         if (number := shards.number) > FIRST_SHARD:
             return Error(
-                f"ERR this is shard {number}, which registers by itself; only shard 1 is initialized"
+                f"ERR this is shard {number}, which registers automatically; only shard 1 must be initialized"
             )
         if shards.replaces_first_shard:
             return INIT_OF_REPLACEMENT
@@ -104,7 +104,7 @@ async def on_shard(shards: Shards, session: Session, args: list[bytes]) -> Reply
 
 
 def _read_number(word: bytes) -> int:
-    return integer_of(word, Error("ERR Invalid number of a shard"), least=1)
+    return integer_of(word, Error("ERR Invalid shard number"), least=1)
 
 
 def _read_move(words: list[bytes]) -> Start:
@@ -114,7 +114,7 @@ def _read_move(words: list[bytes]) -> Start:
 
 
 def read_ranges(words: list[bytes]) -> SlotRanges:
-    """Parse pairs of a first and a last slot. Raises CommandError."""
+    """Parse inclusive `first last` slot pairs into half-open ranges. Raises CommandError."""
     slots = list(map(read_slot, words))
     if not slots or len(slots) % 2:
         raise CommandError(SYNTAX_ERROR)
@@ -139,9 +139,9 @@ async def _on_repair(shards: Shards, session: Session, word: bytes, text: bytes)
 
 
 async def submit_step(shards: Shards, session: Session, step: Step) -> Reply:
-    """Commit `step`, a change of the shard's slot table, through the Raft log, and return its reply.
+    """Commit the slot table change `step` through the Raft log, and return its reply.
 
-    The reply is an UNKNOWN error after a timeout. Raises CommandError unless this node leads.
+    On timeout, the reply is an UNKNOWN error. Raises CommandError if this node is not the leader.
     """
     return await _submit(session, partial(shards.submit, step))
 
@@ -155,7 +155,7 @@ async def _submit(session: Session, submit: Callable[[Callable[[Reply], None]], 
 
 
 def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
-    """Answer RAFT SHARDS with this node's view of all shards, as JSON.
+    """Handle RAFT SHARDS: return this node's view of all shards as JSON.
 
     It is separate from RAFT SHARD, so that ACL rules can allow reading without allowing changes.
     """
@@ -169,9 +169,9 @@ def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
 
 
 def cluster_view(shards: Shards, node: NodeView, *, is_tls: bool) -> ClusterView:
-    """Return the state of all shards as this node knows it. The node must have a slot table.
+    """Return this node's view of all shards. The node must have a slot table.
 
-    With `is_tls`, the client addresses have the TLS ports.
+    With `is_tls`, the client addresses use the TLS ports.
     """
     status = node.status()
     own_number = shards.map.own_number

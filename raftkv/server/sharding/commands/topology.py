@@ -1,4 +1,4 @@
-"""The shards and their members, as the subcommands of CLUSTER name them."""
+"""Looks up shards and their members for the CLUSTER subcommands."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from raftkv.server.core.status import member_name
 from raftkv.server.sharding.shards import Shards
 from raftkv.server.sharding.state.map import NodeState, ShardReport, report_of
 
-#: A map with only this node would make clients forget the nodes that serve.
-_NO_MEMBERS = loading("this node has no data yet, and does not know the slots; ask another node")
+#: A slot map that lists only this node would make clients drop the healthy nodes.
+_NO_MEMBERS = loading("this node has no data or slot map yet; try another node")
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class KnownShard:
 
     @property
     def epoch(self) -> int:
-        """The shard's config epoch. As in Redis, it rises with each election, and is unique per master."""
+        """The shard's config epoch. As in Redis, it increases with each election and is unique per master."""
         term = self.report.term
         return term * (SHARD_NUMBER_MAX + 1) + self.number if self.number else term
 
@@ -42,7 +42,7 @@ class KnownShard:
 def known_shards(shards: Shards, session: Session) -> list[KnownShard]:
     """Return all shards, sorted by number. A cluster that is not sharded counts as one shard.
 
-    Raises CommandError if this node's state is damaged, or it has not received the members yet.
+    Raises CommandError if this node's state is corrupt, or it has not received the membership yet.
     """
     if session.node.is_corrupt:
         raise CommandError(TABLE_CORRUPT)

@@ -1,4 +1,4 @@
-"""Refuses the subcommands of CLUSTER that would bypass Raft, and tells what to do instead."""
+"""Rejects the CLUSTER subcommands that would bypass Raft, with errors that suggest an alternative."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ _SLOTS = (
     "`raftkv shard move`, and bring a restored shard back with `raftkv shard repair`"
 )
 _RESET = (
-    "a running node can't leave its cluster by itself. Remove it with RAFT REMOVE, then delete its data "
+    "a running node cannot reset its own membership. Remove it with RAFT REMOVE, then delete its data "
     "directory. To create a new cluster, start nodes with empty directories"
 )
 _EPOCH = "raftkv uses Raft terms instead of epochs, and only elections change them"
 _NODES_FILE = "there is no nodes.conf: the members are stored in the Raft log, which is already on disk"
 _REPLICATE = (
-    "every node follows the elected leader by itself. Add nodes with RAFT ADD, or without a vote with "
+    "every node follows the elected leader automatically. Add voters with RAFT ADD, and learners with "
     "RAFT ADD LEARNER. CLUSTER FAILOVER makes this node the leader, and `raftkv shard remove` removes a shard"
 )
 _OF_CLUSTER = "admin stale no_async_loading"

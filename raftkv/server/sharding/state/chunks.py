@@ -1,7 +1,7 @@
-"""Makes the pieces of a slot move: batches with the rows of the slots, and with their later changes.
+"""Builds the chunks of a slot migration, which carry the slots' rows and any later changes to them.
 
-A piece depends only on committed state, and on how far the target shard's copy has come. So a deposed leader
-may safely go on sending, and a new leader continues the same copy.
+A chunk depends only on committed state and on the target's copy position, so a deposed leader can safely keep
+sending, and a new leader resumes the same copy.
 
 Row keys are sent without the byte that identifies their database, because after SWAPDB that byte may differ
 between the shards.
@@ -23,57 +23,56 @@ from raftkv.server.core.keyspace.ownership import SlotRanges, mask_of
 from raftkv.server.core.keyspace.sizes import size_of
 from raftkv.server.sharding.state.table import CopyPosition, Move, Outgoing
 
-#: A piece takes no further row once it has this size.
+#: No more rows are added to a chunk once it reaches this size.
 CHUNK_BYTES: Final = 256 << 10
-#: Overhead that is added to the size of each row. It bounds the target's work for a piece of short rows.
+#: Overhead added to the size of each row. It bounds the target's work for a chunk of small rows.
 _ROW_BYTES: Final = 64
-#: Size of the log entries that are searched for changed rows per piece. The mover adds to it while the log
-#: grows.
+#: Bytes of log searched for changed rows per chunk. The migrator increases this while the log is growing.
 LOG_BYTES: Final = 2 << 20
-#: The tables whose rows belong to a slot. The rows of expiry times follow from those of the keys.
+#: The tables whose rows belong to a slot. Expiry rows are derived from the key rows.
 _TABLES: Final = (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE, layout.LONG)
-#: Replaces the table `long` in sent row keys, so that long rows sort last. The target checks `maxmemory` when
-#: a key arrives, and must be able to refuse it before it has stored the key's data.
+#: Replaces the `LONG` table byte on the wire, so that large values sort last. The target checks `maxmemory`
+#: when a key arrives, and must be able to reject the key before storing its data.
 _SENT_LONG: Final = 0xFE
 #: The value of `CopyPosition.cursor` once the scan has passed the last row of the slots.
 SCANNED: Final = b"\xff"
 
-#: Returns applied entries from an index on: at least one, and up to a size. Raises Compacted.
+#: Returns at least one applied entry, given a start index and a size limit. Raises Compacted.
 ReadLog = Callable[[int, int], list[Entry]]
 
 
 class Chunk(Struct, array_like=True, tag=True):
-    """One batch of rows that the source of a slot move sends to the target."""
+    """One batch of rows that the source of a slot migration sends to the target."""
 
     move: Move
-    #: The target accepts the piece only if its copy is at this position. None for the first piece.
+    #: The target accepts the chunk only if its copy is at this position. None for the first chunk.
     start: CopyPosition | None
-    #: The position of the copy after this piece. None tells the target to drop its copy.
+    #: The copy position after this chunk. None tells the target to drop its copy.
     end: CopyPosition | None
     #: The row values, by row key without the database byte. None deletes a row.
     rows: dict[bytes, bytes | None] = {}
-    #: True if the target owns the slots after this piece.
+    #: True if the target owns the slots after this chunk.
     is_last: bool = False
-    #: The source's log time and highest version. The target raises its own to these before it serves.
+    #: The source's log time and highest version. The target advances to these before it serves the slots.
     time_ms: int = 0
     version: int = 0
 
 
 class _Flushed(Exception):
-    """A log entry, such as that of FLUSHALL, has deleted a range of rows, so a slot copy must restart."""
+    """A log entry such as FLUSHALL deleted a range of rows, so the slot migration must restart its copy."""
 
 
 def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
     """Return the RocksDB key ranges that hold the data of `slots` in the database `physical_db`.
 
-    They are in the order of a move: the rows of the Redis keys come before their pages and long values.
+    The ranges are in migration order: key rows come before their pages and large values.
     """
     prefixes = [bytes((table, physical_db)) for table in _TABLES]
     return [(each + first.to_bytes(2), each + end.to_bytes(2)) for each in prefixes for first, end in slots]
 
 
 def with_db(short_key: bytes, physical_db: int) -> bytes:
-    """Return the full row key for `short_key`, by inserting the database byte that a move leaves out."""
+    """Return the full row key for `short_key`, by inserting the database byte that a migration omits."""
     return bytes((layout.LONG if short_key[0] == _SENT_LONG else short_key[0], physical_db)) + short_key[1:]
 
 
@@ -88,11 +87,11 @@ def make_chunk(
     read_log: ReadLog,
     log_bytes_max: int = LOG_BYTES,
 ) -> Chunk | None:
-    """Return the next batch of rows of the move `outgoing`, for a target whose copy is at `start`.
+    """Return the next chunk of the migration `outgoing`, for a target whose copy is at `start`.
 
-    The batch has the copied rows that have changed since, and then rows that were not copied yet. About
-    `log_bytes_max` bytes of the log are searched for changes. If the changes can't be found any more, the
-    batch tells the target to start over. Return None if this node has not applied the log up to `start`.
+    The chunk contains rows that changed after they were copied, followed by rows not yet copied. About
+    `log_bytes_max` bytes of the log are searched for changes. If the changes are no longer available, the
+    chunk tells the target to start over. Return None if this node has not applied the log up to `start`.
     """
     move = outgoing.move
     position = start or CopyPosition(b"", stored.index)
@@ -101,7 +100,7 @@ def make_chunk(
     physical_db = stored.database_map.of(0)
     rows: dict[bytes, bytes | None] = {}
 
-    # Changes leave room for the scan. Otherwise a busy slot would never be scanned to its end.
+    # Reserve half of the chunk for the scan. Otherwise the scan of a hot slot would never finish.
     available_bytes = CHUNK_BYTES if position.cursor == SCANNED else CHUNK_BYTES // 2
     index = position.index
     logged_key = position.logged_key
@@ -135,27 +134,27 @@ def make_chunk(
 
 
 def is_complete(position: CopyPosition, stored: Keyspace, outgoing: Outgoing) -> bool:
-    """True if a target whose copy is at `position` has all rows of the moving slots, with all changes."""
+    """True if a target whose copy is at `position` has all rows of the migrating slots, with all changes."""
     return position.cursor == SCANNED and position.index >= _last_index(stored, outgoing)
 
 
 def _last_index(stored: Keyspace, outgoing: Outgoing) -> int:
-    """Return the index of the last log entry that may have changed the moving slots.
+    """Return the index of the last log entry that may have changed the migrating slots.
 
-    It is fixed once the source stops serving them, so writes to other slots can't delay the end of the move.
+    It is fixed once the source stops serving them, so writes to other slots cannot delay completion.
     """
     return outgoing.release_index or stored.index
 
 
 def is_full(chunk: Chunk) -> bool:
-    """True if the rows in `chunk` have reached the size limit for one batch of a slot move."""
+    """True if the rows in `chunk` have reached the size limit, `CHUNK_BYTES`."""
     return sum(len(key) + len(row or b"") + _ROW_BYTES for key, row in chunk.rows.items()) >= CHUNK_BYTES
 
 
 def growth_bytes(stored: Keyspace, chunk: Chunk) -> int:
-    """Return by how much a batch of moved rows would raise the target's data size, for `maxmemory`.
+    """Return how much storing `chunk` would increase the target's data size, for the `maxmemory` check.
 
-    A collection counts in full with the row of its key, even if its elements arrive later.
+    A collection's full size is counted with its key row, even if its elements arrive later.
     """
     physical_db = stored.database_map.of(0)
     grown_bytes = 0
@@ -176,12 +175,12 @@ def _size_of(row_key: bytes, row: bytes | None) -> int:
 def _changed_keys(
     stored: Keyspace, outgoing: Outgoing, position: CopyPosition, read_log: ReadLog, available_bytes: int
 ) -> Iterator[bytes | None]:
-    """Yield the keys of the rows that a slot move must send again, because writes have changed them.
+    """Yield the keys of the rows that a slot migration must resend because they were modified.
 
     The Raft log is searched from `position`, the progress of the target's copy.
 
-    The keys lack the database byte, and None marks the end of each log entry. About `available_bytes` of the log
-    are read. Raises Compacted if an entry is gone, and _Flushed if an entry has cleared the database.
+    The keys omit the database byte, and None marks the end of each log entry. About `available_bytes` of the log
+    are read. Raises Compacted if an entry is gone, and _Flushed if an entry cleared the database.
     """
     physical_db = stored.database_map.of(0)
     table_starts = [bytes((table, physical_db)) for table in _TABLES]

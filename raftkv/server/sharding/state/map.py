@@ -1,8 +1,8 @@
 """Combines the reports of all shards into the slot map, which tells clients which shard owns a slot.
 
 The map is only a hint: a shard checks its own state when a command runs. If reports disagree about a slot,
-the one with the highest epoch wins; each move raises the epoch. So even a moving slot has an owner in the
-map. Clients would take a gap for a failed cluster.
+the highest epoch wins; each migration increases the epoch. Even a migrating slot therefore has an owner in
+the map, which matters because clients treat an unassigned slot as a cluster failure.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftkv.server.sharding.state.table import (
 
 
 class NodeState(Struct, frozen=True, array_like=True):
-    """A member of a shard, as the node that has made a `ShardReport` sees it."""
+    """The status of one shard member, as seen by the node that created the `ShardReport`."""
 
     node: ShardNode
     is_reachable: bool
@@ -57,7 +57,7 @@ class ShardReport(Struct, frozen=True, array_like=True):
     master_id: int
     members: tuple[NodeState, ...]
     table: SlotTable | None = None
-    #: The count and size include keys that are being moved here, and moved keys that are not purged yet.
+    #: The count and size include keys of an incoming migration, and migrated keys that are not purged yet.
     keys_count: int = 0
     size_bytes: int = 0
     #: The version of the shard's users and cluster settings. None until it has copied them from shard 1.
@@ -133,19 +133,19 @@ class SlotMap:
     def __init__(self) -> None:
         #: The table in this node's stored state.
         self.own_table: SlotTable | None = None
-        #: The newest report of each other shard.
+        #: The latest report of each other shard.
         self._reports: dict[int, ShardReport] = {}
-        #: The result of `claims`. None after a change.
+        #: The cached result of `claims`. None after a change.
         self._claims: tuple[Claim, ...] | None = None
 
     @property
     def own_number(self) -> int:
-        """The number of this node's shard. 0 while the map lacks this node's slot table."""
+        """This node's shard number. 0 until the map has this node's slot table."""
         return 0 if self.own_table is None else self.own_table.shard
 
     @property
     def shard_list(self) -> ShardList:
-        """The newest known list of all shards: the stored one, or the one that shard 1 has reported."""
+        """The latest known shard list: the stored list or the one reported by shard 1, whichever is newer."""
         first = self._reports.get(FIRST_SHARD)
         tables = (self.own_table, first and first.table)
         lists = [table.shard_list for table in tables if table]
@@ -170,7 +170,7 @@ class SlotMap:
         self._claims = None
         for number in (self.own_number, *self.shard_list.removed):
             self._reports.pop(number, None)
-        # A repair has replaced these groups. The list in the report of a former shard 1 no longer counts.
+        # Drop reports from groups that a repair replaced. Shard 1 goes first, because its report has a list.
         first = self.own_table.shard_list.find(FIRST_SHARD) if self.own_table else None
         self._forget_others_than(() if first is None else (first,))
         self._forget_others_than(self.shard_list.shards)
@@ -183,11 +183,10 @@ class SlotMap:
     def add(self, reports: list[ShardReport]) -> None:
         """Update the map with `reports` of other shards.
 
-        A report is ignored if a newer one is known, or if the shard list has another Raft group for its
-        shard.
+        A report is ignored if a newer one is known, or if its Raft group does not match the shard list.
         """
         by_number = {report.table.shard: report for report in reports if report.table}
-        for number in sorted(by_number.keys() - {self.own_number}):  # the list of shard 1 decides on the rest
+        for number in sorted(by_number.keys() - {self.own_number}):  # shard 1's list validates the rest
             self._add(number, by_number[number])
 
     def _add(self, number: int, report: ShardReport) -> None:
@@ -212,7 +211,7 @@ class SlotMap:
         }
 
     def report_for(self, number: int) -> ShardReport | None:
-        """Return the report of another shard. None if it is unknown."""
+        """Return the latest report of shard `number`, or a placeholder. None if the shard is unknown."""
         if (report := self._reports.get(number)) is not None:
             return report
         listed = self.shard_list.find(number)
@@ -231,7 +230,7 @@ class SlotMap:
         return {owner: tuple(ranges) for owner, ranges in found.items() if owner}
 
     def claims(self) -> tuple[Claim, ...]:
-        """Return the newest known owner and epoch of all slots, as ranges in slot order."""
+        """Return the latest known owner and epoch of all slots, as ranges in slot order."""
         if self._claims is None:
             tables = (self.own_table, *(report.table for report in self._reports.values()))
             self._claims = newest_claims([*self.shard_list.claims, *claims_in(filter(None, tables))])

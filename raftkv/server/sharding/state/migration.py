@@ -1,20 +1,20 @@
-"""The steps that change a shard's `SlotTable`. Each runs as a write, on the leader's newest state.
+"""The slot migration protocol. Each step changes the `SlotTable` in a write on the shard's leader.
 
     source                                    target
-    Start     raises the slots' epoch
-                              -- Piece -->    stores the rows, hidden from clients
+    Start     increments the slots' epoch
+                              -- Chunk -->    stores the rows, hidden from clients
                               <- Receipt --
     Release   stops serving the slots
-                              -- Piece -->    the last one: serves the slots, at that epoch
+                              -- Chunk -->    last chunk: serves the slots at that epoch
                               <- Receipt --   "done"
-    Finish    forgets the move
+    Finish    ends the migration
 
-The source alone decides: it may `Cancel` until it has released, and never afterwards. The target may `Drop`
-its copy at any time, because the source keeps its rows until it has heard "done". Any step may be repeated or
-arrive late. `docs/internals/migration_model.py` is a model of this protocol.
+Only the source decides the outcome: it can `Cancel` before the release, but never after. The target can
+`Drop` its copy at any time, because the source keeps its rows until it receives "done". Steps run on the
+uncommitted state, and may be duplicated or delayed. `docs/internals/migration_model.py` models this protocol.
 
-The steps that create a table and change its list of shards are here too: `Create`, `Register`, `CopyList`,
-`BeginRemoval` and `FinishRemoval`. So is `Examine`, with which an outdated shard stops.
+This module also has the steps that create a table and change its shard list (`Create`, `Register`,
+`CopyList`, `BeginRemoval` and `FinishRemoval`), and `Examine`, which stops a stale shard.
 """
 
 from __future__ import annotations
@@ -57,29 +57,27 @@ from raftkv.server.sharding.state.table import (
     write_table,
 )
 
-#: Number of ended moves that a table remembers.
+#: How many ended migrations a slot table retains.
 _ENDED_MAX: Final = 16
 
 INIT_OF_REPLACEMENT: Final = Error(
-    "ERR other shards know another group at these addresses as shard 1; run `raftkv shard repair` to replace"
-    " it. For a new cluster, first stop those shards, and restart these nodes"
+    "ERR other shards expect a different Raft group as shard 1 at these addresses; run `raftkv shard repair`"
+    " to replace it. To create a new cluster instead, stop those shards and restart these nodes"
 )
-INIT_IN_IMPORT: Final = Error(
-    "ERR an import is in progress; finish or abort it before the cluster becomes a shard"
-)
+INIT_IN_IMPORT: Final = Error("ERR an import is in progress; finish or abort it before sharding the cluster")
 
 
 class Create(Struct, array_like=True, tag=True):
     """The step that makes a Raft group a shard, by creating its slot table.
 
-    Shard 1 begins with all slots and keeps its keys. The other shards begin empty.
+    Shard 1 starts with all slots and keeps its keys. The other shards start empty.
     """
 
     shard: ListedShard
 
 
 class Relocate(Struct, array_like=True, tag=True):
-    """An internal write that does a part of preparing data from before sharding for slot moves.
+    """An internal write that incrementally prepares pre-sharding data for slot migration.
 
     A renamed collection may still have its elements stored under the hash slot of its old name. Shard 1
     repeats this write until all such elements are in the slots of their keys.
@@ -87,27 +85,27 @@ class Relocate(Struct, array_like=True, tag=True):
 
 
 class Register(Struct, array_like=True, tag=True):
-    """At shard 1: adds a shard to the list of all shards, or updates the addresses of its nodes."""
+    """On shard 1: adds a shard to the shard list, or updates its node addresses."""
 
     shard: ListedShard
 
 
 class CopyList(Struct, array_like=True, tag=True):
-    """At any shard but shard 1: stores a newer version of the shard list, which shard 1 maintains."""
+    """On shards other than shard 1: stores a newer revision of the shard list, which shard 1 maintains."""
 
     shard_list: ShardList
 
 
 class BeginRemoval(Struct, array_like=True, tag=True):
-    """At shard 1: begins the removal of a shard."""
+    """On shard 1: marks shard `number` as leaving, so that it receives no more slots."""
 
     number: int
 
 
 class FinishRemoval(Struct, array_like=True, tag=True):
-    """At shard 1: takes shard `number`, which owns no slots any more, off the shard list.
+    """On shard 1: removes shard `number`, which no longer owns slots, from the shard list.
 
-    `claims` name the owners of all slots, as `removal.claims_without` has found them.
+    `claims` are the owners of all slots, as computed by `removal.claims_without`.
     """
 
     number: int
@@ -115,14 +113,14 @@ class FinishRemoval(Struct, array_like=True, tag=True):
 
 
 class Examine(Struct, array_like=True, tag=True):
-    """Stops this shard if `witness`, another shard's slot table, proves it outdated or replaced.
+    """Stops this shard if `witness`, another shard's slot table, proves it stale or replaced.
 
     `proofs` has the rules.
     """
 
     witness: SlotTable
     has_lost_first: bool
-    #: Random bytes for the new id that the shard takes if it stops.
+    #: Random bytes for the new id that the shard gets if it stops.
     id_suffix: bytes = b""
 
     def proof_in(self, keyspace: Keyspace, table: SlotTable, now_ms: int) -> Proof | None:
@@ -131,7 +129,7 @@ class Examine(Struct, array_like=True, tag=True):
 
 
 class Start(Struct, array_like=True, tag=True):
-    """At the source: begins to move `slots` to the shard `target`."""
+    """On the source shard: starts migrating `slots` to the shard `target`."""
 
     slots: SlotRanges
     target: int
@@ -139,7 +137,7 @@ class Start(Struct, array_like=True, tag=True):
 
 
 class Release(Struct, array_like=True, tag=True):
-    """At the source: stops serving the slots of `move`, so that the target can take over. It is final."""
+    """On the source shard: irrevocably stops serving the migrating slots, so the target can take over."""
 
     move: Move
 
@@ -150,23 +148,23 @@ class Cancel(Struct, array_like=True, tag=True):
 
 
 class Finish(Struct, array_like=True, tag=True):
-    """At the source: ends a slot move, after the target has confirmed that it owns the slots."""
+    """On the source shard: ends a slot migration after the target has confirmed that it owns the slots."""
 
     move: Move
-    #: The step needs an entry with a later log time; see `finish`.
+    #: The step's log entry must have a later log time than this; see `finish`.
     time_ms: int = 0
 
 
 class Drop(Struct, array_like=True, tag=True):
-    """At the target: gives up the partial copy of an incoming slot move."""
+    """On the target shard: discards the partial copy of an incoming slot migration."""
 
     move: Move
 
 
 class Relayed(Struct, array_like=True, tag=True):
-    """A write of a slot move, labelled with the number and cluster id of the shard whose message caused it.
+    """A slot migration step, tagged with the number and cluster id of the shard whose message triggered it.
 
-    The write is refused if `raftkv shard repair` has meanwhile replaced the sender's Raft group.
+    The step is rejected if `raftkv shard repair` has since replaced the sender's Raft group.
     """
 
     sender: int
@@ -193,16 +191,16 @@ Step = (
 
 
 class Receipt(Struct, array_like=True):
-    """The target shard's answer to a batch of moved rows: how far its copy has come.
+    """The target shard's acknowledgment of a migration chunk, with the progress of its copy.
 
     Like any reply to a write, it is sent only after its log entry is committed.
     """
 
-    #: "done" if the slots have arrived. "busy" if the target receives another move, or is still sending or
-    #: purging these slots.
+    #: "done" if the slots have arrived. "busy" if the target is receiving another migration, or is still
+    #: sending or purging these slots.
     state: Literal["copying", "busy", "done"]
     position: CopyPosition | None = None
-    #: With "done": a log time of the target at which the slots had arrived.
+    #: With "done": a log time on the target by which the slots had arrived.
     time_ms: int = 0
 
 
@@ -213,7 +211,7 @@ decode_receipt: Final = msgpack.Decoder(Receipt).decode
 def command_of(step: Step) -> list[bytes]:
     """Encode `step` as an internal write command.
 
-    The command's reply is an error, OK, the move's epoch for `Start`, or an encoded `Receipt` for a `Chunk`.
+    The command's reply is an error, OK, the new epoch for `Start`, or an encoded `Receipt` for a `Chunk`.
     """
     return [STEP_COMMAND.name, msgpack.encode(step)]
 
@@ -231,7 +229,7 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if isinstance(step, Relayed):
         sender = table.shard_list.find(step.sender)
         if sender is None or sender.cluster_id != step.cluster_id:
-            return try_again(f"another group of nodes is shard {step.sender} now")
+            return try_again(f"shard {step.sender} was replaced by another Raft group")
         step = step.step
     match step:
         case Relocate():
@@ -265,20 +263,20 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
 STEP_COMMAND: Final = CommandSpec(name=b"\x00shard", arity=2, flags=frozenset({"write"}), handler=_on_step)
 
 
-# -- the list of shards -------------------------------------------------------------------------
+# -- the shard list -----------------------------------------------------------------------------
 
 
 def _create(keyspace: Keyspace, table: SlotTable | None, shard: ListedShard) -> Reply:
     if table is not None:
-        return OK if table.shard == shard.number else Error(f"ERR this is shard {table.shard} already")
+        return OK if table.shard == shard.number else Error(f"ERR this is already shard {table.shard}")
     if keyspace.is_importing:
         return INIT_IN_IMPORT
     if shard.number != FIRST_SHARD and (keyspace.counts_by_db() or keyspace.lazy_free.has_any()):
-        return Error("ERR only shard 1 can begin with keys, and this cluster has some; start a new one")
+        return Error("ERR only shard 1 can start with existing keys; use an empty cluster for a new shard")
     if shard.number != FIRST_SHARD and has_own_rows(keyspace):
         return Error(
-            "ERR this group has users, cluster settings or functions of its own, but a shard gets those of"
-            " shard 1; start its nodes with empty data directories"
+            "ERR this group has its own users, cluster settings or functions, but a new shard copies them"
+            " from shard 1; start its nodes with empty data directories"
         )
     is_first = shard.number == FIRST_SHARD
     claims = (Claim(0, SLOT_COUNT, int(is_first), FIRST_SHARD),)
@@ -292,17 +290,17 @@ def _create(keyspace: Keyspace, table: SlotTable | None, shard: ListedShard) -> 
 
 def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply:
     if table.shard != FIRST_SHARD:
-        return Error(f"ERR this is shard {table.shard}; first_shard must have the addresses of shard 1")
+        return Error(f"ERR this is shard {table.shard}; first_shard must list the addresses of shard 1")
     listed = table.shard_list.find(shard.number)
     if listed is not None and listed.cluster_id != shard.cluster_id:
         return Error(
-            f"ERR another group of nodes is or was shard {shard.number}; choose a new number, or run"
+            f"ERR shard {shard.number} is registered to another Raft group; choose a new number, or run"
             " `raftkv shard repair` if this group replaces that one"
         )
     if shard.number in table.shard_list.removed:
         return Error(f"ERR {removal.removed_text(shard.number)}")
     if listed is None and len(table.shard_list.shards) >= SHARDS_MAX:
-        return Error(f"ERR the cluster has {SHARDS_MAX} shards already, which is the limit")
+        return Error(f"ERR the cluster has reached the limit of {SHARDS_MAX} shards")
     if listed is None:
         table = replace(table, new_until_ms=0)
     if listed != shard:
@@ -314,7 +312,7 @@ def _register(keyspace: Keyspace, table: SlotTable, shard: ListedShard) -> Reply
 
 
 def is_successor(new: ShardList, old: ShardList) -> bool:
-    """True if the shard list `new` is a later revision than `old`, and names the same group as shard 1.
+    """True if the shard list `new` is a later revision than `old`, and has the same group for shard 1.
 
     Only `raftkv shard repair` may replace the Raft group of shard 1.
     """
@@ -323,10 +321,10 @@ def is_successor(new: ShardList, old: ShardList) -> bool:
 
 
 def with_list(table: SlotTable, shard_list: ShardList) -> SlotTable:
-    """Return a copy of the slot `table` that has `shard_list`.
+    """Return a copy of the slot `table` with its shard list set to `shard_list`.
 
-    An incoming move is dropped if the list replaces the Raft group of its source. The new group may begin an
-    equal move, but the position of the partial copy refers to the old group's log.
+    An incoming migration is dropped if the list replaces the source's Raft group. The new group could start
+    an identical migration, but the position of the partial copy refers to the old group's log.
     """
     if table.incoming is not None:
         sources = table.shard_list.find(table.incoming.source), shard_list.find(table.incoming.source)
@@ -337,7 +335,7 @@ def with_list(table: SlotTable, shard_list: ShardList) -> SlotTable:
 
 def _change_list(keyspace: Keyspace, table: SlotTable, shard_list: ShardList) -> None:
     if table.shard != FIRST_SHARD:
-        raise CommandError(Error(f"ERR this is shard {table.shard}; only shard 1 changes the list of shards"))
+        raise CommandError(Error(f"ERR this is shard {table.shard}; only shard 1 can change the shard list"))
     if shard_list != table.shard_list:
         write_table(keyspace, replace(table, shard_list=shard_list))
 
@@ -346,29 +344,29 @@ def _change_list(keyspace: Keyspace, table: SlotTable, shard_list: ShardList) ->
 
 
 def start(keyspace: Keyspace, table: SlotTable, step: Start) -> Reply:
-    """At the source shard, begin a slot move. Return the slots' new epoch, or an error.
+    """On the source shard, start a slot migration. Return the slots' new epoch, or an error.
 
-    If the same move is already under way, only return its epoch.
+    If the same migration is already in progress, just return its epoch.
     """
     if table.outgoing is not None:
         move = table.outgoing.move
         if (move.slots, move.target) == (step.slots, step.target):
             return move.epoch
-        return try_again(f"shard {table.shard} is moving the slots {slots_text(move.slots)}; wait for that")
+        return try_again(f"shard {table.shard} is already migrating slots {slots_text(move.slots)}")
     if read_relocation(keyspace) is not None:
-        return Error("ERR shard 1 is still preparing its keys for moves; `raftkv shard init` waits for that")
+        return Error("ERR shard 1 is still preparing its keys for migration; run `raftkv shard init` to wait")
     if keyspace.is_importing:
         return Error(
-            "ERR slots can't move during an import; run `raftkv import finish` or `raftkv import abort`"
+            "ERR cannot migrate slots during an import; run `raftkv import finish` or `raftkv import abort`"
         )
     if missing := minus(step.slots, owned_slots(keyspace)):
-        return Error(f"ERR shard {table.shard} does not own the slots {slots_text(missing)}")
+        return Error(f"ERR shard {table.shard} does not own slots {slots_text(missing)}")
     if step.target == table.shard:
-        return Error(f"ERR shard {table.shard} owns these slots already")
+        return Error(f"ERR shard {table.shard} already owns these slots")
     if table.shard_list.find(step.target) is None:
-        return Error(f"ERR shard {table.shard} knows no shard {step.target}")
+        return Error(f"ERR shard {step.target} is unknown to shard {table.shard}")
     if step.target in table.shard_list.leaving:
-        return Error(f"ERR shard {step.target} is being removed, and takes no slots")
+        return Error(f"ERR shard {step.target} is being removed and cannot receive slots")
     move = Move(table.shard, step.target, table.epoch_of(step.slots) + 1, step.slots)
     outgoing = Outgoing(move, step.ignores_clocks)
     write_table(keyspace, replace(table.with_claim(move, table.shard), outgoing=outgoing))
@@ -384,28 +382,28 @@ def release(keyspace: Keyspace, table: SlotTable, move: Move) -> None:
 
 
 def cancel(keyspace: Keyspace, table: SlotTable, move: Move, reason: str) -> Reply:
-    """At the source shard, cancel `move`. Return an error if the shard has stopped serving its slots.
+    """On the source shard, cancel the migration `move`. Return an error if its slots are already released.
 
-    The slots keep the move's epoch, so that no later move accepts a delayed message of this one.
+    The slots keep the new epoch, so that no later migration accepts a delayed message from this one.
     """
     if table.outgoing is not None and table.outgoing.move == move:
-        if table.outgoing.is_released:  # the target may serve the slots already
-            return Error("ERR the slots are released, so the move can't be cancelled any more")
+        if table.outgoing.is_released:  # the target may already be serving the slots
+            return Error("ERR cannot cancel the migration: the slots are already released")
         write_table(keyspace, _ended(table, Ended(move, reason)))
     return OK
 
 
 def finish(keyspace: Keyspace, table: SlotTable, move: Move, arrived_ms: int) -> Reply:
-    """At the source shard, end `move`, whose slots had reached the target by the log time `arrived_ms`.
+    """On the source shard, end the migration `move`, which reached the target by log time `arrived_ms`.
 
     Return TRYAGAIN unless this entry has a later time. Otherwise a restore could lose the slots:
 
-    1. The target's clock is ahead. It logs the last piece at 10:00:02.
+    1. The target's clock is ahead. It logs the last chunk at 10:00:02.
     2. The source finishes at 10:00:00, and purges the rows.
     3. Both shards are restored to 10:00:01, when neither had all rows.
     """
     if keyspace.now_ms <= arrived_ms:
-        return try_again("the time of this shard has not passed that of the target")
+        return try_again("this shard's clock is behind the target shard's clock")
     if table.outgoing is not None and table.outgoing.move == move and table.outgoing.is_released:
         write_table(keyspace, _ended(table.with_claim(move, move.target), Ended(move, "")))
     return OK
@@ -419,11 +417,11 @@ def _ended(table: SlotTable, ended: Ended) -> SlotTable:
 
 
 def take_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
-    """At the target shard of a slot move, store the batch of rows `chunk`. Return the copy's progress.
+    """On the target shard of a slot migration, store the rows in `chunk`. Return the copy's progress.
 
-    A batch is ignored unless it begins where the previous one ended. With the last batch, the shard begins to
-    serve the slots. That batch is only accepted once this shard's time has passed the source's, so that no
-    expired key comes back.
+    A chunk is ignored unless it starts where the previous one ended. After the last chunk, the shard starts
+    serving the slots. That chunk is accepted only once this shard's time has passed the source's, so that
+    expired keys cannot reappear.
     """
     move = chunk.move
     if is_done(table, move):
@@ -431,14 +429,14 @@ def take_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
     if table.incoming != move and _is_busy(keyspace, table, move):
         return Receipt("busy")
     position = read_position(keyspace)
-    is_too_early = chunk.is_last and keyspace.now_ms <= chunk.time_ms  # an expired key would come back
+    is_too_early = chunk.is_last and keyspace.now_ms <= chunk.time_ms  # an expired key would reappear
     if chunk.start != position or is_too_early:
         return Receipt("copying", position)
     if chunk.end is None:
         write_table(keyspace, replace(table, incoming=None))
         return Receipt("copying")
 
-    # The size of a piece is bounded. A limit that refused one would leave released slots without an owner.
+    # Chunks are already bounded in size, and rejecting one would leave released slots without an owner.
     keyspace.rows.size_bytes_max = sys.maxsize
     physical_db = keyspace.database_map.of(0)
     for short_key, row in chunk.rows.items():
@@ -455,19 +453,19 @@ def take_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
 
 
 def is_done(table: SlotTable, move: Move) -> bool:
-    """True if the target's slot `table` shows that it has received `move`, or a later move of the slots.
+    """True if the target's slot `table` shows that it received `move`, or a later migration of the slots.
 
-    The target may have passed the slots on since.
+    The target may have since migrated the slots elsewhere.
     """
     return table.epoch_of(move.slots) >= move.epoch
 
 
 def _is_busy(keyspace: Keyspace, table: SlotTable, move: Move) -> bool:
-    """True if this shard can't begin to receive the slots of `move` yet.
+    """True if this shard cannot start receiving the slots of `move` yet.
 
-    That is so while it receives another move, has old rows of the slots, or is itself still sending them. The
-    last case occurs when slots are moved back before this shard has learned that they arrived. Finishing the
-    old move afterwards would lower the slots' epoch, and the shard could accept their return twice.
+    The shard is busy while it receives another migration, has old rows in the slots, or is still sending
+    them. The last case occurs when slots are migrated back before their arrival was acknowledged. Finishing
+    the old migration afterward would lower the slots' epoch, and the shard could accept their return twice.
     """
     is_leaving = table.outgoing is not None and bool(common(move.slots, table.outgoing.move.slots))
     return is_leaving or table.incoming is not None or has_rows(keyspace, move.slots)
@@ -482,9 +480,9 @@ def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
 
 
 def examine(keyspace: Keyspace, table: SlotTable, step: Examine) -> None:
-    """Stop this shard if the other shard's table in `step` proves that it is outdated or replaced.
+    """Stop this shard if the peer's slot table in `step` proves that it is stale or was replaced.
 
-    The shard keeps all its rows. Blocked clients and subscribers are treated as if their slots had left.
+    The shard keeps all its rows. Blocked clients and subscribers are treated as if their slots had migrated.
     """
     if (proof := step.proof_in(keyspace, table, keyspace.now_ms)) is not None:
         stop = Stop(proof, group_id_of(table.cluster_id) + step.id_suffix)
@@ -492,15 +490,15 @@ def examine(keyspace: Keyspace, table: SlotTable, step: Examine) -> None:
 
 
 def flush_shard(keyspace: Keyspace) -> None:
-    """Delete all keys of the selected database, and drop the partial copy of an incoming slot move.
+    """Delete all keys in the selected database, and drop the partial copy of an incoming slot migration.
 
-    Raises CommandError if the shard has no slot table, or is in the final phase of an outgoing move.
+    Raises CommandError if the shard has no slot table, or is in the final phase of an outgoing migration.
     """
     table = read_table(keyspace)
-    if table is None:  # these keys were stored before the setting `shard` was given
+    if table is None:  # these keys predate the `shard` setting
         raise CommandError(NOT_SHARDED)
     if table.outgoing is not None and table.outgoing.is_released:  # the target may still need the rows
-        raise CommandError(try_again("slots are being handed over, nothing was done"))
+        raise CommandError(try_again("slots are being migrated, nothing was done"))
     keyspace.flush_db()
     if table.incoming is not None:
         write_table(keyspace, replace(table, incoming=None))

@@ -1,4 +1,4 @@
-"""Deletes the rows of slots that a shard neither serves, nor sends, nor receives."""
+"""Deletes the rows of slots that a shard is not serving, sending or receiving."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv.server.core.keyspace.ownership import ALL_SLOTS, Ownership, SlotRang
 from raftkv.server.sharding.state.chunks import row_ranges
 from raftkv.server.sharding.state.table import SlotTable, owned_slots, read_table
 
-#: One call reads no further row once it has read this much.
+#: The read budget for one call of `Purge.run`.
 _READ_BYTES_MAX: Final = 4 << 20
 
 
@@ -21,19 +21,19 @@ def abandoned_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
 
 
 class Purge:
-    """Deletes the leftover rows of slots that have moved away, or whose incoming move was dropped.
+    """Deletes the leftover rows of slots that migrated away, or whose incoming migration was dropped.
 
     It deletes row by row, because range deletes would slow all later reads.
     """
 
     def __init__(self) -> None:
-        #: The slot ownership for which `_ranges` was computed. A change of the slot table makes a new object.
+        #: The slot ownership for which `_ranges` was computed. Each slot table change creates a new object.
         self._ownership: Ownership | None = None
-        #: The ranges that may still have rows. The next one is last.
+        #: A stack of the ranges that may still have rows.
         self._ranges: list[Range] = []
 
     def find_work(self, keyspace: Keyspace) -> bool:
-        """Return True if rows of abandoned slots remain to be deleted. Forget the ranges that are empty."""
+        """Return True if rows of abandoned slots remain to be deleted. Skips past ranges that are empty."""
         if keyspace.ownership is not self._ownership:
             self._ownership = keyspace.ownership
             table = read_table(keyspace)
@@ -44,7 +44,7 @@ class Purge:
         return bool(self._ranges)
 
     def run(self, keyspace: Keyspace, count_max: int) -> None:
-        """Delete up to `count_max` rows of slots that the shard neither serves, sends nor receives."""
+        """Delete up to `count_max` rows of slots that the shard is not serving, sending or receiving."""
         read_bytes = 0
         while self.find_work(keyspace):
             keyspace.db = 0

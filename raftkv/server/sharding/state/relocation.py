@@ -1,19 +1,19 @@
-"""Prepares collections that were renamed before sharding for slot moves.
+"""Prepares collections that were renamed before sharding for slot migration.
 
 A large collection keeps its elements in separate rows, the *pages*, whose row keys contain a hash slot. This
 module moves pages to the slot of their key's current name, once a cluster has become shard 1.
 
-RENAME does not touch pages, so they keep the slot of their first key. Such a collection is a *stray*: a move
-would separate it from its pages. So no move begins until the steps here have scanned database 0. A shard
-refuses RENAME across slots, so no new strays appear. Each stray goes through this, while clients use it:
+RENAME does not touch pages, so they stay in the slot of the original key. Such a collection is a *stray*: a
+migration would separate it from its pages, so migrations are blocked until database 0 has been scanned. No
+new strays can appear, because a shard rejects cross-slot RENAME. Each stray is relocated online:
 
-1. `Keyspace.mirror` is set. From now on, each change of a page is also made in the key's slot.
+1. `Keyspace.mirror` is set. From then on, every page write is mirrored to the key's slot.
 2. The pages are copied, in as many steps as it takes.
 3. One step points the key to the copy, and passes the old pages to lazy free. If the collection is gone by
    then, the copy is deleted instead.
 
-The pages of deleted collections need none of this. They are in the slot of their `lazy free` row.
-The values of the rows are MessagePack:
+The pages of deleted collections need no relocation, because they are in the slot of their `lazy free` row.
+Progress is stored in these rows, as MessagePack:
 
     09 | 10            ->  `Relocation`; missing once the work is complete
     09 | 11            ->  `Keyspace.mirror`
@@ -33,7 +33,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.pages import CHUNK_BYTES, Head, head_of, pack, page_row, unpack, with_head
 from raftkv.server.core.keyspace.records import Record
 
-#: A step takes no further row once it has done the work of writing this many bytes.
+#: The work budget of one step, in bytes written.
 STEP_BYTES: Final = 256 << 10
 #: The fixed cost of a row, which is charged to `STEP_BYTES` in addition to its size.
 _ROW_BYTES: Final = 128
@@ -45,16 +45,16 @@ _NUMBER_MAX: Final = 1 << 55
 class Relocation(Struct, array_like=True):
     """The stored progress of moving the pages of renamed collections into the slots of their keys."""
 
-    #: The scan continues with this row key, which lacks the table and the database. None after its end.
+    #: The row key at which the scan resumes, without the table and database bytes. None once it is complete.
     cursor: bytes | None = b""
     checked_keys_count: int = 0
     copied_pages_count: int = 0
     #: The pages [next_number, end_number) of the current collection remain to be copied. Later pages reach
-    #: the copy through `Keyspace.mirror`, so a client that appends can't outrun the copying. Long rows come
+    #: the copy through `Keyspace.mirror`, so an appending client cannot outrun the copy. Large values come
     #: first, because their numbers are negative.
     next_number: int = 0
     end_number: int = 0
-    #: If the collection was deleted meanwhile: the pages of its copy are deleted up to this number.
+    #: If the collection was deleted during the copy: the page number up to which the copy is cleaned up.
     deleted_number: int = 0
 
 
@@ -72,9 +72,9 @@ def begin_relocation(keyspace: Keyspace) -> None:
 
 
 def stray_prefix(row_key: bytes, kind: int, value: bytes) -> bytes | None:
-    """Return the row key prefix of a collection's pages if they are in another slot than its key.
+    """Return the row key prefix of a collection's pages if they are not in the same slot as its key.
 
-    A RENAME before sharding causes that. Return None for all other keys.
+    This happens after a RENAME before sharding. Return None for all other keys.
     """
     head = head_of(kind, value)
     return None if head is None or head.prefix[:2] == row_key[2:4] else head.prefix
@@ -92,14 +92,14 @@ def note_renamed(keyspace: Keyspace, key: bytes) -> None:
 
 
 def relocate(keyspace: Keyspace) -> None:
-    """Do a bounded part of moving renamed collections' pages into their keys' slots, if work remains.
+    """Move the next batch of pages of renamed collections into their keys' slots, if any remain.
 
     Database 0 must be selected.
     """
     if (state := read_relocation(keyspace)) is None:
         return
     rows = keyspace.rows
-    rows.size_bytes_max = sys.maxsize  # a limit that refused a step would refuse it forever
+    rows.size_bytes_max = sys.maxsize  # a step that exceeded the limit would be rejected forever
     step = _Step(keyspace, state)
     while step.available_bytes > 0:
         step.available_bytes -= _ROW_BYTES
@@ -124,7 +124,7 @@ class _Step:
         self.available_bytes = STEP_BYTES
 
     def scan(self, cursor: bytes) -> None:
-        """Scan the keys from `cursor` for one whose pages are in another slot, and begin to relocate it."""
+        """Scan from `cursor` for a key whose pages are in another slot, and start relocating them."""
         state = self._state
         first, end = layout.db_range(layout.KEYS, self._physical_db)
         for row_key, row in self._rows.scan(first + cursor, end):
@@ -141,7 +141,7 @@ class _Step:
         head = _head_with(prefix, self._keyspace.record_of(key)) or Head()
         self._state.next_number = -head.last_number
         self._state.deleted_number = -_NUMBER_MAX
-        # The chunks of a long string are numbered by their offsets.
+        # The chunks of a large string are numbered by their offsets.
         self._state.end_number = max(head.last_number, head.size_bytes // CHUNK_BYTES) + 1
         self._rows.put(layout.STRAYS_FIRST + prefix, pack(key))
         self._keyspace.set_mirror((prefix, layout.pages_prefix(key, prefix[2:])))

@@ -1,21 +1,21 @@
-"""Plans and applies `raftkv shard repair`, which lets a shard serve again after it has lost recent writes.
+"""Plans and applies `raftkv shard repair`, which returns a shard to service after it has lost recent writes.
 
-After `raftkv restore` or `raftkv recover`, a shard may believe that it owns slots that have since moved away.
-So it serves nothing and talks to no other shard until it is repaired. This module calls such a shard
-*restored*, and recognises it by its Raft group's new id, which differs from the id in the stored slot table.
-An empty replacement of a lost shard also counts as restored, and so does a shard that has found itself
-outdated. All other shards are *running*: they go on serving and moving slots during the repair.
+After `raftkv restore` or `raftkv recover`, a shard may claim slots that have since migrated away, so it
+serves no requests and contacts no other shard until it is repaired. This module calls such a shard
+*restored*, and recognizes it by its new Raft group id, which differs from the id in the stored slot table.
+An empty replacement for a lost shard also counts as restored, as does a shard that stopped itself as stale.
+All other shards are *running*: they continue to serve and migrate slots during the repair.
 
 A repair has four steps:
 
-1. `Survey`: read from every shard what it knows about the slot owners and the other shards.
-2. `Fence`: every shard commits a shard list with the new group ids. From then on it refuses slot move
-   messages from the old groups, so an old group that is still alive can neither give nor take a slot.
+1. `Survey`: read every shard's view of the slot owners and the other shards.
+2. `Fence`: every shard commits a shard list with the new group ids. From then on it rejects migration
+   messages from the old groups, so an old group that is still running can neither send nor receive slots.
 3. `Survey` again, because a slot may have moved just before step 2.
 4. `Settle`: each restored shard stores the slot owners computed from the surveys, and serves its slots.
 
-`next_steps` plans from the surveys alone. So a repair can be interrupted anywhere, and any step may be
-repeated or arrive late. `docs/internals/migration_model.py` has a model of this protocol.
+`next_steps` plans from the surveys alone, so a repair can be interrupted at any point, and any step may be
+duplicated or delayed. `docs/internals/migration_model.py` models this protocol.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ from raftkv.server.sharding.state.table import (
     write_table,
 )
 
-#: The id in the table of an empty group that replaces a lost shard. No group has it.
+#: The placeholder id in the slot table of an empty group that replaces a lost shard.
 _NO_GROUP: Final = b""
 
 
 class RepairRefused(Exception):
-    """The shards that were found do not form one repairable cluster. The message says what to do."""
+    """The discovered shards do not form one repairable cluster. The message says what to do."""
 
 
 class Survey(Struct, frozen=True):
@@ -64,7 +64,7 @@ class Survey(Struct, frozen=True):
 
     group: ListedShard
     table: SlotTable
-    #: The slots that the shard serves, or has served before its restore.
+    #: The slots that the shard serves, or served before it was restored.
     owned: SlotRanges
     #: The numbers of the other shards whose reports reach this shard's leader.
     answering: tuple[int, ...] = ()
@@ -79,18 +79,18 @@ class Survey(Struct, frozen=True):
 class Fence(Struct, tag=True):
     """The step of `raftkv shard repair` that tells a shard the new Raft group ids of the restored shards.
 
-    The shard stores `shard_list`, and from then on refuses messages from the groups that were replaced.
+    The shard stores `shard_list`, and from then on rejects messages from the replaced groups.
     """
 
     shard_list: ShardList
-    #: True if the addressee must count as restored, even if it is an empty group.
+    #: True if the recipient must be treated as restored, even if it is an empty group.
     is_restored: bool
 
 
 class Settle(Struct, tag=True):
-    """The last repair step: tells a restored shard the owners of all slots, and lets it serve again."""
+    """The last repair step: sets all slot owners on a restored shard, and returns it to service."""
 
-    #: By number: the ids of the groups that were surveyed.
+    #: The ids of the surveyed groups, by shard number.
     cluster_ids: dict[int, bytes]
     claims: tuple[Claim, ...]
     #: Replaces the users and cluster settings.
@@ -102,7 +102,7 @@ class AskSurvey(Struct, tag=True):
 
 
 class AskShared(Struct, tag=True):
-    """Asks a shard for its users and cluster settings during a repair. Answered with a `SharedCopy`."""
+    """A request for a shard's users and cluster settings during a repair. The reply is a `SharedCopy`."""
 
 
 RepairStep = AskSurvey | AskShared | Fence | Settle
@@ -114,7 +114,7 @@ RepairStep = AskSurvey | AskShared | Fence | Settle
 def classified(surveys: Sequence[Survey]) -> list[Survey]:
     """Sort the shard states `surveys` by shard number, and mark new, empty groups as needing repair.
 
-    A Raft group that has no shard list, and is in no other shard's list, is taken for the replacement of a
+    A Raft group that has no shard list, and is in no other shard's list, is assumed to replace a
     lost shard. The repair treats it like a shard that was restored from a backup.
     """
     listed = {shard.cluster_id for each in surveys for shard in each.table.shard_list.shards}
@@ -129,8 +129,8 @@ def classified(surveys: Sequence[Survey]) -> list[Survey]:
 def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
     """Plan the next steps of a repair, as (shard number, step) in order. Empty if no shard needs repair.
 
-    `surveys` has the state of every shard, as `classified` returns it. After a step that was not taken, and
-    after the last one, the caller must survey the shards again. Raises RepairRefused.
+    `surveys` has the state of every shard, as returned by `classified`. After a failed step, and after the
+    last step, the caller must survey the shards again. Raises RepairRefused.
     """
     shard_list = new_list(surveys)
     cluster_ids = _ids_in(shard_list)
@@ -140,14 +140,14 @@ def next_steps(surveys: Sequence[Survey]) -> list[tuple[int, Fence | Settle]]:
     if all(_ids_in(each.table.shard_list) == cluster_ids for each in surveys):
         settle = Settle(cluster_ids, new_claims(surveys))
         return [(number, settle) for number in restored]
-    # An empty group that copied the list from shard 1 would look like a running shard, so it comes before
-    # that. Shard 1 comes before the other running shards, so that they store no list that it refuses.
+    # Fence restored shards first: an empty group that copied the list from shard 1 would look like a running
+    # shard. Fence shard 1 next, so that no other running shard stores a list that shard 1 rejects.
     running = [each.group.number for each in surveys if not each.is_restored]
     return [(number, Fence(shard_list, number in restored)) for number in (*restored, *running)]
 
 
 def known_shards(surveys: Sequence[Survey]) -> ShardList:
-    """Work out which shards the cluster has, from the copy of the shard list that each shard stores.
+    """Determine which shards the cluster has, from each shard's copy of the shard list.
 
     `surveys` has the state of each shard, sorted by number. Shard 1 maintains the list, so its copy is
     returned unless shard 1 itself needs repair. Otherwise all copies are merged. Where they disagree, an
@@ -170,20 +170,20 @@ def known_shards(surveys: Sequence[Survey]) -> ShardList:
 
 
 def new_list(surveys: Sequence[Survey]) -> ShardList:
-    """Build the shard list that a repair installs: it names the Raft groups that gave the `surveys`.
+    """Build the shard list that a repair installs, which consists of the surveyed Raft groups.
 
-    Its revision is higher than that of any list that these groups have stored.
+    Its revision is higher than any revision that these groups have stored.
 
     Raises RepairRefused if a shard is missing, was removed, or is still served by another group.
     """
     known = known_shards(surveys)
     by_number = {each.group.number: each for each in surveys}
     if removed := by_number.keys() & known.removed:
-        raise RepairRefused(f"{removed_text(min(removed))}; stop its nodes, and leave them out")
+        raise RepairRefused(f"{removed_text(min(removed))}; stop its nodes and omit them from the repair")
     if missing := {FIRST_SHARD, *(shard.number for shard in known.shards)} - by_number.keys():
         raise RepairRefused(
-            f"shard {min(missing)} is missing, and a repair needs a leader in every shard. Name one of its"
-            " nodes as an argument. If it has lost its majority, recover it, restore it, or start it empty"
+            f"shard {min(missing)} is missing, and repair requires a leader in every shard. Pass one of its"
+            " nodes as an argument. If it has lost quorum, recover it, restore it, or start it empty"
         )
     for witness in (each for each in surveys if not each.is_restored):
         for listed in witness.table.shard_list.shards:
@@ -192,13 +192,13 @@ def new_list(surveys: Sequence[Survey]) -> ShardList:
                 continue
             if found.table.stop_kind in ("replaced", "duplicate") and listed.number in witness.answering:
                 raise RepairRefused(
-                    f"another group of nodes serves as shard {listed.number}, and needs no repair. Shut down"
-                    " the nodes that you have named for that shard. Their data has any writes that they took"
+                    f"another Raft group is running as shard {listed.number} and needs no repair. Shut down"
+                    " the nodes you specified for that shard. Any writes they accepted remain on their disks"
                 )
             if not found.is_restored or listed.number in witness.answering:
                 raise RepairRefused(
-                    f"shard {witness.group.number} works with another group as shard {listed.number}. To"
-                    " replace that group, stop all its nodes. To repair a copy, name only nodes of the copy"
+                    f"shard {witness.group.number} uses another Raft group as shard {listed.number}. To"
+                    " replace that group, stop all its nodes. To repair a clone, specify only its own nodes"
                 )
     revision = 1 + max(each.table.shard_list.revision for each in surveys)
     shards = tuple(each.group for each in surveys)
@@ -209,7 +209,7 @@ def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement
     """Return the Raft groups that earlier repairs have replaced, and those that this repair replaces.
 
     `revision` is the revision of the new shard list. The lists inside restored backups are ignored: a backup
-    may have been restored as a second cluster, and the groups that it names then still serve the original.
+    may have been restored as a second cluster, in which case the groups it lists still serve the original.
     """
     lists = [each.table.shard_list for each in surveys if not each.is_restored]
     ids = {each.group.number: each.group.cluster_id for each in surveys}
@@ -221,14 +221,14 @@ def _replacements(surveys: Sequence[Survey], revision: int) -> tuple[Replacement
 
 
 def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
-    """Decide the owner and epoch of every slot, for the shards that were restored from backups to store.
+    """Compute the owner and epoch of every slot, to be stored by the restored shards.
 
     `surveys` has the state of all shards, of which at least one must be restored. The rules are:
 
-    1. If the intact shards say that one of them owns the slot, it stays there. A backup can't override
-       that, because it may be from before an earlier restore, and have epochs that no longer count.
-    2. Otherwise the record with the highest epoch in any shard decides, if it names a restored shard.
-    3. Otherwise the slot's last move was lost. A restored shard gets the slot at a higher epoch,
+    1. If the intact shards say that one of them owns the slot, it stays there. A backup cannot override
+       this, because it may predate an earlier restore and have epochs that are no longer valid.
+    2. Otherwise the record with the highest epoch in any shard wins, if its owner is a restored shard.
+    3. Otherwise the slot's last migration was lost. A restored shard gets the slot at a higher epoch,
        preferably one that has the slot's data.
     """
     running = [each.table for each in surveys if not each.is_restored]
@@ -247,7 +247,7 @@ def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
         if by_running.owner in running_numbers:  # rule 1
             claim = by_running
             if open_epochs.get((slot, claim.owner)) == claim.epoch and not claim.has_arrived:
-                # With the move's own epoch, the target would answer "done" although it lacks the rows.
+                # With the migration's own epoch, the target would reply "done" without having the rows.
                 claim = replace(claim, epoch=claim.epoch - 1)
         elif by_all.owner in restored:  # rule 2
             claim = by_all
@@ -261,14 +261,14 @@ def new_claims(surveys: Sequence[Survey]) -> tuple[Claim, ...]:
 def _open_moves(
     running: list[SlotTable], restored: Container[int], all_claims: list[Claim]
 ) -> tuple[list[Claim], dict[tuple[int, int], int]]:
-    """For a repair, find the unfinished slot moves that had in fact arrived before their target was restored.
+    """For a repair, find the unfinished migrations that had in fact arrived before their target was restored.
 
-    `running` are the slot tables of the intact shards, whose outgoing moves are examined. `restored` are the
-    numbers of the restored shards, and `all_claims` all known records of slot owners.
+    `running` are the slot tables of the intact shards, whose outgoing migrations are checked. `restored` are
+    the numbers of the restored shards, and `all_claims` are all known slot ownership records.
 
-    Return two things: ownership records for the targets of the arrived moves, and the epochs of all other
-    moves by (slot, source shard). One arrived slot proves a whole move, because the target may have passed on
-    only some of the slots.
+    Return the ownership records for the targets of the arrived migrations, and the epochs of all other
+    migrations by (slot, source shard). One arrived slot is proof for the whole migration, because the target
+    may have passed on only some of the slots.
     """
     newest = _by_slot(all_claims)
     arrived = []
@@ -288,8 +288,8 @@ def shared_source(surveys: Sequence[Survey]) -> int | None:
     """Choose the shard from which restored shards copy the users and cluster settings during a repair.
 
     Return its number, or None if no shard has them. An intact shard is preferred, so that a restore does not
-    bring back a deleted user or an old password. The last choices are a backup from before sharding, whose
-    users are the oldest, and a second shard 1 made by mistake, which never had them.
+    bring back a deleted user or an old password. The last resorts are a pre-sharding backup, which has the
+    oldest users, and a duplicate shard 1 created by mistake, which never had them.
     """
     ranks = [
         (
@@ -310,7 +310,7 @@ def slots_of(claims: Iterable[Claim], owner: int) -> SlotRanges:
 
 
 def complete_slots(table: SlotTable, owned: SlotRanges) -> SlotRanges:
-    """Return the slots whose data a shard has in full: the `owned` ones, and those of its outgoing move."""
+    """Return the slots for which a shard has all data: the `owned` slots and those it is migrating away."""
     return union(owned, table.outgoing.move.slots if table.outgoing else ())
 
 
@@ -354,7 +354,7 @@ def read_step(text: bytes) -> Fence | Settle:
     else:
         is_valid = are_in_range and all(shard.nodes for shard in step.shard_list.shards)
     if not is_valid:
-        raise CommandError(Error("ERR invalid step: it lacks slots or nodes"))
+        raise CommandError(Error("ERR invalid step: missing slots or nodes"))
     return step
 
 
@@ -362,7 +362,7 @@ def repair_command(group: ListedShard, step: RepairStep) -> list[bytes]:
     """Encode a repair `step` as an internal write command for the shard `group`.
 
     `AskSurvey` and `AskShared` reply with JSON. `Fence` and `Settle` reply with 1, or with 0 if the step is
-    outdated.
+    stale.
     """
     return [REPAIR_COMMAND.name, msgpack.encode((group, step))]
 
@@ -375,12 +375,12 @@ def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
         # The shard may have stopped since the step was submitted.
         group = replace(group, cluster_id=table.id_in(group_id_of(group.cluster_id)))
     elif group.number == FIRST_SHARD:
-        # Without a table it takes no writes. So any keys are from a backup that is older than `shard init`.
+        # Without a table, the shard accepts no writes, so any keys are from a pre-sharding backup.
         owned = ALL_SLOTS if keyspace.counts_by_db() else ()
-        epoch = 1 if owned else 0  # an empty group has the lowest, so that other claims win
+        epoch = 1 if owned else 0  # an empty group gets the lowest epoch, so that other claims win
         table = SlotTable(FIRST_SHARD, _NO_GROUP, (Claim(0, SLOT_COUNT, epoch, FIRST_SHARD),))
     else:
-        return try_again("the shard has no slot table yet; the log of its leader says why")
+        return try_again("the shard has no slot table yet; check its leader's log")
     version = shared_version(keyspace, table)
     match step:
         case AskSurvey(answering):
@@ -393,7 +393,7 @@ def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
             return int(fence(keyspace, table, owned, step))
         case Settle() if step.cluster_ids.get(table.shard) == group.cluster_id:
             return 1 if table.cluster_id == group.cluster_id else settle(keyspace, table, step)
-    return Error("ERR the step is for another group of nodes; run the repair again")
+    return Error("ERR the repair step is for a different Raft group; run the repair again")
 
 
 #: The internal write command that runs a `RepairStep`. Clients can't send it.
@@ -403,7 +403,7 @@ REPAIR_COMMAND: Final = CommandSpec(
 
 
 def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) -> bool:
-    """Store the shard list of a repair, so that this shard refuses messages of replaced Raft groups.
+    """Store the shard list of a repair, so that this shard rejects messages from replaced Raft groups.
 
     Nothing changes if the stored list is at least as new. Return True if the shard now has the list of
     `step`.
@@ -421,18 +421,18 @@ def fence(keyspace: Keyspace, table: SlotTable, owned: SlotRanges, step: Fence) 
 
 
 def settle(keyspace: Keyspace, table: SlotTable, step: Settle) -> Reply:
-    """End the repair of a restored shard: store the slot owners of `step`, and serve its slots again.
+    """Complete the repair of a restored shard: store the slot owners in `step`, and resume serving slots.
 
-    Return 1, or 0 if the step is outdated, or TRYAGAIN while the shard is cleaning up. The rows of slots that
+    Return 1, or 0 if the step is stale, or TRYAGAIN while the shard is cleaning up. The rows of slots that
     now belong to other shards are purged later.
     """
     if step.cluster_ids != _ids_in(table.shard_list):  # another shard was restored since the surveys
         return 0
     if read_relocation(keyspace) is not None:  # the purge would delete the pages of renamed collections
-        return try_again("it completes the work of `raftkv shard init`")
+        return try_again("the shard is still completing `raftkv shard init`")
     owned = slots_of(step.claims, table.shard)
     if has_rows(keyspace, minus(owned, complete_slots(table, owned_slots(keyspace)))):
-        return try_again("it deletes incomplete copies of its lost slots")
+        return try_again("the shard is still purging incomplete copies of its lost slots")
     if step.shared is not None:
         is_empty = table.cluster_id == _NO_GROUP and not owned_slots(keyspace)
         is_new = table.stop_kind == "duplicate" and not has_functions(keyspace)

@@ -1,8 +1,8 @@
-"""The shared rows: the users and cluster settings, which shard 1 changes and the other shards copy.
+"""Copies the users and cluster settings (the *shared rows*) from shard 1 to the other shards.
 
-A copy has all of these rows, as one node of shard 1 has stored them, and their `SharedVersion`. Copies may be
-repeated or arrive late, so a shard only takes one that is newer than its own. The first copy of a new shard
-also has the functions. Afterwards each shard keeps its own.
+A copy contains all shared rows, as stored on one node of shard 1, and their `SharedVersion`. Copies may be
+duplicated or delayed, so a shard accepts only a copy that is newer than its own. A new shard's first copy
+also includes the functions. After that, each shard manages its own functions.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.resp.replies import OK, Error, Reply, try_again
 from raftkv.server.sharding.state.table import SharedVersion, read_table, write_table
 
-#: The write that stores a `SharedCopy`. Only the node submits it.
+#: The internal write command that stores a `SharedCopy`. Clients can't send it.
 STORE_COPY: Final = b"\x00store-shared"
 
 _SHARED_ROWS: Final = (layout.USERS_FIRST, layout.next_prefix(layout.CONFIG_VERSION_ROW))
@@ -29,7 +29,7 @@ _FUNCTION_ROWS: Final = (bytes((layout.FUNCTIONS,)), bytes((layout.FUNCTIONS + 1
 
 
 class SharedCopy(Struct, array_like=True, tag=True):
-    """A copy of all users and cluster settings, as one shard sends it to another."""
+    """A snapshot of all users and cluster settings, sent from one shard to another."""
 
     version: SharedVersion
     rows: dict[bytes, bytes]
@@ -40,7 +40,7 @@ class SharedCopy(Struct, array_like=True, tag=True):
 class ChangeOutcome(Struct, array_like=True, tag=True):
     """The result of a command that changes users or cluster settings in shard 1."""
 
-    #: The text of an error, the count of ACL DELUSER, or None for OK.
+    #: An error message, the count returned by ACL DELUSER, or None for OK.
     result: bytes | int | None
     #: A version that includes the change, and the shards that were listed by then. None after an error.
     version: SharedVersion | None = None
@@ -74,16 +74,16 @@ def make_copy(stored: Keyspace, version: SharedVersion, *, is_first: bool) -> Sh
 
 
 def take_copy(keyspace: Keyspace, copy: SharedCopy) -> Reply:
-    """Replace this shard's users and cluster settings by `copy`, unless they are at least as new.
+    """Replace this shard's users and cluster settings with `copy`, unless they are at least as new.
 
-    A restore of shard 1 takes its version numbers back, and gives it another cluster id. The shard list
-    decides which id is current. Any copy with that id is newer than one with a former id, and a copy with
-    another id gets TRYAGAIN.
+    Restoring shard 1 rolls back its version numbers and changes its cluster id. The shard list determines
+    which id is current. A copy with that id supersedes any copy with a previous id, and a copy with any other
+    id is rejected with TRYAGAIN.
     """
     table = read_table(keyspace)
     first = table and table.shard_list.find(FIRST_SHARD)
     if table is None or first is None or first.cluster_id != copy.version.cluster_id:
-        return try_again("the copy is not from the shard 1 of this shard's list")
+        return try_again("the copy is not from the Raft group registered as shard 1")
     if includes(table.copied, copy.version):
         return OK
     replace_shared_rows(keyspace, copy, with_functions=table.copied is None)
@@ -93,12 +93,12 @@ def take_copy(keyspace: Keyspace, copy: SharedCopy) -> Reply:
 
 def replace_shared_rows(keyspace: Keyspace, copy: SharedCopy, *, with_functions: bool) -> None:
     rows = keyspace.rows
-    rows.size_bytes_max = sys.maxsize  # shard 1 has bounded their size
+    rows.size_bytes_max = sys.maxsize  # shard 1 already enforced the size limit
     before = dict(rows.scan(*_SHARED_ROWS))
     for row_key in sorted(before.keys() | copy.rows.keys()):
         if before.get(row_key) != copy.rows.get(row_key):
             rows.put(row_key, copy.rows.get(row_key))
-    # Nodes adopt the settings when this row is stored. It may be equal or missing after a restore.
+    # Writing this row makes nodes reload the settings. After a restore, it may be unchanged or missing.
     rows.put(layout.CONFIG_VERSION_ROW, copy.version.number.to_bytes(8))
     if with_functions:
         for row_key, row in copy.function_rows.items():
@@ -112,7 +112,7 @@ def has_functions(keyspace: Keyspace) -> bool:
 def has_own_rows(keyspace: Keyspace) -> bool:
     """True if a Raft group has users, cluster settings or functions.
 
-    As a new shard, the group would get those of shard 1 instead.
+    Such a group cannot become a new shard, because shard 1's copy would overwrite them.
     """
     ranges = (
         (layout.USERS_FIRST, layout.ACL_VERSIONS_FIRST),

@@ -1,4 +1,4 @@
-"""Connects the executor to a shard's own rows: the slot table, and the rows of slots that move."""
+"""Connects the executor to a shard's stored state: the slot table and the rows of migrating slots."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class StoredShard:
 
 
 def shard_writes(settings: ServerSettings) -> list[CommandSpec]:
-    """Return the internal commands with which a node changes its shard. Clients can't send them."""
+    """Return the internal commands that modify a shard's state. Clients can't send them."""
     store_copy = CommandSpec(
         name=STORE_COPY, arity=2, flags=frozenset({"write"}), handler=partial(_on_copy, settings)
     )

@@ -1,15 +1,15 @@
-"""What a shard stores about slots and about the other shards. The values are MessagePack:
+"""A shard's persistent record of slot ownership and of the other shards, stored as MessagePack:
 
     09 | 00   ->  the ranges of slots that the shard serves; see `keyspace.ownership`
     09 | 01   ->  `SlotTable`
-    09 | 02   ->  the `CopyPosition` of the incoming move
+    09 | 02   ->  the `CopyPosition` of the incoming migration
 
 A cluster without these rows is not sharded.
 
 Invariants:
 * At most one shard serves a slot.
-* A shard's epoch of a slot rises when the shard begins to send the slot, or has received it. It falls only in
-  a restore.
+* A slot's epoch in a shard's table increases when the shard starts sending the slot or finishes receiving it.
+  Only a restore can decrease it.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from raftkv.server.core.keyspace.slots import SLOT_COUNT
 #: Why a shard needs a repair if its slot table was written by another Raft group.
 RESTORED: Final = "was restored or recovered"
 
-ProofKind = Literal["outdated", "replaced", "duplicate"]
+ProofKind = Literal["stale", "replaced", "duplicate"]
 
 
 class Move(Struct, frozen=True, array_like=True):
-    """One attempt to hand slots over. No two attempts are equal, because each raises the slots' epoch."""
+    """Identifies one slot migration attempt. Attempts are unique, because each increases the slots' epoch."""
 
     source: int
     target: int
@@ -48,13 +48,13 @@ class Move(Struct, frozen=True, array_like=True):
 
 
 class Outgoing(Struct, frozen=True, array_like=True):
-    """The state of a slot move, as its source shard stores it."""
+    """The state of a slot migration, as stored by its source shard."""
 
     move: Move
-    #: True if the move goes on even if the clocks of the two shards differ.
+    #: True if the migration continues despite clock skew between the two shards.
     ignores_clocks: bool = False
-    #: The entry with which the source has stopped serving the slots. 0 until then. This is never undone.
-    #: Earlier writes of that entry may change the slots' rows. No later entry does, until the move ends.
+    #: The log index at which the source irrevocably stopped serving the slots. 0 until then. Earlier writes
+    #: in the same entry may change the slots' rows. No later entry does, until the migration ends.
     release_index: int = 0
 
     @property
@@ -63,48 +63,48 @@ class Outgoing(Struct, frozen=True, array_like=True):
 
 
 class Ended(Struct, frozen=True, array_like=True):
-    """A slot move that its source shard has finished or cancelled."""
+    """A slot migration that its source shard finished or canceled."""
 
     move: Move
-    #: Why the move was cancelled. "" if it has succeeded.
+    #: Why the migration was canceled. "" if it succeeded.
     failure: str
 
 
 class CopyPosition(Struct, frozen=True, array_like=True):
-    """How far the target of a slot move has come: in the scan of the rows, and in the source's log.
+    """The target's progress in a slot migration: a position in the row scan and one in the source's log.
 
     Invariant: the target's copy of a row before `cursor` differs from the source's row only if the source's
-    log changes that row after the place that `index` and `logged_key` name.
+    log changes that row after the position given by `index` and `logged_key`.
     """
 
-    #: The scan continues with this row key. Like `logged_key`, it lacks the byte of the database.
+    #: The row key at which the scan resumes. Like `logged_key`, it omits the database byte.
     cursor: bytes
-    #: The changes of all entries up to this one were sent, and those of the next one up to `logged_key`.
+    #: All changes up to this log index were sent, plus the next entry's changes up to `logged_key`.
     index: int
     logged_key: bytes = b""
 
 
 class Claim(Struct, frozen=True, array_like=True):
-    """The owner of the slots [first, end), as one shard last knew it. Each move raises their `epoch`."""
+    """One shard's record of who owns the slots [first, end). Each migration increases their `epoch`."""
 
     first: int
     end: int
     epoch: int
     owner: int
-    #: True if the move of this epoch has reached its target. Until then, its source is the owner here.
+    #: True if this epoch's migration has reached its target. Until then, `owner` is the source.
     has_arrived: bool = False
 
     @property
     def rank(self) -> tuple[int, bool]:
         """A sort key that is higher for the newer of two ownership records of the same slot.
 
-        The higher epoch wins. Within one move's epoch, the record that the slot has arrived is the newer one.
+        The higher epoch wins. Within an epoch, the record that shows the migration as complete wins.
         """
         return self.epoch, self.has_arrived
 
 
 class ShardNode(Struct, frozen=True, array_like=True):
-    """The addresses of a member of a shard."""
+    """The addresses of a shard member."""
 
     node_id: int
     host: str
@@ -119,7 +119,7 @@ class ShardNode(Struct, frozen=True, array_like=True):
     zone: str = ""
 
     def port_for(self, *, is_tls: bool) -> int:
-        """Return the node's TLS port if the client uses TLS and there is one, else its plain port."""
+        """Return the node's TLS port if the client uses TLS and there is one, else its plaintext port."""
         return self.tls_port if is_tls and self.tls_port else self.port
 
 
@@ -137,32 +137,32 @@ def group_id_of(cluster_id: bytes) -> bytes:
 
 
 class Replacement(Struct, frozen=True, array_like=True):
-    """Records that a repair has replaced the group `cluster_id`, in this `revision` of the shard list."""
+    """Records that a repair replaced the group `cluster_id` in this `revision` of the shard list."""
 
     cluster_id: bytes
     revision: int
 
 
 class Proof(Struct, frozen=True, array_like=True):
-    """Why a shard must stop serving: it is outdated, replaced or a duplicate. See `proofs`."""
+    """Why a shard must stop serving requests: it is stale, replaced or a duplicate. See `proofs`."""
 
     kind: ProofKind
-    #: The reason for operators, as a sentence without its subject, such as "is outdated: ...".
+    #: The reason shown to operators, as a sentence without a subject, such as "is stale: ...".
     text: str
 
 
 class Stop(Struct, frozen=True, array_like=True):
     proof: Proof
-    #: The shard's id from now on. Its old id may stand for two histories, whose messages must not count.
+    #: The shard's new id. The old id may cover two divergent histories, so its messages must be ignored.
     next_id: bytes
 
 
 class ShardList(Struct, frozen=True, array_like=True):
-    """All shards. Shard 1 changes the list, and the others copy it."""
+    """The registry of all shards in the cluster. Shard 1 maintains it, and the other shards copy it."""
 
     revision: int = 0
     shards: tuple[ListedShard, ...] = ()
-    #: The numbers of the listed shards that get no more slots, and of the former shards. See `removal`.
+    #: The numbers of the shards that are being removed, and of those already removed. See `removal`.
     leaving: tuple[int, ...] = ()
     removed: tuple[int, ...] = ()
     #: The owners of all slots at the time of the last shard removal. No removed shard is among them.
@@ -182,7 +182,7 @@ class SharedVersion(Struct, frozen=True, array_like=True):
 
     #: The id of shard 1. A restore changes it, and only numbers with the same id can be compared.
     cluster_id: bytes
-    #: Rises with each change, by any amount.
+    #: Increases with each change, not necessarily by 1.
     number: int
 
     def includes(self, other: SharedVersion) -> bool:
@@ -191,27 +191,27 @@ class SharedVersion(Struct, frozen=True, array_like=True):
 
 
 class SlotTable(Struct, frozen=True, array_like=True):
-    """A shard's replicated record of the owners of all slots, the other shards, and its own slot moves."""
+    """A shard's replicated record of all slot owners, the other shards, and its own slot migrations."""
 
     shard: int
-    #: The id under which the shard has last served. A restored or stopped shard has another one: `id_in`.
+    #: The id under which the shard was last in service. For a restored or stopped shard, see `id_in`.
     cluster_id: bytes
     #: The owner and epoch of all slots, as ranges in slot order.
     claims: tuple[Claim, ...]
     shard_list: ShardList = ShardList()
     outgoing: Outgoing | None = None
     incoming: Move | None = None
-    #: The newest outgoing moves that have ended, oldest first.
+    #: The most recent outgoing migrations that have ended, oldest first.
     ended: tuple[Ended, ...] = ()
-    #: Rises whenever the shard stops serving slots. Nodes then check the slots of blocked clients and
+    #: Incremented whenever the shard stops serving slots. Nodes then check the slots of blocked clients and
     #: subscribers.
     releases_count: int = 0
-    #: Rises with each change of this table.
+    #: Incremented with each change to this table.
     revision: int = 0
     #: The version of the users and settings that were copied from shard 1. None in shard 1, and before the
     #: first copy.
     copied: SharedVersion | None = None
-    #: Why the shard has stopped itself as outdated, replaced or a duplicate. A repair resets it to None.
+    #: Why the shard stopped itself as stale, replaced or a duplicate. A repair resets it to None.
     stop: Stop | None = None
     #: The log time until which shard 1 may turn out to be a duplicate. 0 once it has listed another shard.
     new_until_ms: int = 0
@@ -223,14 +223,14 @@ class SlotTable(Struct, frozen=True, array_like=True):
     def id_in(self, group_id: bytes) -> bytes:
         """Return the current id of the shard, given the id of the Raft group that stores this table.
 
-        Normally that is the table's `cluster_id`. A shard that has found itself outdated or replaced has a
+        This is normally the table's `cluster_id`. A shard that stopped itself as stale or replaced has a
         new id, `stop.next_id`. If the table was restored into another Raft group, the result is `group_id`.
         """
         own_id = self.cluster_id if self.stop is None else self.stop.next_id
         return own_id if group_id_of(own_id) == group_id else group_id
 
     def repair_reason(self, group_id: bytes) -> str:
-        """Return why the shard needs `raftkv shard repair` before it may serve, or "" if it does not.
+        """Return why the shard needs `raftkv shard repair` before it can serve requests, or "" if it doesn't.
 
         `group_id` is the id of the Raft group that stores this table. A restore changes that id.
         """
@@ -243,7 +243,7 @@ class SlotTable(Struct, frozen=True, array_like=True):
         return self.shard in self.shard_list.removed
 
     def epoch_of(self, slots: SlotRanges) -> int:
-        """Return the highest epoch that this table records for any of `slots`. Each move raises the epoch."""
+        """Return the highest epoch recorded for any of `slots`. Each migration increases a slot's epoch."""
         epochs = [claim.epoch for claim in self.claims for _ in range(claim.first, claim.end)]
         return max(max(epochs[first:end]) for first, end in slots)
 
@@ -258,17 +258,17 @@ class SlotTable(Struct, frozen=True, array_like=True):
 
 
 def claims_in(tables: Iterable[SlotTable]) -> list[Claim]:
-    """Return what the slot `tables` say about the owners of slots, as one list without duplicates.
+    """Return the slot ownership records from all `tables`, as one list without duplicates.
 
-    Claims in which a shard names itself come last, so that they win a tie in `newest_claims`. Only the moves
-    of an outdated shard can cause a tie.
+    A shard's claims to its own slots come last, so that they win a tie in `newest_claims`. Only migrations
+    from a stale shard can cause a tie.
     """
     found = [(claim.owner == table.shard, claim) for table in tables for claim in table.claims]
     return [claim for _, claim in sorted(dict.fromkeys(found), key=lambda each: each[0])]
 
 
 def newest_claims(claims: Iterable[Claim]) -> tuple[Claim, ...]:
-    """Merge `claims`, records of who owns a slot range, by keeping the newest record for each slot.
+    """Merge the slot ownership records `claims`, keeping the latest record for each slot.
 
     The result covers all slots in order. A slot that no record covers gets the owner 0.
     """
@@ -308,7 +308,7 @@ def shared_version(keyspace: Keyspace, table: SlotTable | None) -> SharedVersion
 
 
 def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None = None) -> None:
-    """Store the slot `table` with its next revision. If given, `owned` become the slots that are served."""
+    """Store the slot `table` and increment its revision. If `owned` is given, serve exactly those slots."""
     keyspace.rows.put(SLOT_TABLE_ROW, msgpack.encode(replace(table, revision=table.revision + 1)))
     if table.incoming is None:
         keyspace.rows.put(POSITION_ROW, None)
@@ -316,7 +316,7 @@ def write_table(keyspace: Keyspace, table: SlotTable, owned: SlotRanges | None =
 
 
 def owned_slots(keyspace: Keyspace) -> SlotRanges:
-    """Return the slots that a shard serves. If it waits for a repair, return its former slots."""
+    """Return the slots that a shard serves, or the slots that it last served if it is awaiting repair."""
     assert keyspace.ownership is not None, "the cluster is not sharded"
     if keyspace.ownership.is_restored:
         return decode_ranges(keyspace.rows.get(OWNED_SLOTS_ROW) or b"")
@@ -339,5 +339,5 @@ def is_partition(shares: Iterable[SlotRanges]) -> bool:
 
 
 def slots_text(slots: SlotRanges) -> str:
-    """Return slots as operators write them: `0-99,200`."""
+    """Format slot ranges for display, such as `0-99,200`."""
     return ",".join(f"{first}-{end - 1}" if end - first > 1 else str(first) for first, end in slots)

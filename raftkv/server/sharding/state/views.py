@@ -1,4 +1,4 @@
-"""The JSON replies that describe shards. The command line decodes them without importing the server."""
+"""The JSON replies that describe shards. The CLI decodes them without importing the server."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class ShardState(Struct):
     nodes: list[tuple[str, int]]
     keys_count: int
     size_bytes: int
-    #: Why the shard does not serve, or does not report to the node that was asked. "" if all is well.
+    #: Why the shard is unavailable, or sends no reports to the responding node. "" if it is healthy.
     failure: str
     outgoing: Outgoing | None
     incoming: Move | None
@@ -30,28 +30,27 @@ class ShardState(Struct):
     #: The id of the shard's Raft group, in hex digits.
     cluster_id: str
     shared: SharedVersion | None
-    #: The URL of one node, if possible the master. "" if none has an HTTP port.
+    #: The URL of one node, preferably the master. "" if no node has an HTTP port.
     http_url: str
 
 
 class ClusterView(Struct):
-    """All shards, as one node sees them."""
+    """One node's view of all shards: the reply to RAFT SHARDS."""
 
-    #: The number of the answering node's shard.
+    #: The responding node's shard number.
     own_number: int
     is_leader: bool
     shards: list[ShardState]
-    #: The rows sent so far in the shard's outgoing move. Only the leader knows this, and the move's
-    #: `blocker`.
+    #: The rows sent so far in the outgoing migration, and why it is blocked. Only the leader reports these.
     sent_rows_count: int
     blocker: str
-    #: By number: what the removal of a shard waits for. Only shard 1 knows that exactly.
+    #: Why each pending removal is blocked, by shard number. Only shard 1 reports the exact reason.
     leaving: dict[int, str]
     removed: tuple[int, ...]
 
     @property
     def own(self) -> ShardState | None:
-        """The state of the answering node's own shard. None if that shard was removed."""
+        """The state of the responding node's own shard. None if that shard was removed."""
         return next((shard for shard in self.shards if shard.number == self.own_number), None)
 
 
@@ -61,13 +60,13 @@ class InitState(Struct):
     `raftkv shard init` uses it to explain what sharding will change for clients, and to show its progress.
     """
 
-    #: The number of the node's shard, from its slot table or its settings. 0 if neither names a shard.
+    #: The node's shard number, from its slot table or its settings. 0 if neither has one.
     shard: int
     has_table: bool
     replaces_first_shard: bool
     is_importing: bool
     is_low_on_space: bool
     keys_by_db: dict[int, int]
-    #: By client host: the number of connections to the node's standalone ports that use database 0.
+    #: The number of standalone connections that use database 0, by client host.
     clients_by_host: dict[str, int]
     relocation: Relocation | None
