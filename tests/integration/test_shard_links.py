@@ -115,5 +115,5 @@ def test_a_shard_whose_certificate_is_of_another_ca_is_named_until_it_is_right_a
         second.terminate()
         config.write_text(right)
         second.start()
-        wait_until(lambda: "shard 2 reports again" in first.log_text(), "the link")
+        wait_until(lambda: "shard 2 is available again" in first.log_text(), "the link")
         cluster.run("move", SLOT, "--to", "2")

@@ -49,7 +49,7 @@ def test_clients_follow_a_cluster_that_becomes_sharded_and_has_a_shard_restored(
         done = raftkv("restore", backup, "--config", "node.toml", cwd=second.directory)
         assert done.returncode == 0, done.stderr
         cluster.shard(2).start_and_wait()
-        assert "all shards serve their slots" in cluster.run("repair")
+        assert "all shards are serving their slots" in cluster.run("repair")
         cluster.wait_until_whole()
         assert client.mget_nonatomic(KEYS) == [key.encode() for key in KEYS]
         assert " shard 1 node 1 " in first.log_text()
@@ -74,7 +74,7 @@ def test_up_spreads_the_slots_once(tmp_path: Path) -> None:
         assert slots() == [[[0, 5460]], [[5461, 10921]], [[10922, 16383]]]
         for number in range(100):
             assert up.client().set(f"key{number}", number)
-        assert "71 of them were moved" in run("move", "5400-5470", "--to", "3")
+        assert "(71 moved)" in run("move", "5400-5470", "--to", "3")
         command = ["redis-cli", "--cluster", "check", f"127.0.0.1:{port}"]
         wait_until(
             lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0, "the check"

@@ -56,11 +56,13 @@ def test_a_change_at_one_node_holds_in_all_shards(tmp_path: Path) -> None:
         assert all(redis_cli(node, "PING").startswith("NOAUTH") for node in cluster.nodes)
 
         third.kill()
-        assert redis_cli(second, "-a", "new", "ACL", "DELUSER", "shop").endswith("these still lag: shard 3")
+        assert redis_cli(second, "-a", "new", "ACL", "DELUSER", "shop").endswith(
+            "has not yet reached shard 3"
+        )
         third.start()
         wait_until(lambda: redis_cli(third, "-a", "new", "ACL", "USERS") == "default", "shard 3 to catch up")
 
         first.kill()
-        refusal = "CLUSTERDOWN users and cluster settings can't change without shard 1"
+        refusal = "CLUSTERDOWN cannot change users or cluster settings without shard 1"
         assert redis_cli(second, "-a", "new", "CONFIG", "SET", "maxmemory", "0").startswith(refusal)
         assert redis_cli(second, "-a", "new", "SET", "c", "1") == "OK"

@@ -32,7 +32,7 @@ _SERVER = {*_OPTIONAL, "rocksdict", "lupa", "uvloop", "raftkv.engine.engine", "r
 _SERVER_AND_KEYSPACE = {*_SERVER, "raftkv.server.core.command_table", "raftkv.server.core.keyspace.keyspace"}
 _ALL_HEAVY = {*_SERVER_AND_KEYSPACE, "rich", "msgspec"}
 
-_NO_NODE = "127.0.0.1:1 can't be reached"
+_NO_NODE = "127.0.0.1:1 is unreachable"
 #: By command line: a part of its output, and the modules that it must not import.
 CASES = {
     "--help": ("Run one node", _ALL_HEAVY),

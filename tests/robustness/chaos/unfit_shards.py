@@ -62,7 +62,7 @@ class Bench:
 def full_disk(bench: Bench) -> Iterator[str]:
     bench.disk.fill(spare_bytes=8 << 20)
     wait_until(lambda: "[writes_refused]" in bench.target.log_text(), "the target to notice its full disk")
-    yield "shard 2 refuses the slots: it is short of disk space"
+    yield "shard 2 rejected the slots: it is low on disk space"
     bench.disk.free()
     wait_until(lambda: "[writes_accepted]" in bench.target.log_text(), "the target to notice its free disk")
 
@@ -72,7 +72,7 @@ def wrong_clock(bench: Bench) -> Iterator[str]:
     """The time of a running shard does not follow its clocks backwards, so the wrong one is ahead."""
     bench.clocks.jump(bench.target.node_id, seconds=3600)
     wait_until(lambda: cluster_lead_seconds(bench.target), "the clock to jump")
-    yield "the clocks of the shards 1 and 2 differ by "
+    yield "clock skew between shards 1 and 2 is "
     bench.clocks.jump(bench.target.node_id, seconds=0)
 
     def is_reset() -> bool:

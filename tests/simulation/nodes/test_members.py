@@ -197,7 +197,7 @@ async def test_a_drain_waits_for_the_previous_node_unless_all_drain(world: World
     await world.cli("drain", node=first, code=1)
 
     result = await world.cli("drain", "--timeout", 0.5, node=second, code=1)
-    assert f"raftkv: {second.address} may not stop after 0.5 s: " in result.stderr
+    assert f"raftkv: {second.address} is not safe to stop after 0.5 s: " in result.stderr
     first.start()
     await world.cli("drain", node=second)
     await world.check_equal(group)

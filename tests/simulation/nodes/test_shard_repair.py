@@ -95,11 +95,11 @@ async def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(worl
     assert "shard 1 was restored or recovered" in (await world.cli("status", node=one, code=3)).stdout
     repair = partial(shard, world, one, "repair")
     assert "shard 2 is missing" in await repair("--whole-cluster", code=1)
-    assert "name only nodes of the copy" in await repair(second.address, code=1)
+    assert "specify only its own nodes" in await repair(second.address, code=1)
     assert "add --whole-cluster" in await repair(two.address, code=1)
     assert "nothing was changed" in await repair(two.address, "--dry-run")
-    assert "all shards serve their slots" in await repair(two.address, "--whole-cluster")
-    assert "no shard needs a repair" in await repair()
+    assert "all shards are serving their slots" in await repair(two.address, "--whole-cluster")
+    assert "no shard needs repair" in await repair()
     await shard(world, one, "move", "8000-8999", "--to", 1)
     assert await values_at(world, one) == OLD
     assert await listed(world, one, "nodes") == [[one.address], [two.address]]
@@ -130,7 +130,7 @@ async def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(wor
         }
     ]
     assert "add --accept-loss" in await repair(code=1)
-    assert "LOST ALL KEYS of 300 slots: 0-299" in await repair("--accept-loss")
+    assert "LOST ALL KEYS in 300 slots: 0-299" in await repair("--accept-loss")
     expected = {
         key: None if slot < 300 else b"old" if 8192 <= slot < 16000 else b"new" for key, slot in SLOTS.items()
     }
@@ -165,7 +165,7 @@ async def test_a_repair_names_a_refused_password_and_outlasts_the_copy_of_the_us
     assert "requires a password" in refusal
     assert "is missing" not in refusal
     repaired = await shard(world, first, "repair", "--accept-loss", "--password", "another password")
-    assert "LOST ALL KEYS of 10 slots: 0-9" in repaired
+    assert "LOST ALL KEYS in 10 slots: 0-9" in repaired
 
 
 @scenario
@@ -181,8 +181,8 @@ async def test_a_shard_on_an_old_volume_stops_and_is_repaired_only_with_consent(
     await start(world, first)
     await world.until(partial(world.logged, "shard_needs_repair", on=first), "shard 1 has stopped")
     for node in (first, second):
-        assert "is outdated: " in (await world.cli("status", node=node, code=3)).stdout
-    assert "writes beside the owner of 300 slots: 0-299" in await shard(world, second, "repair", code=1)
+        assert "is stale: " in (await world.cli("status", node=node, code=3)).stdout
+    assert "split-brain writes to 300 slots: 0-299" in await shard(world, second, "repair", code=1)
     assert "this shard is outdated" in str(await first.call("DBSIZE"))
     assert "DELETES ITS KEYS" in await shard(world, second, "repair", "--accept-loss")
     await shard(world, first, "move", "0-299", "--to", 1)

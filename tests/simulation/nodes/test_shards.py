@@ -95,7 +95,7 @@ async def test_counters_are_exact_while_slots_move_and_leaders_crash(
             leader.start()
         done = await world.wait(move)
         assert done.returncode == 0, done.stderr
-        assert f"shard {number} owns the slots 0-1023; 1024 of them were moved" in done.stdout
+        assert f"shard {number} owns slots 0-1023 (1024 moved)" in done.stdout
     must_stop.set()
     await workers
 
@@ -130,7 +130,7 @@ async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: Wo
     explained = " ".join((await shard(world, follower, "init", "--dry-run")).split())
     assert "Database 0 (309 keys)" in explained
     assert "databases 1 to 15 (1 key)" in explained
-    assert f"by 1 connection of standalone or Sentinel clients (1 from {world.client.ip})" in explained
+    assert f"by 1 connection from standalone or Sentinel clients (1 from {world.client.ip})" in explained
     assert "`SWAPDB 0 2`" in explained
     assert "use --yes" in await shard(world, follower, "init", code=1)
     assert await standalone(0, "GET", "key1") == b"1"
@@ -173,7 +173,7 @@ async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: Wo
 async def test_a_shard_advises_to_initialize_an_unsharded_cluster(world: World) -> None:
     (first,) = await world.bootstrap("a")
     (second,) = world.start("b", shard=2, first_shard=first.address, standalone_port=0)
-    lines = await world.until(partial(world.logged, text="can't be asked", on=second))
+    lines = await world.until(partial(world.logged, text="shard 1 is unavailable", on=second))
     assert "run `raftkv shard init` there" in lines[0].text
 
 
@@ -189,12 +189,12 @@ async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world:
     (second,) = world.start(
         "b", shard=2, first_shard=first.address, standalone_port=0, cluster_secret_file=str(secret)
     )
-    for text in ("can't be asked", "shard 1 does not report"):
+    for text in ("shard 1 is unavailable", "shard 1 does not report"):
         lines = await world.until(partial(world.logged, text=text, on=second))
         assert "cluster_secret" in lines[0].text
     assert "cluster_secret" in (await listed(world, second, "state"))[0]
     assert await listed(world, first, "shard") == [1]
-    assert "there is no shard 2, only 1" in await shard(world, first, "move", 0, "--to", 2, code=1)
+    assert "unknown shard 2 (known shards: 1)" in await shard(world, first, "move", 0, "--to", 2, code=1)
     await shard(world, first, "move", "5-1", "--to", 2, code=2)
 
 
@@ -208,8 +208,8 @@ async def test_a_move_takes_slots_from_several_shards_once(world: World) -> None
         "would move 61 slots from shard 1 to shard 3: 5400-5460",
         "would move 10 slots from shard 2 to shard 3: 5461-5470",
     ]
-    assert "; 71 of them were moved" in await run("move", "5400-5470", "--to", 3)
-    assert "; 0 of them were moved" in await run("move", "5400-5470", "--to", 3)
+    assert "(71 moved)" in await run("move", "5400-5470", "--to", 3)
+    assert "(0 moved)" in await run("move", "5400-5470", "--to", 3)
     await until_listed(world, first, "slots", [[[0, 5399]], [[5471, 16383]], [[5400, 5470]]])
     assert await get_all(world, first, list(VALUES)) == VALUES
 
@@ -226,9 +226,9 @@ async def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(wor
 
     fourth.kill()
     assert "add --weight 4=0" in await run("rebalance", "--timeout", 3, code=1)
-    assert "shard 1 can't be removed" in await run("remove", 1, "--timeout", 3, code=1)
-    assert "there is no shard 5" in await run("rebalance", "--weight", "5=1", "--timeout", 3, code=1)
-    assert "shard 4 is removed" in await run("remove", 4)
+    assert "cannot remove shard 1" in await run("remove", 1, "--timeout", 3, code=1)
+    assert "unknown shard 5" in await run("rebalance", "--weight", "5=1", "--timeout", 3, code=1)
+    assert "shard 4 was removed" in await run("remove", 4)
 
     rebalance = "rebalance", "--weight", "1=30"
     assert (await run(*rebalance, "--dry-run")).splitlines() == [
@@ -239,14 +239,14 @@ async def test_a_cluster_grows_and_shrinks_although_a_command_is_interrupted(wor
     await world.event("slots_moved")
     assert interrupted.is_alive
     interrupted.kill()
-    assert "each shard has its share" in await run(*rebalance)
+    assert "slots are balanced" in await run(*rebalance)
     assert json.loads(await run(*rebalance, "--json")) == []
     assert await counts() == [15360, 512, 512]
 
     assert (await run("remove", 3, "--dry-run")).splitlines()[1:] == ["would remove shard 3"]
     await run("remove", 3)
     assert await counts() == [15360, 1024]
-    assert await run("remove", 3) == "shard 3 is removed; stop its nodes, and delete their data\n"
+    assert await run("remove", 3) == "shard 3 was removed; stop its nodes and delete their data\n"
     assert "shard 3 was removed" in await run("move", 0, "--to", 3, code=1)
     assert await get_all(world, first, list(VALUES)) == VALUES
 

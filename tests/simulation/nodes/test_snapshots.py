@@ -59,5 +59,5 @@ async def test_a_node_that_waits_for_its_first_snapshot_gives_no_slot_map(world:
     wiped.start()
     await world.until(lambda: wiped.server)
     for name in ("SLOTS", "SHARDS", "NODES", "INFO"):
-        assert "ask another node" in str(await wiped.call("CLUSTER", name, port=CLUSTER_PORT))
+        assert "try another node" in str(await wiped.call("CLUSTER", name, port=CLUSTER_PORT))
     await until_status_says(world, wiped, "is waiting for its initial sync")

@@ -231,7 +231,7 @@ def test_too_late_is_said_with_what_it_waited_for() -> None:
         async with connected(member, timeout_seconds=0.3) as cluster:
             await cluster.members()
 
-    with pytest.raises(AdminError, match=r"^not complete after 0\.3 s: no leader is known$"):
+    with pytest.raises(AdminError, match=r"^timed out after 0\.3 s: no known leader$"):
         asyncio.run(work())
 
 
@@ -322,7 +322,7 @@ def test_another_member_is_asked_when_one_goes_away() -> None:
                 return await cluster.members()
 
     assert asyncio.run(work()) == alive.rows
-    with pytest.raises(NodeUnavailable, match="can't be reached"):
+    with pytest.raises(NodeUnavailable, match="is unreachable"):
         asyncio.run(client_of(gone).members())
 
 
@@ -354,7 +354,7 @@ def test_the_client_passes_over_nodes_that_are_down_or_removed() -> None:
                 return await client.members()
 
     assert asyncio.run(work()) == leader.rows
-    assert reporter.reasons == [f"{down} can't be reached: Connection refused", "no leader is known"]
+    assert reporter.reasons == [f"{down} is unreachable: Connection refused", "no known leader"]
 
 
 def test_an_address_must_name_exactly_one_member() -> None:
@@ -366,7 +366,7 @@ def test_an_address_must_name_exactly_one_member() -> None:
             return await id_of(cluster, ("127.0.0.1", port, port + 10_000))
 
     assert asyncio.run(find(7002)) == asyncio.run(find(7102)) == 2, "its plain port, and its TLS port"
-    with pytest.raises(AdminError, match=r"^nodes 3 and 4 have the address 127.0.0.1:7003; name one"):
+    with pytest.raises(AdminError, match=r"^nodes 3 and 4 share the address 127.0.0.1:7003; specify"):
         asyncio.run(find(7003))
     with pytest.raises(AdminError, match=r"^no member has the address 127.0.0.1:7009; the members are at "):
         asyncio.run(find(7009))
@@ -408,7 +408,7 @@ def test_members_are_shown_in_a_table() -> None:
 @pytest.mark.parametrize("host", ["a..b", "\udcff"])
 def test_what_can_be_no_host_name_is_told(host: str) -> None:
     """As raftkv status."""
-    with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
+    with pytest.raises(NodeUnavailable, match=r"is unreachable: .* is not a valid hostname"):
         asyncio.run(ClusterClient([Address(host, 1)], login=Login(), timeout_seconds=1).members())
 
 

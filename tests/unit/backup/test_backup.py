@@ -201,7 +201,7 @@ def test_wrong_bytes_make_no_backup(
 @pytest.mark.parametrize("host", ["a..b", "\udcff"])
 def test_what_can_be_no_host_name_is_told(tmp_path: Path, host: str) -> None:
     """As raftkv status."""
-    with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
+    with pytest.raises(NodeUnavailable, match=r"is unreachable: .* is not a valid hostname"):
         back_up(Address(host, 1), tmp_path / "b")
 
 
@@ -217,7 +217,7 @@ def test_what_is_no_node_is_refused(tmp_path: Path) -> None:
 
         thread = threading.Thread(target=answer)
         thread.start()
-        with pytest.raises(NodeUnavailable, match="does not speak Redis's protocol"):
+        with pytest.raises(NodeUnavailable, match="does not speak the Redis protocol"):
             back_up(Address("127.0.0.1", listener.getsockname()[1]), tmp_path / "b")
         thread.join()
 

@@ -98,7 +98,7 @@ def test_tls_applies_to_all_nodes(parse: Parse) -> None:
         ("-u a:1 -p 2", "cannot be used with --host or --port"),
         ("-u me:secret@a", "must be HOST:PORT"),
         ("-u http://:secret@a", "must be redis://"),
-        ("-u redis://:secret@a/3", "must not name a database"),
+        ("-u redis://:secret@a/3", "must not specify a database"),
         ("-u redis://:secret@a,redis://:other@b", "may differ only in host and port"),
         ("-u redis://a,rediss://b", "may differ only in host and port"),
     ],

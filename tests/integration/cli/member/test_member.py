@@ -16,9 +16,9 @@ from tests.support.ports import free_port_run
         (["member", "add", "nowhere"], "HOST:PORT[@PEER_PORT]: 'nowhere' must be HOST:PORT"),
         (["member", "add", "h:60000"], "HOST:PORT[@PEER_PORT]: 'h:60000' needs a peer port from 1 to 65535"),
         (["member", "add", "h:1@x"], "HOST:PORT[@PEER_PORT]: 'h:1@x' must be HOST:PORT"),
-        (["member", "set", ""], "ADDRESS: must name at least one node"),
-        (["member", "set", "a:1,b:1", "a:1"], "ADDRESS: names a node twice"),
-        (["member", "promote", "0"], "MEMBER: '0' must be a member's id, or its HOST:PORT"),
+        (["member", "set", ""], "ADDRESS: must specify at least one node"),
+        (["member", "set", "a:1,b:1", "a:1"], "ADDRESS: contains a duplicate node"),
+        (["member", "promote", "0"], "MEMBER: '0' must be a member ID or HOST:PORT"),
         (["member", "list", "--node", "h"], "--node: 'h' must be HOST:PORT"),
         (["transfer-leader", "--node", ":1"], "--node: ':1' must be HOST:PORT"),
     ],
@@ -33,4 +33,4 @@ def test_a_node_that_is_not_there_ends_with_code_1(tmp_path: Path) -> None:
     port = free_port_run(1)
     done = raftkv("member", "remove", "3", "--node", f"127.0.0.1:{port}", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.startswith(f"raftkv: 127.0.0.1:{port} can't be reached: ")
+    assert done.stderr.startswith(f"raftkv: 127.0.0.1:{port} is unreachable: ")

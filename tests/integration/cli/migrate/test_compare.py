@@ -220,8 +220,8 @@ def test_trouble_has_the_exit_code_2_and_shows_no_password(node: NodeProcess, re
         (f"redis://:cret@{address}", standalone, "refuses the password"),
         (f"redis://:se/cret@{address}", standalone, "the URL"),
         (f"http://:cret@{address}", standalone, "must be redis://"),
-        (f"redis://:se%2Fcret@{address}/1", standalone, "must not name a database"),
-        (f"redis://:se%2Fcret@{address}", f"127.0.0.1:{free_ports(1)[0]}", "can't be reached"),
+        (f"redis://:se%2Fcret@{address}/1", standalone, "must not specify a database"),
+        (f"redis://:se%2Fcret@{address}", f"127.0.0.1:{free_ports(1)[0]}", "is unreachable"),
     ):
         done = raftkv("compare", url, "--node", target, cwd=Path("/"))
         assert (done.returncode, done.stdout) == (2, "")

@@ -56,8 +56,8 @@ def test_answer_of_another_node_is_not_counted() -> None:
     [
         ([b"-ERR unknown command 'RAFT'\r\n"], "is not a raftkv node or is not ready: ERR unknown command"),
         ([b"-LOADING the log is being read\r\n"], "or is not ready: LOADING the log is being read"),
-        ([], "the node closed the connection; if that port has TLS, add --cacert"),
-        ([b"HTTP/1.1 400 Bad Request\r\n\r\n"], "does not speak Redis's protocol"),
+        ([], "the node closed the connection; if the port uses TLS, add --cacert"),
+        ([b"HTTP/1.1 400 Bad Request\r\n\r\n"], "does not speak the Redis protocol"),
         ([b":1\r\n"], "is not a raftkv node"),
     ],
 )
@@ -80,7 +80,7 @@ def test_silent_node_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status_module, "REPLY_SECONDS_MAX", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         place = Address("127.0.0.1", silent.getsockname()[1])
-        with pytest.raises(NodeUnavailable, match=r"did not answer within 0\.05 s"):
+        with pytest.raises(NodeUnavailable, match=r"did not respond within 0\.05 s"):
             asyncio.run(status_at(place, login=Login()))
 
 
@@ -150,5 +150,5 @@ def test_table_shows_unreachable_nodes_and_notes() -> None:
 @pytest.mark.parametrize("host", ["a..b", "h" * 64, "\udcff"])
 def test_what_can_be_no_host_name_is_told(host: str) -> None:
     """Python's codecs refuse it before any resolver is asked."""
-    with pytest.raises(NodeUnavailable, match=r"can't be reached: .* is not a host name"):
+    with pytest.raises(NodeUnavailable, match=r"is unreachable: .* is not a valid hostname"):
         asyncio.run(status_at(Address(host, 1), login=Login()))

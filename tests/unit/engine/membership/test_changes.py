@@ -91,7 +91,7 @@ def test_a_learner_stays_one_until_it_is_promoted() -> None:
     nodes = cluster[2].ask("CLUSTER NODES")[0].decode().splitlines()
     assert nodes[3].split()[2] == "slave,nofailover"
     assert cluster[2].ask("CLUSTER SLOTS")[0][0][-1][1] == 7004
-    assert ask(cluster[4], "CLUSTER FAILOVER").startswith("ERR only voters can lead")
+    assert ask(cluster[4], "CLUSTER FAILOVER").startswith("ERR only voters can become leader")
     assert ask(cluster[1], "RAFT PROMOTE 4") == b"OK"
     assert ask(cluster[1], "RAFT PROMOTE 4") == b"OK"
     assert roles_at(cluster[1])[4] == b"voter"

@@ -13,7 +13,7 @@ from raftkv.server.server import build_table
 from tests.support.driven.cluster import Client, Cluster, three_nodes
 
 ADDRESS = "SENTINEL get-master-addr-by-name mymaster"
-NO_LEADER = "LOADING this node knows no leader; ask another Sentinel"
+NO_LEADER = "LOADING this node has no leader; try another Sentinel"
 
 
 @pytest.fixture
@@ -208,7 +208,9 @@ def test_the_channels_of_sentinel_and_of_applications_are_separate(cluster: Clus
     application.ask("CONFIG SET notify-keyspace-events KEA")
     assert application.ask("SET a 1", "PUBLISH +switch-master forged", "PUBSUB NUMPAT") == [b"OK", 0, 0]
     listener.ask("PSUBSCRIBE *")
-    assert texts(cluster[1].connect_sentinel(), "PUBLISH news forged")[0].startswith("ERR only the node")
+    assert texts(cluster[1].connect_sentinel(), "PUBLISH news forged")[0].startswith(
+        "ERR clients cannot publish"
+    )
     assert stranger.replies() == []
     cluster.elect(2)
     assert [message[2] for message in stranger.replies()] == [b"+switch-master", b"+slave"]
@@ -287,7 +289,7 @@ def test_requests_stay_small_even_after_a_login(cluster: Cluster) -> None:
 
 def test_a_client_has_few_and_short_subscriptions(cluster: Cluster) -> None:
     client = cluster[1].connect_sentinel()
-    refusal = "ERR a Sentinel client may have 64 subscriptions of up to 64 bytes"
+    refusal = "ERR Sentinel clients are limited to 64 subscriptions of 64 bytes"
     assert texts(client, f"PSUBSCRIBE {'*a' * 33}") == [refusal]
     client.send(*[f"SUBSCRIBE {number}" for number in range(64)])
     cluster.run(10)

@@ -266,7 +266,7 @@ def test_takeover_is_refused_with_the_reason() -> None:
 def test_who_cannot_lead_is_told_why() -> None:
     """A learner, and a node whose disk does not respond."""
     cluster = with_learners()
-    assert "only voters can lead" in error_text(ask_node(cluster[4], "FAILOVER"))
+    assert "only voters can become leader" in error_text(ask_node(cluster[4], "FAILOVER"))
     cluster[2].disk.is_slow = True
     cluster[1].ask("SET a 1")
     cluster.run_until(lambda: cluster[2].engine.health.status().is_disk_stalled)

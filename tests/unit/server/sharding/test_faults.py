@@ -214,7 +214,7 @@ def test_a_full_cache_takes_slots_if_it_can_evict_keys_for_them(
     shards.ask(2, *(f"SET {{u}}{number} {'x' * 500}" for number in range(50)))
     shards.start_move("t", 1, 2)
     assert shards.end_move(1) == (
-        "" if is_taken else "shard 2 refuses the slots: its data would exceed maxmemory"
+        "" if is_taken else "shard 2 rejected the slots: its data would exceed maxmemory"
     )
     assert shards.ask(2 if is_taken else 1, "EXISTS " + " ".join(KEYS)) == [len(KEYS)]
 
@@ -279,12 +279,12 @@ def test_a_shard_without_a_majority_takes_down_only_its_slots_and_those_released
     assert ask_survivor("GET own").startswith("CLUSTERDOWN")
     assert ask_survivor("GET stays") == f"MOVED {slot_of(b'stays')} 127.0.0.1:7101"
     assert shards.ask(1, "INCR released", "INCR stays") == [
-        "TRYAGAIN the slot is being handed over to another shard, nothing was done",
+        "TRYAGAIN the slot is being migrated to another shard, nothing was done",
         2,
     ]
     assert shards.ask(3, "INCR planned") == [2]
     assert all(b"cluster_state:ok" in shards.ask(number, "CLUSTER INFO")[0] for number in (1, 3))
-    assert "shard 2 does not take the slots" in shards.end_move(3)
+    assert "failed to send slots to shard 2" in shards.end_move(3)
     shards.move("planned", 3, 1)
 
     shards.assert_clean()

@@ -49,7 +49,7 @@ def test_migrating_gives_the_reason_of_a_cancelled_move() -> None:
     shards = Shards(nodes_count=1)
     shards[2][1].clock.wall_offset_ms += 5000
     (reply,) = shards.ask(1, f"CLUSTER SETSLOT {SLOT} MIGRATING {name_of(shards, 2)}")
-    assert reply.startswith("ERR the slot stays here: the clocks of the shards 1 and 2 differ")
+    assert reply.startswith("ERR failed to migrate the slot: clock skew between shards 1 and 2")
     assert migrations(shards, 1, b"state") == [[b"failed"]]
 
 
@@ -65,12 +65,12 @@ def test_valkeys_migration_can_be_watched_and_cancelled() -> None:
         [b"EXPORT", b"0-9 20-20", source.encode(), target.encode(), b"replicating"]
     ]
     assert shards.ask(1, f"CLUSTER MIGRATESLOTS SLOTSRANGE 30 30 NODE {target}") == [
-        "TRYAGAIN shard 1 is moving the slots 0-9,20; wait for that"
+        "TRYAGAIN shard 1 is already migrating slots 0-9,20"
     ]
     assert shards.ask(1, cancel, cancel, start) == [b"OK", "ERR No migrations ongoing", b"OK"]
     gate.let_pass(holds_last=True)
     assert migrations(shards, 2, b"operation") == [[b"IMPORT"]]
-    assert "can't be cancelled any more" in shards.ask(1, cancel)[0]
+    assert "cannot cancel the migration" in shards.ask(1, cancel)[0]
     gate.let_pass()
     assert migrations(shards, 1, b"state") == [[b"success"], [b"cancelled"]]
 
@@ -81,14 +81,14 @@ def test_wrong_requests_of_tools_are_refused_with_the_reason() -> None:
     other = name_of(shards, 2)
     reasons = {
         f"SETSLOT 5 IMPORTING {other}": "I'm already the owner of hash slot 5",
-        f"SETSLOT 5 MIGRATING {own}": "shard 1 owns these slots already",
+        f"SETSLOT 5 MIGRATING {own}": "shard 1 already owns these slots",
         f"SETSLOT 5 NODE {other}": "use `raftkv shard move`",
         "SETSLOT 5 NODE nobody": "Unknown node nobody",
         "SETSLOT 5 NODE": "Invalid CLUSTER SETSLOT action",
         "SETSLOT 16384 STABLE": "Invalid or out of range slot",
         f"MIGRATESLOTS SLOTSRANGE 1 NODE {other}": "syntax error",
         "MIGRATESLOTS SLOTSRANGE 1": "syntax error",
-        f"MIGRATESLOTS SLOTSRANGE 1 1 NODE {other} SLOTSRANGE 2 2 NODE {other}": "name only one NODE",
+        f"MIGRATESLOTS SLOTSRANGE 1 1 NODE {other} SLOTSRANGE 2 2 NODE {other}": "specify only one NODE",
         f"FORGET {other}": "`raftkv shard remove 2`",
         "SYNCSLOTS ACK": "`raftkv shard move`",
     }

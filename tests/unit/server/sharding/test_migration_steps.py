@@ -241,7 +241,7 @@ def test_a_new_leader_reads_only_after_it_has_applied_the_release() -> None:
 
 def test_a_released_move_can_not_be_cancelled() -> None:
     shards, _ = released()
-    assert "can't be cancelled" in str(shards.ask(1, "RAFT SHARD CANCEL")[0])
+    assert "cannot cancel the migration" in str(shards.ask(1, "RAFT SHARD CANCEL")[0])
     assert_arrives(shards, b"old")
 
 

@@ -34,7 +34,7 @@ from tests.support.driven.repairs import (
 )
 from tests.support.driven.shards import Gate, Shards, overview_in, texts
 
-OUTDATED = f"is outdated: shard 2 knows a later move of slot {SLOT}"
+OUTDATED = f"is stale: shard 2 has recorded a later migration of slot {SLOT}"
 #: By node: its log and its flushed rows.
 Volumes = dict[int, tuple[Any, ...]]
 
@@ -115,7 +115,7 @@ def test_a_source_from_before_a_move_stops_and_keeps_its_keys() -> None:
     shards.run(2000)
     assert shards.ask(1, "GET {t}0", "SET other 1", "DBSIZE") == [needs_repair(OUTDATED).text] * 3
     assert any(row.endswith(b"second") for row in shards[1][1].rows.rows.values())
-    assert losses(shards) == [f"shard 1 may have taken writes beside the owner of 1 slot: {SLOT}"]
+    assert losses(shards) == [f"shard 1 may have accepted split-brain writes to 1 slot: {SLOT}"]
     shards.heal()
     assert_repair_gives_slot_to(shards, 2)
     shards.move("t", 2, 1)
@@ -132,7 +132,7 @@ def test_a_source_from_the_middle_of_a_move_stops() -> None:
     volumes = copy_volumes(shards, 1)
     gate.let_pass()
     revert(shards, 1, volumes)
-    assert stops(shards) == ["outdated", None]
+    assert stops(shards) == ["stale", None]
     assert shards[1][1].server.shards.move_progress() == (0, "")
     assert_repair_gives_slot_to(shards, 2)
 
@@ -146,7 +146,7 @@ def test_a_source_that_has_forgotten_its_open_move_stops() -> None:
     shards[1][1].is_stopped = True
     shards[2].restart(1)  # it forgets the source's report
     revert(shards, 1, volumes)
-    assert stops(shards) == ["outdated", None]
+    assert stops(shards) == ["stale", None]
     assert losses(shards) == []
     assert_repair_gives_slot_to(shards, 1)
 
@@ -157,8 +157,8 @@ def test_a_target_from_before_a_move_stops() -> None:
     volumes = copy_volumes(shards, 2)
     shards.move("t", 1, 2)
     revert(shards, 2, volumes)
-    assert stops(shards) == [None, "outdated"]
-    assert losses(shards) == [f"shard 2 lacks the keys of 1 slot: {SLOT}, which belong to it"]
+    assert stops(shards) == [None, "stale"]
+    assert losses(shards) == [f"shard 2 owns but is missing the keys of 1 slot: {SLOT}"]
     assert_repair_gives_slot_to(shards, 2)
 
 
@@ -169,7 +169,7 @@ def test_a_shard_1_from_before_the_second_shard_stops() -> None:
     shards.init()
     shards.move("t", 1, 2)
     revert(shards, 1, volumes)
-    assert stops(shards) == ["outdated", None]
+    assert stops(shards) == ["stale", None]
     assert_repair_gives_slot_to(shards, 2)
 
 
@@ -181,7 +181,7 @@ def test_a_shard_1_from_before_a_repair_stops() -> None:
     shards.move("t", 1, 2)
     shards[1][1].is_stopped = True
     revert(shards, 1, volumes)
-    assert stops(shards) == ["outdated", None]
+    assert stops(shards) == ["stale", None]
     assert_repair_gives_slot_to(shards, 2)
 
 
@@ -192,7 +192,7 @@ def test_a_third_shard_passes_the_proof_on() -> None:
     shards.run(100)
     shards[2][1].shard_links.is_cut = True
     revert(shards, 1, volumes)
-    assert stops(shards) == ["outdated", None, None]
+    assert stops(shards) == ["stale", None, None]
 
 
 def test_a_slot_that_was_given_away_twice_gets_one_owner() -> None:
@@ -359,7 +359,7 @@ def test_a_shard_stops_if_it_and_another_name_each_other_as_the_owner() -> None:
     show(shards, 1, replace(shards.table(3), claims=claims))
     assert stops(shards) == [None] * 3
     show(shards, 1, replace(shards.table(2), claims=claims))
-    assert stops(shards) == ["outdated", None, None]
+    assert stops(shards) == ["stale", None, None]
 
 
 @pytest.mark.slow
@@ -371,11 +371,11 @@ def test_old_nodes_come_back_only_if_their_successor_is_lost() -> None:
     shards.ask(2, FILL.replace("old", "new"))
     start_again(shards, start)
     first, _, old = surveys_of(shards)
-    with pytest.raises(RepairRefused, match="another group of nodes serves as shard 2"):
+    with pytest.raises(RepairRefused, match="another Raft group is running as shard 2"):
         repair.next_steps([first, old])
     successor = shards.clusters.pop(1)
     shards.run(4000)
-    assert losses(shards) == ["shard 2 lacks the writes of the group that had replaced it"]
+    assert losses(shards) == ["shard 2 is missing the writes of the group that replaced it"]
     assert_repair_gives_slot_to(shards, 2)
     assert values_at(shards, 2) == {b"old"}
     start_again(shards, successor)

@@ -214,5 +214,5 @@ def test_only_shard_1_can_begin_with_keys() -> None:
     replies: list[object] = []
     shards.submit(migration.Create(shards.listed_as(2)), replies.append)
     cluster.run(20)
-    assert "only shard 1 can begin with keys" in str(replies)
+    assert "only shard 1 can start with existing keys" in str(replies)
     assert texts(cluster[1].ask("GET a")) == [b"1"]

@@ -46,7 +46,7 @@ def test_a_removed_shard_says_so_and_the_others_forget_it(caplog: pytest.LogCapt
     assert len(listed) == 2
     assert shards.ask(1, "RAFT SHARD REMOVE 3", "RAFT SHARD MOVE 3 0 0") == [
         b"OK",
-        "ERR shard 1 knows no shard 3",
+        "ERR shard 3 is unknown to shard 1",
     ]
     shards.run(1100)
     shards.ask(1, "PUBLISH channel 2")
@@ -87,9 +87,9 @@ def test_a_node_that_starts_alone_does_not_name_a_removed_shard() -> None:
 @pytest.mark.parametrize(
     ("number", "request_text", "reason"),
     [
-        (1, "RAFT SHARD REMOVE 1", "ERR shard 1 can't be removed, because it keeps the list of shards"),
-        (1, "RAFT SHARD REMOVE 9", "ERR there is no shard 9"),
-        (2, "RAFT SHARD REMOVE 2", "ERR this is shard 2; only shard 1 changes the list of shards"),
+        (1, "RAFT SHARD REMOVE 1", "ERR cannot remove shard 1, because it stores the shard list"),
+        (1, "RAFT SHARD REMOVE 9", "ERR unknown shard 9"),
+        (2, "RAFT SHARD REMOVE 2", "ERR this is shard 2; only shard 1 can change the shard list"),
     ],
 )
 def test_an_impossible_removal_is_refused(number: int, request_text: str, reason: str) -> None:
@@ -105,7 +105,7 @@ def test_the_list_takes_no_shard_beyond_the_limit(
     third.neighbours = shards.clusters
     third.elect(1)
     shards.clusters.append(third)
-    shards.run_until(lambda: "the cluster has 2 shards already" in caplog.text, 30_000)
+    shards.run_until(lambda: "the cluster has reached the limit of 2 shards" in caplog.text, 30_000)
     remove(shards, 2)
     shards.run_until(lambda: shards.table(3).shard_list.find(300))
     shards.move("t", 1, 300)
@@ -123,11 +123,11 @@ def test_a_shard_is_not_removed_while_it_has_or_can_get_slots() -> None:
     assert_waits(shards, 3, "shard 2 has not confirmed the removal")
     gate = Gate(shards, 2)
     shards.start_move("t", 2, 3)
-    assert_waits(shards, 3, "shard 2 is moving slots to shard 3")
+    assert_waits(shards, 3, "shard 2 is migrating slots to shard 3")
     gate.let_pass()
     assert shards.end_move(2) == ""
     assert_waits(shards, 3, "shard 3 still owns slots")
-    assert shards.ask(1, "RAFT SHARD MOVE 3 0 0") == ["ERR shard 3 is being removed, and takes no slots"]
+    assert shards.ask(1, "RAFT SHARD MOVE 3 0 0") == ["ERR shard 3 is being removed and cannot receive slots"]
     shards.move("t", 3, 1)
     shards.run_until(lambda: shards.table(1).shard_list.removed)
     assert shards.ask(1, "GET t") == [b"1"]

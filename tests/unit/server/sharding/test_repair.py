@@ -276,7 +276,7 @@ def test_a_copy_is_not_repaired_into_a_cluster_whose_own_shard_answers() -> None
     shards.clusters.append(original)
     shards.run(3000)
     replies = [shards.ask(number, "RAFT SHARD SURVEY")[0] for number in (1, 2)]
-    with pytest.raises(RepairRefused, match="shard 1 works with another group as shard 2"):
+    with pytest.raises(RepairRefused, match="shard 1 uses another Raft group as shard 2"):
         repair.next_steps([json.decode(reply, type=Survey) for reply in replies])
 
 
@@ -331,7 +331,7 @@ def test_an_empty_shard_1_that_the_others_ask_for_refuses_init() -> None:
     shards = filled()
     shards.move("t", 1, 2)
     restore(shards, 1, None, keeps_addresses=True)
-    assert shards.ask(1, "RAFT SHARD INIT")[0].startswith("ERR other shards know another group")
+    assert shards.ask(1, "RAFT SHARD INIT")[0].startswith("ERR other shards expect a different Raft group")
     take_steps(shards)
     assert owners(shards) == [2]
     assert shards.ask(1, "RAFT SHARD INIT") == [b"OK"]

@@ -19,7 +19,7 @@ from tests.support.driven.cluster import Client, Cluster, Node
 from tests.support.driven.shards import Shards, texts
 
 QUICK: dict[str, Any] = {"request_timeout_ms": 1500, "leader_wait_ms": 1500}
-LAGS = "UNKNOWN the change is stored and will reach all shards, but these still lag: "
+LAGS = "UNKNOWN the change is committed and will propagate, but has not yet reached "
 NEW_SHARD = "LOADING this new shard has not copied the users of shard 1 yet, nothing was done"
 NO_LOGIN = "NOAUTH Authentication required."
 LIBRARY = b"#!lua name=library\nredis.register_function('one', function() return 1 end)"
@@ -178,7 +178,7 @@ def test_without_shard_1_nothing_changes_and_the_others_serve() -> None:
     began_ns = shards[2][1].clock.ns
     replies = shards.ask(2, "AUTH writer secret", "ACL DELUSER writer", "SET t 1")
     assert replies[::2] == [b"OK"] * 2
-    assert replies[1].startswith("CLUSTERDOWN users and cluster settings can't change without shard 1")
+    assert replies[1].startswith("CLUSTERDOWN cannot change users or cluster settings without shard 1")
     assert shards[2][1].clock.ns - began_ns < 2_000_000_000
     assert_equal_everywhere(shards)
     assert shards.ask(2, "ACL DELUSER writer") == [1]
@@ -234,7 +234,7 @@ def test_a_new_shard_with_another_requirepass_is_not_listed(
     shards = Shards(1, nodes_count=1)
     shards[1][1].set(requirepass=first)
     new = add_shard(shards, requirepass=second)[1]
-    shards.run_until(lambda: "its requirepass differs from that of shard 1" in caplog.text, 30_000)
+    shards.run_until(lambda: "its requirepass does not match shard 1" in caplog.text, 30_000)
     assert shards.ask(2, "GET a") == [NEW_SHARD]
     assert shards.table(1).shard_list.find(2) is None
     new.set(requirepass=first)
@@ -251,7 +251,7 @@ def test_a_group_with_its_own_users_does_not_become_a_shard(
     cluster.elect(1).ask(request_text)
     cluster[1].settings.change_start(shard=2, first_shard="127.0.0.1:7101")
     node = cluster.restart(1)
-    cluster.run_until(lambda: "has users, cluster settings or functions of its own" in caplog.text)
+    cluster.run_until(lambda: "has its own users, cluster settings or functions" in caplog.text)
     assert texts(node.ask("ACL USERS")) == [NEW_SHARD]
 
 
@@ -312,7 +312,7 @@ def test_a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password() -
     shards = Shards(nodes_count=1, **QUICK)
     hold(shards[2], AskCopy)
     shards.ask(1, "CONFIG SET requirepass secret")
-    assert "it has changed your user" in str(shards.ask(2, "CONFIG SET requirepass mine"))
+    assert "your user was modified" in str(shards.ask(2, "CONFIG SET requirepass mine"))
     assert shards.ask(1, "AUTH secret") == [b"OK"]
 
 
@@ -359,7 +359,7 @@ def test_a_shard_that_lags_gets_no_slots(monkeypatch: pytest.MonkeyPatch) -> Non
     hold(shards[2], AskCopy)
     shards.ask(1, "ACL SETUSER reader on")
     shards.start_move("t", 1, 2)
-    assert "it lacks the newest users and cluster settings" in shards.end_move(1)
+    assert "its users and cluster settings are stale" in shards.end_move(1)
 
 
 def locked_and_new() -> tuple[Shards, Node]:

@@ -108,7 +108,7 @@ def test_requests_for_a_released_slot_wait_for_its_new_owner_and_then_give_up() 
     assert early.ask("GET t") == []
     shards.run(1100)
     assert texts(early.replies()) == [
-        "TRYAGAIN the slot is being handed over to another shard, nothing was done"
+        "TRYAGAIN the slot is being migrated to another shard, nothing was done"
     ]
     clients = [shards.leader(1).connect() for _ in requests]
     for client, request in zip(clients, requests, strict=True):
@@ -154,10 +154,10 @@ def upgrade(shards: Shards) -> None:
 @pytest.mark.parametrize(
     ("spoil", "reason"),
     [
-        (fill_disk, "shard 2 refuses the slots: it is short of disk space"),
+        (fill_disk, "shard 2 rejected the slots: it is low on disk space"),
         (lambda shards: shards[2][1].set(maxmemory=1000), "its data would exceed maxmemory"),
-        (set_clock, "the clocks of the shards 1 and 2 differ by 5.0 s"),
-        (cut_off, "shard 2 does not take the slots: Connection refused"),
+        (set_clock, "clock skew between shards 1 and 2 is 5.0 s"),
+        (cut_off, "failed to send slots to shard 2: Connection refused"),
         (upgrade, "its cluster version is 2, not 1"),
     ],
 )
@@ -197,8 +197,8 @@ def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pyt
     ("request_text", "reason"),
     [
         ("EVAL return(redis.call('SELECT','1')) 1 key", "not allowed in cluster mode"),
-        ("RAFT SHARD MOVE 1 0 5", "shard 1 owns these slots already"),
-        ("RAFT SHARD MOVE 9 0 5", "shard 1 knows no shard 9"),
+        ("RAFT SHARD MOVE 1 0 5", "shard 1 already owns these slots"),
+        ("RAFT SHARD MOVE 9 0 5", "shard 9 is unknown to shard 1"),
         ("RAFT SHARD MOVE 2 5 0", "is greater than end slot"),
         ("RAFT SHARD MOVE 2 5", "syntax error"),
         ("\x00shard step", "unknown command"),
@@ -263,7 +263,7 @@ def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
     shards.run_until(lambda: 2 in joiner.core.committed_membership.voters)
     assert early.connection.session.is_closing
     assert "not in shard 1" in texts(joiner.connect_standalone().ask("PING"))[0]
-    assert (f"the setting shard is {setting}" in caplog.text) == (setting != 0)
+    assert (f"the shard setting is {setting}" in caplog.text) == (setting != 0)
     assert shards.ask(2, "RAFT TRANSFER 2") == [2]
     assert shards.ask(2, "SET t 1") == [b"OK"]
     shards.move("t", 2, 1)
@@ -285,7 +285,7 @@ def test_an_initial_member_refuses_the_directory_of_another_shard() -> None:
     shards = Shards(nodes_count=1)
     node = shards.leader(2)
     node.set(shard=3)
-    with pytest.raises(DataDirRefused, match="it belongs to shard 2, but the setting shard is 3"):
+    with pytest.raises(DataDirRefused, match="it belongs to shard 2, but the shard setting is 3"):
         node.server.shards.on_table_stored()
 
 
@@ -306,8 +306,11 @@ def test_the_number_of_a_shard_is_not_given_to_another_group(caplog: pytest.LogC
     twin.neighbours = shards.clusters
     twin.elect(1)
     shards.clusters.append(twin)
-    shards.run_until(lambda: "another group of nodes is or was shard 2" in caplog.text, 30_000)
+    shards.run_until(lambda: "shard 2 is registered to another Raft group" in caplog.text, 30_000)
     own = json.loads(twin[1].ask("RAFT SHARDS")[0])["shards"][1]
-    assert "another group is listed with this number; choose a new number, or run" in own["failure"]
+    assert (
+        "another Raft group is registered with this shard number; choose a new number, or run"
+        in own["failure"]
+    )
     state = json.loads(shards.ask(1, "RAFT SHARDS")[0])
     assert [shard["nodes"] for shard in state["shards"]] == [[["127.0.0.1", 7101]], [["127.0.0.1", 7201]]]

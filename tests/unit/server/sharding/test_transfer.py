@@ -27,9 +27,9 @@ def test_no_slot_leaves_or_reaches_a_shard_that_imports() -> None:
     shards = Shards(nodes_count=1)
     assert shards.ask(2, "RAFT IMPORT BEGIN id source") == [b"OK"]
     shards.start_move("t", 1, 2)
-    assert "it takes part in an import" in shards.end_move(1)
+    assert "an import is in progress" in shards.end_move(1)
     _, refusal = shards.ask(1, "RAFT IMPORT BEGIN id source", "RAFT SHARD MOVE 2 0 0")
-    assert "slots can't move during an import" in refusal
+    assert "cannot migrate slots during an import" in refusal
 
 
 def test_a_shard_imports_only_commands_within_its_own_slots() -> None:
