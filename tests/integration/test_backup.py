@@ -191,6 +191,6 @@ def test_backup_needs_the_password(tmp_path: Path) -> None:
         assert told.returncode == 1
         assert "requires a password" in told.stderr
         told = raftkv("backup", "--node", node, "b", cwd=tmp_path, RAFTKV_PASSWORD="wrong")
-        assert "refuses the password" in told.stderr
+        assert "rejected the password" in told.stderr
         told = raftkv("backup", "--node", node, "b", cwd=tmp_path, RAFTKV_PASSWORD="secret")
         assert told.returncode == 0, told.stderr

@@ -88,7 +88,7 @@ def test_a_new_shard_whose_certificate_is_of_another_ca_says_why(tmp_path: Path)
 
             wait_until(lambda: "certificate" in state(), "the reason in the list")
             wait_until(
-                lambda: "certificate" in node.log_text().partition("shard 1 does not report")[2], "the log"
+                lambda: "certificate" in node.log_text().partition("shard 1 is unavailable")[2], "the log"
             )
         assert [row["shard"] for row in cluster.listed()] == [1]
 
@@ -110,7 +110,7 @@ def test_a_shard_whose_certificate_is_of_another_ca_is_named_until_it_is_right_a
         second.start()
         wait_until(lambda: "certificate" in cluster.listed()[1]["state"], "the reason in the list")
         wait_until(
-            lambda: "certificate" in first.log_text().partition("shard 2 does not report")[2], "the log"
+            lambda: "certificate" in first.log_text().partition("shard 2 is unavailable")[2], "the log"
         )
         second.terminate()
         config.write_text(right)

@@ -230,7 +230,7 @@ def test_cluster_with_a_password_is_watched_and_asked(tmp_path: Path) -> None:
         wait_until(is_whole, "all nodes to answer")
         assert "requires a password: NOAUTH" in raftkv(*command, cwd=tmp_path).stderr
         wrong = raftkv(*command, cwd=tmp_path, RAFTKV_PASSWORD="other")
-        assert "refuses the password: WRONGPASS" in wrong.stderr
+        assert "rejected the password: WRONGPASS" in wrong.stderr
         for done in (
             raftkv(*command, cwd=tmp_path, RAFTKV_PASSWORD="s3cret"),
             raftkv(*command, "--password-file", str(secret), cwd=tmp_path),

@@ -371,7 +371,7 @@ class Shards:
             request = AskRegistration(own, required_digests(self._node))
             self._links.ask("register", address, request, _REGISTER_MS, self._on_registered)
         elif listed != own:
-            self._warn_unregistered(f"shard 1 is unavailable: {self._reports.failure_of(FIRST_SHARD)}")
+            self._warn_unregistered(f"cannot reach shard 1: {self._reports.failure_of(FIRST_SHARD)}")
 
     def removals(self) -> dict[int, FinishRemoval | str]:
         """Return the state of each pending shard removal, by shard number.

@@ -91,5 +91,5 @@ def test_each_reason_is_given_if_no_node_answers() -> None:
     ports = free_ports(2)
     with pytest.raises(AdminError) as caught:
         chosen(*ports)
-    reasons = [f"127.0.0.1:{port} can't be reached: Connection refused" for port in ports]
+    reasons = [f"127.0.0.1:{port} is unreachable: Connection refused" for port in ports]
     assert str(caught.value) == "; ".join(reasons)

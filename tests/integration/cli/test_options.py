@@ -80,7 +80,7 @@ def test_every_node_is_given_the_password() -> None:
     ("password", "reason"),
     [
         ("", "requires a password: NOAUTH Authentication required."),
-        ("wrong", "refuses the password: WRONGPASS invalid username-password pair or user is disabled."),
+        ("wrong", "rejected the password: WRONGPASS invalid username-password pair or user is disabled."),
     ],
 )
 def test_a_missing_and_a_wrong_password_are_told_apart(password: str, reason: str) -> None:
@@ -139,7 +139,7 @@ def test_the_command_takes_it_from_the_environment(tmp_path: Path) -> None:
     """RAFTKV_PASSWORD belongs to the command line, and is not a setting of nodes."""
     port = free_port_run(1)
     done = raftkv("status", "--port", str(port), cwd=tmp_path, RAFTKV_PASSWORD="x")
-    assert done.stderr.startswith(f"raftkv: 127.0.0.1:{port} can't be reached: ")
+    assert done.stderr.startswith(f"raftkv: 127.0.0.1:{port} is unreachable: ")
     done = raftkv("serve", "--port", "x", cwd=tmp_path, RAFTKV_PASSWORD="x")
     assert done.stderr.startswith("raftkv: --port: ")
 

@@ -183,7 +183,7 @@ async def test_a_shard_on_an_old_volume_stops_and_is_repaired_only_with_consent(
     for node in (first, second):
         assert "is stale: " in (await world.cli("status", node=node, code=3)).stdout
     assert "split-brain writes to 300 slots: 0-299" in await shard(world, second, "repair", code=1)
-    assert "this shard is outdated" in str(await first.call("DBSIZE"))
+    assert "this shard is stale" in str(await first.call("DBSIZE"))
     assert "DELETES ITS KEYS" in await shard(world, second, "repair", "--accept-loss")
     await shard(world, first, "move", "0-299", "--to", 1)
     assert await values_at(world, first) == {

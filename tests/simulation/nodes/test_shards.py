@@ -173,7 +173,7 @@ async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: Wo
 async def test_a_shard_advises_to_initialize_an_unsharded_cluster(world: World) -> None:
     (first,) = await world.bootstrap("a")
     (second,) = world.start("b", shard=2, first_shard=first.address, standalone_port=0)
-    lines = await world.until(partial(world.logged, text="shard 1 is unavailable", on=second))
+    lines = await world.until(partial(world.logged, text="cannot reach shard 1", on=second))
     assert "run `raftkv shard init` there" in lines[0].text
 
 
@@ -189,7 +189,7 @@ async def test_a_shard_with_another_secret_is_not_registered_and_says_why(world:
     (second,) = world.start(
         "b", shard=2, first_shard=first.address, standalone_port=0, cluster_secret_file=str(secret)
     )
-    for text in ("shard 1 is unavailable", "shard 1 does not report"):
+    for text in ("cannot reach shard 1", "shard 1 is unavailable"):
         lines = await world.until(partial(world.logged, text=text, on=second))
         assert "cluster_secret" in lines[0].text
     assert "cluster_secret" in (await listed(world, second, "state"))[0]

@@ -85,7 +85,7 @@ async def test_the_command_line_has_its_own_output_and_exit_code(world: World) -
     assert len(json.loads(result.stdout)["shards"]) == 2
     first.kill()
     result = await world.cli("member", "list", node=first, code=1)
-    assert result.stderr == "raftkv: a:7001 can't be reached: Connection refused\n"
+    assert result.stderr == "raftkv: a:7001 is unreachable: Connection refused\n"
 
 
 @scenario

@@ -16,7 +16,7 @@ def test_node_that_can_not_be_reached_is_named(tmp_path: Path) -> None:
         port = listener.getsockname()[1]
     told = raftkv("backup", "--node", f"127.0.0.1:{port}", "backup", cwd=tmp_path)
     assert told.returncode == 1
-    assert told.stderr.startswith(f"raftkv: 127.0.0.1:{port} can't be reached")
+    assert told.stderr.startswith(f"raftkv: 127.0.0.1:{port} is unreachable")
     assert len(told.stderr.splitlines()) == 1
 
 

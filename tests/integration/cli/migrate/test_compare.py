@@ -217,7 +217,7 @@ def test_trouble_has_the_exit_code_2_and_shows_no_password(node: NodeProcess, re
     standalone = f"127.0.0.1:{node.standalone_port}"
     for url, target, complaint in (
         (f"redis://{address}", standalone, "requires a password"),
-        (f"redis://:cret@{address}", standalone, "refuses the password"),
+        (f"redis://:cret@{address}", standalone, "rejected the password"),
         (f"redis://:se/cret@{address}", standalone, "the URL"),
         (f"http://:cret@{address}", standalone, "must be redis://"),
         (f"redis://:se%2Fcret@{address}/1", standalone, "must not specify a database"),

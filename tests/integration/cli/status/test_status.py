@@ -58,7 +58,7 @@ def test_unreachable_node_ends_the_command_with_code_1(tmp_path: Path) -> None:
     for extra in ([], ["--json"]):
         done = raftkv("status", "--port", str(port), *extra, cwd=tmp_path)
         assert (done.returncode, done.stdout) == (1, "")
-        assert done.stderr == f"raftkv: 127.0.0.1:{port} can't be reached: Connection refused\n"
+        assert done.stderr == f"raftkv: 127.0.0.1:{port} is unreachable: Connection refused\n"
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)])
