@@ -105,9 +105,9 @@ class _Incoming(_Connection):
         except DecodeError as error:
             raise ProtocolError(f"invalid request from another shard: {error}") from None
         self._owes_answer = True
-        self._loop.call_soon(partial(self._on_request, sender, request, self._answer))
+        self._loop.call_soon(partial(self._on_request, sender, request, self._respond))
 
-    def _answer(self, answer: Answer) -> None:
+    def _respond(self, answer: Answer) -> None:
         self._owes_answer = False
         self.send(answer)
 

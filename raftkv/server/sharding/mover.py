@@ -32,9 +32,9 @@ log = logging.getLogger(__name__)
 #: slots, even if more changes remain.
 _CATCH_UP_CHUNKS_MAX: Final = 10
 #: Before the release, a migration is canceled if its copy restarts more than this many times, or if the
-#: target accepts nothing for `_SILENCE_NS_MAX`.
+#: target accepts nothing for `_STALL_NS_MAX`.
 _RESTARTS_MAX: Final = 3
-_SILENCE_NS_MAX: Final = 15_000_000_000
+_STALL_NS_MAX: Final = 15_000_000_000
 #: A migration is canceled if the clock skew between its two shards exceeds this.
 _CLOCK_ERROR_MS_MAX: Final = 2000
 #: After a migration, the source advances its log time to the target's, unless the gap exceeds this limit.
@@ -188,7 +188,7 @@ class Mover:
             progress.blocker = f"{target} rejected the slots: {answer.reason}"
             return Cancel(progress.move, progress.blocker)
         progress.blocker = f"failed to send slots to {target}: {answer.reason}"
-        is_silent = self._group.deadline_clock.now_ns - progress.heard_ns > _SILENCE_NS_MAX
+        is_silent = self._group.deadline_clock.now_ns - progress.heard_ns > _STALL_NS_MAX
         return Cancel(progress.move, progress.blocker) if is_silent else None
 
     def _on_taken(

@@ -41,11 +41,11 @@ class Receiver:
         self._active_ns = 0
         self._is_dropping = False
 
-    def on_transfer(self, transfer: Transfer, answer: OnAnswer) -> None:
+    def on_transfer(self, transfer: Transfer, respond: OnAnswer) -> None:
         group = self._group
         chunk = transfer.chunk
         if (refusal := self._refusal(transfer)) is not None:
-            answer(refusal)
+            respond(refusal)
             return
         if self._shard.table and chunk.move == self._shard.table.incoming:
             self._active_ns = group.deadline_clock.now_ns
@@ -54,9 +54,9 @@ class Receiver:
 
         def on_reply(reply: Reply) -> None:
             if isinstance(reply, bytes):
-                answer(Taken(decode_receipt(reply), group.now_ms()))
+                respond(Taken(decode_receipt(reply), group.now_ms()))
             else:
-                answer(RequestFailed(reply.text if isinstance(reply, Error) else "invalid reply"))
+                respond(RequestFailed(reply.text if isinstance(reply, Error) else "invalid reply"))
 
         self._writer.submit(Relayed(chunk.move.source, transfer.source_cluster_id, chunk), on_reply)
 

@@ -146,15 +146,15 @@ class ReportExchange:
         held = self._held
         self._held = []
         own = None
-        for request, answer, deadline_ns in held:
+        for request, respond, deadline_ns in held:
             if stamp is not None and request.seen == stamp and now_ns < deadline_ns:
-                self._held.append((request, answer, deadline_ns))
+                self._held.append((request, respond, deadline_ns))
                 continue
             if stamp is not None and own is None:
                 own = self._own_report()
             others = list(self._map.reports.values()) if request.seen is None else []
             has_news = request.witness is not None or request.seen != stamp
-            answer(Reports(stamp, own, others, self._witness() if has_news else None))
+            respond(Reports(stamp, own, others, self._witness() if has_news else None))
 
         for number in self._map.shard_list.removed:
             if number in self._subscriptions and not self._subscriptions[number].is_waiting:
@@ -172,8 +172,8 @@ class ReportExchange:
 
     def refuse_held(self, failure: RequestFailed) -> None:
         while self._held:
-            _, answer, _ = self._held.pop()
-            answer(failure)
+            _, respond, _ = self._held.pop()
+            respond(failure)
 
     def _witness(self) -> SlotTable | None:
         return self._map.own_table and as_witness(self._map.own_table)
@@ -207,7 +207,7 @@ class ReportExchange:
         is_old = report.table.shard_list.revision < self._map.shard_list.revision
         return (leader.peer_host, leader.peer_port) if is_old else None
 
-    def on_request(self, request: AskReport, answer: OnAnswer) -> None:
+    def on_request(self, request: AskReport, respond: OnAnswer) -> None:
         self.expected_first_id = request.first_id or self.expected_first_id
         if request.witness is not None:
             self._examiner.on_witness(request.witness, has_lost_first=request.has_lost_first)
@@ -215,7 +215,7 @@ class ReportExchange:
         known = self._map.shard_list.find(FIRST_SHARD)
         if first and first.table and known and known != first.table.shard_list.find(FIRST_SHARD):
             self._map.add([first])  # shard 1 has new addresses, so this node may be unable to poll it
-        self._held.append((request, answer, self._group.clock.now_ns() + _HOLD_NS))
+        self._held.append((request, respond, self._group.clock.now_ns() + _HOLD_NS))
         self.advance()
 
     def _stamp(self) -> Stamp | None:

@@ -173,7 +173,7 @@ class SettingsSync:
 
     # -- shard 1 ----------------------------------------------------------------------------
 
-    def on_change(self, change: Change, answer: OnAnswer) -> None:
+    def on_change(self, change: Change, respond: OnAnswer) -> None:
         """In shard 1, commit a user or settings change forwarded by another shard.
 
         The change is rejected if that shard authorized the client against a stale copy of the ACL user.
@@ -183,7 +183,7 @@ class SettingsSync:
         """
 
         def on_reply(reply: Reply) -> None:
-            answer(
+            respond(
                 RequestRefused("it is not accepting writes")
                 if reply is NOT_TAKEN
                 else self._outcome_of(reply)
@@ -192,18 +192,18 @@ class SettingsSync:
         table = self._map.own_table
         spec = self._executor.commands.known(change.command[0]) if change.command else None
         if table is None or table.cluster_id != change.cluster_id:
-            answer(RequestRefused("the address belongs to a different Raft group"))
+            respond(RequestRefused("the address belongs to a different Raft group"))
         elif change.shard in table.shard_list.removed:
-            answer(ChangeOutcome.of_error(Error(f"ERR {removed_text(change.shard)}")))
+            respond(ChangeOutcome.of_error(Error(f"ERR {removed_text(change.shard)}")))
         elif change.user_row != self._row_of(change.user_name):
-            answer(RequestRefused("your user was modified, and this shard has not received the update yet"))
+            respond(RequestRefused("your user was modified, and this shard has not received the update yet"))
         elif spec is not None and "first_shard_only" in spec.traits:
             self._group.ticker.on_input()
             self._writer.submit_command(change.command, change.context, on_reply)
         else:
-            answer(RequestRefused("it does not support this command"))
+            respond(RequestRefused("it does not support this command"))
 
-    def on_ask_copy(self, request: AskCopy, answer: OnAnswer) -> None:
+    def on_ask_copy(self, request: AskCopy, respond: OnAnswer) -> None:
         """In shard 1, respond to another shard's request for the users and cluster settings.
 
         The request fails until the requesting shard is in this node's stored shard list. This ensures that
@@ -212,9 +212,9 @@ class SettingsSync:
         version = self._shard.shared_version
         is_first_shard = self._map.own_number == FIRST_SHARD
         if not is_first_shard or version is None or self._map.shard_list.find(request.shard) is None:
-            answer(RequestFailed("this shard is not in the node's shard list yet"))
+            respond(RequestFailed("this shard is not in the node's shard list yet"))
         else:
-            answer(make_copy(self._executor.keyspace, version, is_first=request.is_first))
+            respond(make_copy(self._executor.keyspace, version, is_first=request.is_first))
 
     def fits_password(self, digests: list[bytes]) -> bool:
         """True if a new shard's `requirepass`, given as `digests`, lets that shard join the cluster.

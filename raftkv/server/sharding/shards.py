@@ -304,31 +304,31 @@ class Shards:
         if self._group.is_serving and self._group.clock.now_ns() >= self._listing_ns:
             self._keep_listed()
 
-    def _on_request(self, sender: Sender, request: Request, answer: OnAnswer) -> None:
+    def _on_request(self, sender: Sender, request: Request, respond: OnAnswer) -> None:
         match request:
             case _ if self.is_restored:
-                answer(RequestFailed(f"it {repair_advice(self.repair_reason)}"))
+                respond(RequestFailed(f"it {repair_advice(self.repair_reason)}"))
             case _ if self._reports.is_clone(sender):
-                answer(RequestFailed(_CLONE))
+                respond(RequestFailed(_CLONE))
             case AskReport():
-                self._reports.on_request(request, answer)
+                self._reports.on_request(request, respond)
             case Published():
-                answer(self.publisher.on_published(request))
+                respond(self.publisher.on_published(request))
             case Transfer():
                 self._group.ticker.on_input()
-                self._receiver.on_transfer(request, answer)
+                self._receiver.on_transfer(request, respond)
             case Change():
-                self.settings_sync.on_change(request, answer)
+                self.settings_sync.on_change(request, respond)
             case AskCopy():
-                self.settings_sync.on_ask_copy(request, answer)
+                self.settings_sync.on_ask_copy(request, respond)
             case AskRegistration(shard, digests) if not (
                 self.map.shard_list.find(shard.number) or self.settings_sync.fits_password(digests)
             ):
-                answer(
+                respond(
                     RequestRefused("its requirepass does not match shard 1; use the same value on all nodes")
                 )
             case AskRegistration(shard):
-                self._writer.submit(Register(shard), lambda reply: answer(_answer_of(reply)))
+                self._writer.submit(Register(shard), lambda reply: respond(_answer_of(reply)))
 
     # -- the shard list ---------------------------------------------------------------------
 

@@ -72,11 +72,11 @@ def _trust_newest_release(advance: Callable[[Mover], None], source: Mover) -> No
 
 
 def _confirm_before_storing(
-    on_transfer: Callable[..., None], target: Receiver, transfer: Transfer, answer: OnAnswer
+    on_transfer: Callable[..., None], target: Receiver, transfer: Transfer, respond: OnAnswer
 ) -> None:
-    on_transfer(target, transfer, answer)
+    on_transfer(target, transfer, respond)
     if transfer.chunk.is_last:
-        answer(Taken(migration.Receipt("done"), target._group.now_ms()))
+        respond(Taken(migration.Receipt("done"), target._group.now_ms()))
 
 
 def _serve_after_release(release: Callable[..., None], keyspace: Keyspace, *args: object) -> None:

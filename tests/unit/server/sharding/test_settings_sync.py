@@ -354,7 +354,7 @@ def test_a_change_is_repeated_while_shard_1_takes_no_writes() -> None:
 
 
 def test_a_shard_that_lags_gets_no_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mover, "_SILENCE_NS_MAX", 1_000_000_000)
+    monkeypatch.setattr(mover, "_STALL_NS_MAX", 1_000_000_000)
     shards = Shards(nodes_count=1, **QUICK)
     hold(shards[2], AskCopy)
     shards.ask(1, "ACL SETUSER reader on")
