@@ -82,7 +82,7 @@ BROKEN = {
     "return_before_finish": "a group takes slots back before their arrival is acknowledged",
     "old_plan_accepted": "a group accepts a plan that was made before another restore",
     "follower_decides": "a group stops because a lagging node's state is stale",
-    "old_group_testifies": "the epochs of a replaced incarnation count as proof",
+    "old_group_counts_as_proof": "the epochs of a replaced incarnation count as proof",
     "any_other_id_replaces": "a list from before a repair counts as proof against the new incarnation",
     "any_later_claim_stops": "a later claim counts as proof, although the slot is another group's",
     "established_group_stops": "a duplicate first group stops the groups that do not list it",
@@ -90,7 +90,7 @@ BROKEN = {
     "forgotten_arrival_ignored": "a group continues although it is missing a slot that it received",
     "tie_ignored": "two groups continue although they disagree on a slot's owner at the same epoch",
     "replacement_ignored": "an old incarnation serves slots although it has seen the list that replaces it",
-    "duplicate_goes_on": "a duplicate first group serves slots although its peers expect a different one",
+    "duplicate_continues": "a duplicate first group serves slots although its peers expect a different one",
     "stop_gives_slots_up": "a group that stops lets the purge delete its keys, before any repair",
     "target_keeps_its_time": "the last chunk may have an earlier log time than the release",
     "source_keeps_its_time": "a finish may have an earlier log time than the last chunk",
@@ -315,7 +315,7 @@ def is_done(rows: Rows, move: Move) -> bool:
     return any(rows.epochs[slot] >= move.epoch for slot in move.slots)
 
 
-def take_chunk(rows: Rows, chunk: Chunk, bug: str) -> Entry | None:
+def apply_chunk(rows: Rows, chunk: Chunk, bug: str) -> Entry | None:
     """Return the target's entry for a chunk. None if the chunk changes nothing."""
     move = chunk.move
     if is_done(rows, move) and bug != "no_epoch_check":
@@ -351,26 +351,26 @@ def garbage(rows: Rows, bug: str) -> list[int]:
     return [key for key, value in enumerate(rows.data) if value and key // KEYS_PER_SLOT not in kept]
 
 
-def is_proof(rows: Rows, witness: Rows, bug: str) -> bool:
-    """True if `witness`, any past state of another group, proves that the group at `rows` must stop."""
+def is_proof(rows: Rows, peer: Rows, bug: str) -> bool:
+    """True if `peer`, any past state of another group, proves that the group at `rows` must stop."""
     own = rows.number
-    other = witness.number
+    other = peer.number
     if UNLISTED in rows.listed:
-        return witness.listed[own] != rows.listed[own] and bug != "duplicate_goes_on"
-    if UNLISTED in witness.listed:
+        return peer.listed[own] != rows.listed[own] and bug != "duplicate_continues"
+    if UNLISTED in peer.listed:
         return bug == "established_group_stops"
-    if witness.listed[other] < rows.listed[other] and bug != "old_group_testifies":
+    if peer.listed[other] < rows.listed[other] and bug != "old_group_counts_as_proof":
         return False
-    if witness.listed[own] != rows.listed[own]:
-        is_replaced = witness.listed[own] > rows.listed[own] or bug == "any_other_id_replaces"
+    if peer.listed[own] != rows.listed[own]:
+        is_replaced = peer.listed[own] > rows.listed[own] or bug == "any_other_id_replaces"
         return is_replaced and bug != "replacement_ignored"
-    if witness.listed[other] > rows.listed[other]:  # this group lost a fence
+    if peer.listed[other] > rows.listed[other]:  # this group lost a fence
         return True
-    if witness.incoming and witness.incoming.source == own and not is_done(rows, witness.incoming.move):
+    if peer.incoming and peer.incoming.source == own and not is_done(rows, peer.incoming.move):
         return True
     for slot in range(len(rows.epochs)):
         ours = rows.claim(slot)
-        theirs = witness.claim(slot)
+        theirs = peer.claim(slot)
         is_served = slot in rows.owned
         has_left = (is_served or bug == "any_later_claim_stops") and bug != "later_claim_ignored"
         has_arrived = theirs.owner == own and bug != "forgotten_arrival_ignored"
@@ -580,10 +580,8 @@ def mistakes(world: World, own: int) -> Iterator[World]:
 
 def must_stop(world: World, rows: Rows, bug: str) -> bool:
     """True if the current state of any running group proves that the group at `rows` must stop."""
-    witnesses = [group.stored for group in world.groups if group.stored.number != rows.number]
-    return not rows.is_restored and any(
-        is_proof(rows, each, bug) for each in witnesses if not each.is_restored
-    )
+    peers = [group.stored for group in world.groups if group.stored.number != rows.number]
+    return not rows.is_restored and any(is_proof(rows, each, bug) for each in peers if not each.is_restored)
 
 
 def stop(world: World, own: int, bug: str) -> Choices:
@@ -660,8 +658,8 @@ def decide(states: list[Rows], last: int, bug: str) -> tuple[Claim, ...]:
         claim = latest(known + [rows.claim(slot) for rows in compared])
         if states[claim.owner].is_restored or bug == "backup_beats_running":
             return claim
-        heir = next((rows for rows in restored if slot in rows.complete), restored[0])
-        return Claim(claim.epoch + 1, True, heir.number)
+        new_owner = next((rows for rows in restored if slot in rows.complete), restored[0])
+        return Claim(claim.epoch + 1, True, new_owner.number)
 
     return tuple(map(decide_slot, range(len(states[0].epochs))))
 
@@ -700,7 +698,7 @@ def deliver(world: World, own: int, bug: str) -> Choices:
     target = world.groups[own]
     rows = target.newest
     entries: dict[Entry, tuple[Chunk, bool]] = {}
-    # `take_chunk` rejects all other positions, unless that check is disabled.
+    # `apply_chunk` rejects all other positions, unless that check is disabled.
     positions = [rows.incoming.position if rows.incoming else None]
     if bug == "no_position_check":
         positions += [None, *(entry.rows.incoming.position for entry in target.log if entry.rows.incoming)]
@@ -715,7 +713,7 @@ def deliver(world: World, own: int, bug: str) -> Choices:
                     choices += [(position[1] + 1, False)] + [(len(log), True)] * bool(world.budget.drop)
                 for upto, is_trimmed in choices:
                     chunk = make_chunk(log, position, upto, bug, is_trimmed)
-                    if chunk and (entry := take_chunk(rows, chunk, bug)) and entry.rows != rows:
+                    if chunk and (entry := apply_chunk(rows, chunk, bug)) and entry.rows != rows:
                         entries.setdefault(entry, (chunk, is_trimmed))
     for entry, (chunk, is_trimmed) in entries.items():
         is_idle = (
@@ -794,10 +792,10 @@ def check(world: World, bug: str) -> None:
 def check_no_proof(world: World, bug: str, culprit: int | None = None) -> None:
     """Check that no past or present state stops any group except `culprit`, the victim of a mistake."""
     states = {entry.rows for group in world.groups for log in group.logs for entry in log}
-    witnesses = [rows for rows in states if not rows.is_restored]
+    peers = [rows for rows in states if not rows.is_restored]
     for own, group in enumerate(world.groups):
         rows = group.log[len(group.log) // 2 if bug == "follower_decides" else -1].rows
-        if own != culprit and not rows.is_restored and any(is_proof(rows, each, bug) for each in witnesses):
+        if own != culprit and not rows.is_restored and any(is_proof(rows, each, bug) for each in peers):
             raise Violation("a healthy group stops")
 
 
@@ -899,7 +897,7 @@ def check_progress(world: World, bug: str) -> World:
                     else None
                 )
                 chunk = make_chunk(source.log, position, len(source.log), bug)
-                if chunk and (taken := take_chunk(theirs, chunk, bug)):
+                if chunk and (taken := apply_chunk(theirs, chunk, bug)):
                     run(export.target, [taken])
                 elif chunk is None and world.has_mistake:  # the copy is ahead of the source, and times out
                     run(export.target, [Entry(theirs._replace(incoming=None))])
@@ -1032,7 +1030,7 @@ KNOWN_SEEDS = {
     "return_before_finish": 7967,
     "old_plan_accepted": 893,
     "follower_decides": 0,
-    "old_group_testifies": 37,
+    "old_group_counts_as_proof": 37,
     "any_other_id_replaces": 7,
     "any_later_claim_stops": 0,
     "established_group_stops": 1,
@@ -1040,7 +1038,7 @@ KNOWN_SEEDS = {
     "forgotten_arrival_ignored": 2,
     "tie_ignored": 72,
     "replacement_ignored": 1,
-    "duplicate_goes_on": 1,
+    "duplicate_continues": 1,
     "stop_gives_slots_up": 1,
     "target_keeps_its_time": 0,
     "source_keeps_its_time": 0,

@@ -121,7 +121,7 @@ class NodeClient:
         """
         is_new = self._streams is None
         replies = await self._ask(requests, seconds_max)
-        if is_new and (port := _referred_port(replies)):
+        if is_new and (port := _redirect_port(replies)):
             self.close()
             self.address = replace(self.address, port=port)
             return await self._ask(requests, seconds_max)
@@ -133,7 +133,7 @@ class NodeClient:
         try:
             ips = () if self._streams else await self._resolver.resolve(self.address.host)
             async with asyncio.timeout(seconds_max):
-                replies = await self._converse(requests, ips)
+                replies = await self._round_trip(requests, ips)
             is_done = True
             return replies
         except TimeoutError:
@@ -184,7 +184,7 @@ class NodeClient:
                 raise
         return await self._open(ips[1:])
 
-    async def _converse(self, requests: tuple[bytes, ...], ips: tuple[str, ...]) -> list[object]:
+    async def _round_trip(self, requests: tuple[bytes, ...], ips: tuple[str, ...]) -> list[object]:
         login: tuple[bytes, ...] = ()
         if is_new := self._streams is None:
             self._streams = await self._open(ips)
@@ -232,7 +232,7 @@ class NodeClient:
             raise NodeUnavailable(address, f"denied access: {error}")
 
 
-def _referred_port(replies: list[object]) -> int | None:
+def _redirect_port(replies: list[object]) -> int | None:
     """Return the cluster port that a Sentinel port redirects to in `replies`. None without a redirect."""
     for reply in replies:
         if isinstance(reply, hiredis.ReplyError) and Refused(reply).code == ErrorCode.WRONG_PORT:

@@ -22,7 +22,7 @@ from typing import Final
 
 from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError
-from raftkv.admin.shards.view import ask_view
+from raftkv.admin.shards.view import fetch_view
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError, ArchiveInUse
 from raftkv.backup.archive.history import format_time
@@ -178,7 +178,7 @@ class _Run:
             ),
         )
         asked = self._client.for_nodes([node], seconds_max=SHORT_SECONDS_MAX)
-        view = await ask_view(asked) if state.shard else None
+        view = await fetch_view(asked) if state.shard else None
         if view is None:
             if job.shard is not None:
                 raise AdminError(f"{node} is not a node of a sharded cluster; leave out --shard")

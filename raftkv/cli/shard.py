@@ -72,7 +72,7 @@ def init(
         "is_done": not is_dry_run,
         "keys_by_db": found.state.keys_by_db,
         "standalone_clients_in_db_0": found.clients_by_host,
-        "silent_nodes": found.silent_ids,
+        "unreachable_nodes": found.unreachable_ids,
     }
     write_result(text, value, is_json=options.is_json)
 
@@ -86,10 +86,10 @@ def list_shards(options: Options) -> None:
         raftkv shard list --node db1:7001
     """
 
-    from raftkv.admin.shards.status import ask_overview
+    from raftkv.admin.shards.status import fetch_overview
     from raftkv.cli.status import table_of_shards
 
-    overview = options.run(ask_overview)
+    overview = options.run(fetch_overview)
     if options.is_json:
         write_result("", list(map(asdict, overview.shards)), is_json=True)
     else:
@@ -122,7 +122,7 @@ def move_slots(
 
     slots = parse_slots(text)
     if is_dry_run:
-        state = options.run(moves.ask_state)
+        state = options.run(moves.fetch_leader_view)
         by_source: dict[int, SlotRanges] = {}
         for source, batch in moves.plan(state, slots, target):
             by_source[source.number] = union(by_source.get(source.number, ()), batch)
@@ -161,7 +161,7 @@ def rebalance(
     async def work(cluster: ClusterClient) -> list[PlannedMove]:
         planned = await resize.plan(cluster, weights)
         if not is_dry_run:
-            await resize.carry_out(cluster, planned, ignores_clocks=ignores_clocks)
+            await resize.run_moves(cluster, planned, ignores_clocks=ignores_clocks)
         return planned
 
     planned = options.run(work)
@@ -255,10 +255,10 @@ def repair(
         {
             "shard": effect.number,
             "kept": slots_text(effect.kept),
-            "given_away": slots_text(effect.given_away),
+            "reassigned": slots_text(effect.reassigned),
             "lost": slots_text(effect.lost),
             "is_importing": effect.is_importing,
-            "stopped_as": effect.proof and effect.proof.kind,
+            "stop_reason": effect.proof and effect.proof.kind,
         }
         for effect in effects
     ]

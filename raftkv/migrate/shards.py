@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError
-from raftkv.admin.shards.view import ask_view
+from raftkv.admin.shards.view import fetch_view
 from raftkv.migrate.batches import Step
 from raftkv.server.core.command_table import keys_of
 from raftkv.server.core.keyspace.databases import DATABASE_COUNT
@@ -37,7 +37,7 @@ class Shard:
 
 async def ask_shards(cluster: ClusterClient) -> list[Shard]:
     """Return the shards, ordered by number. Raises AdminError."""
-    view = await ask_view(cluster)
+    view = await fetch_view(cluster)
     asked = cluster.node
     if view is None:
         return [Shard(NO_SHARD, ALL_SLOTS, (asked,))]

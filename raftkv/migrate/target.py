@@ -24,7 +24,7 @@ import msgspec
 
 from raftkv.admin.cluster import ClusterClient, Word
 from raftkv.admin.connection import Address, AdminError, Refused, as_map
-from raftkv.admin.shards.view import ask_view
+from raftkv.admin.shards.view import fetch_view
 from raftkv.engine.status import ErrorCode
 from raftkv.migrate.shards import NO_SHARD, Router
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRanges
@@ -130,7 +130,7 @@ class Target:
 
     async def maybe_refresh(self) -> bool:
         """Update `clients` and `slots`. Return False if the node that was asked does not know all shards."""
-        if (view := await ask_view(self.first)) is None:
+        if (view := await fetch_view(self.first)) is None:
             return True
         slots = {shard.number: shard.slots for shard in view.shards}
         if FIRST_SHARD not in slots or not is_partition(slots.values()):
@@ -189,7 +189,7 @@ class Target:
         slots = {}
         for number in running.positions:
             await self._call(number, "STATE")  # this waits until a follower is up to date
-            view = await ask_view(self.clients[number])
+            view = await fetch_view(self.clients[number])
             slots[number] = (
                 next(each.slots for each in view.shards if each.number == number) if view else ALL_SLOTS
             )

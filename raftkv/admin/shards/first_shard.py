@@ -21,7 +21,7 @@ from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.sharding.state.migration import INIT_IN_IMPORT, INIT_OF_REPLACEMENT
 from raftkv.server.sharding.state.views import InitState
 
-_ANSWER_SECONDS: Final = 2.0
+_TIMEOUT_SECONDS: Final = 2.0
 _POLL_SECONDS: Final = 0.5
 _HOSTS_SHOWN_MAX: Final = 10
 _LINE_WIDTH: Final = 100
@@ -37,13 +37,13 @@ class InitPreview:
     addresses: list[str]
     #: `InitState.clients_by_host`, summed over all nodes that responded.
     clients_by_host: Counter[str]
-    silent_ids: list[int]
+    unreachable_ids: list[int]
 
 
 async def preview(cluster: ClusterClient) -> InitPreview:
     """Query all nodes for the impact of sharding. Raises AdminError if the cluster cannot become shard 1."""
     leader = client_of(cluster)
-    state = await _ask_leader(leader)
+    state = await _fetch_init_state(leader)
     if state.shard > FIRST_SHARD:
         raise AdminError(
             f"this is shard {state.shard}, which registers automatically; only shard 1 must be initialized"
@@ -56,7 +56,7 @@ async def preview(cluster: ClusterClient) -> InitPreview:
     states, _ = await cluster.for_nodes(member.address for member in members).on_all(
         *("RAFT", "SHARD", "INITSTATE"),
         reply_type=InitState,
-        seconds_max=_ANSWER_SECONDS,
+        seconds_max=_TIMEOUT_SECONDS,
         is_sufficient=lambda _state: False,
     )
     return InitPreview(
@@ -67,7 +67,7 @@ async def preview(cluster: ClusterClient) -> InitPreview:
     )
 
 
-async def _ask_leader(leader: ClusterClient) -> InitState:
+async def _fetch_init_state(leader: ClusterClient) -> InitState:
     return json.decode(await leader.on_leader("RAFT", "SHARD", "INITSTATE"), type=InitState)
 
 
@@ -111,8 +111,8 @@ def _clients_text(found: InitPreview) -> str:
             f"WARNING: database 0 is in use by {_counted(clients.total(), 'connection')} from standalone or"
             f" Sentinel clients ({', '.join(hosts)}). Their commands that access keys will fail."
         )
-    if found.silent_ids:
-        text += f" This excludes the clients of {name_nodes(found.silent_ids)}, which did not respond."
+    if found.unreachable_ids:
+        text += f" This excludes the clients of {name_nodes(found.unreachable_ids)}, which did not respond."
     return text
 
 
@@ -126,19 +126,19 @@ async def init_and_wait(cluster: ClusterClient) -> None:
     leader = client_of(cluster)
     last = None
     while True:
-        state = await _ask_leader(leader)
+        state = await _fetch_init_state(leader)
         if state.has_table and state.relocation is None:
             return
-        doing = "leader changed"
+        detail = "leader changed"
         if state.relocation is not None:
-            doing = f"{_counted(state.relocation.copied_pages_count, 'page')} of renamed collections copied"
-            doing += "; paused because a disk is nearly full" * state.is_low_on_space
+            detail = f"{_counted(state.relocation.copied_pages_count, 'page')} of renamed collections copied"
+            detail += "; paused because a disk is nearly full" * state.is_low_on_space
             checked_count = state.relocation.checked_keys_count
             total = state.keys_by_db.get(0, 0)
-            cluster.reporter.progress("checking", checked_count, total, unit="keys", detail=doing)
+            cluster.reporter.progress("checking", checked_count, total, unit="keys", detail=detail)
         if state.relocation != last:  # the timeout only counts time without progress
             last = state.relocation
             leader.restart_timeout()
         await leader.pause(
-            f"initialization of shard 1 continues in the background; {doing}", seconds=_POLL_SECONDS
+            f"initialization of shard 1 continues in the background; {detail}", seconds=_POLL_SECONDS
         )

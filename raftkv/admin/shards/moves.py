@@ -39,7 +39,7 @@ def client_of(
     return cluster.for_nodes(nodes, seconds_max=seconds_max)
 
 
-async def ask_state(leader: ClusterClient) -> ClusterView:
+async def fetch_leader_view(leader: ClusterClient) -> ClusterView:
     """Return a leader's view of all shards, which is authoritative only for its own. Raises AdminError."""
     while True:
         state = json.decode(await leader.on_leader("RAFT", "SHARDS"), type=ClusterView)
@@ -89,14 +89,14 @@ async def move(cluster: ClusterClient, slots: SlotRanges, target: int, *, ignore
 
     With `ignores_clocks`, clock skew between the shards does not cancel the migration. Raises AdminError.
     """
-    state = await ask_state(client_of(cluster))
+    state = await fetch_leader_view(client_of(cluster))
     report = partial(cluster.reporter.progress, f"moving to shard {target}", unit="slots")
     total_count = None
     while True:
         # Only the target's view of its own slots is authoritative.
         leader = client_of(cluster, find_shard(state, target))
         while True:
-            state = await ask_state(leader)
+            state = await fetch_leader_view(leader)
             missing_count = count_slots(minus(slots, find_shard(state, target).slots))
             if (batches := plan(state, slots, target)) or not missing_count:
                 break
@@ -107,8 +107,8 @@ async def move(cluster: ClusterClient, slots: SlotRanges, target: int, *, ignore
         done_count = total_count - missing_count
         for source, batch in batches:
             words = [str(target), *["IGNORECLOCKS"] * ignores_clocks]
-            async for doing in _move_batch(client_of(cluster, source), batch, words):
-                report(done_count, total_count, detail=f"shard {source.number}: {doing}")
+            async for detail in _move_batch(client_of(cluster, source), batch, words):
+                report(done_count, total_count, detail=f"shard {source.number}: {detail}")
             done_count += count_slots(batch)
         report(done_count, total_count)
 
@@ -117,13 +117,13 @@ async def _move_batch(leader: ClusterClient, batch: SlotRanges, words: list[str]
     """Migrate the slots in `batch` that the source shard still owns, and yield progress messages."""
     epoch: int | None = None
     while True:
-        state = await ask_state(leader)
+        state = await fetch_leader_view(leader)
         if state.own_number in state.removed:
             return
         own = find_shard(state, state.own_number)
         if own.outgoing is not None:
-            doing = state.blocker or f"{state.sent_rows_count:,} rows sent"
-            yield (text := f"slots {slots_text(own.outgoing.move.slots)}: {doing}")
+            detail = state.blocker or f"{state.sent_rows_count:,} rows sent"
+            yield (text := f"slots {slots_text(own.outgoing.move.slots)}: {detail}")
             await leader.pause(f"the migration continues in the background; {text}", seconds=_POLL_SECONDS)
             continue
         for ended in own.ended:
@@ -140,7 +140,7 @@ async def spread(cluster: ClusterClient, shards_count: int) -> None:
     """Give each shard of a new cluster an equal share of the slots. Raises AdminError."""
     await init(cluster)
     leader = client_of(cluster)
-    while len((await ask_state(leader)).shards) < shards_count:
+    while len((await fetch_leader_view(leader)).shards) < shards_count:
         await leader.pause("not all shards have registered")
     for number in range(2, shards_count + 1):
         slots = (((number - 1) * SLOT_COUNT // shards_count, number * SLOT_COUNT // shards_count),)

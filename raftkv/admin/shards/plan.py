@@ -81,11 +81,11 @@ def _touch(slots: SlotRanges, others: SlotRanges) -> bool:
     return any(first in bounds or end in bounds for first, end in slots)
 
 
-def _take(slots: SlotRanges, count: int, neighbours: SlotRanges) -> SlotRanges:
-    """Choose `count` of `slots`, preferring ranges adjacent to `neighbours`, and then the shortest ranges."""
-    ends = {end for _, end in neighbours}
+def _take(slots: SlotRanges, count: int, neighbors: SlotRanges) -> SlotRanges:
+    """Choose `count` of `slots`, preferring ranges adjacent to `neighbors`, and then the shortest ranges."""
+    ends = {end for _, end in neighbors}
     taken = []
-    for first, end in sorted(slots, key=lambda each: (not _touch((each,), neighbours), each[1] - each[0])):
+    for first, end in sorted(slots, key=lambda each: (not _touch((each,), neighbors), each[1] - each[0])):
         length = min(count, end - first)
         taken.append((first, first + length) if first in ends else (end - length, end))
         count -= length

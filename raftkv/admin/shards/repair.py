@@ -36,7 +36,7 @@ class Effect:
     #: Slots that the shard will serve with its existing keys.
     kept: SlotRanges
     #: Slots whose keys the shard will delete, because another shard now owns them.
-    given_away: SlotRanges
+    reassigned: SlotRanges
     #: Slots that the shard will serve, but whose keys are lost.
     lost: SlotRanges
     #: True if the shard's backup was taken during `raftkv import`.
@@ -49,8 +49,8 @@ class Effect:
         shard = f"shard {self.number}"
         if self.lost:
             yield f"{shard} owns but is missing the keys of {_text_of(self.lost)}"
-        if self.proof and self.given_away:
-            yield f"{shard} may have accepted split-brain writes to {_text_of(self.given_away)}"
+        if self.proof and self.reassigned:
+            yield f"{shard} may have accepted split-brain writes to {_text_of(self.reassigned)}"
         if self.proof and self.proof.kind == "replaced":
             yield f"{shard} is missing the writes of the group that replaced it"
 
@@ -60,10 +60,10 @@ class Effect:
         yield f"  it keeps {_text_of(self.kept)}"
         if self.proof and self.proof.kind == "replaced":
             yield "  it takes over from that group and LOSES THE WRITES that the group accepted"
-        if self.given_away and self.proof:
-            yield f"  it DELETES ITS KEYS, including any split-brain writes, in {_text_of(self.given_away)}"
-        elif self.given_away:
-            yield f"  it no longer owns, and deletes its stale keys in, {_text_of(self.given_away)}"
+        if self.reassigned and self.proof:
+            yield f"  it DELETES ITS KEYS, including any split-brain writes, in {_text_of(self.reassigned)}"
+        elif self.reassigned:
+            yield f"  it no longer owns, and deletes its stale keys in, {_text_of(self.reassigned)}"
         if self.lost:
             yield f"  it has LOST ALL KEYS in {_text_of(self.lost)}"
         if self.lost and self.proof and self.proof.kind == "duplicate":
@@ -94,8 +94,8 @@ def effects_of(surveys: Sequence[Survey]) -> list[Effect]:
         lost = owned if is_duplicate else minus(owned, complete)
         kept = minus(owned, lost)
         proof = each.table.stop.proof if each.table.stop else None
-        given_away = minus(complete, owned)
-        effects.append(Effect(each.group.number, kept, given_away, lost, each.is_importing, proof))
+        reassigned = minus(complete, owned)
+        effects.append(Effect(each.group.number, kept, reassigned, lost, each.is_importing, proof))
     return effects
 
 
@@ -118,13 +118,13 @@ class Repair:
             found[number] = await _survey(leader)
         while self._named:
             await self._add([self._named.pop()], found)
-        while listed := _next_to_ask(repair.classified(list(found.values()))):
+        while listed := _next_to_survey(repair.classified(list(found.values()))):
             is_tls = self._cluster.tls is not None
             nodes = [Address(node.host, node.port_for(is_tls=is_tls)) for node in listed.nodes]
             try:
                 await self._add(nodes, found)
             except AdminError as failure:
-                if _has_answered(failure):
+                if _is_rejection(failure):
                     raise AdminError(
                         f"failed to query shard {listed.number}: {failure}\nAll shards must accept the same"
                         " user and password. If the shard has new addresses, pass one of them as an argument"
@@ -167,7 +167,7 @@ class Repair:
                         break
                 else:
                     return leader
-        raise next(filter(_has_answered, failures), failures[0])
+        raise next(filter(_is_rejection, failures), failures[0])
 
     async def run(self, surveys: list[Survey], *, accepts_loss: bool) -> list[Effect]:
         """Repair the surveyed shards, and return the effect on each repaired shard.
@@ -215,12 +215,12 @@ class Repair:
         return bool(reply == 1)
 
 
-def _has_answered(failure: AdminError) -> bool:
+def _is_rejection(failure: AdminError) -> bool:
     """True if `failure` means that a server is running at the address but rejected this client."""
     return isinstance(failure, NodeUnavailable) and not isinstance(failure, ConnectionBroken)
 
 
-def _next_to_ask(surveys: list[Survey]) -> ListedShard | None:
+def _next_to_survey(surveys: list[Survey]) -> ListedShard | None:
     """Return the next shard to survey, with its addresses. None if no other shard is safe to contact.
 
     A shard restored to new addresses may belong to a cloned cluster. Its shard list then points to the

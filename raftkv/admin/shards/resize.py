@@ -8,14 +8,14 @@ from typing import Final
 
 from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import AdminError
-from raftkv.admin.shards.moves import ask_state, client_of, find_shard, move
+from raftkv.admin.shards.moves import client_of, fetch_leader_view, find_shard, move
 from raftkv.admin.shards.plan import PlannedMove, plan_drain, plan_rebalance
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.sharding.state.table import is_partition, slots_text
 from raftkv.server.sharding.state.views import ClusterView, ShardState
 
 #: A shard is considered down if it has no leader for this long.
-_ANSWER_SECONDS: Final = 10
+_TIMEOUT_SECONDS: Final = 10
 #: Time for the other shards to confirm a removal.
 _CONFIRM_SECONDS: Final = 30
 
@@ -29,7 +29,7 @@ async def _settled_state(cluster: ClusterClient) -> ClusterView:
     async def own_view(shard: ShardState) -> ShardState:
         try:
             return find_shard(
-                await ask_state(client_of(cluster, shard, seconds_max=_ANSWER_SECONDS)), shard.number
+                await fetch_leader_view(client_of(cluster, shard, seconds_max=_TIMEOUT_SECONDS)), shard.number
             )
         except AdminError as failure:
             shard.failure = str(failure)
@@ -37,15 +37,15 @@ async def _settled_state(cluster: ClusterClient) -> ClusterView:
 
     leader = client_of(cluster)
     while True:
-        state = await ask_state(leader)
+        state = await fetch_leader_view(leader)
         state.shards = await asyncio.gather(*map(own_view, state.shards))
         moving = [shard.outgoing.move for shard in state.shards if shard.outgoing and not shard.failure]
         if not moving and is_partition(shard.slots for shard in state.shards):
             return state
-        doing = "another migration is in progress"
+        detail = "another migration is in progress"
         if moving:
-            doing += f": slots {slots_text(moving[0].slots)} to shard {moving[0].target}"
-        await leader.wait(doing)
+            detail += f": slots {slots_text(moving[0].slots)} to shard {moving[0].target}"
+        await leader.wait(detail)
 
 
 async def plan(cluster: ClusterClient, given: Mapping[int, float], *, drained: int = 0) -> list[PlannedMove]:
@@ -74,7 +74,7 @@ async def plan(cluster: ClusterClient, given: Mapping[int, float], *, drained: i
     return planned
 
 
-async def carry_out(cluster: ClusterClient, planned: list[PlannedMove], *, ignores_clocks: bool) -> None:
+async def run_moves(cluster: ClusterClient, planned: list[PlannedMove], *, ignores_clocks: bool) -> None:
     """Run the `planned` slot migrations one at a time. Raises AdminError."""
     for done_count, each in enumerate(planned):
         cluster.reporter.progress("rebalancing", done_count, len(planned), unit="moves")
@@ -90,7 +90,7 @@ async def plan_removal(
             "cannot remove shard 1, because it stores the shard list, users and cluster settings."
             " To empty it, run `raftkv shard rebalance --weight 1=0`"
         )
-    state = await ask_state(client_of(cluster))
+    state = await fetch_leader_view(client_of(cluster))
     if number in state.removed:
         return None
     return await plan(cluster, weights, drained=number) if find_shard(state, number).slots else []
@@ -102,7 +102,7 @@ async def remove(
     """Migrate all slots off shard `number` and remove it. Return the moves performed. Raises AdminError."""
     done: list[PlannedMove] = []
     while (planned := await plan_removal(cluster, number, weights)) is not None:
-        await carry_out(cluster, planned, ignores_clocks=ignores_clocks)
+        await run_moves(cluster, planned, ignores_clocks=ignores_clocks)
         done += planned
         if not planned and await _remove_empty(cluster, number):
             break
@@ -111,9 +111,9 @@ async def remove(
 
 async def _remove_empty(cluster: ClusterClient, number: int) -> bool:
     """Remove the empty shard `number`. Return False if it turns out to own slots. Raises AdminError."""
-    first = find_shard(await ask_state(client_of(cluster)), FIRST_SHARD)
+    first = find_shard(await fetch_leader_view(client_of(cluster)), FIRST_SHARD)
     leader = client_of(cluster, first, seconds_max=_CONFIRM_SECONDS)
-    while number not in (state := await ask_state(leader)).removed:
+    while number not in (state := await fetch_leader_view(leader)).removed:
         if find_shard(state, number).slots:
             await leader.pause(f"shard {number} has slots again")
             return False

@@ -25,7 +25,7 @@ from raftkv.server.sharding.state.views import ClusterView, ShardState
 async def sharded_overview(cluster: ClusterClient, own: GroupStatus) -> Overview:
     """Return the status of all shards. If the shard `own` has no usable slot table, report it as failed."""
     try:
-        return await ask_overview(cluster, own)
+        return await fetch_overview(cluster, own)
     except Refused as refusal:
         is_corrupt = refusal.code == "LOADING" and any(node.corruption for node in own.nodes)
         if refusal.code not in (ErrorCode.NO_SHARDS, ErrorCode.NO_SLOTS) and not is_corrupt:
@@ -33,7 +33,7 @@ async def sharded_overview(cluster: ClusterClient, own: GroupStatus) -> Overview
         return without_table(own)
 
 
-async def ask_overview(cluster: ClusterClient, own: GroupStatus | None = None) -> Overview:
+async def fetch_overview(cluster: ClusterClient, own: GroupStatus | None = None) -> Overview:
     """Fetch the shard list from `cluster.node`, and return the status of all shards. Raises AdminError.
 
     `own` is the status of that node's shard, if the caller already has it.

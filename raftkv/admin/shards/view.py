@@ -8,7 +8,7 @@ from raftkv.engine.status import ErrorCode
 from raftkv.server.sharding.state.views import ClusterView
 
 
-async def ask_view(cluster: ClusterClient) -> ClusterView | None:
+async def fetch_view(cluster: ClusterClient) -> ClusterView | None:
     """Return any node's view of all shards, or None if the cluster is not sharded. Raises AdminError."""
     try:
         reply = await cluster.on_any("RAFT", "SHARDS")

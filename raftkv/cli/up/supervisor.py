@@ -110,8 +110,8 @@ class Supervisor:
             loop.add_signal_handler(signal.SIGHUP, self._on_reload_signal)
         loop.add_signal_handler(signal.SIGUSR2, self._on_stacks_signal)
         with self._screen.live or contextlib.nullcontext():
-            keepers = [asyncio.ensure_future(node.keep_running()) for node in self._nodes.values()]
-            all_down = asyncio.ensure_future(asyncio.wait(keepers, return_when=asyncio.FIRST_EXCEPTION))
+            node_tasks = [asyncio.ensure_future(node.keep_running()) for node in self._nodes.values()]
+            all_down = asyncio.ensure_future(asyncio.wait(node_tasks, return_when=asyncio.FIRST_EXCEPTION))
             others = [asyncio.ensure_future(self._watch()), asyncio.ensure_future(self._stop.wait())]
             await asyncio.wait((all_down, *others), return_when=asyncio.FIRST_COMPLETED)
             self._screen.say("stopping" if self._stop.is_set() else "no node is left running")
@@ -119,8 +119,8 @@ class Supervisor:
                 task.cancel()
             for node in self._nodes.values():
                 node.stop()
-            await asyncio.wait(keepers)
-            outcomes = await asyncio.gather(*keepers, *others, return_exceptions=True)
+            await asyncio.wait(node_tasks)
+            outcomes = await asyncio.gather(*node_tasks, *others, return_exceptions=True)
         for outcome in outcomes:
             if isinstance(outcome, Exception):
                 raise outcome

@@ -85,15 +85,15 @@ def holders_of(membership: Membership, member: Member) -> dict[int, Address]:
     }
 
 
-def addresses_after_move(membership: Membership, mover: Member, nonce: bytes) -> dict[int, bytes]:
-    """Return the encoded addresses that change, as node id -> address, when `mover` gets its new address.
+def addresses_after_move(membership: Membership, moved_member: Member, nonce: bytes) -> dict[int, bytes]:
+    """Return the encoded addresses that change, as node id -> address, when `moved_member` gets its new address.
 
-    A member whose address `mover` takes gets the old one of `mover`. That is right if two nodes have swapped
+    A member whose address `moved_member` takes gets the old one of `moved_member`. That is right if two nodes have swapped
     their ports. Otherwise the member reports its own address when it runs again.
     """
-    old = decode_address(mover.node_id, membership.address_of(mover.node_id)) or mover
+    old = decode_address(moved_member.node_id, membership.address_of(moved_member.node_id)) or moved_member
     before = addresses_of(old)
-    after = addresses_of(mover)
+    after = addresses_of(moved_member)
     traded = dict(
         zip(
             (each for each in after if each not in before),
@@ -101,10 +101,10 @@ def addresses_after_move(membership: Membership, mover: Member, nonce: bytes) ->
             strict=False,
         )
     )
-    changed = {mover.node_id: encode_address(mover, nonce)}
+    changed = {moved_member.node_id: encode_address(moved_member, nonce)}
     for node_id, address in membership.addresses:
         member = decode_address(node_id, address)
-        if node_id == mover.node_id or member is None:
+        if node_id == moved_member.node_id or member is None:
             continue
         client, peer = (traded.get(each, each) for each in addresses_of(member))
         if (client, peer) != addresses_of(member):

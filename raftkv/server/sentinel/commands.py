@@ -39,7 +39,7 @@ from raftkv.server.monitoring.info import Fields, section_text
 _SHARED: Final = (b"ping", b"hello", b"auth", b"quit", b"unsubscribe", b"punsubscribe")
 #: Clients use the same handshake on all connections, so every option that Redis Sentinel accepts must work.
 #: Subcommands that act on other connections are omitted, because they would expose data port clients.
-_SHARED_OF_CLIENT: Final = (
+_SHARED_CLIENT_SUBCOMMANDS: Final = (
     *(b"id", b"setname", b"getname", b"setinfo", b"info", b"reply"),
     *(b"tracking", b"caching", b"trackinginfo", b"getredir"),
 )
@@ -312,7 +312,7 @@ def _refused(words: str, reason: str) -> list[CommandSpec]:
     return [unsupported(f"sentinel|{word}", -2, reason) for word in words.split()]
 
 
-def _answer(reply: Reply, _session: Session, _args: list[bytes]) -> Reply:
+def _constant_reply(reply: Reply, _session: Session, _args: list[bytes]) -> Reply:
     return reply
 
 
@@ -341,7 +341,9 @@ def build_sentinel_table() -> CommandTable:
         ),
     )
     # The standard HELP is generated from `docs.json`, which covers only the data port commands.
-    help_spec = command("sentinel|help", 2, partial(_answer, [Simple(line) for line in _HELP.splitlines()]))
+    help_spec = command(
+        "sentinel|help", 2, partial(_constant_reply, [Simple(line) for line in _HELP.splitlines()])
+    )
     (client_spec,) = client.COMMANDS
     return CommandTable(
         (
@@ -360,13 +362,13 @@ def build_sentinel_table() -> CommandTable:
                 "pubsub",
                 traits=["while_subscribed", "subscribes"],
             ),
-            command("publish", 3, partial(_answer, _NO_PUBLISHING), traits=["publishes"]),
+            command("publish", 3, partial(_constant_reply, _NO_PUBLISHING), traits=["publishes"]),
             command("role", 1, on_role),
             command("raft", -1, on_raft),
             command("info", -1, on_info),
             container(
                 "client",
-                *[client_spec.subcommands[word] for word in _SHARED_OF_CLIENT],
+                *[client_spec.subcommands[word] for word in _SHARED_CLIENT_SUBCOMMANDS],
                 command("client|no-evict", 3, on_no_evict, categories="connection"),
             ),
             *[spec for spec in (*connection.COMMANDS, *pubsub.COMMANDS) if spec.name in _SHARED],

@@ -42,9 +42,9 @@ class Sentinel:
         self._links = links
         self._pubsub = pubsub
         own_port = config.client_ports.standalone_for(is_tls=is_tls)
-        self._itself = NamedMaster(config.node_id, config.member.host, own_port)
-        self.last_master = self._itself
-        self._has_named = False
+        self._local = NamedMaster(config.node_id, config.member.host, own_port)
+        self.last_master = self._local
+        self._has_published = False
         #: The last published state of each replica, by host and port.
         self._is_replica_up: dict[tuple[str, int], bool] = {}
 
@@ -52,10 +52,10 @@ class Sentinel:
         """Publish `+switch-master` to subscribers if the master has changed."""
         new = self.master
         old = self.last_master
-        if new is None or (new == old and self._has_named):
+        if new is None or (new == old and self._has_published):
             return
         # Publish the first master too: a subscriber may still use the master from before this node restarted.
-        self._has_named = True
+        self._has_published = True
         self.last_master = new
         switch = f"{self._name} {old.host} {old.port} {new.host} {new.port}"
         # node-redis listens for "switch-master" without the plus sign, so only this second event reaches it.
@@ -94,8 +94,8 @@ class Sentinel:
         event, and clients that rely on events, such as Jedis, would keep using the failed node.
         """
         leader_id = self._group.leader_id
-        if leader_id == self._itself.node_id:
-            return self._itself
+        if leader_id == self._local.node_id:
+            return self._local
         leader = self._address_book.member(leader_id)
         # A killed leader's connections close long before the election. Clients should wait for its successor.
         # They query within a millisecond, so a value cached at the last tick would still be the dead node.
@@ -103,7 +103,7 @@ class Sentinel:
             return None
         port = self._links.client_ports.get(leader_id, NO_PORTS).standalone_for(is_tls=self._is_tls)
         # The leader may not have the port during a configuration rollout. This node then forwards requests.
-        return NamedMaster(leader_id, leader.host, port) if port else self._itself
+        return NamedMaster(leader_id, leader.host, port) if port else self._local
 
     def replicas(self) -> list[NamedReplica]:
         """Return the other members that have a standalone port, or none without `report_replicas`.

@@ -22,14 +22,14 @@ from raftkv.engine.transport.rpc import MessageSplitter, with_length
 from raftkv.engine.transport.sockets import failure_text, peer_timeout
 from raftkv.raft.types import ProtocolError
 from raftkv.server.sharding.messages import (
-    Answer,
-    OnAnswer,
     OnRequest,
+    OnResponse,
     Request,
     RequestFailed,
+    Response,
     Sender,
-    decode_answer,
     decode_request,
+    decode_response,
     encode,
 )
 
@@ -47,7 +47,7 @@ class _Connection(asyncio.Protocol, ABC):
     def connection_lost(self, _exc: Exception | None) -> None:
         self.transport = None
 
-    def send(self, message: tuple[Sender, Request] | Answer) -> None:
+    def send(self, message: tuple[Sender, Request] | Response) -> None:
         if self.transport is not None and not self.transport.is_closing():
             self.transport.write(with_length(encode(message)))
 
@@ -67,22 +67,22 @@ class _Outgoing(_Connection):
     def __init__(self, address: Address) -> None:
         super().__init__()
         self.address = address
-        self._answer: asyncio.Future[Answer] | None = None
+        self._response: asyncio.Future[Response] | None = None
 
-    def ask(self, sender: Sender, request: Request) -> asyncio.Future[Answer]:
-        self._answer = asyncio.get_running_loop().create_future()
+    def ask(self, sender: Sender, request: Request) -> asyncio.Future[Response]:
+        self._response = asyncio.get_running_loop().create_future()
         self.send((sender, request))
-        return self._answer
+        return self._response
 
     def on_message(self, body: bytes) -> None:
-        if self._answer is None or self._answer.done():
+        if self._response is None or self._response.done():
             raise ProtocolError("received an unsolicited response from another shard")
-        self._answer.set_result(decode_answer(body))
+        self._response.set_result(decode_response(body))
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(ConnectionResetError("the connection was closed"))
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(ConnectionResetError("the connection was closed"))
 
     def abort(self) -> None:
         if self.transport is not None:
@@ -94,22 +94,22 @@ class _Incoming(_Connection):
         super().__init__()
         self._on_request = on_request
         self._loop = loop
-        self._owes_answer = False
+        self._is_response_pending = False
 
     def on_message(self, body: bytes) -> None:
         is_unread = self.transport is not None and self.transport.get_write_buffer_size() > 0
-        if self._owes_answer or is_unread:
+        if self._is_response_pending or is_unread:
             raise ProtocolError("another shard sent a request before reading the previous response")
         try:
             sender, request = decode_request(body)
         except DecodeError as error:
             raise ProtocolError(f"invalid request from another shard: {error}") from None
-        self._owes_answer = True
+        self._is_response_pending = True
         self._loop.call_soon(partial(self._on_request, sender, request, self._respond))
 
-    def _respond(self, answer: Answer) -> None:
-        self._owes_answer = False
-        self.send(answer)
+    def _respond(self, response: Response) -> None:
+        self._is_response_pending = False
+        self.send(response)
 
 
 class PeerLinks:
@@ -128,16 +128,16 @@ class PeerLinks:
         self._transport.accept_callers(lambda: _Incoming(on_request, self._loop))
 
     def ask(
-        self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
+        self, name: str, address: Address, request: Request, timeout_ms: int, on_response: OnResponse
     ) -> None:
         task = asyncio.get_running_loop().create_task(
-            self._ask(name, address, request, timeout_ms, on_answer)
+            self._ask(name, address, request, timeout_ms, on_response)
         )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _ask(
-        self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
+        self, name: str, address: Address, request: Request, timeout_ms: int, on_response: OnResponse
     ) -> None:
         link = self._idle.pop(name, None) or _Outgoing(address)
         if link.address != address:
@@ -148,16 +148,16 @@ class PeerLinks:
                 if link.transport is None:
                     link = _Outgoing(address)
                     await self._transport.call(address, link)
-                answer = await link.ask(self._sender, request)
+                response = await link.ask(self._sender, request)
             self._idle[name] = link
         except (OSError, Refused, ProtocolError) as failure:
             refusal = failure.refusal if isinstance(failure, Refused) else None
             code = refusal.code if refusal else RefusalCode.OTHER
-            answer = RequestFailed(f"{join_address(*address)}: {failure_text(failure)}", code)
+            response = RequestFailed(f"{join_address(*address)}: {failure_text(failure)}", code)
         finally:
             if self._idle.get(name) is not link:
                 link.abort()
-        self._loop.call_soon(partial(on_answer, answer))
+        self._loop.call_soon(partial(on_response, response))
 
     def drop(self, name: str) -> None:
         if (link := self._idle.pop(name, None)) is not None:

@@ -19,7 +19,7 @@ from raftkv.server.sharding.state.table import ListedShard, SharedVersion, SlotT
 Stamp = tuple[int, int, int, SharedVersion | None]
 
 
-class AskReport(Struct, array_like=True, tag=True):
+class ReportRequest(Struct, array_like=True, tag=True):
     """A long poll for another shard's members and slot table.
 
     The response, `Reports`, is sent once the shard's report version differs from `seen`, or after a second.
@@ -34,12 +34,12 @@ class AskReport(Struct, array_like=True, tag=True):
     first: ShardReport | None = None
     #: The sender's slot table, included in the first request and after a change. It lets the recipient detect
     #: that its own shard is stale, even if the sender is not in its shard list.
-    witness: SlotTable | None = None
+    peer_table: SlotTable | None = None
     #: In a request to shard 1: True if all nodes of shard 1 have been unresponsive for several seconds.
-    has_lost_first: bool = False
+    is_first_down: bool = False
 
 
-class AskRegistration(Struct, array_like=True, tag=True):
+class RegisterRequest(Struct, array_like=True, tag=True):
     """A request to shard 1 to add or update a shard in the shard list. The response is `Registered`."""
 
     shard: ListedShard
@@ -64,7 +64,7 @@ class Change(Struct, array_like=True, tag=True):
     command: list[bytes]
 
 
-class AskCopy(Struct, array_like=True, tag=True):
+class CopyRequest(Struct, array_like=True, tag=True):
     """A request to shard 1 for a copy of the users and cluster settings. The response is `SharedCopy`."""
 
     shard: int
@@ -72,7 +72,7 @@ class AskCopy(Struct, array_like=True, tag=True):
 
 
 class Transfer(Struct, array_like=True, tag=True):
-    """Carries one chunk of a slot migration to the target shard. The response is `Taken`."""
+    """Carries one chunk of a slot migration to the target shard. The response is `TransferResponse`."""
 
     source_cluster_id: bytes
     target_cluster_id: bytes
@@ -99,7 +99,7 @@ class Published(Struct, array_like=True, tag=True):
 
 
 class Reports(Struct, array_like=True, tag=True):
-    """The response to `AskReport`: the state of the responding node's shard.
+    """The response to `ReportRequest`: the state of the responding node's shard.
 
     The first response to a node also includes the cached reports of all other shards.
     """
@@ -110,14 +110,14 @@ class Reports(Struct, array_like=True, tag=True):
     others: list[ShardReport]
     #: The responding node's slot table, which lets the requesting shard detect that it is stale. Only sent if
     #: the request included a table, or `stamp` has changed.
-    witness: SlotTable | None = None
+    peer_table: SlotTable | None = None
 
 
 class Registered(Struct, array_like=True, tag=True):
-    """The response to `AskRegistration`: shard 1 has committed the shard to the shard list."""
+    """The response to `RegisterRequest`: shard 1 has committed the shard to the shard list."""
 
 
-class Taken(Struct, array_like=True, tag=True):
+class TransferResponse(Struct, array_like=True, tag=True):
     """The target shard's response to a chunk of a slot migration, with the progress of its copy."""
 
     receipt: Receipt
@@ -146,22 +146,31 @@ class RequestFailed(Struct, array_like=True, tag=True):
     code: RefusalCode = RefusalCode.OTHER
 
 
-Request = Published | AskReport | AskRegistration | Change | AskCopy | Transfer
-Answer = Accepted | Reports | Registered | ChangeOutcome | SharedCopy | Taken | RequestRefused | RequestFailed
-OnAnswer = Callable[[Answer], None]
+Request = Published | ReportRequest | RegisterRequest | Change | CopyRequest | Transfer
+Response = (
+    Accepted
+    | Reports
+    | Registered
+    | ChangeOutcome
+    | SharedCopy
+    | TransferResponse
+    | RequestRefused
+    | RequestFailed
+)
+OnResponse = Callable[[Response], None]
 #: Precedes each request: the id of the sender's Raft group, and the sender's peer address.
 Sender = tuple[bytes, Address]
-OnRequest = Callable[[Sender, Request, OnAnswer], None]
+OnRequest = Callable[[Sender, Request, OnResponse], None]
 
 encode: Final = msgpack.Encoder().encode
 #: Raises DecodeError.
 decode_request: Final = msgpack.Decoder(tuple[Sender, Request]).decode
-_decode_answer: Final[Callable[[bytes], Answer]] = msgpack.Decoder(Answer).decode
+_decode_response: Final[Callable[[bytes], Response]] = msgpack.Decoder(Response).decode
 
 
-def decode_answer(data: bytes) -> Answer:
+def decode_response(data: bytes) -> Response:
     try:
-        return _decode_answer(data)
+        return _decode_response(data)
     except DecodeError as error:
         return RequestFailed(f"invalid response: {error}")
 
@@ -176,9 +185,9 @@ class Links(Protocol):
         """
 
     def ask(
-        self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
+        self, name: str, address: Address, request: Request, timeout_ms: int, on_response: OnResponse
     ) -> None:
-        """Send `request` to the peer `address`, and call `on_answer` with the response or `RequestFailed`.
+        """Send `request` to the peer `address`, and call `on_response` with the response or `RequestFailed`.
 
         `name` selects a reusable connection, which must have no other request pending.
         """

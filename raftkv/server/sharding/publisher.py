@@ -19,7 +19,7 @@ from typing import Final, Protocol
 from raftkv.engine.engine import Engine
 from raftkv.engine.transport.handshake import Address
 from raftkv.server.core.session.session import NodeView
-from raftkv.server.sharding.messages import Accepted, Answer, Links, Published, RequestRefused
+from raftkv.server.sharding.messages import Accepted, Links, Published, RequestRefused, Response
 from raftkv.server.sharding.state.map import SlotMap
 
 #: Maximum queue size per node. Beyond it, the oldest messages are dropped.
@@ -31,7 +31,7 @@ _SENT_BYTES_MAX: Final = 64 << 20
 #: Memory overhead per message, excluding the channel and payload.
 _MESSAGE_BYTES: Final = 256
 #: The request timeout. It is long so that a node that is busy with a slow command loses no messages.
-_ANSWER_MS: Final = 10_000
+_TIMEOUT_MS: Final = 10_000
 #: After a failure, messages for that node are dropped for this long.
 _RETRY_NS: Final = 100_000_000
 
@@ -137,15 +137,15 @@ class Publisher:
         self._sent_bytes += queue.sent_bytes
         self._seq += 1
         request = Published(self._name, name, self._run_id, self._seq, messages)
-        on_answer = partial(self._on_answer, name, len(messages))
-        self._links.ask(f"publish {name}", queue.address, request, _ANSWER_MS, on_answer)
+        on_response = partial(self._on_response, name, len(messages))
+        self._links.ask(f"publish {name}", queue.address, request, _TIMEOUT_MS, on_response)
 
-    def _on_answer(self, name: _NodeName, messages_count: int, answer: Answer) -> None:
+    def _on_response(self, name: _NodeName, messages_count: int, response: Response) -> None:
         queue = self._queues[name]
         were_others_waiting = self._sent_bytes >= _SENT_BYTES_MAX
         self._sent_bytes -= queue.sent_bytes
         queue.sent_bytes = 0
-        if not isinstance(answer, Accepted):
+        if not isinstance(response, Accepted):
             # Do not retry, because the request may have arrived. Drop the queue too, so that a recovering
             # node does not receive stale messages.
             self._subscribers.count_dropped(messages_count)
@@ -157,7 +157,7 @@ class Publisher:
         else:
             self._maybe_send(name, queue)
 
-    def on_published(self, request: Published) -> Answer:
+    def on_published(self, request: Published) -> Response:
         """Pass another shard's pub/sub messages to this node's subscribers, unless they are out of order.
 
         A request that has timed out at its sender can arrive after the next one, which uses a new connection.

@@ -8,7 +8,13 @@ from raftkv.engine.group.group import Group
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.resp.replies import Error, Reply
-from raftkv.server.sharding.messages import OnAnswer, RequestFailed, RequestRefused, Taken, Transfer
+from raftkv.server.sharding.messages import (
+    OnResponse,
+    RequestFailed,
+    RequestRefused,
+    Transfer,
+    TransferResponse,
+)
 from raftkv.server.sharding.state.chunks import growth_bytes
 from raftkv.server.sharding.state.map import SlotMap
 from raftkv.server.sharding.state.migration import Drop, Relayed, decode_receipt
@@ -41,7 +47,7 @@ class Receiver:
         self._active_ns = 0
         self._is_dropping = False
 
-    def on_transfer(self, transfer: Transfer, respond: OnAnswer) -> None:
+    def on_transfer(self, transfer: Transfer, respond: OnResponse) -> None:
         group = self._group
         chunk = transfer.chunk
         if (refusal := self._refusal(transfer)) is not None:
@@ -54,7 +60,7 @@ class Receiver:
 
         def on_reply(reply: Reply) -> None:
             if isinstance(reply, bytes):
-                respond(Taken(decode_receipt(reply), group.now_ms()))
+                respond(TransferResponse(decode_receipt(reply), group.now_ms()))
             else:
                 respond(RequestFailed(reply.text if isinstance(reply, Error) else "invalid reply"))
 

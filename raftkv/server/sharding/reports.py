@@ -25,26 +25,26 @@ from raftkv.raft.types import NOBODY
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
-from raftkv.server.sharding.examiner import Examiner
 from raftkv.server.sharding.messages import (
-    Answer,
-    AskReport,
     Links,
-    OnAnswer,
+    OnResponse,
+    ReportRequest,
     Reports,
     RequestFailed,
+    Response,
     Sender,
     Stamp,
 )
+from raftkv.server.sharding.staleness import StalenessDetector
 from raftkv.server.sharding.state.map import ShardReport, SlotMap
-from raftkv.server.sharding.state.proofs import as_witness
+from raftkv.server.sharding.state.proofs import table_for_peers
 from raftkv.server.sharding.state.storage import StoredShard
 from raftkv.server.sharding.state.table import SlotTable, group_id_of
 
 log = logging.getLogger(__name__)
 
 _HOLD_NS: Final = 1_000_000_000
-_ANSWER_MS: Final = 3000
+_TIMEOUT_MS: Final = 3000
 #: The backoff after a failure. It grows linearly, up to `_HOLD_NS`.
 _RETRY_NS: Final = 50_000_000
 #: A warning is logged after this many consecutive failures, which take longer than an election.
@@ -64,11 +64,11 @@ class _Subscription:
     resume_ns: int = 0
     failures_count: int = 0
     #: Failed polls since any node of the shard last responded, with or without a leader.
-    absences_count: int = 0
+    missed_polls_count: int = 0
     #: The reason for the last failure. "" after a report.
     failure: str = "no response yet"
     #: The nodes that have failed to respond to a poll since the last report.
-    silent: set[Address] = field(default_factory=set)
+    unreachable: set[Address] = field(default_factory=set)
 
 
 class ReportExchange:
@@ -81,10 +81,10 @@ class ReportExchange:
         slot_map: SlotMap,
         links: Links,
         *,
-        examiner: Examiner,
+        staleness_detector: StalenessDetector,
         own_number: Callable[[], int],
         own_report: Callable[[], ShardReport],
-        on_news: Callable[[], None],
+        on_update: Callable[[], None],
     ) -> None:
         self._settings = settings
         self._group = group
@@ -92,13 +92,13 @@ class ReportExchange:
         self._shard = shard
         self._map = slot_map
         self._links = links
-        self._examiner = examiner
+        self._staleness_detector = staleness_detector
         self._own_number = own_number
         self._own_report = own_report
-        self._on_news = on_news
+        self._on_update = on_update
         self._subscriptions: dict[int, _Subscription] = {}
         #: Pending long polls from other nodes, with their deadlines. At most one per connection.
-        self._held: list[tuple[AskReport, OnAnswer, int]] = []
+        self._held: list[tuple[ReportRequest, OnResponse, int]] = []
         #: The cluster id of shard 1 according to the last node that polled this node as a member of shard 1.
         #: Empty if no node has done so.
         self.expected_first_id = b""
@@ -107,9 +107,9 @@ class ReportExchange:
         """Return why this node gets no status reports from shard `number`, or "" if it gets them."""
         return self._subscriptions.get(number, _Subscription()).failure
 
-    def silent_nodes(self, number: int) -> set[Address]:
+    def unreachable_nodes(self, number: int) -> set[Address]:
         """Return the peer addresses in shard `number` that have failed to respond since its last report."""
-        return self._subscriptions.get(number, _Subscription()).silent
+        return self._subscriptions.get(number, _Subscription()).unreachable
 
     def address_of(self, number: int) -> Address | None:
         """Return the peer address of the node that reports for shard `number`.
@@ -132,7 +132,7 @@ class ReportExchange:
                     nodes += [each.node for each in report.members]
                 if all((node.peer_host, node.peer_port) != address for node in nodes):
                     subscription = self._subscriptions.get(shard.number, _Subscription())
-                    return subscription.absences_count < _LOGGED_FAILURES
+                    return subscription.missed_polls_count < _LOGGED_FAILURES
         return False
 
     def advance(self) -> None:
@@ -153,8 +153,8 @@ class ReportExchange:
             if stamp is not None and own is None:
                 own = self._own_report()
             others = list(self._map.reports.values()) if request.seen is None else []
-            has_news = request.witness is not None or request.seen != stamp
-            respond(Reports(stamp, own, others, self._witness() if has_news else None))
+            needs_table = request.peer_table is not None or request.seen != stamp
+            respond(Reports(stamp, own, others, self._table_for_peers() if needs_table else None))
 
         for number in self._map.shard_list.removed:
             if number in self._subscriptions and not self._subscriptions[number].is_waiting:
@@ -175,25 +175,25 @@ class ReportExchange:
             _, respond, _ = self._held.pop()
             respond(failure)
 
-    def _witness(self) -> SlotTable | None:
-        return self._map.own_table and as_witness(self._map.own_table)
+    def _table_for_peers(self) -> SlotTable | None:
+        return self._map.own_table and table_for_peers(self._map.own_table)
 
     def _ask(self, number: int, subscription: _Subscription, address: Address) -> None:
-        request = AskReport(subscription.seen)
+        request = ReportRequest(subscription.seen)
         if subscription.seen is None or subscription.shown is not self._map.own_table:
             subscription.shown = self._map.own_table
-            request.witness = self._witness()
+            request.peer_table = self._table_for_peers()
             if (report := self._map.reports.get(number)) and report.table:  # that shard may be down
-                self._examiner.on_witness(report.table)
+                self._staleness_detector.on_peer_table(report.table)
         if number == FIRST_SHARD and (listed := self._map.shard_list.find(FIRST_SHARD)):
             request.first_id = listed.cluster_id
-            request.has_lost_first = subscription.absences_count >= _LOGGED_FAILURES
+            request.is_first_down = subscription.missed_polls_count >= _LOGGED_FAILURES
         elif subscription.address and (leader := self._leader_with_old_list(number)):
             request.first = self._own_report()
             address = leader
         subscription.is_waiting = True
-        on_answer = partial(self._on_answer, number, address)
-        self._links.ask(f"report {number}", address, request, _ANSWER_MS, on_answer)
+        on_response = partial(self._on_response, number, address)
+        self._links.ask(f"report {number}", address, request, _TIMEOUT_MS, on_response)
 
     def _leader_with_old_list(self, number: int) -> Address | None:
         """Return the peer address of the leader of shard `number` if its copy of the shard list is stale.
@@ -207,10 +207,10 @@ class ReportExchange:
         is_old = report.table.shard_list.revision < self._map.shard_list.revision
         return (leader.peer_host, leader.peer_port) if is_old else None
 
-    def on_request(self, request: AskReport, respond: OnAnswer) -> None:
+    def on_request(self, request: ReportRequest, respond: OnResponse) -> None:
         self.expected_first_id = request.first_id or self.expected_first_id
-        if request.witness is not None:
-            self._examiner.on_witness(request.witness, has_lost_first=request.has_lost_first)
+        if request.peer_table is not None:
+            self._staleness_detector.on_peer_table(request.peer_table, is_first_down=request.is_first_down)
         first = request.first
         known = self._map.shard_list.find(FIRST_SHARD)
         if first and first.table and known and known != first.table.shard_list.find(FIRST_SHARD):
@@ -240,7 +240,7 @@ class ReportExchange:
         addresses = list(dict.fromkeys(addresses))
         return addresses[failures_count % len(addresses)] if addresses else None
 
-    def _on_answer(self, number: int, address: Address, answer: Answer) -> None:
+    def _on_response(self, number: int, address: Address, response: Response) -> None:
         subscription = self._subscriptions[number]
         subscription.is_waiting = False
         ownership = self._executor.keyspace.ownership
@@ -248,41 +248,45 @@ class ReportExchange:
             del self._subscriptions[number]
             return
         failure = "it has no leader, or no slot table yet"
-        if isinstance(answer, RequestFailed):
-            failure = answer.reason
+        if isinstance(response, RequestFailed):
+            failure = response.reason
             is_registered = self._map.shard_list.find(self._own_number()) is not None
-            if answer.code is RefusalCode.NO_CALLERS and number == FIRST_SHARD and not is_registered:
+            if response.code is RefusalCode.NO_CALLERS and number == FIRST_SHARD and not is_registered:
                 failure += "; if that cluster has never been sharded, run `raftkv shard init` there"
-        subscription.absences_count += 1
-        if isinstance(answer, Reports):
-            table = answer.witness or (answer.own and answer.own.table)
+        subscription.missed_polls_count += 1
+        if isinstance(response, Reports):
+            table = response.peer_table or (response.own and response.own.table)
             if table and table.cluster_id == self._map.shard_list.id_of(number):
-                subscription.absences_count = 0
-            for witness in filter(None, (answer.witness, *(report.table for report in answer.others))):
-                self._examiner.on_witness(witness)
-            self._map.add([answer.own, *answer.others] if answer.own else answer.others)
-            if answer.own is not None:
+                subscription.missed_polls_count = 0
+            for peer_table in filter(
+                None, (response.peer_table, *(report.table for report in response.others))
+            ):
+                self._staleness_detector.on_peer_table(peer_table)
+            self._map.add([response.own, *response.others] if response.own else response.others)
+            if response.own is not None:
                 known = self._map.reports.get(number)
-                is_that_shard = known is not None and known.listed_id == answer.own.listed_id
+                is_that_shard = known is not None and known.listed_id == response.own.listed_id
                 failure = "" if is_that_shard else "the address belongs to a different Raft group"
         subscription.failure = failure
-        if isinstance(answer, Reports) and not failure:
+        if isinstance(response, Reports) and not failure:
             if subscription.failures_count >= _LOGGED_FAILURES:
-                log.info("shard %d is available again", number, extra={"event": "shard_reports"})
+                log.info("shard %d is available again", number, extra={"event": "shard_available"})
             subscription.address = address
-            subscription.seen = answer.stamp
+            subscription.seen = response.stamp
             subscription.failures_count = 0
-            subscription.silent.clear()
+            subscription.unreachable.clear()
         else:
-            if isinstance(answer, RequestFailed):
-                subscription.silent.add(address)
+            if isinstance(response, RequestFailed):
+                subscription.unreachable.add(address)
             else:
-                subscription.silent.discard(address)
+                subscription.unreachable.discard(address)
             subscription.address = None
             subscription.seen = None
             subscription.failures_count += 1
             if subscription.failures_count == _LOGGED_FAILURES:
-                log.warning("shard %d is unavailable: %s", number, failure, extra={"event": "shard_silent"})
+                log.warning(
+                    "shard %d is unavailable: %s", number, failure, extra={"event": "shard_unavailable"}
+                )
             pause_ns = min(_HOLD_NS, _RETRY_NS * subscription.failures_count)
             subscription.resume_ns = self._group.clock.now_ns() + pause_ns
-        self._on_news()
+        self._on_update()

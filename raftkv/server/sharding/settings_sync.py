@@ -31,13 +31,13 @@ from raftkv.server.core.resp.replies import Error, Reply, cluster_down, unknown_
 from raftkv.server.core.session.auth import default_user, required_digests
 from raftkv.server.core.session.session import NodeView
 from raftkv.server.sharding.messages import (
-    Answer,
-    AskCopy,
     Change,
+    CopyRequest,
     Links,
-    OnAnswer,
+    OnResponse,
     RequestFailed,
     RequestRefused,
+    Response,
 )
 from raftkv.server.sharding.reports import ReportExchange
 from raftkv.server.sharding.state.map import SlotMap
@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 
 _COPY_MS: Final = 3000
 #: Added to `request_timeout_ms`, so that the node in shard 1 times out first.
-_TRAVEL_MS: Final = 1000
+_TIMEOUT_MARGIN_MS: Final = 1000
 #: The retry delay after a failure.
 _RETRY_NS: Final = 100_000_000
 _LOG_INTERVAL_MS: Final = 10_000
@@ -86,7 +86,7 @@ class SettingsSync:
         self._limited_log = RateLimitedLog(log, interval_ms=_LOG_INTERVAL_MS, clock_ns=group.clock.now_ns)
         #: No copy is requested before this time. NEVER_NS while a request is in flight.
         self._copy_ns = 0
-        self._is_passing = False
+        self._is_forwarding = False
 
     # -- the client's node ------------------------------------------------------------------
 
@@ -106,7 +106,7 @@ class SettingsSync:
         elif write_size_of(command) > self._node.settings.config.command_bytes_max:
             return TOO_LARGE, None
         else:
-            passed = await task.retry(lambda: self._pass_to_first_shard(task, command))
+            passed = await task.retry(lambda: self._forward_to_first_shard(task, command))
             if isinstance(passed, str):
                 return _no_first_shard(passed), None
             outcome = passed
@@ -117,7 +117,7 @@ class SettingsSync:
         lagging = self._lagging(outcome)
         return outcome.reply, _shards_lag(lagging) if lagging else None
 
-    async def _pass_to_first_shard(self, task: WritingTask, command: list[bytes]) -> ChangeOutcome | str:
+    async def _forward_to_first_shard(self, task: WritingTask, command: list[bytes]) -> ChangeOutcome | str:
         """Forward `command`, which changes users or settings, to shard 1, and return the outcome.
 
         If the command definitely did not run, return the reason as a string, so that the caller can retry.
@@ -126,28 +126,28 @@ class SettingsSync:
         first = self._map.shard_list.find(FIRST_SHARD)
         if address is None or first is None:
             return self._reports.failure_of(FIRST_SHARD) or "it is not registered"
-        if self._is_passing:
+        if self._is_forwarding:
             return "earlier changes are still pending"
         name = task.session.user.name
         change = Change(
             self._map.own_number, first.cluster_id, task.session.context, name, self._row_of(name), command
         )
-        answer: Answer = await task.write_elsewhere(partial(self._send, address, change))
-        if isinstance(answer, ChangeOutcome):
-            return answer
-        if isinstance(answer, RequestRefused):
-            return answer.reason
-        reason = answer.reason if isinstance(answer, RequestFailed) else "invalid response"
+        response: Response = await task.write_elsewhere(partial(self._send, address, change))
+        if isinstance(response, ChangeOutcome):
+            return response
+        if isinstance(response, RequestRefused):
+            return response.reason
+        reason = response.reason if isinstance(response, RequestFailed) else "invalid response"
         text = f"the change was sent to shard 1, but its outcome is unknown: {reason}"
         return ChangeOutcome.of_error(unknown_outcome(text))
 
-    def _send(self, address: Address, change: Change, on_answer: OnAnswer) -> None:
-        def free_link(answer: Answer) -> None:
-            self._is_passing = False  # not in the task, which exits early if the client disconnects
-            on_answer(answer)
+    def _send(self, address: Address, change: Change, on_response: OnResponse) -> None:
+        def free_link(response: Response) -> None:
+            self._is_forwarding = False  # not in the task, which exits early if the client disconnects
+            on_response(response)
 
-        timeout_ms = self._node.settings.config.request_timeout_ms + _TRAVEL_MS
-        self._is_passing = True
+        timeout_ms = self._node.settings.config.request_timeout_ms + _TIMEOUT_MARGIN_MS
+        self._is_forwarding = True
         self._links.ask("change", address, change, timeout_ms, free_link)
 
     def _row_of(self, user_name: bytes) -> bytes | None:
@@ -173,7 +173,7 @@ class SettingsSync:
 
     # -- shard 1 ----------------------------------------------------------------------------
 
-    def on_change(self, change: Change, respond: OnAnswer) -> None:
+    def on_change(self, change: Change, respond: OnResponse) -> None:
         """In shard 1, commit a user or settings change forwarded by another shard.
 
         The change is rejected if that shard authorized the client against a stale copy of the ACL user.
@@ -203,7 +203,7 @@ class SettingsSync:
         else:
             respond(RequestRefused("it does not support this command"))
 
-    def on_ask_copy(self, request: AskCopy, respond: OnAnswer) -> None:
+    def on_copy_request(self, request: CopyRequest, respond: OnResponse) -> None:
         """In shard 1, respond to another shard's request for the users and cluster settings.
 
         The request fails until the requesting shard is in this node's stored shard list. This ensures that
@@ -216,7 +216,7 @@ class SettingsSync:
         else:
             respond(make_copy(self._executor.keyspace, version, is_first=request.is_first))
 
-    def fits_password(self, digests: list[bytes]) -> bool:
+    def is_password_compatible(self, digests: list[bytes]) -> bool:
         """True if a new shard's `requirepass`, given as `digests`, lets that shard join the cluster.
 
         The setting is not copied between shards, so normally both must share a password. If a stored password
@@ -241,22 +241,22 @@ class SettingsSync:
         if is_due and table.shard_list.find(table.shard) is not None:
             self._copy_ns = NEVER_NS
             self._links.ask(
-                "copy", address, AskCopy(table.shard, table.copied is None), _COPY_MS, self._on_copy
+                "copy", address, CopyRequest(table.shard, table.copied is None), _COPY_MS, self._on_copy
             )
 
-    def _on_copy(self, answer: Answer) -> None:
-        if isinstance(answer, SharedCopy) and not includes(self._shard.shared_version, answer.version):
-            command = [STORE_COPY, msgpack.encode(answer)]
-            self._writer.submit_command(command, 0, partial(self._on_stored, answer))
+    def _on_copy(self, response: Response) -> None:
+        if isinstance(response, SharedCopy) and not includes(self._shard.shared_version, response.version):
+            command = [STORE_COPY, msgpack.encode(response)]
+            self._writer.submit_command(command, 0, partial(self._on_stored, response))
         else:
-            self._retry(answer.reason if isinstance(answer, RequestFailed) else "")
+            self._retry(response.reason if isinstance(response, RequestFailed) else "")
 
     def _on_stored(self, copy: SharedCopy, reply: Reply) -> None:
         if isinstance(reply, Error):
             self._retry(reply.text)
             return
         text = "synced users and cluster settings from shard 1 at version %d"
-        log.info(text, copy.version.number, extra={"event": "shared_copied"})
+        log.info(text, copy.version.number, extra={"event": "settings_synced"})
         self._copy_ns = 0
         self.advance()
 
@@ -264,7 +264,7 @@ class SettingsSync:
         self._copy_ns = self._group.clock.now_ns() + _RETRY_NS
         if reason:
             text = f"failed to sync users and cluster settings from shard 1: {reason}"
-            self._limited_log.warn("lags", text, extra={"event": "shared_lags"})
+            self._limited_log.warn("lags", text, extra={"event": "settings_sync_failed"})
 
 
 def _no_first_shard(reason: str) -> Error:

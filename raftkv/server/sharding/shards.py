@@ -27,29 +27,29 @@ from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 from raftkv.server.core.resp.replies import Error, Reply
 from raftkv.server.core.session.auth import required_digests
 from raftkv.server.core.session.session import NodeView, Session
-from raftkv.server.sharding.examiner import Examiner
 from raftkv.server.sharding.messages import (
-    Answer,
-    AskCopy,
-    AskRegistration,
-    AskReport,
     Change,
+    CopyRequest,
     Links,
-    OnAnswer,
+    OnResponse,
     Published,
     Registered,
+    RegisterRequest,
+    ReportRequest,
     Request,
     RequestFailed,
     RequestRefused,
+    Response,
     Sender,
     Transfer,
 )
-from raftkv.server.sharding.mover import Mover
+from raftkv.server.sharding.migrator import SlotMigrator
 from raftkv.server.sharding.publisher import Publisher, Subscribers
 from raftkv.server.sharding.receiver import Receiver
 from raftkv.server.sharding.redirects import Redirects
 from raftkv.server.sharding.reports import ReportExchange
 from raftkv.server.sharding.settings_sync import SettingsSync
+from raftkv.server.sharding.staleness import StalenessDetector
 from raftkv.server.sharding.state.map import ShardReport, SlotMap, report_of
 from raftkv.server.sharding.state.migration import CopyList, Create, FinishRemoval, Register, Relocate, Step
 from raftkv.server.sharding.state.relocation import read_relocation
@@ -129,9 +129,9 @@ class Shards:
         #: This node's view of all shards and their slots. Empty unless the cluster is sharded.
         self.map = SlotMap()
         self._writer = StepWriter(group, loop, Session(0, node, last_command=b"raft|shard"))
-        self._mover = Mover(settings, group, executor, stored, self.map, links, writer=self._writer)
+        self._migrator = SlotMigrator(settings, group, executor, stored, self.map, links, writer=self._writer)
         self._receiver = Receiver(settings, group, executor, stored, self.map, self._writer)
-        self._examiner = Examiner(group, executor, stored, self._writer, node.random_bytes)
+        self._staleness_detector = StalenessDetector(group, executor, stored, self._writer, node.random_bytes)
         self._reports = ReportExchange(
             settings,
             group,
@@ -139,10 +139,10 @@ class Shards:
             stored,
             self.map,
             links,
-            examiner=self._examiner,
+            staleness_detector=self._staleness_detector,
             own_number=lambda: self.number,
             own_report=self.own_report,
-            on_news=self._advance,
+            on_update=self._advance,
         )
         self.settings_sync = SettingsSync(
             node, group, executor, stored, self.map, links, writer=self._writer, reports=self._reports
@@ -254,7 +254,7 @@ class Shards:
         Pending work is an outgoing slot migration, a page relocation, or a delayed redirect. The infrequent
         ticks of an idle node are enough for everything else.
         """
-        is_busy = self._mover.progress is not None or self._has_strays or self.redirects.has_held
+        is_busy = self._migrator.progress is not None or self._has_strays or self.redirects.has_held
         return NOW_NS if is_busy else NEVER_NS
 
     def _relocate(self) -> None:
@@ -277,13 +277,13 @@ class Shards:
     def _advance(self) -> None:
         if self._executor.keyspace.ownership is None:
             return
-        self._mover.advance()
+        self._migrator.advance()
         if reason := self.repair_reason:
             text = needs_repair(reason).text.removeprefix("ERR ")
             self._limited_log.warn("repair", text, extra={"event": "shard_needs_repair"})
             self._reports.refuse_held(RequestFailed(f"it {repair_advice(reason)}"))
         else:
-            self._talk_to_shards()
+            self._sync_with_shards()
         self.redirects.deliver_held()
         table = self.stored.table
         if table is not None and table.releases_count != self._releases_count:
@@ -293,24 +293,24 @@ class Shards:
         for listener in self._listeners:
             listener()
 
-    def _talk_to_shards(self) -> None:
+    def _sync_with_shards(self) -> None:
         if not self._is_serving_links:
             self._is_serving_links = True
             self._links.serve(self._on_request)
-        self._examiner.advance()
+        self._staleness_detector.advance()
         self._receiver.advance()
         self._reports.advance()
         self.settings_sync.advance()
         if self._group.is_serving and self._group.clock.now_ns() >= self._listing_ns:
-            self._keep_listed()
+            self._sync_shard_list()
 
-    def _on_request(self, sender: Sender, request: Request, respond: OnAnswer) -> None:
+    def _on_request(self, sender: Sender, request: Request, respond: OnResponse) -> None:
         match request:
             case _ if self.is_restored:
                 respond(RequestFailed(f"it {repair_advice(self.repair_reason)}"))
             case _ if self._reports.is_clone(sender):
                 respond(RequestFailed(_CLONE))
-            case AskReport():
+            case ReportRequest():
                 self._reports.on_request(request, respond)
             case Published():
                 respond(self.publisher.on_published(request))
@@ -319,16 +319,16 @@ class Shards:
                 self._receiver.on_transfer(request, respond)
             case Change():
                 self.settings_sync.on_change(request, respond)
-            case AskCopy():
-                self.settings_sync.on_ask_copy(request, respond)
-            case AskRegistration(shard, digests) if not (
-                self.map.shard_list.find(shard.number) or self.settings_sync.fits_password(digests)
+            case CopyRequest():
+                self.settings_sync.on_copy_request(request, respond)
+            case RegisterRequest(shard, digests) if not (
+                self.map.shard_list.find(shard.number) or self.settings_sync.is_password_compatible(digests)
             ):
                 respond(
                     RequestRefused("its requirepass does not match shard 1; use the same value on all nodes")
                 )
-            case AskRegistration(shard):
-                self._writer.submit(Register(shard), lambda reply: respond(_answer_of(reply)))
+            case RegisterRequest(shard):
+                self._writer.submit(Register(shard), lambda reply: respond(_response_of(reply)))
 
     # -- the shard list ---------------------------------------------------------------------
 
@@ -339,7 +339,7 @@ class Shards:
         cluster_id = report.cluster_id if table is None else table.id_in(report.cluster_id)
         return ListedShard(number, cluster_id, tuple(each.node for each in report.members))
 
-    def _keep_listed(self) -> None:
+    def _sync_shard_list(self) -> None:
         """On the leader, make the next change that brings the stored shard list up to date.
 
         The change creates the slot table, registers this shard's current members with shard 1, copies a newer
@@ -368,7 +368,7 @@ class Shards:
             self._change_list(CopyList(newest))
         elif listed != own and (address := self._reports.address_of(FIRST_SHARD)):
             self._listing_ns = NEVER_NS
-            request = AskRegistration(own, required_digests(self._node))
+            request = RegisterRequest(own, required_digests(self._node))
             self._links.ask("register", address, request, _REGISTER_MS, self._on_registered)
         elif listed != own:
             self._warn_unregistered(f"cannot reach shard 1: {self._reports.failure_of(FIRST_SHARD)}")
@@ -390,12 +390,12 @@ class Shards:
 
     def _change_list(self, step: Step) -> None:
         self._listing_ns = NEVER_NS
-        self._writer.submit(step, lambda reply: self._on_registered(_answer_of(reply)))
+        self._writer.submit(step, lambda reply: self._on_registered(_response_of(reply)))
 
-    def _on_registered(self, answer: Answer) -> None:
+    def _on_registered(self, response: Response) -> None:
         self._listing_ns = self._group.clock.now_ns() + _LISTING_NS
-        if isinstance(answer, RequestRefused | RequestFailed):
-            self._warn_unregistered(answer.reason)
+        if isinstance(response, RequestRefused | RequestFailed):
+            self._warn_unregistered(response.reason)
 
     def _warn_unregistered(self, reason: str) -> None:
         self._unregistered_reason = reason
@@ -454,7 +454,7 @@ class Shards:
 
     @property
     def sent_rows_count(self) -> int:
-        return self._mover.sent_rows_count
+        return self._migrator.sent_rows_count
 
     def cached(self, name: str, inputs: object, build: Callable[[], bytes]) -> bytes:
         """Return the result of `build`, cached under `name`. It is rebuilt whenever `inputs` change."""
@@ -483,12 +483,12 @@ class Shards:
         reports = self.map.others()
         for number, report in reports.items():
             if self._reports.failure_of(number):
-                silent = self._reports.silent_nodes(number)
+                unreachable = self._reports.unreachable_nodes(number)
                 members = tuple(
                     replace(
                         each,
                         is_reachable=each.is_reachable
-                        and (each.node.peer_host, each.node.peer_port) not in silent,
+                        and (each.node.peer_host, each.node.peer_port) not in unreachable,
                         has_failed=False,  # any member may be the first to recover
                     )
                     for each in report.members
@@ -498,11 +498,11 @@ class Shards:
 
     def move_progress(self) -> tuple[int, str]:
         """Return the rows sent by this leader in the outgoing migration, and why it is blocked, or ""."""
-        progress = self._mover.progress
+        progress = self._migrator.progress
         return (0, "") if progress is None else (progress.rows_count, progress.blocker)
 
 
-def _answer_of(reply: Reply) -> Answer:
+def _response_of(reply: Reply) -> Response:
     if not isinstance(reply, Error):
         return Registered()
     return (

@@ -55,7 +55,7 @@ MUTANTS = (
         killed_by=f"{_UNIT}::test_a_dispute_lasts_until_a_majority_agrees_on_all_ranges",
     ),
     Mutant(
-        "a_copy_is_a_witness",
+        "a_copy_counts_as_independent",
         edited(CorruptionCheck._note_snapshots, "members - unchanged", "frozenset()"),
         killed_by=f"{_NODES}::test_a_node_and_its_snapshot_do_not_outvote_the_good_copy[disputed]",
     ),

@@ -75,7 +75,7 @@ MUTANTS = (
     ),
     _mutant(
         "reports_of_replaced_groups_are_kept",
-        returning(SlotMap, "_forget_others_than", None),
+        returning(SlotMap, "_drop_replaced_reports", None),
         "test_the_old_shard_1_does_not_get_back_into_the_map",
     ),
     _mutant(

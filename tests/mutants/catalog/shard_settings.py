@@ -50,7 +50,7 @@ MUTANTS = (
     ),
     _mutant(
         "copy_of_another_cluster_is_accepted",
-        edited(shared.take_copy, "!= copy.version.cluster_id", "is None"),
+        edited(shared.apply_copy, "!= copy.version.cluster_id", "is None"),
         "test_a_copy_of_another_shard_1_is_refused",
     ),
     _mutant(
@@ -96,7 +96,7 @@ MUTANTS = (
         "lagging_follower_sends_the_first_copy",
         wrapped(
             SettingsSync,
-            "on_ask_copy",
+            "on_copy_request",
             lambda real, sync, request, answer: real(sync, replace(request, shard=1), answer),
         ),
         "test_a_follower_that_lags_gives_a_new_shard_no_copy",

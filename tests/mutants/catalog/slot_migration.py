@@ -21,11 +21,11 @@ from raftkv.server.core.keyspace.pages import LazyFreeQueue
 from raftkv.server.core.keyspace.scan import KeyScans
 from raftkv.server.core.keyspace.watch import KeyListeners
 from raftkv.server.scripting.runner import ScriptRunner
-from raftkv.server.sharding import mover
-from raftkv.server.sharding.examiner import Examiner
-from raftkv.server.sharding.messages import OnAnswer, Taken, Transfer
-from raftkv.server.sharding.mover import Mover
+from raftkv.server.sharding import migrator
+from raftkv.server.sharding.messages import OnResponse, Transfer, TransferResponse
+from raftkv.server.sharding.migrator import SlotMigrator
 from raftkv.server.sharding.receiver import Receiver
+from raftkv.server.sharding.staleness import StalenessDetector
 from raftkv.server.sharding.state import chunks, migration, purge
 from raftkv.server.sharding.state.chunks import Chunk
 from raftkv.server.sharding.state.table import read_table
@@ -34,7 +34,7 @@ from tests.mutants.mutant import Mutant, Patch, combined, edited, replaced, retu
 _TESTS = "unit/server/sharding/test_migration_steps.py"
 
 #: Some mutants make a shard stop itself, which would hide what they do to the data.
-NEVER_STOPS = returning(Examiner, "_contradicts", False)
+NEVER_STOPS = returning(StalenessDetector, "_contradicts", False)
 _NO_LEASE_CHECK = wrapped(
     Group, "has_lease", lambda real, group, now_ns: group.is_leader or real(group, now_ns)
 )
@@ -51,7 +51,7 @@ def _mutant(name: str, patch: Patch, test: str) -> Mutant:
     )
 
 
-def _send_newest_rows(advance: Callable[[Mover], None], source: Mover) -> None:
+def _send_newest_rows(advance: Callable[[SlotMigrator], None], source: SlotMigrator) -> None:
     executor = source._executor
     with pytest.MonkeyPatch.context() as patch:
         if source._group.is_serving:
@@ -59,7 +59,7 @@ def _send_newest_rows(advance: Callable[[Mover], None], source: Mover) -> None:
         advance(source)
 
 
-def _trust_newest_release(advance: Callable[[Mover], None], source: Mover) -> None:
+def _trust_newest_release(advance: Callable[[SlotMigrator], None], source: SlotMigrator) -> None:
     executor = source._executor
     stored = source._map.own_table
     newest = read_table(executor._open_newest()) if source._group.is_serving else None
@@ -72,11 +72,11 @@ def _trust_newest_release(advance: Callable[[Mover], None], source: Mover) -> No
 
 
 def _confirm_before_storing(
-    on_transfer: Callable[..., None], target: Receiver, transfer: Transfer, respond: OnAnswer
+    on_transfer: Callable[..., None], target: Receiver, transfer: Transfer, respond: OnResponse
 ) -> None:
     on_transfer(target, transfer, respond)
     if transfer.chunk.is_last:
-        respond(Taken(migration.Receipt("done"), target._group.now_ms()))
+        respond(TransferResponse(migration.Receipt("done"), target._group.now_ms()))
 
 
 def _serve_after_release(release: Callable[..., None], keyspace: Keyspace, *args: object) -> None:
@@ -97,12 +97,12 @@ def _omit_time(make_chunk: Callable[..., Chunk | None], *args: object) -> Chunk 
 MUTANTS = (
     _mutant(
         "uncommitted_rows_are_sent",
-        wrapped(Mover, "advance", _send_newest_rows),
+        wrapped(SlotMigrator, "advance", _send_newest_rows),
         "test_rows_of_a_lost_entry_are_not_sent",
     ),
     _mutant(
         "uncommitted_release_counts",
-        wrapped(Mover, "advance", _trust_newest_release),
+        wrapped(SlotMigrator, "advance", _trust_newest_release),
         "test_a_lost_release_does_not_count",
     ),
     _mutant(
@@ -208,7 +208,7 @@ MUTANTS = (
     ),
     _mutant(
         "piece_is_accepted_at_any_position",
-        edited(migration.take_chunk, "chunk.start != position", "False"),
+        edited(migration.apply_chunk, "chunk.start != position", "False"),
         "test_a_repeated_piece_does_not_bring_old_rows_back",
     ),
     _mutant(
@@ -218,7 +218,7 @@ MUTANTS = (
     ),
     _mutant(
         "pieces_omit_deletions",
-        wrapped(mover, "make_chunk", _omit_deletions),
+        wrapped(migrator, "make_chunk", _omit_deletions),
         "test_deletions_follow_the_copied_rows",
     ),
     _mutant(
@@ -280,12 +280,12 @@ MUTANTS = (
     ),
     _mutant(
         "pieces_omit_the_log_time",
-        wrapped(mover, "make_chunk", _omit_time),
+        wrapped(migrator, "make_chunk", _omit_time),
         "test_an_expired_key_does_not_come_back_at_a_target_with_a_late_clock",
     ),
     _mutant(
         "source_does_not_raise_its_log_time",
-        replaced(mover, "_RAISE_MS_MAX", 0),
+        replaced(migrator, "_RAISE_MS_MAX", 0),
         "test_the_source_finishes_after_the_slots_have_arrived_by_log_time",
     ),
     _mutant(
@@ -295,7 +295,7 @@ MUTANTS = (
     ),
     _mutant(
         "source_raises_its_log_time_without_limit",
-        replaced(mover, "_RAISE_MS_MAX", 1 << 60),
+        replaced(migrator, "_RAISE_MS_MAX", 1 << 60),
         "test_a_target_with_a_wrong_clock_expires_no_keys_of_the_source",
     ),
     _mutant(

@@ -80,7 +80,7 @@ async def _play(world: World, episodes_count: int) -> int:
     injectors = [FaultInjector(world, group) for group in groups]
     workload = Workload(world, groups)
     stop = asyncio.Event()
-    mover = asyncio.create_task(_move_slot(world, groups, stop))
+    migration_task = asyncio.create_task(_move_slot(world, groups, stop))
     for _ in range(episodes_count):
         workload.change_keys()
         await asyncio.sleep(random.uniform(0, 1))
@@ -89,7 +89,7 @@ async def _play(world: World, episodes_count: int) -> int:
         await injector.recover()
     await asyncio.sleep(1)
     stop.set()
-    await mover
+    await migration_task
     answered_count = await workload.finish()
     for group in groups:
         await world.check_equal(group)

@@ -123,10 +123,10 @@ async def test_one_shard_comes_back_from_an_old_backup_by_recovery_and_empty(wor
         {
             "shard": 2,
             "kept": "8192-15999",
-            "given_away": "16000-16383",
+            "reassigned": "16000-16383",
             "lost": "0-299",
             "is_importing": False,
-            "stopped_as": None,
+            "stop_reason": None,
         }
     ]
     assert "add --accept-loss" in await repair(code=1)

@@ -16,15 +16,15 @@ from raftkv.engine.version import decode_cluster_version
 from raftkv.raft.codec import encode
 from raftkv.raft.types import EntryId, Message
 from raftkv.server.sharding.messages import (
-    Answer,
-    OnAnswer,
     OnRequest,
+    OnResponse,
     Request,
     RequestFailed,
+    Response,
     Sender,
     Transfer,
-    decode_answer,
     decode_request,
+    decode_response,
 )
 from raftkv.server.sharding.messages import encode as encode_message
 
@@ -62,11 +62,11 @@ class Links:
         self.answers[kind] = on_request
 
     def send_request(
-        self, address: Address, kind: int, request: bytes, on_answer: Callable[[bytes | str], None]
+        self, address: Address, kind: int, request: bytes, on_response: Callable[[bytes | str], None]
     ) -> None:
         """See `Transport`."""
         answer = self._cluster.answer_at(address, kind, request, sender=self.node_id)
-        self._cluster[self.node_id].loop.call_soon(lambda: on_answer(answer))
+        self._cluster[self.node_id].loop.call_soon(lambda: on_response(answer))
 
     def send(self, messages: list[Message]) -> None:
         self._cluster.network.extend((self.node_id, message.to, encode(message)) for message in messages)
@@ -124,9 +124,9 @@ class _Asked:
     address: Address
     data: bytes
     deadline_ns: int
-    on_answer: OnAnswer
+    on_response: OnResponse
     is_sent: bool = False
-    answer: Answer | None = None
+    answer: Response | None = None
 
 
 class ShardLinks:
@@ -151,12 +151,12 @@ class ShardLinks:
         self.on_request = on_request
 
     def ask(
-        self, name: str, address: Address, request: Request, timeout_ms: int, on_answer: OnAnswer
+        self, name: str, address: Address, request: Request, timeout_ms: int, on_response: OnResponse
     ) -> None:
         assert name not in self._asked, f"the link {name} waits for an answer"
         self.open_names.add(name)
         deadline_ns = self._node.clock.ns + timeout_ms * 1_000_000
-        self._asked[name] = _Asked(address, encode_message((self.sender, request)), deadline_ns, on_answer)
+        self._asked[name] = _Asked(address, encode_message((self.sender, request)), deadline_ns, on_response)
 
     def drop(self, name: str) -> None:
         assert name not in self._asked, f"the link {name} waits for an answer"
@@ -183,7 +183,7 @@ class ShardLinks:
                 asked.answer = RequestFailed("timed out")
             if asked.answer is not None:
                 del self._asked[name]
-                self._node.loop.call_soon(partial(asked.on_answer, asked.answer))
+                self._node.loop.call_soon(partial(asked.on_response, asked.answer))
                 has_carried = True
         return has_carried
 
@@ -197,11 +197,11 @@ class ShardLinks:
             asked.answer = RequestFailed("no callers", RefusalCode.NO_CALLERS)
             return
 
-        def on_answer(answer: Answer) -> None:
+        def on_response(answer: Response) -> None:
             if self.is_up and other.shard_links.is_up:
-                asked.answer = decode_answer(encode_message(answer))
+                asked.answer = decode_response(encode_message(answer))
 
-        other.loop.call_soon(partial(other.shard_links.on_request, self.sender, request, on_answer))
+        other.loop.call_soon(partial(other.shard_links.on_request, self.sender, request, on_response))
 
 
 class Directory:

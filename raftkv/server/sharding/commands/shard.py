@@ -42,13 +42,15 @@ from raftkv.server.sharding.state.migration import (
     Step,
 )
 from raftkv.server.sharding.state.relocation import read_relocation
-from raftkv.server.sharding.state.repair import AskShared, AskSurvey, RepairStep, read_step
+from raftkv.server.sharding.state.repair import RepairStep, SharedCopyRequest, SurveyRequest, read_step
 from raftkv.server.sharding.state.views import NO_LEADER, ClusterView, InitState, ShardState
 
 #: The failure reason recorded when an operator cancels a migration.
 CANCELLED: Final = "canceled by an operator"
 
-_LATE: Final = unknown_outcome("timed out waiting for a quorum to commit the change; it is safe to retry")
+_TIMED_OUT: Final = unknown_outcome(
+    "timed out waiting for a quorum to commit the change; it is safe to retry"
+)
 
 
 def _init_state_of(shards: Shards, node: NodeView) -> InitState:
@@ -130,9 +132,9 @@ def read_ranges(words: list[bytes]) -> SlotRanges:
 async def _on_repair(shards: Shards, session: Session, word: bytes, text: bytes) -> Reply:
     step: RepairStep
     if word == b"survey":
-        step = AskSurvey(tuple(number for number in shards.map.reports if not shards.failure_of(number)))
+        step = SurveyRequest(tuple(number for number in shards.map.reports if not shards.failure_of(number)))
     elif word == b"shared":
-        step = AskShared()
+        step = SharedCopyRequest()
     else:
         step = read_step(text)
     return await _submit(session, partial(shards.submit_repair, step))
@@ -151,7 +153,7 @@ async def _submit(session: Session, submit: Callable[[Callable[[Reply], None]], 
     try:
         return await wait_for_callback(submit, session.node.settings.config.request_timeout_ms)
     except TimeoutError:
-        return _LATE
+        return _TIMED_OUT
 
 
 def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:

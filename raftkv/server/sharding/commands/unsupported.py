@@ -19,17 +19,17 @@ _REPLICATE = (
     "every node follows the elected leader automatically. Add voters with RAFT ADD, and learners with "
     "RAFT ADD LEARNER. CLUSTER FAILOVER makes this node the leader, and `raftkv shard remove` removes a shard"
 )
-_OF_CLUSTER = "admin stale no_async_loading"
+_FLAGS = "admin stale no_async_loading"
 
 COMMANDS: tuple[CommandSpec, ...] = (
-    unsupported("cluster|addslots", -3, _SLOTS, _OF_CLUSTER),
-    unsupported("cluster|addslotsrange", -4, _SLOTS, _OF_CLUSTER),
-    unsupported("cluster|delslots", -3, _SLOTS, _OF_CLUSTER),
-    unsupported("cluster|delslotsrange", -4, _SLOTS, _OF_CLUSTER),
-    unsupported("cluster|flushslots", 2, _SLOTS, _OF_CLUSTER),
-    unsupported("cluster|replicate", -3, _REPLICATE, _OF_CLUSTER),
+    unsupported("cluster|addslots", -3, _SLOTS, _FLAGS),
+    unsupported("cluster|addslotsrange", -4, _SLOTS, _FLAGS),
+    unsupported("cluster|delslots", -3, _SLOTS, _FLAGS),
+    unsupported("cluster|delslotsrange", -4, _SLOTS, _FLAGS),
+    unsupported("cluster|flushslots", 2, _SLOTS, _FLAGS),
+    unsupported("cluster|replicate", -3, _REPLICATE, _FLAGS),
     unsupported("cluster|reset", -2, _RESET, "admin noscript stale"),
-    unsupported("cluster|saveconfig", 2, _NODES_FILE, _OF_CLUSTER),
-    unsupported("cluster|bumpepoch", 2, _EPOCH, _OF_CLUSTER),
-    unsupported("cluster|set-config-epoch", 3, _EPOCH, _OF_CLUSTER),
+    unsupported("cluster|saveconfig", 2, _NODES_FILE, _FLAGS),
+    unsupported("cluster|bumpepoch", 2, _EPOCH, _FLAGS),
+    unsupported("cluster|set-config-epoch", 3, _EPOCH, _FLAGS),
 )

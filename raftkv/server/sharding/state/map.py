@@ -121,7 +121,7 @@ def _http_url_of(member: MemberStatus) -> str:
     return f"http://{join_address(member.host, member.ports.http)}" if member.ports.http else ""
 
 
-def _silent_report(shard: ListedShard) -> ShardReport:
+def _placeholder_report(shard: ListedShard) -> ShardReport:
     """Return a placeholder report, with all nodes unreachable, for a shard that has not reported yet."""
     members = tuple(NodeState(node, is_reachable=False) for node in shard.nodes)
     return ShardReport(group_id_of(shard.cluster_id), 0, 0, 0, members)
@@ -172,10 +172,10 @@ class SlotMap:
             self._reports.pop(number, None)
         # Drop reports from groups that a repair replaced. Shard 1 goes first, because its report has a list.
         first = self.own_table.shard_list.find(FIRST_SHARD) if self.own_table else None
-        self._forget_others_than(() if first is None else (first,))
-        self._forget_others_than(self.shard_list.shards)
+        self._drop_replaced_reports(() if first is None else (first,))
+        self._drop_replaced_reports(self.shard_list.shards)
 
-    def _forget_others_than(self, shards: tuple[ListedShard, ...]) -> None:
+    def _drop_replaced_reports(self, shards: tuple[ListedShard, ...]) -> None:
         for shard in shards:
             if (report := self._reports.get(shard.number)) and report.listed_id != shard.cluster_id:
                 del self._reports[shard.number]
@@ -205,7 +205,7 @@ class SlotMap:
         A shard that has not reported yet gets a placeholder in which all nodes are unreachable.
         """
         return {
-            shard.number: self._reports.get(shard.number) or _silent_report(shard)
+            shard.number: self._reports.get(shard.number) or _placeholder_report(shard)
             for shard in self.shard_list.shards
             if shard.number != self.own_number
         }
@@ -215,7 +215,7 @@ class SlotMap:
         if (report := self._reports.get(number)) is not None:
             return report
         listed = self.shard_list.find(number)
-        return None if listed is None else _silent_report(listed)
+        return None if listed is None else _placeholder_report(listed)
 
     def owner_of(self, slot: int) -> int:
         """Return the number of the shard that serves a slot, or 0 if that is unknown."""

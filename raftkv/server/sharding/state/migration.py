@@ -14,7 +14,7 @@ Only the source decides the outcome: it can `Cancel` before the release, but nev
 uncommitted state, and may be duplicated or delayed. `docs/internals/migration_model.py` models this protocol.
 
 This module also has the steps that create a table and change its shard list (`Create`, `Register`,
-`CopyList`, `BeginRemoval` and `FinishRemoval`), and `Examine`, which stops a stale shard.
+`CopyList`, `BeginRemoval` and `FinishRemoval`), and `StopIfStale`, which stops a stale shard.
 """
 
 from __future__ import annotations
@@ -112,20 +112,20 @@ class FinishRemoval(Struct, array_like=True, tag=True):
     claims: tuple[Claim, ...]
 
 
-class Examine(Struct, array_like=True, tag=True):
-    """Stops this shard if `witness`, another shard's slot table, proves it stale or replaced.
+class StopIfStale(Struct, array_like=True, tag=True):
+    """Stops this shard if `peer_table`, another shard's slot table, proves it stale or replaced.
 
     `proofs` has the rules.
     """
 
-    witness: SlotTable
-    has_lost_first: bool
+    peer_table: SlotTable
+    is_first_down: bool
     #: Random bytes for the new id that the shard gets if it stops.
     id_suffix: bytes = b""
 
     def proof_in(self, keyspace: Keyspace, table: SlotTable, now_ms: int) -> Proof | None:
         owned = owned_slots(keyspace)
-        return find_proof(table, owned, self.witness, has_lost_first=self.has_lost_first, now_ms=now_ms)
+        return find_proof(table, owned, self.peer_table, is_first_down=self.is_first_down, now_ms=now_ms)
 
 
 class Start(Struct, array_like=True, tag=True):
@@ -179,7 +179,7 @@ Step = (
     | CopyList
     | BeginRemoval
     | FinishRemoval
-    | Examine
+    | StopIfStale
     | Start
     | Release
     | Cancel
@@ -242,8 +242,8 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
             _change_list(keyspace, table, removal.with_leaving(table.shard_list, number))
         case FinishRemoval(number, claims):
             _change_list(keyspace, table, removal.without(table.shard_list, number, claims))
-        case Examine():
-            examine(keyspace, table, step)
+        case StopIfStale():
+            stop_if_stale(keyspace, table, step)
         case Start():
             return start(keyspace, table, step)
         case Release(move):
@@ -255,7 +255,7 @@ def _on_step(keyspace: Keyspace, args: list[bytes]) -> Reply:
         case Drop(move) if move == table.incoming:
             write_table(keyspace, replace(table, incoming=None))
         case Chunk():
-            return msgpack.encode(take_chunk(keyspace, table, step))
+            return msgpack.encode(apply_chunk(keyspace, table, step))
     return OK
 
 
@@ -416,7 +416,7 @@ def _ended(table: SlotTable, ended: Ended) -> SlotTable:
 # -- the target ---------------------------------------------------------------------------------
 
 
-def take_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
+def apply_chunk(keyspace: Keyspace, table: SlotTable, chunk: Chunk) -> Receipt:
     """On the target shard of a slot migration, store the rows in `chunk`. Return the copy's progress.
 
     A chunk is ignored unless it starts where the previous one ended. After the last chunk, the shard starts
@@ -479,7 +479,7 @@ def has_rows(keyspace: Keyspace, slots: SlotRanges) -> bool:
 # -- both ---------------------------------------------------------------------------------------
 
 
-def examine(keyspace: Keyspace, table: SlotTable, step: Examine) -> None:
+def stop_if_stale(keyspace: Keyspace, table: SlotTable, step: StopIfStale) -> None:
     """Stop this shard if the peer's slot table in `step` proves that it is stale or was replaced.
 
     The shard keeps all its rows. Blocked clients and subscribers are treated as if their slots had migrated.

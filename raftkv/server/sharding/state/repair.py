@@ -67,7 +67,7 @@ class Survey(Struct, frozen=True):
     #: The slots that the shard serves, or served before it was restored.
     owned: SlotRanges
     #: The numbers of the other shards whose reports reach this shard's leader.
-    answering: tuple[int, ...] = ()
+    reachable: tuple[int, ...] = ()
     shared: SharedVersion | None = None
     is_importing: bool = False
 
@@ -97,15 +97,15 @@ class Settle(Struct, tag=True):
     shared: SharedCopy | None = None
 
 
-class AskSurvey(Struct, tag=True):
-    answering: tuple[int, ...]
+class SurveyRequest(Struct, tag=True):
+    reachable: tuple[int, ...]
 
 
-class AskShared(Struct, tag=True):
+class SharedCopyRequest(Struct, tag=True):
     """A request for a shard's users and cluster settings during a repair. The reply is a `SharedCopy`."""
 
 
-RepairStep = AskSurvey | AskShared | Fence | Settle
+RepairStep = SurveyRequest | SharedCopyRequest | Fence | Settle
 
 
 # -- the decisions ------------------------------------------------------------------------------
@@ -185,19 +185,19 @@ def new_list(surveys: Sequence[Survey]) -> ShardList:
             f"shard {min(missing)} is missing, and repair requires a leader in every shard. Pass one of its"
             " nodes as an argument. If it has lost quorum, recover it, restore it, or start it empty"
         )
-    for witness in (each for each in surveys if not each.is_restored):
-        for listed in witness.table.shard_list.shards:
+    for peer in (each for each in surveys if not each.is_restored):
+        for listed in peer.table.shard_list.shards:
             found = by_number.get(listed.number)
             if found is None or found.group.cluster_id == listed.cluster_id:
                 continue
-            if found.table.stop_kind in ("replaced", "duplicate") and listed.number in witness.answering:
+            if found.table.stop_kind in ("replaced", "duplicate") and listed.number in peer.reachable:
                 raise RepairRefused(
                     f"another Raft group is running as shard {listed.number} and needs no repair. Shut down"
                     " the nodes you specified for that shard. Any writes they accepted remain on their disks"
                 )
-            if not found.is_restored or listed.number in witness.answering:
+            if not found.is_restored or listed.number in peer.reachable:
                 raise RepairRefused(
-                    f"shard {witness.group.number} uses another Raft group as shard {listed.number}. To"
+                    f"shard {peer.group.number} uses another Raft group as shard {listed.number}. To"
                     " replace that group, stop all its nodes. To repair a clone, specify only its own nodes"
                 )
     revision = 1 + max(each.table.shard_list.revision for each in surveys)
@@ -361,7 +361,7 @@ def read_step(text: bytes) -> Fence | Settle:
 def repair_command(group: ListedShard, step: RepairStep) -> list[bytes]:
     """Encode a repair `step` as an internal write command for the shard `group`.
 
-    `AskSurvey` and `AskShared` reply with JSON. `Fence` and `Settle` reply with 1, or with 0 if the step is
+    `SurveyRequest` and `SharedCopyRequest` reply with JSON. `Fence` and `Settle` reply with 1, or with 0 if the step is
     stale.
     """
     return [REPAIR_COMMAND.name, msgpack.encode((group, step))]
@@ -383,11 +383,11 @@ def _on_repair(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return try_again("the shard has no slot table yet; check its leader's log")
     version = shared_version(keyspace, table)
     match step:
-        case AskSurvey(answering):
+        case SurveyRequest(reachable):
             is_empty = table.shard == FIRST_SHARD and table.cluster_id == _NO_GROUP and not owned
             shared = None if is_empty else version
-            return json.encode(Survey(group, table, owned, answering, shared, keyspace.is_importing))
-        case AskShared() if version is not None:
+            return json.encode(Survey(group, table, owned, reachable, shared, keyspace.is_importing))
+        case SharedCopyRequest() if version is not None:
             return json.encode(make_copy(keyspace, version, is_first=True))
         case Fence() if _ids_in(step.shard_list).get(table.shard) == group.cluster_id:
             return int(fence(keyspace, table, owned, step))

@@ -73,7 +73,7 @@ def make_copy(stored: Keyspace, version: SharedVersion, *, is_first: bool) -> Sh
     return SharedCopy(version, dict(stored.rows.scan(*_SHARED_ROWS)), function_rows)
 
 
-def take_copy(keyspace: Keyspace, copy: SharedCopy) -> Reply:
+def apply_copy(keyspace: Keyspace, copy: SharedCopy) -> Reply:
     """Replace this shard's users and cluster settings with `copy`, unless they are at least as new.
 
     Restoring shard 1 rolls back its version numbers and changes its cluster id. The shard list determines

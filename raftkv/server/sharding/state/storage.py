@@ -13,7 +13,7 @@ from raftkv.server.sharding.state.migration import STEP_COMMAND, flush_shard
 from raftkv.server.sharding.state.purge import Purge
 from raftkv.server.sharding.state.relocation import note_renamed
 from raftkv.server.sharding.state.repair import REPAIR_COMMAND
-from raftkv.server.sharding.state.shared import STORE_COPY, decode_copy, take_copy
+from raftkv.server.sharding.state.shared import STORE_COPY, apply_copy, decode_copy
 from raftkv.server.sharding.state.table import SharedVersion, SlotTable, read_table, shared_version
 
 
@@ -68,6 +68,6 @@ def shard_writes(settings: ServerSettings) -> list[CommandSpec]:
 
 
 def _on_copy(settings: ServerSettings, keyspace: Keyspace, args: list[bytes]) -> Reply:
-    reply = take_copy(keyspace, decode_copy(args[1]))
+    reply = apply_copy(keyspace, decode_copy(args[1]))
     load_events(settings, keyspace)
     return reply

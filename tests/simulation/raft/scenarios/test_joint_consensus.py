@@ -33,7 +33,7 @@ from tests.simulation.raft.stage import ELECTION_TIMEOUT_MS, Stage
 @dataclass(slots=True)
 class _Cast:
     leader: Node
-    keeper: Node
+    retained: Node
     replaced: Node
     learner: Node
 
@@ -70,9 +70,9 @@ def _is_voter_at(voter: Node, *nodes: Node) -> bool:
 def _begin_replacing(stage: Stage, joint_to: Callable[[_Cast], Collection[Node]]) -> _Cast:
     """Deliver the joint membership only to the leader and to the nodes `joint_to`."""
     leader = stage.elect()
-    keeper, replaced = stage.others(leader)
+    retained, replaced = stage.others(leader)
     stage.write(leader)
-    cast = _Cast(leader, keeper, replaced, stage.join())
+    cast = _Cast(leader, retained, replaced, stage.join())
     goals = joint_to(cast)
     goal_ids = [node.node_id for node in goals]
     stage.network.lets_through = lambda message: (
@@ -94,9 +94,9 @@ def test_the_new_voters_alone_can_neither_commit_nor_elect() -> None:
     stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.learner])
     stage.run_ms(5)
-    stage.separate([cast.leader, cast.learner], [cast.keeper, cast.replaced])
+    stage.separate([cast.leader, cast.learner], [cast.retained, cast.replaced])
     stage.run_ms(ELECTION_TIMEOUT_MS + 50)
-    stage.let_lead(cast.keeper)
+    stage.let_lead(cast.retained)
     stage.run_ms(ELECTION_TIMEOUT_MS)  # until the learner's promise to the leader has ended
     stage.let_lead(cast.leader)
     stage.run_ms(20)
@@ -110,14 +110,14 @@ def test_the_new_voters_alone_cannot_confirm_a_read() -> None:
     stage = Stage(profile=drifting_profile())
     cast = _begin_replacing(stage, lambda cast: [cast.learner])
     drift_ppm_max = stage.profile.drift_ppm_max
-    for node in (cast.keeper, cast.replaced):
+    for node in (cast.retained, cast.replaced):
         node.clock.set_drift(drift_ppm_max)
     for node in (cast.leader, cast.learner):
         node.clock.set_drift(-drift_ppm_max)
-    stage.separate([cast.leader, cast.learner], [cast.keeper, cast.replaced])
+    stage.separate([cast.leader, cast.learner], [cast.retained, cast.replaced])
     stage.run_ms(ELECTION_TIMEOUT_MS * 85 // 100)
-    stage.let_lead(cast.keeper)
-    stage.ask(cast.keeper, WRITE)
+    stage.let_lead(cast.retained)
+    stage.ask(cast.retained, WRITE)
     stage.run_ms(5)
     stage.ask(cast.leader, INDEX_READ)
     stage.run_ms(5)
@@ -131,7 +131,7 @@ def test_the_old_voters_alone_cannot_elect() -> None:
     The keeper and the replaced node are a majority of the old voters, but not of the new ones.
     """
     stage = Stage()
-    cast = _begin_replacing(stage, lambda cast: [cast.keeper, cast.replaced, cast.learner])
+    cast = _begin_replacing(stage, lambda cast: [cast.retained, cast.replaced, cast.learner])
     end_to = cast.learner.node_id
     stage.network.lets_through = lambda message: (
         message.to == end_to or not _brings(message, lambda membership: end_to in membership.voters)
@@ -141,10 +141,10 @@ def test_the_old_voters_alone_cannot_elect() -> None:
         "the learner has the new membership",
     )
     stage.write(cast.leader)
-    stage.separate([cast.leader, cast.learner], [cast.keeper, cast.replaced])
+    stage.separate([cast.leader, cast.learner], [cast.retained, cast.replaced])
     stage.run_ms(ELECTION_TIMEOUT_MS + 50)
     stage.let_lead(cast.replaced)
-    stage.let_lead(cast.keeper)
+    stage.let_lead(cast.retained)
     stage.run_ms(20)
 
 
@@ -152,7 +152,7 @@ def test_a_leader_that_is_deaf_to_the_old_voters_is_replaced() -> None:
     """Replies of keeper and replaced node to the leader are lost. Those of the learner are not enough."""
     stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.learner])
-    for deaf_to in (cast.keeper, cast.replaced):
+    for deaf_to in (cast.retained, cast.replaced):
         stage.network.cut(deaf_to.node_id, cast.leader.node_id)
     stage.network.lets_through = lambda _: True
     _require_another_leader(stage, cast.leader)
@@ -162,7 +162,7 @@ def test_a_leader_that_is_deaf_to_the_new_voters_is_replaced() -> None:
     """Replies of keeper and learner to the leader are lost. Those of the replaced node are not enough."""
     stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.replaced])
-    for deaf_to in (cast.keeper, cast.learner):
+    for deaf_to in (cast.retained, cast.learner):
         stage.network.cut(deaf_to.node_id, cast.leader.node_id)
     stage.network.lets_through = lambda _: True
     _require_another_leader(stage, cast.leader)
@@ -222,8 +222,8 @@ def test_truncation_restores_the_previous_membership() -> None:
     stage.separate([cast.leader], others)
     stage.run_ms(ELECTION_TIMEOUT_MS + 50)
     stage.network.lets_through = lambda message: not _brings(message, lambda membership: membership.is_joint)
-    stage.let_lead(cast.keeper)
-    stage.write(cast.keeper)
+    stage.let_lead(cast.retained)
+    stage.write(cast.retained)
     stage.network.heal()
     stage.run_ms(2 * ELECTION_TIMEOUT_MS)
 

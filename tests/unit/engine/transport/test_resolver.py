@@ -42,13 +42,13 @@ def test_name_that_was_unused_for_longest_is_forgotten() -> None:
 def test_new_address_comes_first_while_the_name_has_a_former_one(
     sources: list[str], first: tuple[str, ...]
 ) -> None:
-    witness = Resolver()
-    expected = first + asyncio.run(witness.resolve("localhost"))
+    observer = Resolver()
+    expected = first + asyncio.run(observer.resolve("localhost"))
     told = Resolver()
     for ip in sources:
-        outdated = witness.recent_moves()
-        witness.suggest("localhost", ip)
-    told.adopt_moves(witness.recent_moves())
-    for resolver in (witness, told):
+        outdated = observer.recent_moves()
+        observer.suggest("localhost", ip)
+    told.adopt_moves(observer.recent_moves())
+    for resolver in (observer, told):
         resolver.adopt_moves(outdated)
         assert asyncio.run(resolver.resolve("localhost")) == expected

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.engine.storage.space import DiskUsage
 from raftkv.server.core.keyspace.slots import slot_of
-from raftkv.server.sharding import mover, receiver
+from raftkv.server.sharding import migrator, receiver
 from raftkv.server.sharding.state import chunks
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.shards import Gate, Shards, texts
@@ -147,7 +147,7 @@ def test_a_move_keeps_up_with_heavy_writes_to_other_slots() -> None:
 def test_slots_are_not_released_while_the_copy_is_far_behind_in_the_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(mover, "_CATCH_UP_CHUNKS_MAX", 1)
+    monkeypatch.setattr(migrator, "_CATCH_UP_CHUNKS_MAX", 1)
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1)
     shards.ask(1, "MSET {t}0 1 {t}1 1")

@@ -12,9 +12,9 @@ from raftkv.admin.shards.repair import effects_of
 from raftkv.server.core.checks import needs_repair
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, minus
 from raftkv.server.sharding.commands.shard import cluster_view
-from raftkv.server.sharding.messages import AskReport
+from raftkv.server.sharding.messages import ReportRequest
 from raftkv.server.sharding.state import chunks, proofs, repair
-from raftkv.server.sharding.state.migration import Examine
+from raftkv.server.sharding.state.migration import StopIfStale
 from raftkv.server.sharding.state.repair import RepairRefused
 from raftkv.server.sharding.state.table import Move, SlotTable
 from tests.support.driven.cluster import Cluster
@@ -79,8 +79,8 @@ def losses(shards: Shards) -> list[str]:
     return [text for effect in effects_of(surveys_of(shards)) for text in effect.losses()]
 
 
-def show(shards: Shards, number: int, witness: SlotTable, *, has_lost_first: bool = False) -> None:
-    submit(shards, number, Examine(witness, has_lost_first, b"suffix"))
+def show(shards: Shards, number: int, peer_table: SlotTable, *, is_first_down: bool = False) -> None:
+    submit(shards, number, StopIfStale(peer_table, is_first_down, b"suffix"))
 
 
 def assert_repair_gives_slot_to(shards: Shards, number: int) -> None:
@@ -231,7 +231,7 @@ def test_a_second_shard_1_stops() -> None:
     shards.run(9000)
     assert stops(shards) == ["duplicate", None]
     (effect,) = effects_of(surveys_of(shards))
-    assert (effect.given_away, effect.lost) == (ONLY_SLOT, minus(ALL_SLOTS, ONLY_SLOT))
+    assert (effect.reassigned, effect.lost) == (ONLY_SLOT, minus(ALL_SLOTS, ONLY_SLOT))
     assert_repair_gives_slot_to(shards, 2)
     assert values_at(shards, 2) == {b"old"}
     assert shards.ask(1, "GET other", "ACL USERS") == [b"kept", [b"app", b"default"]]
@@ -248,7 +248,9 @@ def test_a_lagging_follower_stops_nothing() -> None:
     follower.is_stopped = False
     assert follower.shard_links.on_request is not None
     sender = shards.leader(2).shard_links.sender
-    follower.shard_links.on_request(sender, AskReport(None, witness=shards.table(2)), lambda _answer: None)
+    follower.shard_links.on_request(
+        sender, ReportRequest(None, peer_table=shards.table(2)), lambda _answer: None
+    )
     shards.run(500)
     assert stops(shards) == [None, None]
 
@@ -290,7 +292,7 @@ def test_a_copy_and_its_original_do_not_stop_each_other() -> None:
         start_again(shards, original)
     for table in list(map(shards.table, shards.numbers)):
         for number in shards.numbers:
-            show(shards, number, table, has_lost_first=True)
+            show(shards, number, table, is_first_down=True)
     assert stops(shards) == [None] * 4
 
 
@@ -298,7 +300,7 @@ def test_a_shard_1_that_has_stayed_alone_for_a_day_is_established() -> None:
     shards = with_duplicate()
     shards[1][1].clock.advance(proofs.NEW_MS)
     shards.run(3000)
-    show(shards, 1, shards.table(2), has_lost_first=True)
+    show(shards, 1, shards.table(2), is_first_down=True)
     assert stops(shards) == [None, None]
 
 
@@ -387,8 +389,8 @@ def test_a_new_cluster_that_was_taken_for_a_duplicate_is_repaired_alone_without_
     shards.ask(1, "SET t kept")
     stranger = shards.table(2)
     shards.clusters.pop()
-    show(shards, 1, stranger, has_lost_first=True)
+    show(shards, 1, stranger, is_first_down=True)
     assert (stops(shards), losses(shards)) == (["duplicate"], [])
     take_steps(shards)
-    show(shards, 1, stranger, has_lost_first=True)
+    show(shards, 1, stranger, is_first_down=True)
     assert shards.ask(1, "GET t") == [b"kept"]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.server.core.keyspace.slots import slot_of
-from raftkv.server.sharding.messages import AskReport
+from raftkv.server.sharding.messages import ReportRequest
 from raftkv.server.sharding.state import migration
 from tests.support.driven.cluster import Cluster
 from tests.support.driven.shards import Gate, Shards
@@ -117,7 +117,7 @@ def test_a_shard_is_not_removed_while_it_has_or_can_get_slots() -> None:
     shards = Shards(3, nodes_count=1)
     shards.ask(1, "SET t 1")
     shards.move("t", 1, 2)
-    shards[2][1].shard_links.holds = lambda request: isinstance(request, AskReport)
+    shards[2][1].shard_links.holds = lambda request: isinstance(request, ReportRequest)
     shards.run(1100)
     shards.ask(1, "RAFT SHARD REMOVE 3")
     assert_waits(shards, 3, "shard 2 has not confirmed the removal")

@@ -50,7 +50,7 @@ def test_a_restored_shard_never_serves_a_slot_that_it_has_given_away() -> None:
     assert shards.ask(1, "ACL SETUSER reader on", "CONFIG SET maxmemory 1gb") == [NEEDS_REPAIR.text] * 2
     assert shards.ask(1, "REPLCONF rdb-only 1", "SYNC") == [b"OK", NEEDS_REPAIR.text]
     assert shards.leader(1).connect_standalone().ask("SELECT 1", "SET a b")[1].args == (NEEDS_REPAIR.text,)
-    assert [(each.given_away, each.lost) for each in effects_of(surveys_of(shards))] == [(ONLY_SLOT, ())]
+    assert [(each.reassigned, each.lost) for each in effects_of(surveys_of(shards))] == [(ONLY_SLOT, ())]
     take_steps(shards)
     assert shards.ask(1, "GET {t}0", "GET other") == [f"MOVED {SLOT} 127.0.0.1:7201", b"kept"]
     shards.move("t", 2, 1)

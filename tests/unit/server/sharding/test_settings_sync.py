@@ -10,8 +10,8 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raftkv.server.core.keyspace import layout
-from raftkv.server.sharding import mover
-from raftkv.server.sharding.messages import AskCopy, Change
+from raftkv.server.sharding import migrator
+from raftkv.server.sharding.messages import Change, CopyRequest
 from raftkv.server.sharding.state.repair import Fence
 from raftkv.server.sharding.state.shared import STORE_COPY, SharedCopy, make_copy
 from raftkv.server.sharding.state.table import ShardList, SharedVersion
@@ -151,7 +151,7 @@ def test_only_the_node_of_the_client_writes_the_audit_log(caplog: pytest.LogCapt
     with caplog.at_level(logging.INFO):
         caplog.clear()
         assert shards.ask(2, "AUTH reader any", "ACL SETUSER reader +@all")[1].startswith("NOPERM")
-        hold(shards[2], AskCopy)
+        hold(shards[2], CopyRequest)
         replies = shards.ask(2, "AUTH admin secret", "ACL SETUSER b >hidden", "CONFIG SET requirepass hidden")
     assert replies[1:] == [LAGS + "shard 2"] * 2
     lines = [
@@ -277,7 +277,7 @@ def test_a_shard_that_was_cut_off_is_named_and_catches_up() -> None:
 
 def test_a_late_copy_does_not_replace_a_newer_one() -> None:
     shards = Shards(nodes_count=1, **QUICK)
-    hold(shards[2], AskCopy)
+    hold(shards[2], CopyRequest)
     shards.ask(1, "ACL SETUSER reader on")
     older = copy_of(shards[1][1])
     shards.ask(1, "ACL DELUSER reader")
@@ -288,7 +288,7 @@ def test_a_late_copy_does_not_replace_a_newer_one() -> None:
 def test_a_copy_of_another_shard_1_is_refused() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "ACL SETUSER reader on")
-    hold(shards[2], AskCopy)
+    hold(shards[2], CopyRequest)
     deliver(shards, 2, SharedCopy(SharedVersion(b"another cluster!", 1 << 40), {}, {}))
     assert shards.ask(2, "ACL USERS") == [[b"default", b"reader"]]
 
@@ -310,7 +310,7 @@ def test_a_copy_of_a_restored_shard_1_replaces_one_with_a_higher_number() -> Non
 
 def test_a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password() -> None:
     shards = Shards(nodes_count=1, **QUICK)
-    hold(shards[2], AskCopy)
+    hold(shards[2], CopyRequest)
     shards.ask(1, "CONFIG SET requirepass secret")
     assert "your user was modified" in str(shards.ask(2, "CONFIG SET requirepass mine"))
     assert shards.ask(1, "AUTH secret") == [b"OK"]
@@ -354,9 +354,9 @@ def test_a_change_is_repeated_while_shard_1_takes_no_writes() -> None:
 
 
 def test_a_shard_that_lags_gets_no_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mover, "_STALL_NS_MAX", 1_000_000_000)
+    monkeypatch.setattr(migrator, "_STALL_NS_MAX", 1_000_000_000)
     shards = Shards(nodes_count=1, **QUICK)
-    hold(shards[2], AskCopy)
+    hold(shards[2], CopyRequest)
     shards.ask(1, "ACL SETUSER reader on")
     shards.start_move("t", 1, 2)
     assert "its users and cluster settings are stale" in shards.end_move(1)
@@ -367,7 +367,7 @@ def locked_and_new() -> tuple[Shards, Node]:
     shards = Shards(1, nodes_count=1, **QUICK)
     shards.ask(1, "CONFIG SET requirepass secret")
     new = add_shard(shards)
-    hold(new, AskCopy)
+    hold(new, CopyRequest)
     shards.run_until(lambda: shards.table(2).shard_list.find(2))
     return shards, new[1]
 
@@ -418,7 +418,7 @@ def test_a_follower_that_lags_gives_a_new_shard_no_copy() -> None:
     shards[1].isolate(3)
     shards.ask(1, "CONFIG SET requirepass secret")
     answers: list[object] = []
-    shards[1][3].server.shards.settings_sync.on_ask_copy(AskCopy(2, is_first=True), answers.append)
+    shards[1][3].server.shards.settings_sync.on_copy_request(CopyRequest(2, is_first=True), answers.append)
     assert not isinstance(answers[0], SharedCopy)
 
 

@@ -18,7 +18,14 @@ from raftkv.engine.transport.handshake import Address
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.resp.replies import Error, Reply
-from raftkv.server.sharding.messages import Answer, Links, RequestFailed, RequestRefused, Taken, Transfer
+from raftkv.server.sharding.messages import (
+    Links,
+    RequestFailed,
+    RequestRefused,
+    Response,
+    Transfer,
+    TransferResponse,
+)
 from raftkv.server.sharding.state.chunks import LOG_BYTES, SCANNED, Chunk, is_complete, is_full, make_chunk
 from raftkv.server.sharding.state.map import ShardReport, SlotMap
 from raftkv.server.sharding.state.migration import Cancel, Finish, Relayed, Release
@@ -36,7 +43,7 @@ _CATCH_UP_CHUNKS_MAX: Final = 10
 _RESTARTS_MAX: Final = 3
 _STALL_NS_MAX: Final = 15_000_000_000
 #: A migration is canceled if the clock skew between its two shards exceeds this.
-_CLOCK_ERROR_MS_MAX: Final = 2000
+_CLOCK_SKEW_MS_MAX: Final = 2000
 #: After a migration, the source advances its log time to the target's, unless the gap exceeds this limit.
 #: Otherwise a target with a wrong clock could expire all keys on the source.
 _RAISE_MS_MAX: Final = 10_000
@@ -45,7 +52,7 @@ _RAISE_MS_MAX: Final = 10_000
 _PAUSE_NS_MAX: Final = 2_000_000_000
 _RETRY_NS: Final = 50_000_000
 #: The timeout for the target to commit a chunk, plus a millisecond for every `_BYTES_PER_MS` bytes.
-_ANSWER_MS: Final = 3000
+_TIMEOUT_MS: Final = 3000
 _BYTES_PER_MS: Final = 1000
 
 
@@ -55,7 +62,7 @@ class MoveProgress:
 
     move: Move
     #: When the target last returned a receipt, on the `DeadlineClock`.
-    heard_ns: int
+    last_receipt_ns: int
     #: `Group.logged_bytes` when the last chunk was built.
     logged_bytes: int
     position: CopyPosition | None = None
@@ -89,7 +96,7 @@ class _Sent:
     began_ms: int
 
 
-class Mover:
+class SlotMigrator:
     def __init__(
         self,
         settings: ServerSettings,
@@ -158,16 +165,18 @@ class Mover:
         version = self._executor.cluster_version
         shared = self._shard.shared_version
         request = Transfer(table.cluster_id, target_id, version, outgoing.is_released, chunk, shared)
-        timeout_ms = _ANSWER_MS + sum(len(row or b"") for row in chunk.rows.values()) // _BYTES_PER_MS
+        timeout_ms = _TIMEOUT_MS + sum(len(row or b"") for row in chunk.rows.values()) // _BYTES_PER_MS
         self._is_waiting = True
-        self._links.ask("move", sent.address, request, timeout_ms, partial(self._on_answer, progress, sent))
+        self._links.ask("move", sent.address, request, timeout_ms, partial(self._on_response, progress, sent))
 
-    def _on_answer(self, progress: MoveProgress, sent: _Sent, answer: Answer) -> None:
+    def _on_response(self, progress: MoveProgress, sent: _Sent, response: Response) -> None:
         self._is_waiting = False
         if progress is self.progress:
-            step = self._on_taken(progress, sent, answer) if isinstance(answer, Taken) else None
-            if isinstance(answer, RequestRefused | RequestFailed):
-                step = self._on_failure(progress, answer)
+            step = (
+                self._on_receipt(progress, sent, response) if isinstance(response, TransferResponse) else None
+            )
+            if isinstance(response, RequestRefused | RequestFailed):
+                step = self._on_failure(progress, response)
             if isinstance(step, Cancel) and sent.outgoing.is_released:
                 step = None
             if step is not None:
@@ -179,20 +188,20 @@ class Mover:
                     self._writer.submit(step, on_reply)
         self.advance()
 
-    def _on_failure(self, progress: MoveProgress, answer: RequestRefused | RequestFailed) -> Cancel | None:
+    def _on_failure(self, progress: MoveProgress, response: RequestRefused | RequestFailed) -> Cancel | None:
         target = f"shard {progress.move.target}"
         progress.address = None
         progress.failures_count += 1
         progress.resume_ns = self._group.clock.now_ns() + _RETRY_NS
-        if isinstance(answer, RequestRefused):
-            progress.blocker = f"{target} rejected the slots: {answer.reason}"
+        if isinstance(response, RequestRefused):
+            progress.blocker = f"{target} rejected the slots: {response.reason}"
             return Cancel(progress.move, progress.blocker)
-        progress.blocker = f"failed to send slots to {target}: {answer.reason}"
-        is_silent = self._group.deadline_clock.now_ns - progress.heard_ns > _STALL_NS_MAX
-        return Cancel(progress.move, progress.blocker) if is_silent else None
+        progress.blocker = f"failed to send slots to {target}: {response.reason}"
+        is_stalled = self._group.deadline_clock.now_ns - progress.last_receipt_ns > _STALL_NS_MAX
+        return Cancel(progress.move, progress.blocker) if is_stalled else None
 
-    def _on_taken(
-        self, progress: MoveProgress, sent: _Sent, answer: Taken
+    def _on_receipt(
+        self, progress: MoveProgress, sent: _Sent, response: TransferResponse
     ) -> Release | Cancel | Finish | None:
         """Update `progress` from the target's response to the chunk `sent`.
 
@@ -200,9 +209,9 @@ class Mover:
         it. Return None if copying continues.
         """
         move = progress.move
-        receipt = answer.receipt
+        receipt = response.receipt
         now_ns = self._group.clock.now_ns()
-        progress.heard_ns = self._group.deadline_clock.now_ns
+        progress.last_receipt_ns = self._group.deadline_clock.now_ns
         progress.address = sent.address
         progress.failures_count = 0
         progress.blocker = ""
@@ -219,9 +228,9 @@ class Mover:
             return None
 
         # The target read its clock between `began_ms` and now.
-        error_ms = max(sent.began_ms - answer.time_ms, answer.time_ms - self._group.now_ms())
-        if error_ms > _CLOCK_ERROR_MS_MAX and not (sent.outgoing.ignores_clocks or sent.outgoing.is_released):
-            clocks = f"clock skew between shards {move.source} and {move.target} is {error_ms / 1000:.1f} s"
+        skew_ms = max(sent.began_ms - response.time_ms, response.time_ms - self._group.now_ms())
+        if skew_ms > _CLOCK_SKEW_MS_MAX and not (sent.outgoing.ignores_clocks or sent.outgoing.is_released):
+            clocks = f"clock skew between shards {move.source} and {move.target} is {skew_ms / 1000:.1f} s"
             return Cancel(
                 move, f"{clocks}, so keys would expire early or late; fix it or use --ignore-clocks"
             )

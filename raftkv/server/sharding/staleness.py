@@ -1,7 +1,7 @@
 """Detects that this node's shard is stale or was replaced, by comparing slot tables with other shards.
 
 A conflict may only mean that this node lags behind its leader, so the node does not act on it directly.
-Instead, it submits the internal write `Examine`. The leader repeats the comparison against its
+Instead, it submits the internal write `StopIfStale`. The leader repeats the comparison against its
 uncommitted state, and stops the shard if the rules in `state.proofs` confirm the conflict.
 """
 
@@ -17,7 +17,7 @@ from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.resp.replies import Error, Reply
-from raftkv.server.sharding.state.migration import Examine
+from raftkv.server.sharding.state.migration import StopIfStale
 from raftkv.server.sharding.state.storage import StoredShard
 from raftkv.server.sharding.state.table import SlotTable
 from raftkv.server.sharding.writer import StepWriter
@@ -26,7 +26,7 @@ _RETRY_NS: Final = 100_000_000
 _ID_SUFFIX_BYTES: Final = 8
 
 
-class Examiner:
+class StalenessDetector:
     def __init__(
         self,
         group: Group,
@@ -41,17 +41,17 @@ class Examiner:
         self._writer = writer
         self._random_bytes = random_bytes
         #: Checks waiting to be submitted, keyed by the shard that has the conflicting table.
-        self._pending: dict[int, Examine] = {}
+        self._pending: dict[int, StopIfStale] = {}
         #: No step is submitted before this time. NEVER_NS while one is in flight.
         self._resume_ns = 0
 
-    def on_witness(self, witness: SlotTable, *, has_lost_first: bool = False) -> None:
-        step = Examine(witness, has_lost_first)
+    def on_peer_table(self, peer_table: SlotTable, *, is_first_down: bool = False) -> None:
+        step = StopIfStale(peer_table, is_first_down)
         if self._contradicts(step):
-            self._pending[witness.shard] = step
+            self._pending[peer_table.shard] = step
             self.advance()
 
-    def _contradicts(self, step: Examine) -> bool:
+    def _contradicts(self, step: StopIfStale) -> bool:
         table = self._shard.table
         if table is None or table.stop is not None:
             return False
@@ -72,7 +72,7 @@ class Examiner:
                 step = replace(step, id_suffix=self._random_bytes(_ID_SUFFIX_BYTES))
                 self._writer.submit(step, partial(self._on_reply, step))
 
-    def _on_reply(self, step: Examine, reply: Reply) -> None:
+    def _on_reply(self, step: StopIfStale, reply: Reply) -> None:
         self._resume_ns = self._group.clock.now_ns() + _RETRY_NS
         if isinstance(reply, Error):
-            self._pending.setdefault(step.witness.shard, step)
+            self._pending.setdefault(step.peer_table.shard, step)

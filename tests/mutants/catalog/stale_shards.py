@@ -27,29 +27,29 @@ MUTANTS = (
         "stopped_shard_keeps_its_id",
         wrapped(
             migration,
-            "examine",
+            "stop_if_stale",
             lambda real, keyspace, table, step: real(keyspace, table, replace(step, id_suffix=b"")),
         ),
         "test_a_source_from_before_a_move_stops_and_keeps_its_keys",
     ),
     _mutant(
         "only_epochs_are_compared",
-        edited(proofs._first_outdated_slot, "is_later or is_rival", "theirs.epoch > ours.epoch"),
+        edited(proofs._first_stale_slot, "is_later or is_rival", "theirs.epoch > ours.epoch"),
         "test_a_source_from_the_middle_of_a_move_stops",
     ),
     _mutant(
         "incoming_move_is_no_proof",
-        edited(proofs.find_proof, "witness.incoming", "None"),
+        edited(proofs.find_proof, "peer.incoming", "None"),
         "test_a_source_that_has_forgotten_its_open_move_stops",
     ),
     _mutant(
         "forgotten_arrival_is_no_proof",
-        edited(proofs._first_outdated_slot, "theirs.owner == own.shard", "False"),
+        edited(proofs._first_stale_slot, "theirs.owner == own.shard", "False"),
         "test_a_target_from_before_a_move_stops",
     ),
     _mutant(
-        "request_carries_no_witness",
-        edited(ReportExchange._ask, "self._witness()", "None"),
+        "request_carries_no_slot_table",
+        edited(ReportExchange._ask, "self._table_for_peers()", "None"),
         "test_a_shard_1_from_before_the_second_shard_stops",
     ),
     _mutant(
@@ -58,13 +58,13 @@ MUTANTS = (
         "test_a_shard_1_from_before_a_repair_stops",
     ),
     _mutant(
-        "third_shard_is_no_witness",
+        "relayed_slot_table_is_ignored",
         edited(proofs.find_proof, "not is_listed_there and not", "True or not"),
         "test_a_third_shard_passes_the_proof_on",
     ),
     _mutant(
         "rival_claim_is_no_proof",
-        edited(proofs._first_outdated_slot, "is_later or is_rival", "is_later"),
+        edited(proofs._first_stale_slot, "is_later or is_rival", "is_later"),
         "test_a_slot_that_was_given_away_twice_gets_one_owner",
     ),
     _mutant(
@@ -78,7 +78,9 @@ MUTANTS = (
     _mutant(
         "leader_does_not_verify_the_proof",
         edited(
-            migration.examine, "step.proof_in(keyspace, table, keyspace.now_ms)", "Proof('outdated', 'lags')"
+            migration.stop_if_stale,
+            "step.proof_in(keyspace, table, keyspace.now_ms)",
+            "Proof('outdated', 'lags')",
         ),
         "test_a_lagging_follower_stops_nothing",
     ),
@@ -104,7 +106,7 @@ MUTANTS = (
     ),
     _mutant(
         "leaderless_first_shard_counts_as_lost",
-        edited(ReportExchange._ask, "absences_count", "failures_count"),
+        edited(ReportExchange._ask, "missed_polls_count", "failures_count"),
         "test_a_new_cluster_at_one_address_of_a_living_shard_1_goes_on",
     ),
 )
