@@ -211,7 +211,7 @@ def _outgoing_migration(shard: ShardState, leader_view: ClusterView | None) -> l
     verb = "has released" if shard.outgoing.is_released else "is migrating"
     text = f"{verb} slots {slots_text(move.slots)} to shard {move.target}"
     if leader_view is not None:
-        text += f": {answer.obstacle or f'{leader_view.sent_rows_count:,} rows sent'}"
+        text += f": {leader_view.obstacle or f'{leader_view.sent_rows_count:,} rows sent'}"
     return [text]
 
 
