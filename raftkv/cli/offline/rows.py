@@ -18,7 +18,7 @@ from raftkv.server.core.keyspace.pages import LARGE, body_of, unpack
 _VALUE_CHARS_MAX: Final = 120
 
 _TABLE_NAMES: Final = {
-    layout.LONG: "long values",
+    layout.LONG: "large values",
     layout.KEYS: "keys",
     layout.ELEMENTS: "pages",
     layout.EXPIRES: "expiries",

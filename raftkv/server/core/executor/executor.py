@@ -658,7 +658,7 @@ def _remove_due_fields(keyspace: Keyspace, count: int) -> None:
     for db, keys in keyspace.due_hashes(keyspace.now_ms, count).items():
         keyspace.db = db
         for key in keys:
-            count -= Hash(keyspace, key).remove_due(count)
+            count -= Hash(keyspace, key).remove_expired(count)
             if count <= 0 or keyspace.rows.size_bytes >= FULL_ENTRY_BYTES:
                 return
 
