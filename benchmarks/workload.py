@@ -18,7 +18,7 @@ _SMALL = 10
 #: A large collection is filled by this many commands. Each rewrites most of its pages, so more are slower.
 _FILL_COMMANDS = 20
 _ADDED_AT_ONCE_MAX = 5000
-_LONG_VALUE_BYTES = 1000
+_LARGE_VALUE_BYTES = 1000
 BULK_KEY = b"bulk"
 #: A rate limiter.
 _SCRIPT = b"local n = redis.call('incr', KEYS[1]) redis.call('pexpire', KEYS[1], ARGV[1]) return n"
@@ -42,7 +42,7 @@ class Keys:
     @property
     def small_cache_bytes(self) -> int:
         """A fifth of the size of the long strings: 64 MB with the usual number of keys."""
-        return self._long_count * _LONG_VALUE_BYTES // 5
+        return self._long_count * _LARGE_VALUE_BYTES // 5
 
     @property
     def _long_count(self) -> int:
@@ -63,7 +63,7 @@ class Keys:
 
     def long_strings(self) -> Iterator[Command]:
         for number in range(self._long_count):
-            yield b"SET", name(b"long", number), value(_LONG_VALUE_BYTES)
+            yield b"SET", name(b"long", number), value(_LARGE_VALUE_BYTES)
 
     def sessions(self) -> Iterator[Command]:
         for number in range(self.count):
@@ -155,7 +155,7 @@ OPERATIONS = {
     "set": Operation(lambda keys: [(b"SET", keys.any(b"key"), value())], Keys.strings),
     "get long": Operation(lambda keys: [(b"GET", keys.any_long())], Keys.long_strings),
     "set long": Operation(
-        lambda keys: [(b"SET", keys.any_long(), value(_LONG_VALUE_BYTES))], Keys.long_strings
+        lambda keys: [(b"SET", keys.any_long(), value(_LARGE_VALUE_BYTES))], Keys.long_strings
     ),
     "get session": Operation(lambda keys: [(b"GET", keys.any(b"session"))], Keys.sessions),
     "set session": Operation(

@@ -177,14 +177,14 @@ class RowMachine(LibraryMachine):
             if self.is_entry_full:
                 return
 
-    def has_due(self, time_ms: int) -> bool:
+    def needs_cleanup(self, time_ms: int) -> bool:
         """True if an entry of a Table has expired by this log time, and is not removed yet."""
-        return any(self._newest.due(time_ms))
+        return any(self._newest.expired(time_ms))
 
-    def remove_due(self, count_max: int) -> None:
+    def run_cleanup(self, count_max: int) -> None:
         """Remove up to `count_max` expired entries of Tables, oldest first, until the log entry is full."""
         pending = self._overlay.pending
-        for expiry_key in islice(self._newest.due(self._time_ms), count_max):
+        for expiry_key in islice(self._newest.expired(self._time_ms), count_max):
             row_key = expiry_key[EXPIRY_PREFIX_BYTES:]
             table_row = field_row_of(row_key)
             self._put(
@@ -383,11 +383,11 @@ class ByteMachine(LibraryMachine):
             self._commands.append(command)
             self._size_bytes += len(command)
 
-    def has_due(self, _time_ms: int) -> bool:
+    def needs_cleanup(self, _time_ms: int) -> bool:
         """Return False, because nothing expires."""
         return False
 
-    def remove_due(self, _count_max: int) -> None:
+    def run_cleanup(self, _count_max: int) -> None:
         """Nothing expires."""
 
     def end_entry(self, _entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:

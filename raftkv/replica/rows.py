@@ -59,13 +59,13 @@ class StoredRows:
         self._ahead_ms = _AHEAD_MS_MIN
 
     def note_stored(self, row_keys: Iterable[bytes]) -> None:
-        """Take note of rows that were written, so that `due` finds the expiry rows among them."""
+        """Take note of rows that were written, so that `expired` finds the expiry rows among them."""
         for row_key in row_keys:
             if EXPIRIES_FIRST < row_key < self._first_expiry:
                 self._first_expiry = row_key
                 self._ahead_ms = _AHEAD_MS_MIN
 
-    def due(self, time_ms: int) -> Iterator[bytes]:
+    def expired(self, time_ms: int) -> Iterator[bytes]:
         """Yield the keys of the expiry rows that are due at this time, oldest first."""
         end = expiry_row(time_ms + 1, b"")
         if self._first_expiry < end:
@@ -109,10 +109,10 @@ class RowView:
         stored = () if self._stored is None else (key for key, _ in self._stored.store.scan(first, end))
         return self._guarded(key for key, _ in groupby(heapq.merge(unstored, stored)))
 
-    def due_count(self, table_row: bytes, time_ms: int) -> int:
+    def expired_count(self, table_row: bytes, time_ms: int) -> int:
         """Return the number of a table's rows that are due, and not removed yet."""
-        due = () if self._stored is None else self._guarded(self._stored.due(time_ms))
-        return sum(key.startswith(table_row, EXPIRY_PREFIX_BYTES) for key in due)
+        expired = () if self._stored is None else self._guarded(self._stored.expired(time_ms))
+        return sum(key.startswith(table_row, EXPIRY_PREFIX_BYTES) for key in expired)
 
     def _guarded(self, row_keys: Iterator[bytes]) -> Iterator[bytes]:
         try:

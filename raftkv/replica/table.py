@@ -204,7 +204,7 @@ class Table(MutableMapping[K, V]):
     def __len__(self) -> int:
         self._call_context.check(changes=False)
         view = self._call_context.view
-        count = int.from_bytes(view.get(self._row)) - view.due_count(
+        count = int.from_bytes(view.get(self._row)) - view.expired_count(
             self._row, self._call_context.log_time_ms()
         )
         return count + sum(
@@ -233,7 +233,7 @@ class Table(MutableMapping[K, V]):
                 entry.value = self._call_context.decode(self._values, row[8:], row_key)
             if not self._call_context.is_read:  # a read may go through more than fits in memory
                 self._loaded[row_key] = entry
-        if entry.expires_ms and self._is_due(entry.expires_ms):
+        if entry.expires_ms and self._is_expired(entry.expires_ms):
             entry.value = _ABSENT
             entry.expires_ms = 0
         return entry
@@ -242,12 +242,12 @@ class Table(MutableMapping[K, V]):
         self._call_context.check(changes=False)
         if (entry := self._loaded.get(row_key)) is None:
             return self._is_alive(self._call_context.view.get(row_key))
-        return entry.value is not _ABSENT and not self._is_due(entry.expires_ms)
+        return entry.value is not _ABSENT and not self._is_expired(entry.expires_ms)
 
     def _is_alive(self, row: bytes) -> bool:
-        return bool(row) and not self._is_due(int.from_bytes(row[:8]))
+        return bool(row) and not self._is_expired(int.from_bytes(row[:8]))
 
-    def _is_due(self, expires_ms: int) -> bool:
+    def _is_expired(self, expires_ms: int) -> bool:
         return 0 < expires_ms <= self._call_context.log_time_ms()
 
 

@@ -64,7 +64,7 @@ def test_a_string_of_64_mb(wire: Wire) -> None:
 
 
 @pytest.mark.release
-def test_pipelines_of_short_requests_for_long_values_take_bounded_memory(cluster: Cluster) -> None:
+def test_pipelines_of_short_requests_for_large_values_take_bounded_memory(cluster: Cluster) -> None:
     """The copies are 3 GB together, and the versions of the appended string 6 GB."""
     before = terms(cluster)
     with connect(cluster.followers()[0]) as wire:

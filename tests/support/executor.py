@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from raftkv.engine.group.batch import Answer, Payload, SubBatch, decode_payload, encode_payload
-from raftkv.engine.group.removal import DUE_COUNT_MAX
+from raftkv.engine.group.removal import CLEANUP_COUNT_MAX
 from raftkv.engine.storage.row_store import AppliedState, RowStore
 from raftkv.raft.types import EntryId
 from raftkv.server.check.btree import TreeCheck
@@ -76,7 +76,7 @@ class Replica:
         self.proposed: list[tuple[EntryId, Payload]] = []
         self.last_entry = b""
         #: Number of due keys that an entry without commands removes.
-        self.due_count = DUE_COUNT_MAX
+        self.cleanup_count = CLEANUP_COUNT_MAX
 
     def next_id(self) -> EntryId:
         """Return the id of the next entry."""
@@ -88,7 +88,7 @@ class Replica:
         executor, entry_id, answer = self.executor, self.next_id(), Answer(None)
         executor.begin_entry(entry_id.index, time_ms, may_add=True)
         if not commands:
-            executor.remove_due(self.due_count)
+            executor.run_cleanup(self.cleanup_count)
         while len(answer.replies) < len(commands):
             executor.execute(SubBatch(db, list(commands[len(answer.replies) :])), answer)
         payload = Payload(time_ms, len(commands), executor.end_entry(entry_id)[0])

@@ -44,7 +44,7 @@ from raftkv.engine.group.pending import (
     Proposal,
     WriteQueue,
 )
-from raftkv.engine.group.removal import DUE_COUNT_MAX, RemovalBudget
+from raftkv.engine.group.removal import CLEANUP_COUNT_MAX, RemovalBudget
 from raftkv.engine.group.state_machine import GroupCallbacks, StateMachine
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.engine.group.time_slices import LONG_PIPELINE_COUNT, LongPipelines, TimeSlice
@@ -195,7 +195,7 @@ class Proposer:
                 self._wake()
                 return
             if self._removal.comes_first:
-                self._remove_due()
+                self._run_cleanup()
                 continue
             now_ns = self._clock.now_ns()
             wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
@@ -263,11 +263,11 @@ class Proposer:
         self._batcher.on_applied(core.last_applied)
         return not self._batcher.is_backed_up
 
-    def make_entry(self, first: PendingBatch | None = None, *, due_count: int = 0) -> EntryId:
+    def make_entry(self, first: PendingBatch | None = None, *, cleanup_count: int = 0) -> EntryId:
         """Make an entry, propose it, and return its id. Ask `may_make_entry` first.
 
         With `first`, the queue's next batch, it runs commands until it is full, which may be inside a batch.
-        With `due_count`, it removes up to so many expired items. With neither, it only carries the log time.
+        With `cleanup_count`, it removes up to so many expired items. With neither, it only carries the log time.
         If the commands turn out to need no entry, they are answered, and the last entry's id is returned.
         """
         core = self._core
@@ -281,8 +281,8 @@ class Proposer:
         machine.begin_entry(
             entry_id.index, time_ms, may_add=self._may_add, available_bytes=self._write_bytes_max
         )
-        if due_count:
-            machine.remove_due(due_count)
+        if cleanup_count:
+            machine.run_cleanup(cleanup_count)
         own: list[tuple[PendingBatch, Answer]] = []
         forwarded: list[Answer] = []
         commands_count = 0
@@ -345,8 +345,10 @@ class Proposer:
             forwarded_count = 0  # only the first batch reports them
         self._batcher.on_made(entry_id.index, size_bytes, took_ns)
         self._iteration_ns += took_ns
-        if due_count:
-            self._removal.on_removed(due_count, len(changes.puts), took_ns, has_more=machine.has_due(time_ms))
+        if cleanup_count:
+            self._removal.on_removed(
+                cleanup_count, len(changes.puts), took_ns, has_more=machine.needs_cleanup(time_ms)
+            )
         else:
             self._removal.on_written(len(changes.puts))
         return entry_id
@@ -418,13 +420,15 @@ class Proposer:
         is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
         if is_under_way or not self.may_make_entry() or self._is_stalled():
             return
-        if self._machine.has_due(self._log_clock.now_ms()) and not self._is_quarantined:
-            self._expiry = self._remove_due()
+        if self._machine.needs_cleanup(self._log_clock.now_ms()) and not self._is_quarantined:
+            self._expiry = self._run_cleanup()
 
-    def _remove_due(self) -> EntryId:
+    def _run_cleanup(self) -> EntryId:
         """Propose an entry that removes expired data, and return its id. Ask `may_make_entry` first."""
         do_writes_wait = not self._may_add or self._deadline_clock.now_ns < self._paused_until_ns
-        return self.make_entry(due_count=DUE_COUNT_MAX if do_writes_wait else self._removal.due_count)
+        return self.make_entry(
+            cleanup_count=CLEANUP_COUNT_MAX if do_writes_wait else self._removal.cleanup_count
+        )
 
     def maybe_log_time(self) -> EntryId | None:
         """As the leader, propose an entry that only carries the log time. Return its id. None if refused."""
@@ -444,7 +448,7 @@ class Proposer:
         machine = self._machine
         if core.last_applied < core.last_index or not self.may_make_entry():
             return None
-        if machine.has_due(machine.applied.log_time_ms):
+        if machine.needs_cleanup(machine.applied.log_time_ms):
             return None
         lead_ms = self._log_clock.reset()
         log.warning(

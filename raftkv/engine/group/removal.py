@@ -18,7 +18,7 @@ _SLICE_NS: Final = 1_250_000
 _SLICE_COUNT_MIN: Final = 16
 _SLICE_COUNT_MAX: Final = 128
 #: Maximum number of items that any entry removes.
-DUE_COUNT_MAX: Final = 1000
+CLEANUP_COUNT_MAX: Final = 1000
 #: An item has its own row, and one in the index of expiry times.
 _ROWS_PER_ITEM: Final = 2
 
@@ -37,24 +37,24 @@ class RemovalBudget:
         self._slice_count = _SLICE_COUNT_MAX
 
     @property
-    def due_count(self) -> int:
+    def cleanup_count(self) -> int:
         """The number of items that the next entry should remove."""
-        return min(self._slice_count + self._owed_count // _ROWS_PER_ITEM, DUE_COUNT_MAX)
+        return min(self._slice_count + self._owed_count // _ROWS_PER_ITEM, CLEANUP_COUNT_MAX)
 
     @property
     def comes_first(self) -> bool:
         """True if no command may run before more is removed."""
-        return self._owed_count >= DUE_COUNT_MAX * _ROWS_PER_ITEM
+        return self._owed_count >= CLEANUP_COUNT_MAX * _ROWS_PER_ITEM
 
     def on_written(self, rows_count: int) -> None:
         """Record an entry whose commands have changed this many rows."""
         if self._is_behind:
             self._owed_count += rows_count
 
-    def on_removed(self, due_count: int, rows_count: int, took_ns: int, *, has_more: bool) -> None:
-        """Record an entry that was to remove `due_count` items. `has_more` is True if data is still due."""
+    def on_removed(self, cleanup_count: int, rows_count: int, took_ns: int, *, has_more: bool) -> None:
+        """Record an entry that was to remove `cleanup_count` items. `has_more` is True if data is still due."""
         if has_more:
-            fitting_count = due_count * _SLICE_NS // max(took_ns, 1)
+            fitting_count = cleanup_count * _SLICE_NS // max(took_ns, 1)
             self._slice_count = max(_SLICE_COUNT_MIN, min(fitting_count, _SLICE_COUNT_MAX))
         self._is_behind = has_more
         self._owed_count = max(0, self._owed_count - rows_count) if has_more else 0

@@ -43,7 +43,7 @@ _MALFORMED = (
     AttributeError,
     struct.error,
 )
-_NOUNS = {layout.LONG_STRING: "string", layout.JSON: "document"}
+_NOUNS = {layout.LARGE_STRING: "string", layout.JSON: "document"}
 #: Length of a number above 127 in MessagePack, by its first byte.
 _TAG_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 
@@ -83,7 +83,7 @@ class TreeCheck:
                 self._check_string(head)
             if kind == layout.JSON:
                 return documents.fault_of(value, self._get_page)
-            if kind == layout.LONG_STRING:
+            if kind == layout.LARGE_STRING:
                 return ""
             if kind == layout.STREAM:
                 self._check_stream(head)

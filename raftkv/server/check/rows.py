@@ -120,7 +120,7 @@ class _StateCheck:
         self._has_corrupt_key = False
         self._checks: dict[int, Callable[[bytes, bytes], str]] = {
             layout.KEYS: self._check_key,
-            layout.LONG: self._check_element,
+            layout.LARGE_VALUES: self._check_element,
             layout.ELEMENTS: self._check_element,
             layout.LAZY_FREE: self._check_lazy_free,
             layout.SLOTS: _check_slots,

@@ -22,7 +22,7 @@ import msgspec
 
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
-from raftkv.server.core.keyspace.pages import LARGE, RAW, SHORT_BYTES_MAX, string_head_of
+from raftkv.server.core.keyspace.pages import INLINE_BYTES_MAX, LARGE, RAW, string_head_of
 from raftkv.server.core.resp.integers import INT64_MIN
 from raftkv.server.core.resp.replies import HELD_ITEM_BYTES, CommandError, Error, printable
 
@@ -131,8 +131,8 @@ def save(keyspace: Keyspace, key: bytes, root: Value, *, may_grow: bool = True) 
         keyspace.check_length(len(text))
         keyspace.rows.check_space(parsed_bytes(text))
         _check_depth(root, text)
-    if len(text) > SHORT_BYTES_MAX:
-        keyspace.set_long(key, layout.JSON, text, KEEP_EXPIRY, is_edit=True)
+    if len(text) > INLINE_BYTES_MAX:
+        keyspace.set_large(key, layout.JSON, text, KEEP_EXPIRY, is_edit=True)
     else:
         keyspace.drop_pages_of(key)
         keyspace.set_collection(key, layout.JSON, _HEAD + text, KEEP_EXPIRY)

@@ -115,7 +115,7 @@ def dump_value(
     if kind == layout.STRING:
         out.begin_value(RdbType.STRING)
         out.string(value)
-    elif kind == layout.LONG_STRING:
+    elif kind == layout.LARGE_STRING:
         text = StringValue(keyspace, key)
         out.begin_value(RdbType.STRING)
         out.lengths(text.length)
@@ -206,13 +206,15 @@ def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Gene
             out.put(entry_id + _TIME.pack(max(0, delivery.time_ms)))
             out.lengths(delivery.count)
             yield
-        needs_nobody = bool(stream.pending_count(group.nobody)) and stream.consumer(group, b"") is None
+        needs_nobody = bool(stream.pending_count(group.unassigned)) and stream.consumer(group, b"") is None
         out.lengths(len(stream.names.tagged(group.tag)) + needs_nobody)
-        for consumer in chain([group.nobody] * needs_nobody, stream.consumers(group)):
+        for consumer in chain([group.unassigned] * needs_nobody, stream.consumers(group)):
             keyspace.work += _OWNER_WORK
             out.string(consumer.name)
             out.put(_TIME.pack(consumer.seen_ms) + _TIME.pack(consumer.active_ms))
-            owners = [consumer] if consumer.name or consumer == group.nobody else [consumer, group.nobody]
+            owners = (
+                [consumer] if consumer.name or consumer == group.unassigned else [consumer, group.unassigned]
+            )
             out.lengths(sum(map(stream.pending_count, owners)))
             for entry_id in chain(*map(stream.pending_ids, owners)):
                 out.put(entry_id)
@@ -279,7 +281,7 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
         value = _read_collection(reader, code, keyspace, key)
         size_bytes = value.size_bytes()
     require(not reader.has_more)
-    if 0 < expires_ms <= keyspace.due_ms or (isinstance(value, Hash) and not value):
+    if 0 < expires_ms <= keyspace.expiry_cutoff_ms or (isinstance(value, Hash) and not value):
         if keyspace.delete(key):
             keyspace.notify(DEL, key)
         return OK
@@ -289,7 +291,7 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if isinstance(value, bytes):
         keyspace.set_string(key, value, expires_ms)
     else:
-        keyspace.make_way(key, size_bytes)
+        keyspace.prepare_overwrite(key, size_bytes)
         value.save()
         if expires_ms:
             keyspace.set_expiry(key, expires_ms)
@@ -370,7 +372,7 @@ def _fill_expiring_hash(keyspace: Keyspace, target: Hash, fields: list[tuple[byt
     require(0 < len(names) == len(set(names)))
     for position in by_page(names):
         name, value, expires_ms = fields[position]
-        if not 0 < expires_ms <= keyspace.due_ms:
+        if not 0 < expires_ms <= keyspace.expiry_cutoff_ms:
             target.set_with_expiry(name, value, expires_ms)
 
 

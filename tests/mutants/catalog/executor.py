@@ -41,7 +41,7 @@ def _only_cache_the_record(
 MUTANTS = (
     Mutant(
         "keys_expire_during_an_import",
-        replaced(Keyspace, "due_ms", property(lambda self: self.now_ms)),
+        replaced(Keyspace, "expiry_cutoff_ms", property(lambda self: self.now_ms)),
         killed_by=f"{_IMPORTS}::test_late_writes_find_their_keys",
     ),
     Mutant("import_repeats_a_batch", _ignore_positions, killed_by=f"{_IMPORTS}::test_a_batch_runs_once"),

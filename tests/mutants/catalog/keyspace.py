@@ -19,7 +19,7 @@ from raftkv.server.scripting import runner
 from tests.mutants.mutant import Mutant, edited, returning, wrapped
 
 _FIELDS = "unit/server/test_expiring_fields.py"
-_LONG_VALUES = "unit/server/core/executor/test_long_values.py"
+_LARGE_VALUES = "unit/server/core/executor/test_large_values.py"
 _OPEN_COLLECTIONS = "unit/server/scripting/test_open_collections.py"
 
 
@@ -68,29 +68,29 @@ MUTANTS = (
         killed_by=f"{_FIELDS}::test_exec_fails_if_a_field_has_expired_and_is_not_removed_yet",
     ),
     Mutant(
-        "long_hash_value_is_not_freed",
+        "large_hash_value_is_not_freed",
         returning(Hash, "_free_value", None),
-        killed_by=f"{_LONG_VALUES}::test_no_row_is_ever_orphaned_or_missing",
+        killed_by=f"{_LARGE_VALUES}::test_no_row_is_ever_orphaned_or_missing",
     ),
     Mutant(
         "pages_of_a_removed_key_are_not_freed",
         returning(Keyspace, "drop_pages_of", None),
-        killed_by=f"{_LONG_VALUES}::test_no_row_is_ever_orphaned_or_missing",
+        killed_by=f"{_LARGE_VALUES}::test_no_row_is_ever_orphaned_or_missing",
     ),
     Mutant(
-        "lazy_free_skips_long_rows",
+        "lazy_free_skips_large_rows",
         edited(pages.LazyFreeQueue.clear, "height > lowest_height", "height > 0"),
-        killed_by=f"{_LONG_VALUES}::test_no_row_is_ever_orphaned_or_missing",
+        killed_by=f"{_LARGE_VALUES}::test_no_row_is_ever_orphaned_or_missing",
     ),
     Mutant(
-        "flush_skips_long_rows",
+        "flush_skips_large_rows",
         edited(Keyspace.flush_db, "*layout.PAGE_TABLES", "layout.ELEMENTS"),
-        killed_by=f"{_LONG_VALUES}::test_no_row_is_ever_orphaned_or_missing",
+        killed_by=f"{_LARGE_VALUES}::test_no_row_is_ever_orphaned_or_missing",
     ),
     Mutant(
-        "cache_keeps_changed_long_rows",
+        "cache_keeps_changed_large_rows",
         edited(RecordCache.drop_rows, "in PAGE_TABLES", "== PAGE_TABLES[0]"),
-        killed_by=f"{_LONG_VALUES}::test_no_row_is_ever_orphaned_or_missing",
+        killed_by=f"{_LARGE_VALUES}::test_no_row_is_ever_orphaned_or_missing",
     ),
     Mutant(
         "collection_stays_open_for_other_commands",

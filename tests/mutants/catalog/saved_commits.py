@@ -68,7 +68,7 @@ MUTANTS = (
     ),
     Mutant(
         "unlogged_write_sees_an_expiry",
-        edited(Executor.maybe_discard_entry, "self.has_due(keyspace.now_ms)", "False"),
+        edited(Executor.maybe_discard_entry, "self.needs_cleanup(keyspace.now_ms)", "False"),
         killed_by=f"{_TESTS}::test_the_time_at_which_a_script_has_found_a_key_expired_is_logged",
     ),
     Mutant(

@@ -37,9 +37,9 @@ MUTANTS = (
         killed_by=f"{_TESTS}::test_the_copy_of_a_deleted_collection_is_deleted",
     ),
     Mutant(
-        "long_rows_are_skipped",
+        "large_rows_are_skipped",
         edited(relocation._Step.begin_with, "-_NUMBER_MAX", "0"),
-        killed_by=f"{_TESTS}::test_the_copied_long_rows_of_a_deleted_key_are_deleted",
+        killed_by=f"{_TESTS}::test_the_copied_large_rows_of_a_deleted_key_are_deleted",
     ),
     Mutant(
         "each_step_skips_a_page",

@@ -239,7 +239,7 @@ MUTANTS = (
     _mutant(
         "pieces_omit_splices",
         edited(chunks._changed_keys, "in changes.deltas", "in ()"),
-        "test_edits_of_long_rows_follow_the_copied_rows",
+        "test_edits_of_large_rows_follow_the_copied_rows",
     ),
     _mutant(
         "trimmed_entries_are_skipped",
@@ -300,7 +300,7 @@ MUTANTS = (
     ),
     _mutant(
         "incoming_keys_expire",
-        edited(Expiries.due, "if ownership and", "if False and"),
+        edited(Expiries.expired, "if ownership and", "if False and"),
         "test_a_copied_key_does_not_expire_before_its_slot_has_arrived",
     ),
     _mutant(

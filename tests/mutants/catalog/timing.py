@@ -26,9 +26,11 @@ def _follow_own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LogClock, "_majority_offsets", own)
 
 
-def _leave_due_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    has_due = Executor.has_due
-    monkeypatch.setattr(Executor, "has_due", lambda self, ms: ms != self.log_time_ms and has_due(self, ms))
+def _leave_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    needs_cleanup = Executor.needs_cleanup
+    monkeypatch.setattr(
+        Executor, "needs_cleanup", lambda self, ms: ms != self.log_time_ms and needs_cleanup(self, ms)
+    )
 
 
 MUTANTS = (
@@ -46,7 +48,7 @@ MUTANTS = (
     ),
     Mutant(
         "clock_reset_leaves_expired_keys",
-        _leave_due_keys,
+        _leave_expired_keys,
         killed_by=f"{_CLOCK}::test_reset_revives_no_key",
         failure="AssertionError: assert .* == ",
     ),

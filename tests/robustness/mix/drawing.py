@@ -67,7 +67,7 @@ class Drawing:
 
     # -- kinds of requests ----------------------------------------------------------------------
 
-    def long_value(self) -> Request:
+    def large_value(self) -> Request:
         """Write to one or two long values."""
         key, other = self._long_key(), self._long_key()
         return self._random.choice(
@@ -160,7 +160,7 @@ class Drawing:
 
 #: The kinds of requests by name. All are equally likely.
 KINDS: Final[dict[str, Callable[[Drawing], Request]]] = {
-    "long": Drawing.long_value,
+    "long": Drawing.large_value,
     "append": Drawing.short_append,
     "reads": Drawing.reads,
     "many": Drawing.many_keys,
@@ -170,7 +170,7 @@ KINDS: Final[dict[str, Callable[[Drawing], Request]]] = {
 }
 
 _COSTLY: Final = {
-    Drawing.long_value,
+    Drawing.large_value,
     Drawing.short_append,
     Drawing.reads,
     Drawing.collections,

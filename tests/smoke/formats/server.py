@@ -28,7 +28,7 @@ _EXPIRES_MS = 7_258_118_400_000
 _KEEP_SECONDS = 6_000_000_000
 #: The numbers of elements for a single page, and for a tree with inner nodes.
 _COUNTS = {"small": 3, "large": 1500}
-#: Longer than `pages.SHORT_BYTES_MAX`.
+#: Longer than `pages.INLINE_BYTES_MAX`.
 _LONG = "0123456789" * 1700
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftkv.engine.group.batch import Answer, Payload, SubBatch
 from raftkv.engine.group.clock import Clock
-from raftkv.engine.group.removal import DUE_COUNT_MAX
+from raftkv.engine.group.removal import CLEANUP_COUNT_MAX
 from raftkv.raft.types import EntryId
 from raftkv.replica import CommandFailed, State, Table, at, command
 from raftkv.replica.errors import NotDone
@@ -49,7 +49,7 @@ class Leader:
         if commands:
             self.machine.execute(SubBatch(0, list(commands)), answer)
         else:
-            self.machine.remove_due(DUE_COUNT_MAX)
+            self.machine.run_cleanup(CLEANUP_COUNT_MAX)
         return Payload(self.time_ms, len(commands), self.machine.end_entry(entry_id)[0]), answer
 
     def store(self, payload: Payload) -> None:
@@ -175,7 +175,7 @@ def test_long_keys_expire_in_several_entries() -> None:
         )
     house.time_ms += 1000
     entries_count = 0
-    while house.machine.has_due(house.time_ms):
+    while house.machine.needs_cleanup(house.time_ms):
         house.store(house.make_entry()[0])
         entries_count += 1
     assert (entries_count, list(house.rows.scan(b"\x20", b"\x30"))) == (3, [])

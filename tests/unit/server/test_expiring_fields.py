@@ -12,17 +12,17 @@ from tests.unit.server.lost_entries import LARGE_HASH, assert_equal_rows, lose
 
 def remove_nothing(monkeypatch: pytest.MonkeyPatch, node: Node) -> None:
     """Have a node leave due fields where they are, as if many others were due first."""
-    monkeypatch.setattr(node.executor, "remove_due", lambda _count: None)
+    monkeypatch.setattr(node.executor, "run_cleanup", lambda _count: None)
 
 
 def test_fields_that_a_lost_entry_has_removed_expire_again(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = three_nodes()
     for other in cluster[2], cluster[3]:
-        monkeypatch.setattr(other.executor, "has_due", lambda _ms: False)
+        monkeypatch.setattr(other.executor, "needs_cleanup", lambda _ms: False)
     cluster[1].ask(LARGE_HASH, "HPEXPIRE h 100 FIELDS 2 field1 field2", "HEXPIRE h 1000 FIELDS 1 field3")
     cluster.isolate(1)
     cluster.run_until(lambda: cluster[1].core.last_index > cluster[1].core.commit_index)
-    assert not cluster[1].executor.has_due(cluster[1].group.now_ms())
+    assert not cluster[1].executor.needs_cleanup(cluster[1].group.now_ms())
     lose(cluster)
     cluster.heal()
     cluster.run(200)
@@ -65,7 +65,9 @@ def test_a_hash_is_invalidated_before_its_expired_field_is_removed(monkeypatch: 
     assert client.ask("SET b 1", "HGET a f") == [A, OK, None]
 
 
-def test_a_hash_is_invalidated_when_a_field_expires_behind_a_due_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hash_is_invalidated_when_a_field_expires_behind_an_expired_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     node = single_node()
     remove_nothing(monkeypatch, node)
     node.ask("HSETEX a PX 10 FIELDS 1 first 1", "HSETEX a PX 90 FIELDS 1 second 2")
@@ -80,7 +82,7 @@ def test_a_hash_is_invalidated_when_a_field_expires_behind_a_due_one(monkeypatch
 @pytest.mark.parametrize(
     "write", ["HSET h b 2", "EVAL redis.call('hget','h','a')redis.call('hset','h','b',2) 0"]
 )
-def test_a_hash_whose_fields_are_all_due_does_not_pass_its_expiry_on(
+def test_a_hash_whose_fields_are_all_expired_does_not_pass_its_expiry_on(
     monkeypatch: pytest.MonkeyPatch, write: str
 ) -> None:
     """Clients have seen it empty. So their write creates a new key, as in Redis."""
@@ -91,7 +93,7 @@ def test_a_hash_whose_fields_are_all_due_does_not_pass_its_expiry_on(
     assert node.ask("HGETALL h", write, "PTTL h", "HGETALL h")[2:] == [-1, [b"b", b"2"]]
 
 
-def test_a_write_to_a_due_field_reports_its_expiry_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_to_an_expired_field_reports_its_expiry_first(monkeypatch: pytest.MonkeyPatch) -> None:
     node = single_node()
     remove_nothing(monkeypatch, node)
     node.ask("CONFIG SET notify-keyspace-events Kgh", "HSETEX h PX 10 FIELDS 2 a 1 b 2")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.engine.group import batching, proposer
-from raftkv.engine.group.removal import DUE_COUNT_MAX
+from raftkv.engine.group.removal import CLEANUP_COUNT_MAX
 from raftkv.engine.storage import overlay
 from raftkv.engine.storage.deltas import WrongBase
 from raftkv.raft.types import LEADER
@@ -238,11 +238,11 @@ def test_a_cut_batch_runs_once_through_an_election(monkeypatch: pytest.MonkeyPat
 def test_keys_that_a_lost_entry_has_removed_expire_again(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = three_nodes()
     for other in cluster[2], cluster[3]:
-        monkeypatch.setattr(other.executor, "has_due", lambda _ms: False)
+        monkeypatch.setattr(other.executor, "needs_cleanup", lambda _ms: False)
     cluster[1].ask("SET a 1 PX 100", "SET b 1 EX 1000")
     cluster.isolate(1)
     cluster.run_until(lambda: cluster[1].core.last_index > cluster[1].core.commit_index)
-    assert not cluster[1].executor.has_due(cluster[1].group.now_ms())
+    assert not cluster[1].executor.needs_cleanup(cluster[1].group.now_ms())
     lose(cluster)
     cluster.heal()
     cluster.run(200)
@@ -314,7 +314,7 @@ def test_exec_fails_if_an_expired_key_was_set_and_removed(
     removal: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = single_node()
-    monkeypatch.setattr(node.executor, "has_due", lambda _ms: False)
+    monkeypatch.setattr(node.executor, "needs_cleanup", lambda _ms: False)
     node.ask("SET a 1 PX 10")
     node.cluster.run(20)
     node.ask("SET b 1")
@@ -370,7 +370,7 @@ def test_mass_expiry_with_notifications_keeps_nothing_of_earlier_entries() -> No
     node.ask("CONFIG SET notify-keyspace-events Ex", *[f"SET {number} 1 PX 10" for number in range(2500)])
     node.cluster.run(1000)
     assert node.ask("DBSIZE") == [0]
-    assert len(node.executor._newest.events._old_kinds) <= DUE_COUNT_MAX
+    assert len(node.executor._newest.events._old_kinds) <= CLEANUP_COUNT_MAX
 
 
 def test_a_sort_without_store_never_has_an_unknown_outcome() -> None:

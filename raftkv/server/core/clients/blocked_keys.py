@@ -22,7 +22,7 @@ from typing import Final, Protocol
 from raftkv.engine.group.group import Group
 from raftkv.engine.group.ticker import NEVER_NS
 from raftkv.server.core.clients.waiting import FOR_UNBLOCK
-from raftkv.server.core.commands.data.stream_groups import EntriesBehind, EntriesForGroup
+from raftkv.server.core.commands.data.stream_groups import EntriesAfter, EntriesForGroup
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.watch import KEY_BYTES
@@ -240,7 +240,7 @@ class BlockedKeys:
                 if self._is_overdue():
                     return
                 wanted = name[2]
-                if len(queue.clients) == queue.attempts_count or isinstance(wanted, EntriesBehind):
+                if len(queue.clients) == queue.attempts_count or isinstance(wanted, EntriesAfter):
                     continue
                 keyspace = self._executor.peek_newest(db)
                 if keyspace.serves(db, key):

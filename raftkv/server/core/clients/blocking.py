@@ -16,7 +16,7 @@ from raftkv.server.core.command_table import (
 )
 from raftkv.server.core.commands.data.blocking import BlockingPop, read_pop
 from raftkv.server.core.commands.data.stream_groups import (
-    EntriesBehind,
+    EntriesAfter,
     EntriesForGroup,
     StreamRead,
     open_streams,
@@ -68,7 +68,7 @@ async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: S
         """Replace each `$` and `+` by an id, so that later attempts return what was added since."""
         ids = [entry_id for _, entry_id in open_streams(keyspace, read)]
         args[-len(ids) :] = map(format_id, ids)
-        kinds[:] = map(EntriesBehind, ids)
+        kinds[:] = map(EntriesAfter, ids)
 
     if spec.may_write:
         kinds += [EntriesForGroup(read.names[0], read.idle_ms_min, task.context.group.now_ms)] * len(

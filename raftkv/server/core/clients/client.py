@@ -616,7 +616,7 @@ class Client:
     def reject_read(self, read: WaitingRead) -> None:
         if self._connection.is_lost:
             return
-        reason = errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED
+        reason = errors.EXPIRY_UNSETTLED if read.expiry_cutoff_ms else errors.NOT_CONFIRMED
         self.replies.release(len(read.requests))
         self.is_confirmed = False
         _, wait = self._router.refuse_reads(read.specs, read.requests, reason)

@@ -399,4 +399,4 @@ class Task:
     def reject_read(self, read: WaitingRead) -> None:
         self._on_step(FOR_TASK)  # clears `Client.is_confirmed`: later reads can't rely on a failed check
         self._timer.expire()
-        self.resume(errors.EXPIRY_UNSETTLED if read.due_ms else errors.NOT_CONFIRMED)
+        self.resume(errors.EXPIRY_UNSETTLED if read.expiry_cutoff_ms else errors.NOT_CONFIRMED)

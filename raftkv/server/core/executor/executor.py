@@ -65,7 +65,7 @@ from raftkv.server.core.executor.transactions import EXEC, Transaction
 from raftkv.server.core.executor.waiting_read import ReadFunction
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import RecordCache
-from raftkv.server.core.keyspace.errors import ReadsDueKey, WrongType
+from raftkv.server.core.keyspace.errors import ExpiryPending, WrongType
 from raftkv.server.core.keyspace.events import messages_of
 from raftkv.server.core.keyspace.keyspace import UNSHARDED, Keyspace, Lookups, ShardStorage
 from raftkv.server.core.keyspace.ownership import SlotRanges, decode_ranges, minus, union
@@ -167,7 +167,7 @@ class Executor:
         if self._newest is not None:
             load_events(self._settings, self._newest)
 
-    def _make_keyspace(self, pending: WriteBatch, is_outdated: Callable[[bytes], bool] | None) -> Keyspace:
+    def _make_keyspace(self, pending: WriteBatch, is_stale: Callable[[bytes], bool] | None) -> Keyspace:
         applied = self._store.applied
         keyspace = Keyspace(
             pending,
@@ -176,7 +176,7 @@ class Executor:
             lookups=self.lookups,
             random=self._random,
             timer_ns=self._timer_ns,
-            is_outdated=is_outdated,
+            is_stale=is_stale,
             shard_storage=self._shard_storage,
             reply_bytes_max=int(self._settings.config.reply_bytes_max),
         )
@@ -290,16 +290,16 @@ class Executor:
         answer.replies += replies
         answer.side_effects += self._runner.publications
 
-    def has_due(self, time_ms: int) -> bool:
+    def needs_cleanup(self, time_ms: int) -> bool:
         keyspace = self._open_newest()
         return (
             self._eviction.has_work
             or keyspace.lazy_free.has_any()
             or self._shard_storage.find_abandoned_rows(keyspace)
-            or bool(keyspace.due_keys(time_ms, 1) or keyspace.due_hashes(time_ms, 1))
+            or bool(keyspace.expired_keys(time_ms, 1) or keyspace.hashes_with_expired_fields(time_ms, 1))
         )
 
-    def remove_due(self, count_max: int) -> None:
+    def run_cleanup(self, count_max: int) -> None:
         """Do one round of background cleanup in the log entry that is being built.
 
         This removes expired keys and hash fields, evicts keys above `maxmemory`, and deletes the rows of
@@ -310,13 +310,13 @@ class Executor:
         keyspace.enter(UNLIMITED)
         if keyspace.events:
             keyspace.events.begin_command()
-        for db, keys in keyspace.due_keys(keyspace.now_ms, count_max).items():
+        for db, keys in keyspace.expired_keys(keyspace.now_ms, count_max).items():
             keyspace.db = db
             for key in keys:
                 keyspace.find(key)
                 if keyspace.rows.size_bytes >= FULL_ENTRY_BYTES:
                     return
-        _remove_due_fields(keyspace, count_max)
+        _remove_expired_fields(keyspace, count_max)
         self._eviction.catch_up(count_max)
         keyspace.lazy_free.clear(count_max)
         self._shard_storage.purge(keyspace, count_max)
@@ -352,7 +352,7 @@ class Executor:
         has_rows = changes.puts or changes.deltas or changes.ranges
         has_notifications = changes.events or changes.set_and_removed or changes.has_cleared
         is_required = keyspace.history.required_version == keyspace.version
-        if has_rows or has_notifications or is_required or self.has_due(keyspace.now_ms):
+        if has_rows or has_notifications or is_required or self.needs_cleanup(keyspace.now_ms):
             return False
         self._overlay.discard(self.applied.index)
         self.monitored.on_stored(keyspace.index)
@@ -532,7 +532,7 @@ class Executor:
 
         Without `touches`, only TOUCH counts as a use of its keys (redis CLIENT NO-TOUCH).
 
-        Raises ReadsDueKey if a key has expired by the reader's time `clock_ms`, but not yet by the time of
+        Raises ExpiryPending if a key has expired by the reader's time `clock_ms`, but not yet by the time of
         the last log entry. Raises RowStoreFailure if the disk fails.
         """
         assert spec.route is READ, f"{spec.name!r} is not a read"
@@ -569,7 +569,7 @@ class Executor:
         began_ns = stopwatch.now_ns()
         try:
             replies = spec.bulk_handler(self.begin_read(db, clock_ms), keys)
-        except (CommandError, ReadsDueKey, WrongType):
+        except (CommandError, ExpiryPending, WrongType):
             return None
         except (MemoryError, RowStoreFailure):
             raise
@@ -586,7 +586,7 @@ class Executor:
         """Call the function `read` with the keyspace of committed data, and return its reply.
 
         The function may call `read_transaction` and `read_script`. Most of its exceptions become error
-        replies. Raises ReadsDueKey and RowStoreFailure.
+        replies. Raises ExpiryPending and RowStoreFailure.
         """
         keyspace = self.begin_read(db, clock_ms)
         try:
@@ -605,7 +605,7 @@ class Executor:
     def read_transaction(self, transaction: Transaction) -> Reply:
         """Run a read-only transaction, and return its reply.
 
-        Only a function passed to `read_with` may call this. Raises ReadsDueKey and LimitExceeded.
+        Only a function passed to `read_with` may call this. Raises ExpiryPending and LimitExceeded.
         """
         return self._make_reader().read_transaction(transaction)
 
@@ -617,13 +617,13 @@ class Executor:
         Return None if the script is new, and must be stored through the log. Only a function passed to
         `read_with` may call this. `read_keys` collects the keys that the script reads.
 
-        Raises ReadsDueKey and LimitExceeded.
+        Raises ExpiryPending and LimitExceeded.
         """
         replies: list[Reply] | None = None
         try:
             replies = self._make_reader().read_script(session, spec, args, read_keys)
         finally:
-            if self.monitored.running:  # after ReadsDueKey the script runs again
+            if self.monitored.running:  # after ExpiryPending the script runs again
                 self.monitored.end_read(is_shown=replies is not None)
         return replies
 
@@ -650,12 +650,12 @@ class Executor:
         return Sliced(_digest_reply(_compared_rows(self.keyspace.rows, b""), self.keyspace.index))
 
 
-def _remove_due_fields(keyspace: Keyspace, count: int) -> None:
+def _remove_expired_fields(keyspace: Keyspace, count: int) -> None:
     """Remove about `count` expired hash fields, across all databases.
 
     Cleaning a small hash, or deleting a fully expired hash, counts as one field.
     """
-    for db, keys in keyspace.due_hashes(keyspace.now_ms, count).items():
+    for db, keys in keyspace.hashes_with_expired_fields(keyspace.now_ms, count).items():
         keyspace.db = db
         for key in keys:
             count -= Hash(keyspace, key).remove_expired(count)

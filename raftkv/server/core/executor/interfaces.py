@@ -106,14 +106,14 @@ class RunsScripts(Protocol):
     ) -> Reply:
         """Run a script command in the selected database. Undo its writes if the script is aborted.
 
-        Raises LimitExceeded, ReadsDueKey and RowStoreFailure.
+        Raises LimitExceeded, ExpiryPending and RowStoreFailure.
         """
 
     def read(self, spec: CommandSpec, args: list[bytes], context: CallContext) -> list[Reply] | None:
         """Run a read-only script command on the committed data. Return its reply in a one-item list.
 
         Return None if the script is new, and has to be stored through the log. Raises LimitExceeded,
-        ReadsDueKey and RowStoreFailure.
+        ExpiryPending and RowStoreFailure.
         """
 
 

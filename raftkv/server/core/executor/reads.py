@@ -19,7 +19,7 @@ from raftkv.server.core.command_table import CommandSpec, Sliced
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.executor.long_reads import LongReads
 from raftkv.server.core.executor.waiting_read import WaitingRead
-from raftkv.server.core.keyspace.errors import ReadsDueKey
+from raftkv.server.core.keyspace.errors import ExpiryPending
 from raftkv.server.core.resp.replies import (
     LONG_BYTES,
     SEQUENCES,
@@ -107,8 +107,8 @@ class ReadRunner:
             encoded = repeat(None) if bulk is None else self._run_in_bulk(bulk, alike, clock_ms)
             for read, data in zip(alike, encoded, strict=False):
                 if data is None:
-                    # The clock is before `due_ms` only after a reset.
-                    self._run_one_by_one(read, min(read.due_ms or clock_ms, clock_ms), end_ns)
+                    # The clock is before `expiry_cutoff_ms` only after a reset.
+                    self._run_one_by_one(read, min(read.expiry_cutoff_ms or clock_ms, clock_ms), end_ns)
                 elif not read.sink.resolve_encoded(read, data) and len(data) <= LONG_BYTES:
                     continue
                 if now_ns() > end_ns:
@@ -169,10 +169,10 @@ class ReadRunner:
                     reply = self._reply_to(session, spec, args, clock_ms)
                 else:
                     reply = self._executor.read_with(read.function, db=session.db, clock_ms=clock_ms)
-            except ReadsDueKey:
+            except ExpiryPending:
                 if replies:
                     break
-                read.due_ms = clock_ms
+                read.expiry_cutoff_ms = clock_ms
                 self._group.read_after_next_entry(read)
                 return
             if isinstance(reply, Sliced):
@@ -236,7 +236,7 @@ class ReadRunner:
     ) -> Reply | Sliced:
         """Run one read request and return its reply, or reuse the reply to an identical request.
 
-        Arrays and maps are returned encoded, so that the caller knows their size. Raises ReadsDueKey.
+        Arrays and maps are returned encoded, so that the caller knows their size. Raises ExpiryPending.
         """
         is_shared = "shares_replies" in spec.traits and session.is_touching
         request = (session.db, session.protocol, clock_ms, *args) if is_shared else ()

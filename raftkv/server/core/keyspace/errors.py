@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.engine.storage.row_store import LimitExceeded
 
 
-class ReadsDueKey(Exception):
+class ExpiryPending(Exception):
     """A read found a key that has expired by this node's clock, but not by the last log entry's timestamp.
 
     The read is retried after the next entry, because otherwise a later write could still see the key as live.

@@ -14,8 +14,8 @@ from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.ownership import Ownership
 
-#: Limit for the total length of the keys that `Expiries.due` returns. The last key may exceed it.
-DUE_BYTES_MAX: Final = 256 << 10
+#: Limit for the total length of the keys that `Expiries.expired` returns. The last key may exceed it.
+EXPIRED_BYTES_MAX: Final = 256 << 10
 
 #: Initial lookahead of an index scan.
 _AHEAD_MS_MIN: Final = 100
@@ -23,7 +23,7 @@ _AHEAD_MS_MIN: Final = 100
 _ROW_KEY: Final = itemgetter(0)
 
 #: Sort key of `expires` rows: the row key without table and database, which begins with the expiry time.
-_due_order: Final = itemgetter(slice(2, None))
+_expiry_order: Final = itemgetter(slice(2, None))
 #: Sorts after every expiry time.
 _NEVER: Final = b"\xff" * 8
 
@@ -38,7 +38,7 @@ class Expiries:
         self._rows = pending
         self._table = table
         self._ownership = ownership
-        #: Invariant: no row of a served slot comes before this in `_due_order`.
+        #: Invariant: no row of a served slot comes before this in `_expiry_order`.
         self._first = b""
         self._ahead_ms = _AHEAD_MS_MIN
 
@@ -56,7 +56,7 @@ class Expiries:
                 self._first = order
                 self._ahead_ms = _AHEAD_MS_MIN
 
-    def due(self, physical_dbs: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
+    def expired(self, physical_dbs: Iterable[int], time_ms: int, count_max: int) -> dict[int, list[bytes]]:
         """Return up to `count_max` keys that have expired by `time_ms`, grouped by physical database.
 
         `physical_dbs` must name all databases that have rows in this index.
@@ -66,9 +66,9 @@ class Expiries:
         future, which would be revisited for each short-lived key. A scan that finds nothing doubles the
         lookahead, so an idle node scans less and less often.
         """
-        due: dict[int, list[bytes]] = {}
+        expired: dict[int, list[bytes]] = {}
         if time_ms.to_bytes(8, "big") < self._first[:8]:
-            return due
+            return expired
         prefixes = [layout.db_range(self._table, physical_db)[0] for physical_db in physical_dbs]
         end = (time_ms + self._ahead_ms).to_bytes(8, "big") if prefixes else _NEVER
         scans = [map(_ROW_KEY, self._rows.scan(prefix + self._first, prefix + end)) for prefix in prefixes]
@@ -76,17 +76,17 @@ class Expiries:
         size_bytes = 0
         position = 0
         ownership = self._ownership
-        for row_key in merge(*scans, key=_due_order):
+        for row_key in merge(*scans, key=_expiry_order):
             expires_ms, physical_db, key = layout.expiry_of(row_key)
             if ownership and expires_ms <= time_ms and ownership.hides(row_key, layout.EXPIRES_SLOT_OFFSET):
                 continue
-            earliest = min(earliest, _due_order(row_key))
-            if expires_ms > time_ms or position >= count_max or size_bytes > DUE_BYTES_MAX:
+            earliest = min(earliest, _expiry_order(row_key))
+            if expires_ms > time_ms or position >= count_max or size_bytes > EXPIRED_BYTES_MAX:
                 break
             position += 1
             size_bytes += len(key)
-            due.setdefault(physical_db, []).append(key)
+            expired.setdefault(physical_db, []).append(key)
         self._first = earliest
         if earliest == end:
             self._ahead_ms *= 2
-        return due
+        return expired

@@ -59,7 +59,7 @@ class KeyScans:
                 return b"", ABSENT, len(key)
             if 0 < expires_ms <= self.now_ms:
                 return b"", ABSENT, len(key) + len(value)
-            if kind == layout.LONG_STRING and joins:
+            if kind == layout.LARGE_STRING and joins:
                 kind = layout.STRING
                 value = string_head_of(value).join(get_page)
             return value, kind, len(key) + len(value)

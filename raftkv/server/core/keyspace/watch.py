@@ -24,14 +24,14 @@ KeyListener = Callable[[int, bytes, bool], None]
 #: Memory overhead of a key that a client watches or blocks on, excluding its name.
 KEY_BYTES: Final = 700
 #: Each client may use this much even at the memory limit, so that one client cannot starve the others.
-_GRANTED_BYTES: Final = 4 << 10
+_RESERVED_BYTES: Final = 4 << 10
 #: If one commit changes more keys than this, all keys are treated as changed.
 _CHANGED_COUNT_MAX: Final = 32_768
 #: The same limit for the number and total length of the keys that expire in one commit.
 _EXPIRED_COUNT_MAX: Final = 16_384
 _EXPIRED_BYTES_MAX: Final = 4 << 20
 #: The same limit for hashes with expired fields. It is lower, because every commit revisits them.
-_DUE_HASHES_COUNT_MAX: Final = 1024
+_EXPIRED_HASHES_COUNT_MAX: Final = 1024
 #: The same limit for the size of the rows that are read to list the keys in migrated slots.
 _MOVED_BYTES_MAX: Final = 4 << 20
 
@@ -98,7 +98,7 @@ class KeyListeners:
         self.watching_count = 0
         self.watched_count = 0
         #: No hash still holds a field that expired before this time. Scans start here to skip tombstones.
-        self._first_due_field_ms = 0
+        self._first_expired_field_ms = 0
 
     def has_space(self, keys: list[bytes], own_bytes: int = 0) -> bool:
         """True if the memory limit lets a client watch or block on `keys`.
@@ -106,7 +106,7 @@ class KeyListeners:
         `own_bytes` is the memory of the keys that this client has registered already.
         """
         new_bytes = sum(map(len, keys)) + KEY_BYTES * len(keys)
-        return own_bytes + new_bytes <= _GRANTED_BYTES or self.size_bytes + new_bytes <= self._bytes_max
+        return own_bytes + new_bytes <= _RESERVED_BYTES or self.size_bytes + new_bytes <= self._bytes_max
 
     def count_watched(self, old_count: int, new_count: int) -> None:
         """Update the INFO counters when a client goes from `old_count` to `new_count` watched keys."""
@@ -148,9 +148,9 @@ class KeyListeners:
 
     def listen_to_all_keys(self, listener: Callable[[set[bytes] | None, bool], None] | None) -> None:
         self.of_all_keys = listener
-        self._first_due_field_ms = 0
+        self._first_expired_field_ms = 0
 
-    def listen_to_moves(self, listener: Callable[[MovedSlots], None]) -> None:
+    def listen_to_migrations(self, listener: Callable[[MovedSlots], None]) -> None:
         self._of_moved_slots = listener
 
     def notify_moved(self, moved: MovedSlots) -> None:
@@ -168,7 +168,7 @@ class KeyListeners:
 
     def notify_all(self) -> None:
         """Notify listeners that all keys changed, because a snapshot was installed or the shard stopped."""
-        self._first_due_field_ms = 0
+        self._first_expired_field_ms = 0
         if self.of_all_keys:
             self.of_all_keys(None, False)
         databases = dict.fromkeys(range(DATABASE_COUNT), True)
@@ -185,30 +185,32 @@ class KeyListeners:
         because reads treat expired data as missing even before a later log entry deletes it.
         """
         keys = set()
-        now_ms = keyspace.due_ms
+        now_ms = keyspace.expiry_cutoff_ms
         ownership = keyspace.ownership
         if layout.SLOT_TABLE_ROW in changes.puts:  # hashes in newly owned slots were skipped until now
-            self._first_due_field_ms = 0
+            self._first_expired_field_ms = 0
         for row_key in changes.puts:
             if row_key[0] == layout.KEYS and not (ownership and ownership.hides(row_key)):
                 keys.add(row_key[layout.KEY_OFFSET :])
             if row_key[0] == layout.DB_MAP or len(keys) > _CHANGED_COUNT_MAX:
                 return None, False
         if now_ms <= before_ms:
-            self._first_due_field_ms = min(self._first_due_field_ms, now_ms)
+            self._first_expired_field_ms = min(self._first_expired_field_ms, now_ms)
             return keys, False
-        expired = _due_within(keyspace, layout.EXPIRES, before_ms + 1, _EXPIRED_COUNT_MAX)
+        expired = _expired_since(keyspace, layout.EXPIRES, before_ms + 1, _EXPIRED_COUNT_MAX)
         # The index holds only the earliest expiry of each hash, and more fields may have expired since then.
         # A hash therefore counts as changed on every commit until its expired fields are removed.
-        hashes = _due_within(keyspace, layout.FIELDS, self._first_due_field_ms, _DUE_HASHES_COUNT_MAX)
+        hashes = _expired_since(
+            keyspace, layout.FIELDS, self._first_expired_field_ms, _EXPIRED_HASHES_COUNT_MAX
+        )
         if expired is None or hashes is None:
             return None, True
-        self._first_due_field_ms = min((time_ms for time_ms, _ in hashes), default=now_ms)
+        self._first_expired_field_ms = min((time_ms for time_ms, _ in hashes), default=now_ms)
         keys.update(key for _, key in expired + hashes)
         return keys, bool(expired or hashes)
 
 
-def _due_within(
+def _expired_since(
     keyspace: Keyspace, table: int, first_ms: int, count_max: int
 ) -> list[tuple[int, bytes]] | None:
     """Return (expiry time, key) for each key in the expiry index `table` that expired since `first_ms`.
@@ -221,7 +223,9 @@ def _due_within(
     for db, count in keyspace.counts_by_db().items():
         if count.expiring if table == layout.EXPIRES else count.expiring_hashes:
             start = layout.db_range(table, keyspace.database_map.of(db))[0]
-            first, end = (start + time_ms.to_bytes(8) for time_ms in (first_ms, keyspace.due_ms + 1))
+            first, end = (
+                start + time_ms.to_bytes(8) for time_ms in (first_ms, keyspace.expiry_cutoff_ms + 1)
+            )
             for row_key, _ in keyspace.rows.scan(first, end):
                 if ownership and ownership.hides(row_key, layout.EXPIRES_SLOT_OFFSET):
                     continue
@@ -242,19 +246,19 @@ class Guard(Struct, array_like=True):
     #: 0 if the key does not exist.
     version: int
     #: The log time if the key is a hash with expired fields, else 0. The version changes only on removal.
-    due_at_ms: int = 0
+    fields_expired_ms: int = 0
 
 
 def guard_of(keyspace: Keyspace, key: bytes) -> Guard:
     """Return the state of `key` in the selected database, as WATCH and EXEC compare it.
 
-    Raises ReadsDueKey.
+    Raises ExpiryPending.
     """
     guard = Guard(keyspace.db, keyspace.database_map.of(keyspace.db), key, 0)
     if record := keyspace.peek(key):
         guard.version = record.version
-        if 0 < first_expiry_of(record.kind, record.value) <= keyspace.due_ms:
-            guard.due_at_ms = keyspace.now_ms
+        if 0 < first_expiry_of(record.kind, record.value) <= keyspace.expiry_cutoff_ms:
+            guard.fields_expired_ms = keyspace.now_ms
     return guard
 
 
@@ -295,7 +299,7 @@ class Watch:
         self.is_broken = False
 
     def add(self, keyspace: Keyspace, key: bytes) -> None:
-        """Watch a key of the selected database. Raises ReadsDueKey."""
+        """Watch a key of the selected database. Raises ExpiryPending."""
         if not self.is_broken and (keyspace.db, key) not in self.guards:
             self.guards[keyspace.db, key] = guard_of(keyspace, key)
             self._listeners.count_watched(len(self.guards) - 1, len(self.guards))

@@ -139,7 +139,7 @@ class TrackedKeys:
         self._size_bytes = 0
         self._open_bytes = 0
         self._prefixes_count = 0
-        listeners.listen_to_moves(self._on_moved)
+        listeners.listen_to_migrations(self._on_moved)
 
     def add(self, tracker: Tracker, prefixes: list[bytes]) -> None:
         """Turn CLIENT TRACKING on for the client of `tracker`, and add `prefixes` to those that it tracks.

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from raftkv.server.core.keyspace.errors import WrongType
 from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
-from raftkv.server.core.keyspace.layout import LONG_STRING, STRING
+from raftkv.server.core.keyspace.layout import LARGE_STRING, STRING
 from raftkv.server.core.keyspace.pages import (
     CHUNK_BYTES,
-    SHORT_BYTES_MAX,
+    INLINE_BYTES_MAX,
     StringHead,
     page_row,
     string_head_of,
@@ -24,16 +24,16 @@ class StringValue:
     __slots__ = ("_head", "_key", "_keyspace", "_whole", "changed", "exists", "length")
 
     def __init__(self, keyspace: Keyspace, key: bytes) -> None:
-        """Load the string at `key`. Raises WrongType and ReadsDueKey."""
+        """Load the string at `key`. Raises WrongType and ExpiryPending."""
         record = keyspace.find(key)
-        if record is not None and record.kind not in (STRING, LONG_STRING):
+        if record is not None and record.kind not in (STRING, LARGE_STRING):
             raise WrongType
         self._keyspace = keyspace
         self._key = key
         self.exists = record is not None
         #: The content of an unchunked string. For a large string, it is loaded on first use.
         self._whole = record.value if record and record.kind == STRING else b""
-        self._head = string_head_of(record.value) if record and record.kind == LONG_STRING else None
+        self._head = string_head_of(record.value) if record and record.kind == LARGE_STRING else None
         self.length = self._head.size_bytes if self._head else len(self._whole)
         #: The chunks that `save` will write, by number.
         self.changed: dict[int, bytes] = {}
@@ -56,7 +56,7 @@ class StringValue:
         self.length = max(self.length, end)
         self._keyspace.check_length(end)
         if self._head is None or self._head.is_whole:
-            if self.length <= SHORT_BYTES_MAX:
+            if self.length <= INLINE_BYTES_MAX:
                 self._whole = b"".join((self._whole[:offset].ljust(offset, b"\0"), part, self._whole[end:]))
                 return
             whole = self._read_whole()
@@ -86,7 +86,7 @@ class StringValue:
         keyspace.lazy_free.make_space(head.add(self.changed) * CHUNK_BYTES)
         for number, row in self.changed.items():
             keyspace.put_page(page_row(head.prefix, number), row)
-        keyspace.set_collection(self._key, LONG_STRING, head.packed(), KEEP_EXPIRY)
+        keyspace.set_collection(self._key, LARGE_STRING, head.packed(), KEEP_EXPIRY)
 
     def _read_whole(self) -> bytes:
         if self._head is not None and not self._whole:

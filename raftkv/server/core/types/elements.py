@@ -33,7 +33,7 @@ _NEW: Final = bytes((LISTPACK,))
 
 
 def find_collection(kind: type[Collection], keyspace: Keyspace, key: bytes) -> Record | None:
-    """Return a key's record, or None if it is missing. Raises WrongType, ReadsDueKey."""
+    """Return a key's record, or None if it is missing. Raises WrongType, ExpiryPending."""
     if key in keyspace.opened.by_key:
         keyspace.opened.close(key)
     record = keyspace.find(key)
@@ -57,7 +57,7 @@ def _should_open(keyspace: Keyspace, key: bytes) -> bool:
 def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.Page | None:
     """Return the decoded elements of the collection at `key`, if they are all stored in the key's row.
 
-    Return None if the collection is larger or missing, or has expiring fields. Raises WrongType, ReadsDueKey.
+    Return None if the collection is larger or missing, or has expiring fields. Raises WrongType, ExpiryPending.
     """
     record = find_collection(kind, keyspace, key)
     if record is None:
@@ -72,7 +72,7 @@ def get_element(
     """Return the value of a field or member, or None if it does not exist.
 
     `kind` is the class of the collection at `key`. With `peeks`, a large value is not read, and the result is
-    its `Reference`. Raises WrongType, ReadsDueKey.
+    its `Reference`. Raises WrongType, ExpiryPending.
     """
     if key in keyspace.opened.by_key:
         table = kind.open(keyspace, key, flushes=False)

@@ -19,7 +19,7 @@ from typing import Final
 
 from raftkv.server.core.keyspace.pages import unpack
 from raftkv.server.core.types.stream_records import ID, ID_BYTES
-from raftkv.server.core.types.streams import BEHIND, Stream, name_key
+from raftkv.server.core.types.streams import AFTER, Stream, name_key
 
 _SERIAL_BYTES: Final = 8
 #: Number of expired messages removed per new message. Any value above 1 eventually removes them all.
@@ -52,17 +52,17 @@ class Producers:
         If this exceeds the per-producer limit, the producer's oldest message is dropped.
         """
         for element in list(self._map.elements(self._expired()[:_REMOVED_MAX])):
-            self._forget(*unpack(element[1 + ID_BYTES + _SERIAL_BYTES :]))
-        self._forget(producer, message)
+            self._remove(*unpack(element[1 + ID_BYTES + _SERIAL_BYTES :]))
+        self._remove(producer, message)
         serial = self._stream.new_serial().to_bytes(_SERIAL_BYTES)
         tag = name_key(b"p", producer)
         self._map.put(_message_key(producer, message), (entry_id, serial))
         self._map.put(tag + serial, (message, entry_id))
         self._map.put(b"t" + entry_id + serial, (producer, message))
         if len(ranks := self._map.tagged(tag)) > self._stream.counters.messages_max:
-            self._forget(producer, unpack(self._map.at(ranks.start)[len(tag) + _SERIAL_BYTES :])[0])
+            self._remove(producer, unpack(self._map.at(ranks.start)[len(tag) + _SERIAL_BYTES :])[0])
 
-    def _forget(self, producer: bytes, message: bytes) -> None:
+    def _remove(self, producer: bytes, message: bytes) -> None:
         if found := self._map.remove(_message_key(producer, message)):
             entry_id, serial = unpack(found)
             self._map.remove(name_key(b"p", producer) + serial)
@@ -85,7 +85,7 @@ class Producers:
         while rank < ranks.stop:
             element = self._map.at(rank)
             tag = element[: element.index(b"\0\0") + 2]
-            rank = self._map.rank_of(tag + BEHIND)
+            rank = self._map.rank_of(tag + AFTER)
             yield unpack(self._map.at(rank - 1)[len(tag) + _SERIAL_BYTES :])[1] >= self._first_id
 
 

@@ -47,7 +47,7 @@ class ConsumerGroup(Struct, array_like=True, gc=False):
     is_sorted_by_time: bool = False
 
     @property
-    def nobody(self) -> Consumer:
+    def unassigned(self) -> Consumer:
         """The placeholder consumer that owns the entries released by XNACK. The group does not list it."""
         return Consumer(b"", self.tag + pack(0), 0)
 

@@ -48,7 +48,7 @@ from raftkv.server.core.types.stream_records import (
 )
 
 #: `key + BEHIND` sorts directly after the key's element, because no array begins with this byte.
-BEHIND: Final = b"\xff"
+AFTER: Final = b"\xff"
 #: The tag under which the groups are listed.
 GROUPS_TAG: Final = pack(0)
 
@@ -93,7 +93,7 @@ class OrderedMap:
 
     def between(self, low: bytes, high: bytes) -> range:
         """Return the positions, in the map's sort order, of the keys from `low` to `high` inclusive."""
-        return range(self.rank_of(low), self.rank_of(high + BEHIND))
+        return range(self.rank_of(low), self.rank_of(high + AFTER))
 
     def tagged(self, tag: bytes) -> range:
         """Return the positions, in the map's sort order, of all keys that begin with the prefix `tag`.
@@ -242,11 +242,11 @@ class Stream(List):
     def _other_maps(self) -> tuple[OrderedMap, ...]:
         return self.names, self.pending, self.owned, self.by_time, self.messages
 
-    def behind(self, entry_id: bytes) -> range:
+    def ranks_after(self, entry_id: bytes) -> range:
         """Return the positions of the stream entries whose ids are greater than `entry_id`."""
         if entry_id >= self.counters.last_id:  # no page read is needed for a reader that has caught up
             return range(0)
-        return range(self.entries.rank_of(entry_id + BEHIND), len(self))
+        return range(self.entries.rank_of(entry_id + AFTER), len(self))
 
     @property
     def first_id(self) -> bytes:
@@ -323,7 +323,7 @@ class Stream(List):
         Consumers without pending entries are not visited.
         """
         owned = self.owned
-        rank = owned.tagged(group.nobody.tag).stop
+        rank = owned.tagged(group.unassigned.tag).stop
         end = owned.tagged(group.tag).stop
         while rank < end:
             key = owned.at(rank)[:-1]  # without the empty array
@@ -393,7 +393,7 @@ class Stream(List):
 
     def release(self, group: ConsumerGroup, entry_id: bytes, count: int) -> None:
         """Mark an entry as pending without an owner, so that any consumer can claim it immediately."""
-        self.deliver(group, entry_id, Delivery(b"", group.nobody.tag, RELEASED, count))
+        self.deliver(group, entry_id, Delivery(b"", group.unassigned.tag, RELEASED, count))
 
     def acknowledge(self, group: ConsumerGroup, entry_id: bytes) -> bool:
         """Remove `entry_id` from the pending entries of `group`, like XACK. Return True if it was pending."""
@@ -458,7 +458,7 @@ class Stream(List):
                 self.by_time.remove(key)
         return ids
 
-    def forget_deliveries(self, ids: Iterable[bytes]) -> bool:
+    def acknowledge_in_all_groups(self, ids: Iterable[bytes]) -> bool:
         """Remove `ids` from the pending entries of every consumer group. Return True if any was pending."""
         before = self.pending.tree.count
         groups = list(self.groups())
@@ -476,7 +476,7 @@ class Stream(List):
     def remove_unreferenced(self, count: int, *, end_id: bytes | None) -> None:
         """Remove up to `count` of the oldest entries before `end_id` that all groups have acknowledged."""
         groups = list(self.groups())
-        end = self.entries.rank_of(min(group.last_id for group in groups) + BEHIND)
+        end = self.entries.rank_of(min(group.last_id for group in groups) + AFTER)
         if end_id is not None:
             end = min(end, self.entries.rank_of(end_id))
         rank = 0

@@ -30,10 +30,10 @@ _ROW_BYTES: Final = 64
 #: Bytes of log searched for changed rows per chunk. The migrator increases this while the log is growing.
 LOG_BYTES: Final = 2 << 20
 #: The tables whose rows belong to a slot. Expiry rows are derived from the key rows.
-_TABLES: Final = (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE, layout.LONG)
-#: Replaces the `LONG` table byte on the wire, so that large values sort last. The target checks `maxmemory`
+_TABLES: Final = (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE, layout.LARGE_VALUES)
+#: Replaces the `LARGE_VALUES` table byte on the wire, so that large values sort last. The target checks `maxmemory`
 #: when a key arrives, and must be able to reject the key before storing its data.
-_SENT_LONG: Final = 0xFE
+_SENT_LARGE: Final = 0xFE
 #: The value of `CopyPosition.cursor` once the scan has passed the last row of the slots.
 SCANNED: Final = b"\xff"
 
@@ -73,11 +73,14 @@ def row_ranges(physical_db: int, slots: SlotRanges) -> list[Range]:
 
 def with_db(short_key: bytes, physical_db: int) -> bytes:
     """Return the full row key for `short_key`, by inserting the database byte that a migration omits."""
-    return bytes((layout.LONG if short_key[0] == _SENT_LONG else short_key[0], physical_db)) + short_key[1:]
+    return (
+        bytes((layout.LARGE_VALUES if short_key[0] == _SENT_LARGE else short_key[0], physical_db))
+        + short_key[1:]
+    )
 
 
 def _without_db(row_key: bytes) -> bytes:
-    return bytes((_SENT_LONG if row_key[0] == layout.LONG else row_key[0],)) + row_key[2:]
+    return bytes((_SENT_LARGE if row_key[0] == layout.LARGE_VALUES else row_key[0],)) + row_key[2:]
 
 
 def make_chunk(

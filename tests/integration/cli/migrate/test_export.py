@@ -90,7 +90,7 @@ def test_all_three_servers_load_all_types(node: NodeProcess, tmp_path: Path) -> 
     assert "already exists" in export(node, tmp_path).stderr
 
 
-def test_long_values_are_exported(node: NodeProcess, tmp_path: Path) -> None:
+def test_large_values_are_exported(node: NodeProcess, tmp_path: Path) -> None:
     requests = ["SET string", "HSET hash a 1 b", "RPUSH list a", "SADD set a", "XADD stream 1 a"]
     write(node.standalone_port, [f"{request} {'x' * 20_000}" for request in requests])
     assert "5 keys" in export(node, tmp_path).stdout
@@ -229,7 +229,7 @@ def test_only_an_administrator_may_export_and_tls_works(tmp_path: Path) -> None:
         assert ask(port, "GET", "long") == value
 
 
-def _write_long_values(node: NodeProcess) -> None:
+def _write_large_values(node: NodeProcess) -> None:
     """Write more than the buffers of a pipe and a socket hold."""
     write(node.standalone_port, [f"SETRANGE long:{number} {60 << 20} x" for number in range(3)])
 
@@ -243,7 +243,7 @@ def _start_export(node: NodeProcess, directory: Path) -> ForkedProcess:
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_a_kill_leaves_no_file_under_the_final_name(node: NodeProcess, tmp_path: Path, number: int) -> None:
-    _write_long_values(node)
+    _write_large_values(node)
     with _start_export(node, tmp_path) as tool:
         wait_until(lambda: any(path.stat().st_size for path in tmp_path.glob("*/keys.rdb")), "the first part")
         tool.send_signal(number)
@@ -256,7 +256,7 @@ def test_a_kill_leaves_no_file_under_the_final_name(node: NodeProcess, tmp_path:
 @pytest.mark.parametrize("victim", ["child", "node"])
 def test_a_kill_during_sync_leaves_no_checkpoint(mended: Cluster, victim: str) -> None:
     node = mended.followers()[0]
-    _write_long_values(node)
+    _write_large_values(node)
     with Wire(node.standalone_port) as wire:
         wire.send(("REPLCONF", "rdb-only", 1), ("SYNC",))
         (child,) = wait_until(lambda: children_of(node), "the export process")
@@ -286,7 +286,7 @@ def test_documents_are_written_as_values_of_the_json_module(node: NodeProcess, t
 
 
 def test_a_full_disk_leaves_no_file(node: NodeProcess, tmp_path: Path) -> None:
-    _write_long_values(node)
+    _write_large_values(node)
     command = ["prlimit", "--fsize=100000000", *COMMAND, "export", "dump.rdb", "--port", str(node.port)]
     done = subprocess.run(
         command,
@@ -305,7 +305,7 @@ def test_a_full_disk_leaves_no_file(node: NodeProcess, tmp_path: Path) -> None:
 
 def test_a_client_that_does_not_read_holds_little_memory(node: NodeProcess, tmp_path: Path) -> None:
     """The node serves meanwhile, and the next export begins when that client has left."""
-    _write_long_values(node)
+    _write_large_values(node)
     with Wire(node.standalone_port) as stalled:
         stalled.send(("CLIENT", "SETNAME", "stalled"), ("REPLCONF", "rdb-only", 1), ("SYNC",))
 

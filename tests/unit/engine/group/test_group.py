@@ -205,7 +205,7 @@ def test_a_follower_answers_no_copy_of_an_entry_before_its_disk_has_the_first() 
 # -- time ----------------------------------------------------------------------------------
 
 
-def test_due_keys_are_removed_by_an_entry() -> None:
+def test_expired_keys_are_removed_by_an_entry() -> None:
     """Entries remove expired keys on all replicas."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1 PX 50", "SET b 1")
@@ -215,7 +215,7 @@ def test_due_keys_are_removed_by_an_entry() -> None:
     assert [node.executor.keyspace.counts().keys for node in cluster.nodes.values()] == [1, 1, 1]
 
 
-def test_a_read_of_a_due_key_waits_for_the_logs_time() -> None:
+def test_a_read_of_an_expired_key_waits_for_the_logs_time() -> None:
     """Only log time expires a key. A read of a key that has expired by its own clock waits."""
     cluster = three_nodes()
     leader = cluster[1]
@@ -232,7 +232,7 @@ def test_a_read_of_a_due_key_waits_for_the_logs_time() -> None:
     assert leader.executor.log_time_ms >= leader.clock.wall_ms() - 5
 
 
-def test_a_follower_reads_a_due_key_after_the_leaders_entry() -> None:
+def test_a_follower_reads_an_expired_key_after_the_leaders_entry() -> None:
     """Followers wait for the leader's entry."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1 PX 50")
@@ -265,7 +265,7 @@ def test_a_follower_reads_by_the_clock_of_its_leader() -> None:
     assert client.replies() == [None]
 
 
-def test_a_due_key_that_stays_unsettled_is_not_waited_for_for_ever() -> None:
+def test_an_expired_key_that_stays_unsettled_is_not_waited_for_for_ever() -> None:
     """request_timeout_ms: the error is definite, because it is a read."""
     cluster = three_nodes(request_timeout_ms=300)
     cluster[1].ask("SET a 1 PX 50000")

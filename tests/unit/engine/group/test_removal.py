@@ -15,7 +15,7 @@ def fill(node: Node, prefix: int, count: int, expiry_ms: int) -> None:
     assert node.ask([b"EVAL", _FILL, b"0", b"%d:" % prefix, b"%d" % count, b"%d" % expiry_ms]) == [None]
 
 
-def test_a_tick_removes_only_a_slice_of_the_due_keys() -> None:
+def test_a_tick_removes_only_a_slice_of_the_expired_keys() -> None:
     """An entry of 1000 keys kept all clients waiting for 20 ms, and the next one followed at once."""
     node = single_node()
     fill(node, 0, 1000, 5)
@@ -29,7 +29,7 @@ def test_a_tick_removes_only_a_slice_of_the_due_keys() -> None:
 def test_a_slice_shrinks_if_it_takes_long(took_ms: int, count: int) -> None:
     budget = RemovalBudget()
     budget.on_removed(128, 256, took_ms * 1_000_000, has_more=True)
-    assert budget.due_count == count
+    assert budget.cleanup_count == count
 
 
 def test_removal_keeps_up_with_any_rate_of_writes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,7 +69,7 @@ def test_a_read_that_was_silenced_is_counted_and_not_sent() -> None:
     assert node.clients.context.calls[b"get"] == 7
 
 
-def test_a_key_that_is_due_keeps_only_its_own_reader_waiting() -> None:
+def test_a_key_that_is_expired_keeps_only_its_own_reader_waiting() -> None:
     """redis EXPIRE: the key has expired by the reader's clock, but not by log time."""
     node = single_node()
     node.ask("SET a 1 PX 50", "SET b 2")

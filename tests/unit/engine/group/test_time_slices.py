@@ -83,7 +83,7 @@ def test_pipelines_of_all_nodes_alternate() -> None:
 
 
 @at_any_node
-def test_a_pipeline_of_long_values_leaves_room_in_the_queue(node_id: int) -> None:
+def test_a_pipeline_of_large_values_leaves_room_in_the_queue(node_id: int) -> None:
     cluster = with_slow_scripts(uncommitted_bytes_max=1 << 20)
     loader = cluster[node_id].connect_standalone()
     other = cluster[node_id].connect_standalone()

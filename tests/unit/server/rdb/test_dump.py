@@ -158,7 +158,7 @@ def test_the_options_of_restore(body: bytes) -> None:
     assert [restore(ttl, b"REPLACE", b"ABSTTL", b"FREQ", b"1") for ttl in (9001, 0, 9000)] == [9001, -1, -2]
 
 
-def test_long_values_are_copied_in_transactions_and_scripts() -> None:
+def test_large_values_are_copied_in_transactions_and_scripts() -> None:
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     _, payload = client.ask([b"RPUSH", b"a", *[b"x" * 99] * 2000], "DUMP a")

@@ -51,7 +51,7 @@ def test_late_writes_find_their_keys() -> None:
         "HSETEX hash PXAT 100 FIELDS 1 b 1",
     )
     assert write(replica, batch("", "1", *expiring)) == OK
-    assert not replica.executor.has_due(NOW_MS)
+    assert not replica.executor.needs_cleanup(NOW_MS)
     replica.apply(time_ms=NOW_MS)
     assert (read(replica, "PTTL list"), read(replica, "HPTTL hash FIELDS 1 a")) == (0, [0])
     assert sorted(read(replica, "KEYS *")) == words("got hash list many string")  # type: ignore[arg-type, type-var]  # an array

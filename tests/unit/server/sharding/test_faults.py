@@ -237,7 +237,7 @@ def test_a_target_evicts_nothing_for_a_collection_that_it_has_no_room_for(
     assert "its data would exceed maxmemory" in shards.end_move(1)
 
 
-def test_long_values_beyond_maxmemory_are_refused_before_they_are_sent() -> None:
+def test_large_values_beyond_maxmemory_are_refused_before_they_are_sent() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, *(f"SET {{t}}{number} {'x' * 300_000}" for number in range(5)))
     shards[2][1].set(maxmemory=50_000)

@@ -361,7 +361,7 @@ def test_a_released_move_needs_no_later_entry() -> None:
     assert values_at(shards, 2) == {b"new"}
 
 
-def test_edits_of_long_rows_follow_the_copied_rows() -> None:
+def test_edits_of_large_rows_follow_the_copied_rows() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, [b"SET", b"{t}long", b"a" * 2000])
     gate = Gate(shards, 1)
@@ -506,7 +506,7 @@ def test_the_target_frees_no_pages_of_an_incomplete_copy() -> None:
     shards.ask(1, "SETRANGE {t}long 0 " + "x" * 100_000)
     gate = Gate(shards, 1)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(shards.leader(1).executor, "has_due", lambda _time_ms: False)
+        patch.setattr(shards.leader(1).executor, "needs_cleanup", lambda _time_ms: False)
         shards.ask(1, "DEL {t}long")
         shards.start_move("t", 1, 2)
         gate.let_pass(holds_last=True)

@@ -134,7 +134,7 @@ def test_the_copy_of_a_deleted_collection_is_deleted() -> None:
         twins.assert_moves("t")
 
 
-def test_the_copied_long_rows_of_a_deleted_key_are_deleted() -> None:
+def test_the_copied_large_rows_of_a_deleted_key_are_deleted() -> None:
     twins = Twins("long fields")
     twins.init()
     twins.shards.run_until(lambda: twins.state is not None and twins.state.copied_pages_count > 0)

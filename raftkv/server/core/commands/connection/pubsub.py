@@ -152,9 +152,9 @@ def on_numpat(session: Session, _args: list[bytes]) -> Reply | LateReply:
     return session.node.pubsub.count_patterns(may_wait=not session.is_script)
 
 
-_ASKS = "pubsub loading stale"
-_SUBSCRIBES = f"{_ASKS} noscript"
-_PUBLISHES = f"{_ASKS} fast may_replicate"
+_QUERIES = "pubsub loading stale"
+_SUBSCRIBES = f"{_QUERIES} noscript"
+_PUBLISHES = f"{_QUERIES} fast may_replicate"
 #: Cluster clients route shard channels like keys.
 _ONE = KeySpec(1, 1, 1, ("not_key",))
 _ALL = KeySpec(1, -1, 1, ("not_key",))
@@ -214,12 +214,16 @@ COMMANDS: tuple[CommandSpec, ...] = (
     command("spublish", 3, partial(on_publish, SHARD), _PUBLISHES, "pubsub", keys=_ONE, traits=["publishes"]),
     container(
         "pubsub",
-        command("pubsub|channels", -2, partial(on_channels, CHANNEL), _ASKS, "pubsub", traits=["about_node"]),
-        command("pubsub|numpat", 2, on_numpat, _ASKS, "pubsub", traits=["about_node"]),
-        command("pubsub|numsub", -2, partial(on_numsub, CHANNEL), _ASKS, "pubsub", traits=["about_node"]),
         command(
-            "pubsub|shardchannels", -2, partial(on_channels, SHARD), _ASKS, "pubsub", traits=["about_node"]
+            "pubsub|channels", -2, partial(on_channels, CHANNEL), _QUERIES, "pubsub", traits=["about_node"]
         ),
-        command("pubsub|shardnumsub", -2, partial(on_numsub, SHARD), _ASKS, "pubsub", traits=["about_node"]),
+        command("pubsub|numpat", 2, on_numpat, _QUERIES, "pubsub", traits=["about_node"]),
+        command("pubsub|numsub", -2, partial(on_numsub, CHANNEL), _QUERIES, "pubsub", traits=["about_node"]),
+        command(
+            "pubsub|shardchannels", -2, partial(on_channels, SHARD), _QUERIES, "pubsub", traits=["about_node"]
+        ),
+        command(
+            "pubsub|shardnumsub", -2, partial(on_numsub, SHARD), _QUERIES, "pubsub", traits=["about_node"]
+        ),
     ),
 )

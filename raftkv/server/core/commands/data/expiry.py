@@ -63,7 +63,7 @@ def on_expire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply:
     record = keyspace.find(args[1])
     if record is None or (options and not may_change(options, record.expires_ms, expires_ms)):
         return 0
-    if expires_ms <= keyspace.due_ms:
+    if expires_ms <= keyspace.expiry_cutoff_ms:
         keyspace.delete(args[1])
     else:
         keyspace.set_expiry(args[1], expires_ms)

@@ -84,7 +84,7 @@ def on_hexpire(unit: ExpiryUnit, keyspace: Keyspace, args: list[bytes]) -> Reply
     fields = Hash(keyspace, args[1])
     expires_ms = _read_time(args[2], unit, keyspace, args[0])
     conditions, names = _read_conditions_and_names(args)
-    is_past = expires_ms <= keyspace.due_ms
+    is_past = expires_ms <= keyspace.expiry_cutoff_ms
     replies = [_NO_FIELD] * len(names)
     for position in by_page(names):
         name = names[position]
@@ -229,7 +229,7 @@ def on_hgetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
             if before_ms:
                 fields.set_with_expiry(name, value, 0)
                 event = b"h:hpersist"
-        elif options.expires_ms <= keyspace.due_ms:
+        elif options.expires_ms <= keyspace.expiry_cutoff_ms:
             fields.remove(name)
             event = b"h:hdel"
         else:
@@ -253,7 +253,7 @@ def on_hsetex(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return 0
     events = [b"h:hset"] if fields.tree.count else [NEW, b"h:hset"]
     expires_ms = options.expires_ms
-    is_past = expires_ms is not None and expires_ms <= keyspace.due_ms
+    is_past = expires_ms is not None and expires_ms <= keyspace.expiry_cutoff_ms
     for position in by_page(names):
         name = names[position]
         if is_past:

@@ -297,7 +297,7 @@ def on_pfcount(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     existing cached estimate is used if valid, for example in a value that was copied from Redis.
     """
     if len(args) > 2:
-        records = keyspace.find_few(args[1:], touches=True)  # raises ReadsDueKey
+        records = keyspace.find_few(args[1:], touches=True)  # raises ExpiryPending
         if records is not None and len(records) <= _KEYS_AT_ONCE_MAX:
             found = [(record.value, record.kind, len(record.value)) for record in records if record]
             is_short = sum(size_bytes for _, _, size_bytes in found) <= _BYTES_AT_ONCE_MAX

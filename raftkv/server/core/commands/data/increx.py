@@ -28,7 +28,7 @@ from raftkv.server.core.types.long_double import (
 _FLAGS: Final = (b"saturate", b"enx", b"persist")
 _WITH_VALUE: Final = (b"byint", b"byfloat", b"lbound", b"ubound", *EXPIRY_WORDS)
 #: Groups of mutually exclusive options.
-_RIVALS: Final = ({b"byint", b"byfloat"}, {b"persist", *EXPIRY_WORDS}, {b"persist", b"enx"})
+_EXCLUSIVE_OPTIONS: Final = ({b"byint", b"byfloat"}, {b"persist", *EXPIRY_WORDS}, {b"persist", b"enx"})
 _CROSSED_BOUNDS: Final = "LBOUND can't be greater than UBOUND"
 
 
@@ -112,8 +112,8 @@ def _read_options(words: list[bytes]) -> dict[bytes, bytes]:
     rest = iter(words)
     for name in map(bytes.lower, rest):
         value = b"" if name in _FLAGS else next(rest, None) if name in _WITH_VALUE else None
-        has_rival = any(name in group and not group.isdisjoint(options) for group in _RIVALS)
-        if value is None or name in options or has_rival:
+        has_conflict = any(name in group and not group.isdisjoint(options) for group in _EXCLUSIVE_OPTIONS)
+        if value is None or name in options or has_conflict:
             raise CommandError(SYNTAX_ERROR)
         options[name] = value
         if name == b"byint":  # Redis checks the increment before the next option, and the bounds at the end
@@ -140,7 +140,7 @@ def on_increx(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return reply
     expires_ms = record.expires_ms if (record := keyspace.find(key)) else 0
     sets_expiry = given_ms and not (b"enx" in options and expires_ms)
-    if sets_expiry and given_ms <= keyspace.due_ms:
+    if sets_expiry and given_ms <= keyspace.expiry_cutoff_ms:
         if keyspace.delete(key):
             keyspace.notify(DEL, key)
         return reply

@@ -40,7 +40,7 @@ def on_lcs(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     cells_count = (len(first) + 1) * (len(second) + 1)
     if cells_count > _CELLS_MAX:
         return _TOO_LARGE
-    work = Sliced(_answer(_Table(first, second), options))
+    work = Sliced(_compute_reply(_Table(first, second), options))
     return work.run() if cells_count <= _CELLS_OF_ONE_STEP else work
 
 
@@ -81,7 +81,7 @@ class _CommonPart:
     length: int
 
 
-def _answer(table: _Table, options: _LcsOptions) -> Generator[None, None, Reply]:
+def _compute_reply(table: _Table, options: _LcsOptions) -> Generator[None, None, Reply]:
     yield from table.fill()
     if options.length_only:
         return table.length
@@ -153,8 +153,8 @@ class _Table:
                 # Where the bytes differ, Redis goes back in the first string if LCS(i, j) > LCS(i, j - 1),
                 # else in the second. If the first string has the rows, this difference is within the row.
                 # Otherwise it is between this row and the one before, which is what the addition carries.
-                goes_on = after if self._has_rows_of_first else (total ^ before ^ common) >> 1
-                self._stops.append(mask | (all_bits ^ goes_on))
+                continues = after if self._has_rows_of_first else (total ^ before ^ common) >> 1
+                self._stops.append(mask | (all_bits ^ continues))
                 carry = total >> chunk_bits
                 yield
         for chunk in row:

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.server.core.command_table import CommandSpec, Sliced, integer_of
-from raftkv.server.core.commands.data.hashes import NOT_SYMMETRIC, on_count
+from raftkv.server.core.commands.data.hashes import NOT_NEGATABLE, on_count
 from raftkv.server.core.commands.data.steps import (
     DELETE_KEY,
     INSERT_KEY,
@@ -169,7 +169,7 @@ def on_lrem(keyspace: Keyspace, args: list[bytes]) -> Reply:
     """LREM: remove up to count matching items. A negative count starts at the tail, and 0 removes all."""
     count = integer_of(args[2])
     if count == INT64_MIN:
-        return NOT_SYMMETRIC
+        return NOT_NEGATABLE
     items = List.open(keyspace, args[1])
     before = unseen_count = len(items)
     wanted_count = abs(count) or before
@@ -196,7 +196,7 @@ def on_lpos(keyspace: Keyspace, args: list[bytes]) -> Steps:
         if word == b"rank":
             options[word] = integer_of(args[position + 1])
             if options[word] in (0, INT64_MIN):
-                return NOT_SYMMETRIC if options[word] else _RANK_ZERO
+                return NOT_NEGATABLE if options[word] else _RANK_ZERO
         else:
             negative = Error(f"ERR {word.upper().decode()} can't be negative")
             options[word] = integer_of(args[position + 1], negative, least=0)

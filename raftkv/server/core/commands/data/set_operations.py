@@ -147,7 +147,7 @@ def replace_key(keyspace: Keyspace, key: bytes, target: Collection) -> int:
     If `target` is empty, the key is deleted.
     """
     if target:
-        keyspace.make_way(key, target.size_bytes())
+        keyspace.prepare_overwrite(key, target.size_bytes())
         target.save()
     elif keyspace.delete(key):
         keyspace.notify(DEL, key)

@@ -118,7 +118,7 @@ class _PatternReader:
         self._keyspace = keyspace
         #: The next key to read. `find_many` takes its snapshot now, and later pops each key from this list.
         self._wanted: list[bytes] = []
-        self._began_ms = keyspace.due_ms
+        self._began_ms = keyspace.expiry_cutoff_ms
         needs_view = not keyspace.is_writing and (options.gets or b"*" in options.by)
         self._viewed = keyspace.find_many(iter(self._wanted.pop, None)) if needs_view else iter(())
 

@@ -72,10 +72,10 @@ def in_steps(keyspace: Keyspace, steps: Steps) -> Reply | Sliced:
     except StopIteration as end:
         reply: Reply = end.value
         return reply
-    return Sliced(_read_on(keyspace, steps, keyspace.view_pages()))
+    return Sliced(_continue_read(keyspace, steps, keyspace.view_pages()))
 
 
-def _read_on(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | None]) -> SlicedWork:
+def _continue_read(keyspace: Keyspace, steps: Steps, view: Callable[[bytes], bytes | None]) -> SlicedWork:
     while True:
         keyspace.page_view = view
         keyspace.collected_bytes = 0

@@ -64,7 +64,7 @@ from raftkv.server.core.types.stream_records import (
     ConsumerGroup,
     Delivery,
 )
-from raftkv.server.core.types.streams import BEHIND, Stream
+from raftkv.server.core.types.streams import AFTER, Stream
 
 #: Memory used by an open stream with a few pages. XREAD and XREADGROUP keep all their streams open.
 _OPEN_STREAM_BYTES: Final = 16 << 10
@@ -72,7 +72,7 @@ _OPEN_STREAM_BYTES: Final = 16 << 10
 #: stream with one XREAD.
 _XREAD_SHARE: Final = 0.9
 #: XAUTOCLAIM examines at most this many times COUNT pending entries.
-_LOOKS_PER_CLAIM: Final = 10
+_ATTEMPTS_PER_CLAIM: Final = 10
 _AUTOCLAIM_COUNT_DEFAULT: Final = 100
 
 #: These replies have the same wording as in Redis.
@@ -210,14 +210,14 @@ def parse_stream_read(args: list[bytes]) -> StreamRead:
 
 
 @dataclass(frozen=True, slots=True)
-class EntriesBehind:
+class EntriesAfter:
     """The wake-up condition of a blocked XREAD: the stream has entries after `entry_id`."""
 
     entry_id: bytes
 
     def available(self, keyspace: Keyspace, key: bytes) -> int:
         try:
-            return sys.maxsize if Stream(keyspace, key).behind(self.entry_id) else 0
+            return sys.maxsize if Stream(keyspace, key).ranks_after(self.entry_id) else 0
         except WrongType:
             return 0
 
@@ -241,7 +241,7 @@ class EntriesForGroup:
             return sys.maxsize
         if (group := stream.group(self.name)) is None:
             return sys.maxsize
-        count = len(stream.behind(group.last_id))
+        count = len(stream.ranks_after(group.last_id))
         if self.idle_ms_min is None:
             return count
         if not group.is_sorted_by_time:  # the group was replaced; the next attempt builds its time index
@@ -286,7 +286,7 @@ def on_xread(keyspace: Keyspace, args: list[bytes]) -> Steps:
     found: list[Any] = []
     for key, (stream, last_id) in zip(read.keys, open_streams(keyspace, read), strict=True):
         entries = []
-        for entry in stream.entries.elements(stream.behind(last_id)[: read.count]):
+        for entry in stream.entries.elements(stream.ranks_after(last_id)[: read.count]):
             if (reply := replies.if_fits(entry, partial_reply)) is None:
                 break
             entries.append(reply)
@@ -339,7 +339,7 @@ def _deliver_new(
         if read.idle_ms_min is None
         else _claim_idle(update, read.idle_ms_min, read.count, replies, partial_reply)
     )
-    for entry in stream.entries.elements(stream.behind(update.group.last_id)[: read.count - len(found)]):
+    for entry in stream.entries.elements(stream.ranks_after(update.group.last_id)[: read.count - len(found)]):
         if (reply := replies.if_fits(entry, partial_reply)) is None:
             break
         found.append([*reply, 0, 0] if claims else reply)
@@ -378,7 +378,7 @@ def _deliver_again(
     """
     stream = update.stream
     found: list[Any] = []
-    ids = islice(stream.pending_ids(update.consumer, last_id + BEHIND), count)
+    ids = islice(stream.pending_ids(update.consumer, last_id + AFTER), count)
     for entry_id, delivery in stream.deliveries(update.group, ids):
         entry = _entry_at(stream, entry_id)
         if (reply := replies.if_fits(entry, partial_reply)) is None and found:
@@ -420,7 +420,7 @@ def on_xackdel(keyspace: Keyspace, args: list[bytes]) -> Reply:
             replies.append(REFERENCED)
         else:
             if policy == DELREF:
-                stream.forget_deliveries([entry_id])
+                stream.acknowledge_in_all_groups([entry_id])
             has_deleted |= stream.delete(entry_id)
             replies.append(DELETED)
     if replies.count(NOT_FOUND) < len(replies):
@@ -539,9 +539,9 @@ def on_xautoclaim(keyspace: Keyspace, args: list[bytes]) -> Reply:
     # The trees must not change during the scan, so only record the new delivery count of each claimed id.
     counts: dict[bytes, int] = {}
     pending = stream.deliveries_of(group, group, low)
-    for looks_count, (entry_id, before) in enumerate(pending):
+    for attempts_count, (entry_id, before) in enumerate(pending):
         cursor = entry_id
-        if looks_count == _LOOKS_PER_CLAIM * count or len(claimed) + len(deleted) == count:
+        if attempts_count == _ATTEMPTS_PER_CLAIM * count or len(claimed) + len(deleted) == count:
             break
         is_deleted = entry_id not in stream.entries
         if not is_deleted and before.idle_ms(now_ms) < idle_ms_min:

@@ -213,7 +213,7 @@ def _list_pending(
         yield
     yield  # there may be many owners without pending entries
     fields: dict[str, Any] = {"pel_count": stream.pending_count(owner)}
-    if owner is group and (released_count := stream.pending_count(group.nobody)):
+    if owner is group and (released_count := stream.pending_count(group.unassigned)):
         fields["nacked_count"] = released_count
     return fields | {"pending": found}
 

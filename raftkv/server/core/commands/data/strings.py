@@ -26,7 +26,7 @@ from raftkv.server.core.commands.specs import (
 )
 from raftkv.server.core.keyspace.events import OVERWRITTEN
 from raftkv.server.core.keyspace.keyspace import KEEP_EXPIRY, Keyspace
-from raftkv.server.core.keyspace.layout import LONG_STRING, STRING
+from raftkv.server.core.keyspace.layout import LARGE_STRING, STRING
 from raftkv.server.core.keyspace.pages import string_head_of
 from raftkv.server.core.resp.integers import INT64_MAX, INT64_MIN, parse_integer
 from raftkv.server.core.resp.replies import (
@@ -74,10 +74,10 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
         heads = {
             position: string_head_of(record.value)
             for position, record in enumerate(records)
-            if record and record.kind == LONG_STRING
+            if record and record.kind == LARGE_STRING
         }
-        long_bytes = sum([head.size_bytes for head in heads.values()]) if heads else 0
-        if sum(map(length_hint, values)) + long_bytes <= _MGET_BYTES_AT_ONCE_MAX:
+        large_bytes = sum([head.size_bytes for head in heads.values()]) if heads else 0
+        if sum(map(length_hint, values)) + large_bytes <= _MGET_BYTES_AT_ONCE_MAX:
             for position, head in heads.items():
                 values[position] = head.join(keyspace.get_page)
             return values
@@ -122,7 +122,7 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     exists = keyspace.find(key) is not None
     if (b"nx" in words and exists) or (b"xx" in words and not exists):
         return before
-    if options.compared is not None and not _holds(keyspace, key, *options.compared):
+    if options.compared is not None and not _meets_condition(keyspace, key, *options.compared):
         return before
     keyspace.set_string(key, args[2], expires_ms)
     if keyspace.events and options.unit is not None:
@@ -169,11 +169,17 @@ def _read_options(
             position += 1
         elif unit is None:
             conflict = conflicts.get(word)
-            if conflict is None or conflict in words or (word in _LASTING_WORDS and options.unit is not None):
+            if (
+                conflict is None
+                or conflict in words
+                or (word in _NO_EXPIRY_WORDS and options.unit is not None)
+            ):
                 raise CommandError(SYNTAX_ERROR)
             words.add(word)
         elif (
-            position == len(args) or options.unit not in (None, unit) or not _LASTING_WORDS.isdisjoint(words)
+            position == len(args)
+            or options.unit not in (None, unit)
+            or not _NO_EXPIRY_WORDS.isdisjoint(words)
         ):
             raise CommandError(SYNTAX_ERROR)
         else:
@@ -186,7 +192,7 @@ def _read_options(
 
 
 #: Options that cannot be combined with an expiry.
-_LASTING_WORDS: Final = frozenset({b"keepttl", b"persist"})
+_NO_EXPIRY_WORDS: Final = frozenset({b"keepttl", b"persist"})
 _COMPARISONS: Final = frozenset({b"ifeq", b"ifne", b"ifdeq", b"ifdne"})
 _DIGEST_DIGITS: Final = 16
 _SET_CONFLICTS: Final = {b"nx": b"xx", b"xx": b"nx", b"get": b"", b"keepttl": b""}
@@ -194,7 +200,7 @@ _MSETEX_CONFLICTS: Final = {b"nx": b"xx", b"xx": b"nx", b"keepttl": b""}
 _GETEX_CONFLICTS: Final = {b"persist": b""}
 
 
-def _holds(keyspace: Keyspace, key: bytes, comparison: bytes, given: bytes) -> bool:
+def _meets_condition(keyspace: Keyspace, key: bytes, comparison: bytes, given: bytes) -> bool:
     """True if the string at `key` meets the condition IFEQ, IFNE, IFDEQ or IFDNE for the argument `given`.
 
     A missing key differs from every value and digest. Raises WrongType, and CommandError for a digest of the
@@ -252,11 +258,11 @@ def on_delex(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if len(args) not in (2, 4):
         return wrong_arity(args)
     if len(args) == 4 and (record := keyspace.find(args[1])) is not None:
-        if record.kind not in (STRING, LONG_STRING):
+        if record.kind not in (STRING, LARGE_STRING):
             return Error("ERR Key should be of string type if conditions are specified")
         if (word := args[2].lower()) not in _COMPARISONS:
             return Error("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
-        if not _holds(keyspace, args[1], word, args[3]):
+        if not _meets_condition(keyspace, args[1], word, args[3]):
             return 0
     return int(keyspace.delete(args[1]))
 
@@ -280,7 +286,7 @@ def on_getex(keyspace: Keyspace, args: list[bytes]) -> Reply:
         return None
     if options.unit is not None:
         expires_ms = read_expiry(options.number, options.unit, keyspace.now_ms, b"getex")
-        if expires_ms <= keyspace.due_ms:
+        if expires_ms <= keyspace.expiry_cutoff_ms:
             keyspace.delete(key)
         else:
             keyspace.set_expiry(key, expires_ms)

@@ -501,7 +501,7 @@ def test_a_read_that_waited_for_a_leader_does_not_make_later_reads_overdue() -> 
     assert client.take() == b"$-1\r\n" * 2
 
 
-def test_a_run_of_reads_ends_at_a_due_key_and_behind_long_replies() -> None:
+def test_a_run_of_reads_ends_at_an_expired_key_and_behind_long_replies() -> None:
     """The other requests run later, and count once."""
     cluster = three_nodes()
     leader, long = cluster[1], bytes(300_000)
@@ -539,7 +539,7 @@ def test_a_confirmation_covers_only_the_reads_that_had_arrived() -> None:
     assert client.replies() == [b"1"]
 
 
-def test_a_pipeline_of_long_values_is_not_looked_up_again_for_each_reply() -> None:
+def test_a_pipeline_of_large_values_is_not_looked_up_again_for_each_reply() -> None:
     node, value = three_nodes()[1], bytes(300_000)
     node.ask([b"SET", b"a", value], "GET b")
     assert node.ask(*["GET a"] * 32) == [value] * 32

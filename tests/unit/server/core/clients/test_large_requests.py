@@ -136,7 +136,7 @@ def test_a_long_read_ends_after_its_client_seems_to_have_left(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("name", ["save", "log-levels", "http-hosts", "client-output-buffer-limit"])
-def test_a_long_value_of_a_setting_takes_little_memory(name: str) -> None:
+def test_a_large_value_of_a_setting_takes_little_memory(name: str) -> None:
     client = single_node().connect_standalone()
     tracemalloc.start()
     try:

@@ -93,7 +93,7 @@ def test_an_expired_key_is_invalidated_before_its_row_is_removed(monkeypatch: py
     node = single_node()
     client = tracker(node)
     client.ask("SET a 1 PX 50", "GET a")
-    monkeypatch.setattr(Keyspace, "due_keys", lambda *_: {})  # as if many other keys were due first
+    monkeypatch.setattr(Keyspace, "expired_keys", lambda *_: {})  # as if many other keys were due first
     node.cluster.run(50)
     assert client.ask("SET b 1", "GET a") == [A, OK, None]
 
@@ -225,7 +225,7 @@ def test_noloop_does_not_hide_an_expiry(write: str, monkeypatch: pytest.MonkeyPa
     node = single_node()
     client = tracker(node, "ON NOLOOP")
     client.ask("SET a 1 PX 50", "GET a")
-    monkeypatch.setattr(Keyspace, "due_keys", lambda *_: {})  # as if many other keys were due first
+    monkeypatch.setattr(Keyspace, "expired_keys", lambda *_: {})  # as if many other keys were due first
     node.cluster.run(50)
     assert client.ask(write)[0] == A
 

@@ -131,7 +131,7 @@ def test_candidates_that_the_pool_had_no_room_for_are_not_forgotten() -> None:
     replica = Replica(maxmemory=1_700_000, maxmemory_policy="volatile-lru")
     replica.apply(*sets(range(9000)), *sets(range(6000), b"EX", b"60", prefix=b"{cache}"))
     assert replica.write(b"SET", b"large", bytes(600_000)) is OK
-    while replica.executor.has_due(1):
+    while replica.executor.needs_cleanup(1):
         replica.apply()
     assert size_at(replica) <= 1_700_000
 
@@ -156,7 +156,7 @@ def test_volatile_policies_evict_only_keys_with_an_expiry(policy: str, lasting_c
     assert limit - 2 * KEY_BYTES < size_at(replica) <= limit
     assert replica.read(b"EXISTS", *keys_in(lasting)) == lasting_count
     assert replica.apply(*sets(range(52), prefix=b"m")) == [OK] * 51 + [OUT_OF_MEMORY]
-    assert not replica.executor.has_due(1)
+    assert not replica.executor.needs_cleanup(1)
     check_rows(replica)
     check_cache(replica)
 
@@ -195,7 +195,7 @@ def test_records_of_once_are_never_evicted(policy: str) -> None:
     replica.settings.change_start(maxmemory=1, maxmemory_policy=policy)
     for _ in range(100):
         replica.apply()
-    assert not replica.executor.has_due(1)
+    assert not replica.executor.needs_cleanup(1)
     assert replica.read(b"DBSIZE") == replica.read(b"EXISTS", *keys_in(records)) == 3000
     assert replica.write(b"SET", b"a", b"1") is OUT_OF_MEMORY
 
@@ -207,8 +207,8 @@ def test_a_lowered_limit_is_reached_in_bounded_steps_while_writes_go_on() -> Non
     replica.settings.change_start(maxmemory=100 * KEY_BYTES, maxmemory_policy="allkeys-random")
     assert replica.apply(*sets(range(10), prefix=b"n")) == [OK] * 10
     assert 1980 * KEY_BYTES < size_at(replica) <= 2000 * KEY_BYTES
-    replica.due_count = 100
-    while replica.executor.has_due(1):
+    replica.cleanup_count = 100
+    while replica.executor.needs_cleanup(1):
         before_count = replica.executor.evicted_count
         replica.apply()
         assert replica.executor.evicted_count - before_count <= 100
@@ -222,7 +222,7 @@ def test_nothing_is_evicted_during_an_import() -> None:
     replica = Replica(replica.store, maxmemory=1, maxmemory_policy="allkeys-lru")
     replica.apply([b"PERSIST", b"k0000"])
     replica.apply()
-    assert (replica.executor.has_due(1), replica.read(b"DBSIZE")) == (False, 10)
+    assert (replica.executor.needs_cleanup(1), replica.read(b"DBSIZE")) == (False, 10)
 
 
 # -- clients and replicas ---------------------------------------------------------------------

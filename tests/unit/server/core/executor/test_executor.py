@@ -30,7 +30,7 @@ from raftkv.raft.types import EntryId
 from raftkv.server.core.command_table import CommandSpec, CommandTable, KeySpec
 from raftkv.server.core.executor.answers import pack_replies
 from raftkv.server.core.executor.transactions import TOO_LATE
-from raftkv.server.core.keyspace.errors import ReadsDueKey, WrongType
+from raftkv.server.core.keyspace.errors import ExpiryPending, WrongType
 from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.keyspace.layout import KEYS
 from raftkv.server.core.keyspace.watch import Watch
@@ -346,13 +346,13 @@ def test_a_lost_entry_leaves_nothing_behind() -> None:
     successor = Replica(deepcopy(replica.store))
     replica.propose([b"INCR", b"n"], [b"SET", b"lost", b"1"], [b"SWAPDB", b"0", b"1"])
     replica.propose(time_ms=10)
-    assert not replica.executor.has_due(10)
+    assert not replica.executor.needs_cleanup(10)
     replica.proposed.clear()
     successor.write(b"SET", b"other", b"1")
     replica.executor.apply(EntryId(2, 2), decode_payload(successor.last_entry))
     replica.commit()
     check_cache(replica)
-    assert replica.executor.has_due(10)
+    assert replica.executor.needs_cleanup(10)
     assert replica.apply([b"INCR", b"n"], [b"MGET", b"lost", b"other"]) == [2, [None, b"1"]]
 
 
@@ -370,7 +370,7 @@ def test_a_follower_whose_row_differs_stores_nothing_of_the_entry() -> None:
 
 
 @pytest.mark.parametrize("write", [(b"SET", b"a"), (b"JSON.SET", b"a", b"$")])
-def test_a_copy_onto_a_similar_long_value_logs_only_the_difference(write: tuple[bytes, ...]) -> None:
+def test_a_copy_onto_a_similar_large_value_logs_only_the_difference(write: tuple[bytes, ...]) -> None:
     replica = Replica()
     for last in b"1", b"2":
         replica.write(*write, b'["%b",%b]' % (b"x" * 100_000, last))
@@ -411,14 +411,14 @@ def test_read_in_an_entry_sees_keys_expire_by_the_time_of_the_entry() -> None:
     assert [row_key for row_key, _ in replica.all_rows() if row_key[0] == KEYS] == [], "DEL removed it"
 
 
-def test_read_of_a_key_due_by_the_clock_alone_waits_for_the_log() -> None:
+def test_read_of_a_key_expired_by_the_clock_alone_waits_for_the_log() -> None:
     """Only log time expires a key, and a key that was seen as expired never reappears."""
     replica = Replica()
     replica.write(b"SET", b"k", b"v", b"PXAT", b"100", time_ms=50)
     assert replica.read(b"GET", b"k", clock_ms=99) == b"v"
     assert replica.read(b"PTTL", b"k", clock_ms=99) == 1
     for name in (b"GET", b"TTL", b"EXISTS", b"TYPE", b"STRLEN", b"MGET"):
-        with pytest.raises(ReadsDueKey):
+        with pytest.raises(ExpiryPending):
             replica.read(name, b"k", clock_ms=100)
     replica.advance(100)
     for name, reply in ((b"GET", None), (b"TTL", -2), (b"EXISTS", 0), (b"STRLEN", 0)):
@@ -438,15 +438,15 @@ def test_reads_change_no_rows() -> None:
     assert replica.all_rows() == before
 
 
-def test_due_keys_are_removed_from_the_newest_state() -> None:
+def test_expired_keys_are_removed_from_the_newest_state() -> None:
     replica = Replica()
     for name in (b"gone", b"saved", b"replaced"):
         replica.write(b"SET", name, b"v", b"PXAT", b"100", time_ms=50, db=2)
     replica.write(b"SET", b"later", b"v", b"PXAT", b"101", time_ms=50)
-    assert [replica.executor.has_due(time_ms) for time_ms in (99, 100)] == [False, True]
+    assert [replica.executor.needs_cleanup(time_ms) for time_ms in (99, 100)] == [False, True]
     replica.propose([b"PERSIST", b"saved"], [b"SET", b"replaced", b"new", b"PXAT", b"500"], time_ms=60, db=2)
     replica.propose(time_ms=100)
-    assert not replica.executor.has_due(100)
+    assert not replica.executor.needs_cleanup(100)
     replica.commit()
     assert replica.read(b"MGET", b"gone", b"saved", b"replaced", db=2) == [None, b"v", b"new"]
     assert (replica.read(b"DBSIZE", db=2), replica.executor.expired_count) == (2, 1)

@@ -10,7 +10,7 @@ import pytest
 from raftkv.server.core.command_table import Sliced
 from raftkv.server.core.commands.data import steps
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.errors import ReadsDueKey
+from raftkv.server.core.keyspace.errors import ExpiryPending
 from raftkv.server.core.resp.replies import OK, Error
 from raftkv.server.rdb.encoding import BAD_FORMAT
 from tests.support.effort import by_effort
@@ -144,7 +144,7 @@ class Model:
         if chance < 0.2:
             self.pass_time(random.choice((1, 4, 15)))
         elif chance < 0.3:
-            self.leader.due_count = random.choice((1, 10, 100))
+            self.leader.cleanup_count = random.choice((1, 10, 100))
             self.apply()
         elif chance < 0.38 and fields:
             self.change_key(db, key)
@@ -199,7 +199,7 @@ def test_random_commands_agree_with_a_model(
             check_rows(model.follower)
             check_cache(model.leader)
     model.pass_time(200)
-    while model.leader.executor.has_due(model.now_ms):
+    while model.leader.executor.needs_cleanup(model.now_ms):
         model.apply()
     check_rows(model.follower)
     assert model.leader.all_rows() == model.follower.all_rows()
@@ -208,25 +208,25 @@ def test_random_commands_agree_with_a_model(
     assert not any(count.expiring_hashes for count in counts)
 
 
-def test_an_entry_removes_a_limited_number_of_due_fields_and_commands_skip_the_rest() -> None:
+def test_an_entry_removes_a_limited_number_of_expired_fields_and_commands_skip_the_rest() -> None:
     replica = Replica()
     replica.apply(set_fields(b"h", range(3000), 10), set_fields(b"h", range(3000, 3200), 0))
-    replica.due_count = 100
+    replica.cleanup_count = 100
     replica.apply(time_ms=10)
     assert 100 <= replica.executor.expired_fields_count < 200
     assert replica.apply(request("HLEN", "h"), request("HSETNX", "h", 1, 1), time_ms=10) == [200, 1]
     drawn: Any = replica.read(*request("HRANDFIELD", "h", 5))
     assert len(set(drawn) & set(request(1, *range(3000, 3200)))) == 5
-    while replica.executor.has_due(10):
+    while replica.executor.needs_cleanup(10):
         replica.apply(time_ms=10)
     assert replica.executor.expired_fields_count == 3000
     check_rows(replica)
 
 
-def test_a_hash_whose_fields_are_all_due_is_deleted_by_one_entry() -> None:
+def test_a_hash_whose_fields_are_all_expired_is_deleted_by_one_entry() -> None:
     replica = Replica()
     replica.apply(set_fields(b"h", range(3000), 10))
-    replica.due_count = 1
+    replica.cleanup_count = 1
     replica.apply(time_ms=10)
     assert (replica.read(b"EXISTS", b"h"), replica.executor.expired_fields_count) == (0, 3000)
     check_rows(replica)
@@ -234,12 +234,14 @@ def test_a_hash_whose_fields_are_all_due_is_deleted_by_one_entry() -> None:
 
 @pytest.mark.parametrize("count", [2, 300])
 @pytest.mark.parametrize("read", ["HGET h 0", "HLEN h", "HGETALL h", "HTTL h FIELDS 1 0", "DUMP h"])
-def test_a_read_waits_for_the_log_only_if_a_field_is_due_by_its_clock_alone(read: str, count: int) -> None:
+def test_a_read_waits_for_the_log_only_if_a_field_is_expired_by_its_clock_alone(
+    read: str, count: int
+) -> None:
     replica = Replica()
     replica.apply(set_fields(b"h", range(count), 10), set_fields(b"h", range(1), 20))
     replica.advance(15)
     assert replica.read(*read.encode().split(), clock_ms=19)
-    with pytest.raises(ReadsDueKey):
+    with pytest.raises(ExpiryPending):
         replica.read(*read.encode().split(), clock_ms=20)
 
 
@@ -256,7 +258,7 @@ def test_a_long_read_sees_the_fields_of_its_beginning(monkeypatch: pytest.Monkey
     assert (len(items), None in items) == (300, False)
 
 
-def test_sort_skips_due_fields() -> None:
+def test_sort_skips_expired_fields() -> None:
     replica = Replica()
     replica.apply(
         set_fields(b"a", range(2), 10), set_fields(b"b", range(2), 20), request("RPUSH", "l", "a", "b")

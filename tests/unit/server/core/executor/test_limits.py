@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftkv.engine.group.batch import FULL_ENTRY_BYTES, FULL_ENTRY_NS, Answer, SubBatch
-from raftkv.engine.group.removal import DUE_COUNT_MAX
+from raftkv.engine.group.removal import CLEANUP_COUNT_MAX
 from raftkv.server.core.command_table import Sliced
 from raftkv.server.core.executor.executor import Executor
 from raftkv.server.core.executor.runner import TOO_LARGE, TOO_SLOW
@@ -315,7 +315,7 @@ def test_an_entry_ends_when_its_time_is_up() -> None:
     assert first_entry_count(slowed(Replica(), 1), [INCR] * 100) <= FULL_ENTRY_NS // 1_000_000
 
 
-def test_pipelined_sets_let_their_entry_end_when_they_replace_long_values() -> None:
+def test_pipelined_sets_let_their_entry_end_when_they_replace_large_values() -> None:
     """Replacing a value reads it, if it is in the row of its key."""
     replica, answer = Replica(cache_bytes_max=0), Answer(None)
     replica.apply(*[[b"SET", name, bytes(16_000)] for name in names(900)])
@@ -324,9 +324,11 @@ def test_pipelined_sets_let_their_entry_end_when_they_replace_long_values() -> N
     assert 0 < len(answer.replies) < 900
 
 
-def test_an_entry_removes_a_limited_number_of_due_keys() -> None:
+def test_an_entry_removes_a_limited_number_of_expired_keys() -> None:
     replica = Replica()
-    replica.apply(*[[b"SET", name, b"", b"PXAT", b"1"] for name in names(2 * DUE_COUNT_MAX + 1)], time_ms=0)
+    replica.apply(
+        *[[b"SET", name, b"", b"PXAT", b"1"] for name in names(2 * CLEANUP_COUNT_MAX + 1)], time_ms=0
+    )
     replica.advance(1)
     assert clear_all(replica) == 3
     assert replica.all_rows() == []

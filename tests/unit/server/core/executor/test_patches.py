@@ -57,7 +57,7 @@ def test_collections_grow_and_shrink_as_without_patches(
             commands = [[b"HDEL", b"h", *some], [b"SREM", b"s", *some], [b"ZREM", b"z", *some]]
         commands.append([b"ZPOPMIN", b"z", b"5"])
         with monkeypatch.context() as patch:
-            patch.setattr("raftkv.server.core.types.collections.NamedElements.suits_patch", lambda *_: False)
+            patch.setattr("raftkv.server.core.types.collections.NamedElements.should_patch", lambda *_: False)
             expected = unpatched.apply(*commands)
         assert expected == cached.apply(*commands) == uncached.apply(*commands)
         if iteration % 13 == 0:

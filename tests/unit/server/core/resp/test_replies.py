@@ -166,7 +166,7 @@ def test_a_run_of_replies_is_what_its_replies_are(replies: list[Reply], protocol
 
 
 @pytest.mark.slow
-def test_a_reply_of_many_long_values_is_refused() -> None:
+def test_a_reply_of_many_large_values_is_refused() -> None:
     """A request of 2 KB could return the same value of 8 MB a hundred times."""
     values = [bytes(8 << 20)] * 17
     assert (

@@ -165,7 +165,7 @@ def test_a_few_names_need_only_their_own_pages() -> None:
 
 
 @pytest.mark.parametrize("value_bytes", [3000, 10_000, 100_000])
-def test_a_look_up_holds_few_long_values_at_a_time(value_bytes: int) -> None:
+def test_a_look_up_holds_few_large_values_at_a_time(value_bytes: int) -> None:
     replica = Replica()
     values = dict.fromkeys(names(600_000 // value_bytes), bytes(value_bytes))
     replica.write(b"HSET", b"h", *hashes.flat(values))

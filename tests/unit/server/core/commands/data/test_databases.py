@@ -63,7 +63,7 @@ def test_flushdb_empties_one_database(count: int) -> None:
         assert replica.read(b"MGET", b"k", b"mine") == [b"0", b"v"]
         check_rows(replica)
         replica.executor.store()
-    assert replica.executor.keyspace.due_keys(9000, 10) == {0: [b"mine"]}
+    assert replica.executor.keyspace.expired_keys(9000, 10) == {0: [b"mine"]}
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_copy_that_replaces_takes_the_expiry_as_it_is() -> None:
     check_rows(replica)
 
 
-def test_due_key_is_in_nobodys_way() -> None:
+def test_expired_key_is_in_nobodys_way() -> None:
     """redis MOVE, COPY, RENAMENX: an expired key does not exist, in any database."""
     for args in ([b"MOVE", b"k", b"1"], [b"COPY", b"k", b"k", b"DB", b"1"]):
         replica = Replica()

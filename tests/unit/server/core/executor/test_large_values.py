@@ -10,14 +10,14 @@ import pytest
 
 from raftkv.server.check.btree import TreeCheck
 from raftkv.server.core.keyspace import layout
-from raftkv.server.core.keyspace.pages import SHORT_BYTES_MAX
+from raftkv.server.core.keyspace.pages import INLINE_BYTES_MAX
 from raftkv.server.core.resp.replies import RESP2, Error, encode
 from tests.support.effort import seeds
 from tests.support.executor import Replica, check_cache, check_rows
 from tests.support.memory_rows import MemoryRows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 
-LONG = b"x" * (SHORT_BYTES_MAX + 1)
+LONG = b"x" * (INLINE_BYTES_MAX + 1)
 _KEYS = [b"a", b"b", b"c"]
 _COMMAND_BYTES_MAX = 4 << 20
 #: Runs the commands in ARGV, each of which is preceded by its length.
@@ -39,7 +39,7 @@ def words(request: str) -> list[bytes]:
     return [word.replace(b"LONG", LONG) for word in request.encode().split()]
 
 
-def long_rows(replica: Replica) -> dict[bytes, bytes]:
+def large_rows(replica: Replica) -> dict[bytes, bytes]:
     return {row_key: row for row_key, row in replica.all_rows() if row_key[0] == layout.LONG}
 
 
@@ -54,7 +54,7 @@ class Model:
         self._last_id = 0
 
     def _value(self) -> bytes:
-        length = self.random.choice([1, 1, 30, 3000, SHORT_BYTES_MAX, len(LONG), len(LONG), 20_000])
+        length = self.random.choice([1, 1, 30, 3000, INLINE_BYTES_MAX, len(LONG), len(LONG), 20_000])
         return self.random.choice([b"p", b"q", b"r"]) * length
 
     def pass_time(self) -> list[bytes]:
@@ -218,7 +218,7 @@ def test_no_row_is_ever_orphaned_or_missing(seed: int, monkeypatch: pytest.Monke
         use_tiny_pages(monkeypatch)
     model = Model(seed)
     leader = Replica(command_bytes_max=_COMMAND_BYTES_MAX, bulk_bytes_max=_COMMAND_BYTES_MAX // 2)
-    leader.due_count = 5
+    leader.cleanup_count = 5
     follower = Replica()
 
     def apply(*commands: list[bytes], db: int = 0) -> list[Error]:
@@ -251,9 +251,9 @@ def test_no_row_is_ever_orphaned_or_missing(seed: int, monkeypatch: pytest.Monke
             assert wrong == []
         for row_key, row in leader.all_rows():
             if row_key[0] in layout.PAGE_TABLES:
-                assert (row_key[0] == layout.LONG) == (len(row) > SHORT_BYTES_MAX)
+                assert (row_key[0] == layout.LONG) == (len(row) > INLINE_BYTES_MAX)
     assert leader.digest() == follower.digest()
-    leader.due_count = 100_000
+    leader.cleanup_count = 100_000
     apply([b"DEL", *_KEYS])
     apply()
     assert {row_key[0] for row_key, _ in leader.all_rows()} <= {layout.SCRIPTS, layout.LAST_ID}
@@ -301,19 +301,19 @@ _UNCONCERNED = {
 
 @pytest.mark.parametrize("end", ["DEL k", "SET k v", "PEXPIRE k 1"])
 @pytest.mark.parametrize("first", _UNCONCERNED, ids=lambda first: first.split()[0])
-def test_commands_neither_read_nor_write_a_long_value_that_they_do_not_need(first: str, end: str) -> None:
+def test_commands_neither_read_nor_write_a_large_value_that_they_do_not_need(first: str, end: str) -> None:
     replica, rows = restarted_after(first)
     for request in f"{_UNCONCERNED[first]}; {_OF_ANY_KEY}; {end}".split(";"):
-        assert long_rows(replica)
+        assert large_rows(replica)
         args = words(request)
         run = replica.write if replica.commands.resolve(args).may_write else replica.read
         rows.written_bytes = 0
         assert not isinstance(run(*args), Error), request
-        assert max(rows.written_bytes, *rows.read_lengths) < SHORT_BYTES_MAX, request
+        assert max(rows.written_bytes, *rows.read_lengths) < INLINE_BYTES_MAX, request
     for _ in range(2):
         replica.apply(time_ms=10)
-    assert not long_rows(replica)
-    assert max(rows.read_lengths) < SHORT_BYTES_MAX
+    assert not large_rows(replica)
+    assert max(rows.read_lengths) < INLINE_BYTES_MAX
 
 
 @pytest.mark.parametrize(
@@ -325,7 +325,7 @@ def test_an_insertion_beside_a_long_element_does_not_write_it_again(first: str, 
     assert 0 < rows.written_bytes < 1000
 
 
-@pytest.mark.parametrize(("length", "rows_count"), [(SHORT_BYTES_MAX, 1), (SHORT_BYTES_MAX + 1, 2)])
+@pytest.mark.parametrize(("length", "rows_count"), [(INLINE_BYTES_MAX, 1), (INLINE_BYTES_MAX + 1, 2)])
 def test_get_reads_one_row_for_a_short_value_and_two_for_a_long_one(length: int, rows_count: int) -> None:
     replica, rows = restarted_after("SET k " + "x" * length)
     assert replica.read(b"GET", b"k") == replica.read(b"GET", b"k") == LONG[:length]
@@ -333,19 +333,19 @@ def test_get_reads_one_row_for_a_short_value_and_two_for_a_long_one(length: int,
 
 
 @pytest.mark.parametrize("write", ["SET KEY LONG", 'JSON.SET KEY $ "LONG"', "HSET KEY f LONG"])
-def test_long_values_count_towards_maxmemory_and_are_evicted(write: str) -> None:
+def test_large_values_count_towards_maxmemory_and_are_evicted(write: str) -> None:
     replica = Replica(maxmemory=100 * len(LONG), maxmemory_policy="allkeys-lru")
     for number in range(150):
         replica.write(*words(write.replace("KEY", str(number))))
-    assert 80 < len(long_rows(replica)) <= 101
+    assert 80 < len(large_rows(replica)) <= 101
     check_rows(replica)
 
 
 @pytest.mark.parametrize("write", ["SET k LONG", 'JSON.SET k $ "LONG"', "HSET k f LONG", "RPUSH k LONG"])
-@pytest.mark.parametrize("length", [0, SHORT_BYTES_MAX])
-def test_check_finds_a_long_row_that_is_missing_or_cut(write: str, length: int) -> None:
+@pytest.mark.parametrize("length", [0, INLINE_BYTES_MAX])
+def test_check_finds_a_large_row_that_is_missing_or_cut(write: str, length: int) -> None:
     replica, rows = restarted_after(write)
-    ((row_key, row),) = long_rows(replica).items()
+    ((row_key, row),) = large_rows(replica).items()
     rows.write({row_key: row[:length] or None}, [], rows.applied)
     key_row = layout.key_row(0, b"k")
     assert "is damaged" in TreeCheck(rows.get).check_value(key_row, rows.rows[key_row])
