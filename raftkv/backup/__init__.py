@@ -1,6 +1,6 @@
-"""Backs up a running cluster to an archive, and restores it. Nothing here prints.
+"""Continuous backup and point-in-time recovery, as a library that leaves all output to its caller.
 
-Backup starts in `agent`, which runs a `copier` for each shard. `source` talks to the nodes, and `archive` has
-the stored format. A restore selects a restore point in `moments`, builds its state in `replay`, and makes a
-data directory in `restore`. `first_start` does that before the first start of a node.
+A backup starts in `agent`, which runs an `archiver` for each shard. `source` reads from the nodes, and
+`archive` defines the storage format. A restore picks a restore point in `selection`, builds its state in
+`replay`, and creates a data directory in `restore`. `first_start` restores a node before its first startup.
 """

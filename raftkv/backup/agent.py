@@ -1,10 +1,10 @@
-"""`raftkv backup`: finds the groups of a cluster, and decides when the `Copier` of each one works.
+"""The backup agent (`raftkv backup`): discovers a cluster's Raft groups and runs an `Archiver` for each.
 
-The archive shows that a group has reached a time only by a later entry. So an idle group logs an empty entry
-every other round. Shards are restored to one common time, so an idle shard also logs one as soon as
-another shard has changed.
+A point in time is restorable only once the archive contains a later entry, so the agent makes an idle group
+log an empty entry every other round. Because all shards are restored to the same point in time, an idle shard
+also logs an empty entry as soon as another shard changes.
 
-The agent tells the nodes about its failures, and they show them in their status and metrics.
+The agent reports its failures to the nodes, which expose them in their status and metrics.
 """
 
 from __future__ import annotations
@@ -35,57 +35,57 @@ from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 
 log = logging.getLogger(__name__)
 
-#: The log is copied, and the list of shards is read, this often.
+#: Interval at which the log is archived and the shard list is refreshed.
 ROUND_SECONDS: Final = 5.0
-#: The latest restore point is checked for missing objects this often.
+#: Interval at which the latest restore point is checked for missing objects.
 CHECK_SECONDS: Final = 30.0
-#: Pause until the copier checks again whether work is due. That needs no request.
+#: Interval at which an archiver checks for pending work. The check sends no request.
 _POLL_SECONDS: Final = 0.25
-#: The first pause after a failure. With --follow it doubles, for snapshots up to the maximum.
+#: Initial retry delay. With --follow it doubles after each failure; the maximum applies to snapshots.
 _RETRY_SECONDS: Final = 1.0
 _SNAPSHOT_RETRY_SECONDS_MAX: Final = 60.0
-#: Without --follow: the attempts for each step, which outlast an election, and for the common time.
+#: Attempt limits without --follow: per step (enough to outlast an election), and to reach a common time.
 _ATTEMPTS_MAX: Final = 6
 _COMMON_TIME_ATTEMPTS_MAX: Final = 60
-#: A failure that lasts is logged again after this time.
+#: Interval at which a persistent failure is logged again.
 _WARNING_SECONDS: Final = 60.0
-#: After SIGTERM or SIGINT, the rest of the log may take this long.
+#: Grace period for archiving the remaining log after SIGTERM or SIGINT.
 _STOP_SECONDS_MAX: Final = 20.0
 #: Shards are restored to a common time, so the backup is broken if their logs end further apart than this.
 _SHARD_LAG_MS_MAX: Final = 60_000
-#: The subject of failures that concern all shards.
+#: Log prefix for failures that affect all shards.
 _CLUSTER: Final = "the cluster"
 
 
 def run_backup(archive: Archive, job: Job) -> int:
-    """Copy a snapshot of each shard, or with `job.is_following`, follow the cluster until a signal arrives.
+    """Back up every shard once or, with `job.is_following`, continuously until SIGTERM or SIGINT.
 
-    Return the Unix time in milliseconds at which a single backup can be restored, or 0 after following.
-    Raises AdminError, StorageFailure and OSError. While it follows, it logs these and tries again, unless
-    the archive fails before the first write: then the URL or the credentials are probably wrong.
-    Raises ConfigError instead of adding plain data to an encrypted archive.
+    Return the restore point of a one-time backup as a Unix time in milliseconds, or 0 for a continuous one.
+    Raises AdminError, StorageFailure and OSError. A continuous backup logs these errors and retries, unless
+    the archive fails before the first write, which suggests a wrong URL or wrong credentials.
+    Raises ConfigError rather than add unencrypted data to an encrypted archive.
     """
     archive.become_owner()
     return asyncio.run(_Run(archive, job).run())
 
 
 class _Run:
-    """One run of `raftkv backup`."""
+    """The state and background tasks of one `raftkv backup` run."""
 
     def __init__(self, archive: Archive, job: Job) -> None:
         self._archive = archive
         self._job = job
         self._client = ClusterClient(job.seeds, login=job.login)
-        #: By the number of the shard. A cluster without shards counts as shard 1, which it may become.
+        #: Keyed by shard number. An unsharded cluster counts as shard 1, which it may later become.
         self._copiers: dict[int, Copier] = {}
-        #: The endless tasks of each copier.
+        #: The background tasks of each archiver.
         self._tasks: dict[Copier, list[asyncio.Task[None]]] = {}
         self._task_group = asyncio.TaskGroup()
-        #: By shard: the cluster id and the nodes of each group to back up, even if it has no copier.
+        #: By shard number: the cluster id and nodes of each group to back up, even if it has no archiver.
         self._groups: dict[int, tuple[str, list[Address]]] = {}
-        #: By retrying task: a failure that the nodes should report.
+        #: The failures to report to the nodes, keyed by the task that is retrying.
         self._failures: dict[object, str] = {}
-        #: The shards of which no node has answered the last report.
+        #: The shards in which no node acknowledged the last health report.
         self._unreachable: list[int] = []
         self._has_written = False
 
@@ -122,7 +122,7 @@ class _Run:
                 break
             await asyncio.sleep(_RETRY_SECONDS)
         else:
-            raise AdminError(f"not all shards have reached {format_time(moment_ms)}; check their clocks")
+            raise AdminError(f"some shards did not reach {format_time(moment_ms)}; check their clocks")
         for copier in self._copiers.values():
             self._stop(copier)
             await copier.release_log()
@@ -137,7 +137,7 @@ class _Run:
         discovery = self._task_group.create_task(self._repeat(_CLUSTER, self._discover))
         reporting = self._task_group.create_task(self._repeat(_CLUSTER, self._report))
         await stopping.wait()
-        # A thread that waits for the store can't be cancelled. The archive is sound after a kill at any time.
+        # A thread blocked on the store cannot be canceled. Exiting at any point leaves the archive intact.
         timer = threading.Timer(_STOP_SECONDS_MAX, _give_up)
         timer.daemon = True
         timer.start()
@@ -154,21 +154,21 @@ class _Run:
 
     @property
     def _changed_ms(self) -> int:
-        """The time that the logs of all shards have to pass. -1 without shards."""
+        """The time of the latest write on any shard, which every archived log must pass. -1 if unsharded."""
         return max(each.changed_ms for each in self._copiers.values()) if self._needs_common_time else -1
 
-    # -- the groups ---------------------------------------------------------------------------
+    # -- discovery and health reports ---------------------------------------------------------
 
     async def _discover(self) -> None:
-        """Start a copier for each new group, and stop those of replaced and removed groups."""
+        """Start an archiver for each new group, and stop the archivers of replaced or removed groups."""
         job = self._job
         known_ids = {each.cluster_archive.info.cluster_id for each in self._copiers.values()}
         first = self._copiers.get(FIRST_SHARD)
         answers = await ask_states(self._client, [*job.seeds, *(first.members if first else ())])
-        # Only the addresses that the user has named can lead to another cluster.
+        # Switch to a different cluster only through an address that the user specified.
         usable = [each for each in answers.items() if each[0] in job.seeds or each[1].cluster_id in known_ids]
         if not usable:
-            raise AdminError(f"{job.seeds[0]} does not answer")
+            raise AdminError(f"{job.seeds[0]} is unreachable")
         node, state = max(
             usable,
             key=lambda each: (
@@ -181,12 +181,13 @@ class _Run:
         view = await fetch_view(asked) if state.shard else None
         if view is None:
             if job.shard is not None:
-                raise AdminError(f"{node} is not a node of a sharded cluster; leave out --shard")
+                raise AdminError(f"{node} is not part of a sharded cluster; omit --shard")
             groups = {0: (state.cluster_id, state.members)}
         else:
             groups = {each.number: (each.cluster_id, each.nodes) for each in view.shards}
             if missing := {FIRST_SHARD, job.shard or FIRST_SHARD} - groups.keys():
-                raise AdminError(f"{node} knows no shard {min(missing)}, only {', '.join(map(str, groups))}")
+                known = ", ".join(map(str, groups))
+                raise AdminError(f"shard {min(missing)} not found on {node}; known shards: {known}")
         first_id = "" if view is None else groups[FIRST_SHARD][0]
         numbers = () if view is None else tuple(sorted(groups))
 
@@ -194,13 +195,13 @@ class _Run:
             info = copier.cluster_archive.info
             if any(cluster_id == info.cluster_id for cluster_id, _ in groups.values()):
                 continue
-            # Otherwise the node has not heard of this shard yet.
+            # If none of these hold, the node simply has not discovered this shard yet.
             if view is None or key in groups or key in view.removed or info.first_shard_id != first_id:
-                log.warning("%s was replaced or removed; its backups stay in the archive", copier)
-                try:  # the lease is not renewed meanwhile
+                log.warning("%s was replaced or removed; its backups remain in the archive", copier)
+                try:  # time-limited, because the lease is not renewed while this runs
                     await asyncio.wait_for(self._copy_rest(copier), SHORT_SECONDS_MAX)
                 except TimeoutError:
-                    log.warning("%s does not answer, so the archive may lack its last entries", copier)
+                    log.warning("%s is unreachable; the archive may be missing its last entries", copier)
                 self._stop(self._copiers.pop(key))
 
         self._groups = {
@@ -208,15 +209,15 @@ class _Run:
             for number, (cluster_id, addresses) in groups.items()
             if job.shard in (None, number)
         }
-        # The survivors of a lost quorum must not keep the archive from their successor.
+        # A cluster that has lost quorum must not lock its successor out of the archive.
         await self._claim(first_id or state.cluster_id, renews=job.is_following and state.has_leader)
         for number, (cluster_id, members) in self._groups.items():
             await self._adopt(0 if view is None else number, cluster_id, members, first_id, numbers)
 
     async def _claim(self, cluster_id: str, *, renews: bool) -> None:
-        """Check that this cluster may write to the archive. Stop all copiers if another one has taken it."""
+        """Check that this cluster may write to the archive. Stop archiving if another holds the lease."""
         if not self._copiers and await asyncio.to_thread(self._archive.lacks_public_keys):
-            raise ConfigError(f"{self._archive.url} is encrypted; give --encrypt-to, or use another archive")
+            raise ConfigError(f"{self._archive.url} is encrypted; pass --encrypt-to or use another archive")
         try:
             await asyncio.to_thread(
                 self._archive.claim, cluster_id, renews=renews, is_polling=self._job.is_following
@@ -229,16 +230,16 @@ class _Run:
     async def _adopt(
         self, number: int, cluster_id: str, members: list[Address], first_id: str, numbers: tuple[int, ...]
     ) -> None:
-        """Describe a group in the archive, and start its copier unless it has one.
+        """Register a group in the archive, and start its archiver if it is not running yet.
 
-        `first_id` is the id of shard 1, and `numbers` are those of all shards. Both are empty without shards.
+        `first_id` is the cluster id of shard 1, and `numbers` lists all shards. Both are empty if unsharded.
         """
         copier = self._copiers.get(number or FIRST_SHARD)
         cluster_archive = None if copier is None else copier.cluster_archive
         if cluster_archive is not None and not await asyncio.to_thread(
             self._archive.is_registered, cluster_id
         ):
-            log.warning("%s: the archive has lost its INFO; writing it again", copier)
+            log.warning("%s: the archive's INFO object is missing or corrupt; rewriting it", copier)
             cluster_archive = None
         if cluster_archive is None or (cluster_archive.info.first_shard_id, cluster_archive.info.shards) != (
             first_id,
@@ -256,11 +257,11 @@ class _Run:
         work = []
         if self._job.is_following:
             await asyncio.to_thread(copier.resume)
-            await copier.check()  # before the nodes hear that the archive is restorable
+            await copier.check()  # before reporting to the nodes that the archive is restorable
             work += [self._copy_snapshots(copier), self._repeat(copier, copier.check, CHECK_SECONDS)]
         self._copiers[number or FIRST_SHARD] = copier
         if self._job.is_following or self._needs_common_time:
-            # The hold has a task of its own, because it must not expire while the archive hangs.
+            # The log hold is renewed in a separate task, so that it does not expire if the store hangs.
             work += [self._copy_log(copier), self._repeat(copier, copier.hold_log)]
         self._tasks[copier] = [self._task_group.create_task(each) for each in work]
         if self._job.is_following:
@@ -272,9 +273,9 @@ class _Run:
             self._failures.pop(task, None)
 
     async def _report(self) -> None:
-        """Tell all nodes and the caller whether the backup is failing.
+        """Report the backup's health to all nodes and to the readiness callback.
 
-        A restore needs every shard, and a failing shard may be unreachable. So all get the same report.
+        All shards get the same report, because a restore needs them all and a failing one may be unreachable.
         """
         failure = next(self._current_failures(), "")
         if not (failure or self._copiers):
@@ -297,20 +298,20 @@ class _Run:
         yield from (self._described(each, each.fault) for each in self._copiers.values() if each.fault)
         yield from self._failures.values()
         if self._needs_common_time:
-            yield from (f"the agent can't reach shard {number}" for number in self._unreachable)
+            yield from (f"the agent cannot reach shard {number}" for number in self._unreachable)
         restorable = [each for each in self._copiers.values() if not each.needs_first_snapshot]
         for one, other in permutations(restorable, 2):
             if one.end_ms - other.end_ms > _SHARD_LAG_MS_MAX:
-                yield f"{other} is far behind {one}; check its health, and the clocks of both"
+                yield f"{other} is far behind {one}; check its health and the clocks of both shards"
 
     def _described(self, subject: object, failure: object) -> str:
         return f"{subject}: {failure}" if self._needs_common_time else str(failure)
 
-    # -- the work of one group ----------------------------------------------------------------
+    # -- per-group tasks ----------------------------------------------------------------------
 
     async def _copy_log(self, copier: Copier) -> None:
-        """Copy the log once per round. An idle shard also does so as soon as another one has changed."""
-        # The time of the last entry, if the previous round has copied nothing.
+        """Archive a group's log once per round, or sooner if the group is idle and another shard changes."""
+        # The time of the last entry if the previous round archived nothing, otherwise -1.
         stalled_ms = -1
         while True:
             due_s = time.monotonic() + ROUND_SECONDS
@@ -337,7 +338,7 @@ class _Run:
         try:
             await copier.copy_log(beyond_ms=self._changed_ms)
         except AdminError as failure:
-            log.warning("%s: the archive may lack the last entries: %s", copier, failure)
+            log.warning("%s: the archive may be missing the last entries: %s", copier, failure)
 
     async def _repeat(
         self, subject: object, step: Callable[[], Awaitable[None]], pause_s: float = ROUND_SECONDS
@@ -349,7 +350,7 @@ class _Run:
     async def _retry(
         self, subject: object, step: Callable[[], Awaitable[None]], *, pause_s_max: float = ROUND_SECONDS
     ) -> None:
-        """Run `step` until it succeeds. Raises AdminError if it gives up; see `run_backup`."""
+        """Retry `step` until it succeeds. Raises AdminError on a fatal failure; see `run_backup`."""
         pause_s = _RETRY_SECONDS
         failures_count = 0
         warn_at_s = time.monotonic()
@@ -359,7 +360,7 @@ class _Run:
                 break
             except (AdminError, StorageFailure, OSError) as failure:
                 failures_count += 1
-                # The store's client has repeated its request already.
+                # The storage client has already retried the request.
                 is_archive_failure = isinstance(failure, ArchiveError) and not isinstance(
                     failure, ArchiveBusy
                 )
@@ -374,18 +375,18 @@ class _Run:
                     if gives_up:
                         await self._report()
                 if gives_up:
-                    raise AdminError(f"{subject} can't be backed up: {failure}") from None
+                    raise AdminError(f"failed to back up {subject}: {failure}") from None
                 if time.monotonic() >= warn_at_s:
                     warn_at_s = time.monotonic() + _WARNING_SECONDS
-                    log.warning("%s: %s; trying again", subject, failure)
+                    log.warning("%s: %s; retrying", subject, failure)
             await asyncio.sleep(pause_s)
             if self._job.is_following:
                 pause_s = min(2 * pause_s, pause_s_max)
         if failures_count:
             self._failures.pop(asyncio.current_task(), None)
-            log.info("%s: succeeded at attempt %d", subject, failures_count + 1)
+            log.info("%s: succeeded after %d attempts", subject, failures_count + 1)
 
 
 def _give_up() -> None:
-    log_before_exit(log.warning, "stopping although a node or the archive has not answered")
+    log_before_exit(log.warning, "timed out waiting for a node or the archive; exiting")
     os._exit(0)

@@ -1,12 +1,12 @@
 """Copies the snapshots and the log of one Raft group into an archive.
 
-The copier keeps no state of its own: it continues at the end of the archive's newest history. Each read of
-the log begins with the last entry that the copier has, which must be the same at the node. If no node has
-that entry any more, or the nodes have another one because their disks were reverted, the history ends. The
-next snapshot then begins a new one.
+The archiver has no persistent state: it resumes at the end of the archive's latest timeline. Each log read
+starts with the last archived entry, which must be identical on the node. The timeline ends if no node still
+has that entry, or if the entry differs because the volumes were rolled back. The next snapshot then starts a
+new timeline.
 
-Only an entry with a time can show that: a new leader's empty entry may be equal in two histories. So a
-segment ends with a COMMAND entry. If the log ends otherwise, the copier has the leader add one.
+This check needs a timestamped entry, because a new leader's empty entry can be identical in two timelines.
+Every segment therefore ends with a COMMAND entry, which the leader appends on request if necessary.
 """
 
 from __future__ import annotations
@@ -48,72 +48,75 @@ from raftkv.server.admin.backup import SourceState
 
 log = logging.getLogger(__name__)
 
-#: The copier stores the entries that it has read once they have this size, usually as one segment.
+#: Buffered entries are uploaded when they reach this size, usually as one segment.
 SEGMENT_BYTES: Final = 4 << 20
-#: A snapshot is due early once the archive's log since the last one exceeds both its size and this.
+#: A snapshot is taken early once the log archived since the last one exceeds both that snapshot and this size.
 SNAPSHOT_LOG_BYTES_MIN: Final = 256 << 20
-#: How long a following copier waits for nodes that may continue the history, once the leader can't.
-#: No write is backed up meanwhile, so this only outlasts a restart or a short partition.
+#: With --follow: how long to wait for another node if the leader cannot continue the timeline. No writes are
+#: backed up during the wait, so it is just long enough for a restart or a short partition.
 GAP_WAIT_SECONDS = 30
-#: How often a node is asked whether it has applied an entry, and the pause in between.
+#: Attempt limit and interval for polling a node until it has applied an entry.
 _POLLS_MAX: Final = 200
 _POLL_SECONDS: Final = 0.05
-#: Time between two renewals of the hold on the log while a node makes a snapshot.
+#: Interval at which the log hold is renewed while a node takes a snapshot.
 _RENEWAL_SECONDS: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """The options of one run of `raftkv backup`, and what the copiers of its shards share."""
+    """The options of a `raftkv backup` run, and the resources that its archivers share."""
 
-    #: The addresses that the user has named.
+    #: The node addresses that the user specified.
     seeds: Sequence[Address]
     login: Login
     is_following: bool = False
     may_be_stale: bool = False
-    #: True if the archive will not be kept, so that the nodes must not report it as their last backup.
+    #: True if the archive will be discarded, in which case the nodes must not report it as their last backup.
     is_temporary: bool = False
-    #: The only shard to copy. None for all.
+    #: The shard to back up, or None for all shards.
     shard: int | None = None
-    #: How far back the archive must reach. None if nothing is deleted.
+    #: The retention period, or None to retain everything.
     keep_ms: int | None = None
     snapshot_interval_ms: int = 24 * 3600 * 1000
-    #: Limits the rate of snapshots. By default there is no limit.
+    #: Rate limiter for snapshot downloads. Unlimited by default.
     bucket: TokenBucket = field(default_factory=lambda: TokenBucket(0))
     reporter: Reporter = SILENT
-    #: With `is_following`, called every round: True if the agent has written, and has no failure.
+    #: With `is_following`, called every round: True if the agent has written to the archive and is healthy.
     on_readiness: Callable[[bool], None] = lambda _is_ready: None
-    #: Held during a snapshot or pruning, so that memory and scratch space don't grow with the shards.
+    #: Serializes snapshots and pruning, so that memory and scratch space don't grow with the shard count.
     heavy_work: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class _NotContinued(Exception):
-    """A node's log does not continue the archive's history. The text says why."""
+    """A node's log does not continue the archived timeline. The message gives the reason."""
 
 
 @dataclass(slots=True)
 class _Chain:
-    """The history that a copier extends."""
+    """An archiver's progress on the timeline that it is extending."""
 
     name: str
     end: Position
-    #: Unix time and size of the history's newest snapshot. 0 until it has one.
+    #: Unix time and size of the timeline's latest snapshot, or 0 if it has none yet.
     snapshot_ms: int = 0
     snapshot_bytes: int = 0
-    #: About the size of the entries that were copied since.
+    #: Approximate size of the entries archived since that snapshot.
     log_bytes: int = 0
     #: The first index of the oldest segment that the next check has to list.
     check_from: int = 0
-    #: True once a node has shown that `end` is an entry of its log.
+    #: True once `end` has been found in a node's log.
     is_confirmed: bool = False
-    #: True if the last entry that was read has no time, so that no segment can end with it; see `_mark`.
+    #: True if the last entry read has no timestamp and therefore cannot end a segment; see `_mark`.
     needs_mark: bool = False
-    #: The monotonic time at which the copier stops waiting for a node that can continue. None if one can.
+    #: Monotonic deadline for finding a node that can continue the timeline. None unless waiting for one.
     gap_at_s: float | None = None
 
 
 class Copier:
-    """Copies one group. Its coroutines may run at the same time, raise AdminError, and can be repeated."""
+    """Archives the snapshots and log of one Raft group.
+
+    Its coroutines can run concurrently, raise AdminError on failure, and are safe to retry.
+    """
 
     def __init__(
         self, job: Job, client: ClusterClient, cluster_archive: ClusterArchive, members: Sequence[Address]
@@ -122,15 +125,15 @@ class Copier:
         self._client = client
         self.cluster_archive = cluster_archive
         self._cluster_id = cluster_archive.info.cluster_id
-        #: A restarted copier takes over the hold of its predecessor, but a single backup must not end it.
+        #: A restarted agent takes over its previous log hold, which a one-time backup must not release.
         self._hold_name = name_of(cluster_archive.url) if job.is_following else secrets.token_hex(8)
-        #: The addresses at which the group's nodes were last known.
+        #: The last known addresses of the group's nodes.
         self.members = list(members)
         self._chain: _Chain | None = None
         self._copying = asyncio.Lock()
-        #: The node of the last snapshot. Only its files can be in the archive already.
+        #: The node that took the last snapshot. Only its files can be deduplicated against the archive.
         self._source_id = NOBODY
-        #: The log time of the newest snapshot, or of a later copied entry that changes rows.
+        #: The log time of the latest snapshot, or of a later archived entry that modifies data.
         self.changed_ms = 0
         #: Why the latest entries can't be restored until the next snapshot. Empty if no fault is known.
         self.fault = ""
@@ -141,16 +144,16 @@ class Copier:
 
     @property
     def needs_first_snapshot(self) -> bool:
-        """True if the entries that are copied now can't be restored yet."""
+        """True if the current timeline has no snapshot yet, so its entries are not restorable."""
         return self._chain is None or not self._chain.snapshot_ms
 
     @property
     def end_ms(self) -> int:
-        """The log time of the last copied entry. -1 if there is none."""
+        """The log time of the last archived entry, or -1 if there is none."""
         return -1 if self._chain is None else self._chain.end.time_ms
 
     def has_passed(self, time_ms: int) -> bool:
-        """True if the archive can restore an entry that is later than `time_ms`."""
+        """True if the archive has a restore point later than `time_ms`."""
         return not self.needs_first_snapshot and self.end_ms > time_ms
 
     @property
@@ -161,12 +164,12 @@ class Copier:
         return is_old or chain.log_bytes > max(chain.snapshot_bytes, SNAPSHOT_LOG_BYTES_MIN)
 
     def update(self, cluster_archive: ClusterArchive, members: Sequence[Address]) -> None:
-        """Adopt the group's newest description, and further addresses of its nodes."""
+        """Switch to the group's updated archive metadata, and add any new member addresses."""
         self.cluster_archive = cluster_archive
         self.members = list(dict.fromkeys([*self.members, *members]))
 
     def resume(self) -> None:
-        """Continue at the end of the archive's newest history, if it has one. Blocks. Raises ArchiveError."""
+        """Resume at the end of the archive's latest timeline, if any. Blocks. Raises ArchiveError."""
         if (history := newest_history(self.cluster_archive.histories())) is None:
             return
         try:
@@ -180,15 +183,15 @@ class Copier:
         except ArchiveCorrupted as corruption:
             self._end_history(str(corruption))
             return
-        log.info("%s: the archive ends with %s", self, chain.end)
+        log.info("%s: resuming after %s", self, chain.end)
         self.changed_ms = chain.end.time_ms
         self._chain = chain
 
     async def check(self) -> None:
-        """Check that the latest restore point has all its objects. If not, a snapshot becomes due.
+        """Check the latest restore point for missing objects, and schedule a snapshot if there are any.
 
-        The history continues, because the new snapshot needs none of the earlier log, and stores missing
-        files again. So a wrong diagnosis costs a snapshot, but no restore point.
+        The timeline continues, because the new snapshot needs none of the earlier log and uploads missing
+        files again. A false alarm therefore causes an extra snapshot but loses no restore point.
         """
         if (chain := self._chain) is None or not (snapshot_ms := chain.snapshot_ms):
             return
@@ -199,13 +202,13 @@ class Copier:
             )
         except ArchiveCorrupted as corruption:
             fault = str(corruption)
-        if self._chain is chain and chain.snapshot_ms == snapshot_ms:  # otherwise the result is outdated
+        if self._chain is chain and chain.snapshot_ms == snapshot_ms:  # otherwise the result is stale
             if fault and not self.fault:
                 log.warning("%s: %s; taking a new snapshot", self, fault)
             self.fault = fault
 
     async def _survey(self) -> States:
-        """Return the state of each node of the group that answers, and learn the members from them."""
+        """Return the state of each reachable node in the group, and refresh the member list."""
         seeds = self._job.seeds
         states: States = {}
         for node, state in (
@@ -221,7 +224,7 @@ class Copier:
     # -- the log ------------------------------------------------------------------------------
 
     async def hold_log(self) -> None:
-        """Have all nodes keep the entries that the archive lacks, and tell them where it ends."""
+        """Make all nodes retain the log entries that are not archived yet, and report archiving progress."""
         if (chain := self._chain) is None:
             return
         if self._job.is_following and chain.is_confirmed and chain.snapshot_ms and not self.fault:
@@ -230,7 +233,7 @@ class Copier:
             await self._hold(chain.end.index)
 
     async def release_log(self) -> None:
-        """End the hold on the logs. It expires by itself at the nodes that don't answer."""
+        """Let the nodes compact their logs again. On unreachable nodes, the hold expires automatically."""
         with contextlib.suppress(AdminError):
             await self._hold(0)
 
@@ -239,7 +242,7 @@ class Copier:
         await ask_nodes(self._client, self.members, "HOLD", self._cluster_id, self._hold_name, *numbers)
 
     async def copy_log(self, *, beyond_ms: int = -1) -> None:
-        """Copy all entries that are applied now. If none is later than `beyond_ms`, have one logged."""
+        """Archive all applied entries. If none is later than `beyond_ms`, have the leader append one."""
         async with self._copying:
             if (chain := self._chain) is None:
                 return
@@ -251,11 +254,14 @@ class Copier:
         await self.hold_log()
 
     async def _catch_up(self, chain: _Chain, states: States) -> None:
-        """Copy the entries that `states` show as applied, from followers if possible, or end the history."""
+        """Archive the log up to the highest applied index in `states`, reading from followers if possible.
+
+        End the timeline if no node can continue it.
+        """
         goal = max(state.applied_index for state in states.values())
         leader = leader_of(states)
         if goal < chain.end.index and leader is not None:
-            reason = f"the nodes end with entry {goal}, but the archive with {chain.end}"
+            reason = f"the cluster's log ends at entry {goal}, but the archive ends at {chain.end}"
             self._give_up(chain, reason, is_certain=len(states) >= len(states[leader].members))
             return
         reasons: dict[Address, str] = {}
@@ -271,26 +277,26 @@ class Copier:
             except _NotContinued as mismatch:
                 reasons[node] = str(mismatch)
         if failure or leader is None or leader not in reasons:
-            raise failure or AdminError(f"no node that answers can continue after {chain.end}")
+            raise failure or AdminError(f"no reachable node has the log after {chain.end}")
         self._give_up(chain, reasons[leader], is_certain=len(reasons) >= len(states[leader].members))
 
     def _give_up(self, chain: _Chain, reason: str, *, is_certain: bool) -> None:
-        """End a history that the leader can't continue, or raise AdminError while another node still may.
+        """End a timeline that the leader cannot continue, or raise AdminError to wait for another node.
 
-        A leader with a full disk drops its log. A follower that lags, or has not answered in time, may have
-        those entries. `is_certain` is True if there is no such follower.
+        A leader with a full disk discards its log, but a lagging or unresponsive follower may still have
+        the entries. `is_certain` is True if there is no such follower.
         """
         if self._job.is_following and not is_certain:
             if chain.gap_at_s is None:
                 chain.gap_at_s = time.monotonic() + GAP_WAIT_SECONDS
             if time.monotonic() < chain.gap_at_s:
-                raise AdminError(f"{reason}, but some nodes lag or have not answered")
+                raise AdminError(f"{reason}, but some nodes are lagging or unreachable")
         self._end_history(reason)
 
     async def _copy_from(self, node: Address, chain: _Chain, goal: int) -> int:
-        """Copy a node's entries, at least up to `goal` if it has them. Return the last index that was read.
+        """Archive a node's log up to at least index `goal`, if available. Return the last index read.
 
-        Also raises _NotContinued.
+        Raises _NotContinued if the node's log does not continue the timeline.
         """
         is_done = False
         while not is_done:
@@ -302,9 +308,9 @@ class Copier:
                 if entries is None:
                     raise _NotContinued(f"the nodes no longer have entry {index}")
                 if not entries:
-                    raise NodeUnavailable(str(node), f"has restarted, and has not applied entry {index} yet")
+                    raise NodeUnavailable(str(node), f"restarted and has not applied entry {index} yet")
                 if not (entries[0] == segment[-1] if segment else chain.end.is_at(entries[0])):
-                    raise _NotContinued(f"entry {index} of the nodes differs from the archive's")
+                    raise _NotContinued(f"entry {index} on the nodes differs from the archived entry")
                 segment += entries[1:]
                 size_bytes += sum(len(entry.payload) for entry in entries[1:])
                 last = entries[-1]
@@ -322,42 +328,42 @@ class Copier:
         return last.index
 
     def _end_history(self, reason: str) -> None:
-        log.warning("%s: %s; the next snapshot begins a new history, after a gap", self, reason)
+        log.warning("%s: %s; the next snapshot will start a new timeline, leaving a gap", self, reason)
         self.fault = reason
         self._chain = None
 
     async def _mark(self, states: States) -> tuple[Address, int]:
-        """Have the leader log an entry with the present time. Return the leader and the entry's index."""
+        """Have the leader append an entry with the current time. Return the leader and the entry's index."""
         if (leader := leader_of(states)) is None:
-            raise AdminError("no leader answers")
+            raise AdminError("no leader is reachable")
         return leader, await ask_node(self._client, leader, "MARK", self._cluster_id)
 
     async def _wait_for_entry(self, node: Address, index: int) -> States:
-        """Return a node's state once it has applied the entry `index`."""
+        """Wait until a node has applied entry `index`, and return its state."""
         for _ in range(_POLLS_MAX):
             states = await ask_states(self._client, [node], self._cluster_id)
             if states[node].applied_index >= index:
                 return states
             await asyncio.sleep(_POLL_SECONDS)
-        raise NodeUnavailable(str(node), f"has not applied entry {index} in time")
+        raise NodeUnavailable(str(node), f"did not apply entry {index} in time")
 
     # -- snapshots ----------------------------------------------------------------------------
 
     async def copy_snapshot(self) -> None:
-        """Copy a snapshot from the first node that can give a sound one."""
+        """Archive a new snapshot, trying each healthy node until one provides an intact copy."""
         job = self._job
         async with job.heavy_work:
             newest = await asyncio.to_thread(lambda: newest_history(self.cluster_archive.histories()))
             if newest and self._chain and reverts_in(newest.name) > reverts_in(self._chain.name):
-                self._end_history("another backup has found reverted volumes")
+                self._end_history("another backup detected a volume rollback")
             states = await self._survey()
             leader = leader_of(states)
-            # With a new entry, the snapshot has all acknowledged writes, and its last entry is in the log.
+            # A fresh entry ensures that the snapshot has all acknowledged writes and ends within the log.
             index = 0 if leader is None or job.may_be_stale else (await self._mark(states))[1]
             corrupt_ids = [] if leader is None else states[leader].corrupt_ids
 
             def rank(node: Address) -> tuple[bool, ...]:
-                """Prefer the --node of a single backup, then the last snapshot's node, then followers."""
+                """Sort key: --node of a one-time backup first, then the previous source, then followers."""
                 if not job.is_following and node in job.seeds:
                     return ()
                 return states[node].node_id != self._source_id, node == leader
@@ -368,7 +374,7 @@ class Copier:
                 if states[node].node_id not in corrupt_ids and (states[node].has_leader or job.may_be_stale)
             ]
             if not sources:
-                raise AdminError("no sound node has a leader; use --stale to accept data that may be old")
+                raise AdminError("no healthy node has a leader; use --stale to accept possibly stale data")
             for node in sources:
                 try:
                     await self._wait_for_entry(node, index)
@@ -380,9 +386,9 @@ class Copier:
                     log.warning("%s: %s; trying the next node", self, failure)
 
     async def _await_snapshot(self, download: Download, node: Address, state: SourceState) -> Manifest:
-        """Have a node make its snapshot. With much data that outlasts a hold on the log, so renew the hold.
+        """Have a node take a snapshot, renewing the log hold while waiting, and return the manifest.
 
-        Raises AdminError, also if the node stops answering meanwhile.
+        Raises AdminError on failure, including if the node becomes unresponsive.
         """
         making = asyncio.create_task(download.begin(state, may_be_stale=self._job.may_be_stale))
         try:
@@ -402,16 +408,16 @@ class Copier:
     async def _download(
         self, node: Address, state: SourceState, newest: History | None, *, is_current: bool
     ) -> None:
-        """Copy the snapshot of one node. `newest` and `is_current` are for `reverts_before`."""
+        """Download a node's snapshot into the archive. See `reverts_before` for the last two arguments."""
         job = self._job
-        if self.needs_first_snapshot:  # the log of a failed attempt is of no use
+        if self.needs_first_snapshot:  # the log from a failed attempt is useless without a snapshot
             async with self._copying:
                 self._chain = None
             await self._hold(state.applied_index + 1)
         with contextlib.closing(Download(node, job.login, job.bucket)) as download:
             manifest = await self._await_snapshot(download, node, state)
             position = Position.of(manifest)
-            await self.copy_log()  # a snapshot belongs to a history only if that history's log leads to it
+            await self.copy_log()  # a snapshot belongs to a timeline only if the archived log reaches it
             if self._chain is None:
                 count = reverts_before(position, newest, is_current=is_current)
                 self._chain = _Chain(
@@ -419,9 +425,9 @@ class Copier:
                 )
             chain = self._chain
             if chain.end.index < position.index:
-                raise NodeUnavailable(str(node), "does not send the log up to its snapshot")
+                raise NodeUnavailable(str(node), "did not send the log up to its snapshot")
             log_bytes = chain.log_bytes
-            log.info("%s: copying a snapshot of %d MB from %s", self, manifest.size_bytes >> 20, node)
+            log.info("%s: copying a snapshot (%d MB) from %s", self, manifest.size_bytes >> 20, node)
             try:
                 new_bytes = await asyncio.to_thread(
                     self.cluster_archive.add_snapshot,
@@ -433,7 +439,7 @@ class Copier:
                 )
             except SnapshotRefused as corruption:
                 await download.end()
-                raise NodeUnavailable(str(node), f"sent a damaged snapshot: {corruption}") from None
+                raise NodeUnavailable(str(node), f"sent a corrupt snapshot: {corruption}") from None
             await download.end("DISCARD" if job.is_temporary else "COMPLETE")
         chain.snapshot_ms = _now_ms()
         chain.snapshot_bytes = manifest.size_bytes
@@ -442,10 +448,10 @@ class Copier:
             self.fault = ""
         self._source_id = state.node_id
         self.changed_ms = max(self.changed_ms, position.time_ms)
-        log.info("%s: stored the state after %s; %d MB were new", self, position, new_bytes >> 20)
+        log.info("%s: stored snapshot at %s, %d MB of new data", self, position, new_bytes >> 20)
 
     async def prune(self) -> None:
-        """Delete what the archive needs only for moments that are older than `keep_ms`.
+        """Delete the group's backups that are past the retention period, if one is set.
 
         A failure is only logged, because the backup itself is complete. The bucket may forbid deletes.
         """
@@ -457,7 +463,7 @@ class Copier:
                     prune, self.cluster_archive, self._job.keep_ms, now_ms=_now_ms()
                 )
         except ArchiveError as failure:
-            log.warning("%s: old backups were not deleted: %s", self, failure)
+            log.warning("%s: failed to delete old backups: %s", self, failure)
             return
         for fault in pruned.faults:
             log.warning("%s: %s", self, fault)
@@ -471,7 +477,7 @@ class Copier:
 
 
 def name_of(url: str) -> str:
-    """Return the name under which the nodes know the agents that write to a URL."""
+    """Return the name that identifies a backup agent to the nodes: a hash of its archive URL."""
     return hashlib.sha256(url.encode(errors="replace")).hexdigest()
 
 

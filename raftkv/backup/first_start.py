@@ -1,7 +1,7 @@
-"""Does the work of `raftkv restore --if-new`, which is safe to run before each start of a node.
+"""Implements `raftkv restore --if-new`, which is safe to run every time before a node starts.
 
-It takes the node's place at the peer port, and asks the listed nodes as an empty node does. `decide_restore`
-has the rules. The node itself never reads the archive, so it needs neither its credentials nor its key.
+It listens on the node's peer port and queries the configured members, as an empty node would; see
+`decide_restore` for the rules. The node itself never reads the archive, so it needs no credentials or key.
 """
 
 from __future__ import annotations
@@ -34,22 +34,22 @@ from raftkv.server.core.config.settings import ServerConfig
 
 @dataclass(frozen=True, slots=True)
 class RestoreRequest:
-    """What the operator has asked to restore."""
+    """The options of `raftkv restore --if-new`, which select the backup to restore."""
 
-    #: Called only for a new cluster. Other nodes must start while the archive or its key is missing.
+    #: Called only for a new cluster, so that other nodes can start without the archive or its key.
     open_archive: Callable[[], Archive]
     target: Target
-    #: The option --cluster; see `Selection`.
+    #: The --cluster option; see `Selection`.
     cluster: str
-    #: The ids of later clusters whose writes the operator gives up.
+    #: The ids of successor clusters whose writes the operator agrees to discard.
     superseded: Sequence[str]
 
 
 def restore_if_new(request: RestoreRequest, config: ServerConfig, reporter: Reporter = SILENT) -> list[str]:
-    """Restore the node's directory if all listed nodes are empty. Wait for them however long it takes.
+    """Restore the data directory if all configured members are empty, waiting for them indefinitely.
 
-    Return a summary like `restore_node`. The node may then start. Raises AdminError, ConfigError,
-    DataDirRefused, StorageFailure and OSError; the node must not start then.
+    Return a summary, as `restore_node` does. Raises AdminError, ConfigError, DataDirRefused, StorageFailure
+    or OSError, in which case the node must not be started.
     """
     check_volume(config.data_dir, config.data_mount)
     if not may_be_restored_into(Path(config.data_dir)):
@@ -60,12 +60,12 @@ def restore_if_new(request: RestoreRequest, config: ServerConfig, reporter: Repo
 
 
 class _FirstStart:
-    """One run for an empty directory."""
+    """Agrees with the other members on whether to restore an empty data directory, and restores it if so."""
 
     def __init__(self, request: RestoreRequest, config: ServerConfig) -> None:
         self._request = request
         self._config = config
-        #: The moment that was chosen last.
+        #: The most recently selected restore point.
         self._moment: Moment | None = None
 
     async def run(self, reporter: Reporter) -> list[str]:
@@ -83,22 +83,25 @@ class _FirstStart:
                     wants_newest=self._request.target == Target(),
                     on_waiting=cache(reporter.message),  # each reason only once
                 ):
-                    assert self._moment is not None, "no moment was chosen"
+                    assert self._moment is not None, "no restore point was selected"
                     return await asyncio.to_thread(restore_node, self._moment, config, reporter)
         finally:
             await transport.close()
-        # Save the cluster's id: if the cluster fails right now, this node must not bootstrap an empty one.
+        # Persist the cluster id, so that this node cannot bootstrap an empty cluster if the others fail now.
         path = Path(config.data_dir)
         become_owner_of_data(path, create=True)
         with closing(DataDir.open(path, empty.node_id, is_restore=True)) as data_dir:
             data_dir.save_identity(replace(empty, heard_of=survey.heard_of))
             data_dir.end_restore()
         if survey.heard_of:
-            return [f"nothing to restore: cluster {survey.heard_of.hex()} runs, and this node will join it"]
-        return [f"nothing to restore: shard {config.shard} is not in the archive, so it begins empty"]
+            return [f"nothing to restore: this node will join running cluster {survey.heard_of.hex()}"]
+        return [f"nothing to restore: shard {config.shard} is not in the archive, so it starts empty"]
 
     def _choose(self, index: int | None) -> tuple[int, bytes] | None:
-        """Look up a moment for `agree_on_restore`. Blocks. Raises AdminError."""
+        """Select the requested restore point or, on later calls, the one at `index`. Blocks.
+
+        Return its index and id, or None if this shard is not in the archive. Raises AdminError.
+        """
         request = self._request
         shard = self._config.shard
         if self._moment is not None:
@@ -113,15 +116,15 @@ class _FirstStart:
 
 
 def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequest) -> None:
-    """Raise AdminError if the request may be left from an earlier restore. `info` is the chosen cluster.
+    """Raise AdminError if the selected cluster `info` has a successor that `request` does not supersede.
 
-    The cluster of that restore is in the archive as a successor. Restoring its predecessor again would undo
-    all its writes.
+    Such a request may be left over from an earlier restore. Running it again would discard every write made
+    since that restore.
     """
     successors = [each.info.cluster_id for each in archive.successors(info.cluster_id)]
     if unnamed := [each for each in successors if each not in request.superseded]:
         raise AdminError(
             f"cluster {info.cluster_id} has a successor in the archive, whose writes this restore would lose."
-            f" For the newest data, use --cluster {successors[-1]} without --at. To give those writes up, add"
+            f" For the latest data, use --cluster {successors[-1]} without --at. To discard those writes, add"
             + "".join(f" --supersede {each}" for each in unnamed)
         )

@@ -1,10 +1,10 @@
-"""Decides which Raft group of an archive, and which of its entries, the options --at and --cluster mean.
+"""Resolves the --at and --cluster options to a restore point for each shard in an archive.
 
-An archive has several groups if the cluster has shards, or if a restore or recovery has replaced a group.
-Nothing in the archive tells production from a restore drill or an empty cluster that was started by mistake.
-So unless the groups are the shards of one cluster, the operator has to choose.
+An archive contains several Raft groups if the cluster is sharded, or if a restore or recovery replaced a
+group. Nothing in the archive distinguishes production from a restore drill or an accidentally started empty
+cluster, so the operator must choose unless all groups are shards of one cluster.
 
-Each node of a new cluster decides by itself, so the result depends on nothing but the archive's content.
+Each node of a new cluster resolves the options independently, so the result depends only on the archive.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 
 
 def choose_moment(archive: Archive, target: Target, cluster: str = "", shard: int = 0) -> Moment:
-    """Return the moment to restore for a node with the setting `shard`. Raises ArchiveError."""
+    """Return the restore point for a node of `shard` (0 if unsharded). Raises ArchiveError."""
     moment = Selection(archive, target, cluster).moment_of(shard or FIRST_SHARD)
     if not shard and len(numbers := moment.cluster.info.shards) > 1:
         raise NotRestorable(
-            f"{archive.url} has the shards {', '.join(map(str, numbers))}; name one with the setting shard,"
-            " or with --shard"
+            f"{archive.url} contains shards {', '.join(map(str, numbers))}; select one with --shard or the"
+            " `shard` setting"
         )
     return moment
 
 
 def is_new_shard(archive: Archive, shard: int) -> bool:
-    """True if the archive has groups, and none of them is this shard or knows it. Raises ArchiveError."""
+    """True if the archive has backups, but none belongs to or refers to `shard`. Raises ArchiveError."""
     known = {number for each in archive.clusters() for number in (each.info.shard, *each.info.shards)}
     return shard > FIRST_SHARD and bool(known) and shard not in known
 
 
 def at_of(moment: Moment) -> str:
-    """Return a value for --at that selects a moment in its group. Raises ArchiveError.
+    """Return an --at value that selects a restore point within its group. Raises ArchiveError.
 
-    That is the entry's index, unless the group has it twice.
+    The value is the entry index, or the timestamp if the index is ambiguous.
     """
     try:
         moment.cluster.locate(Target(index=moment.position.index))
@@ -49,7 +49,7 @@ def at_of(moment: Moment) -> str:
 
 
 def _time_of(moments: list[Moment]) -> str:
-    """Return the time that selects these moments, with "last:" or "first:" if it needs that."""
+    """Return the --at time that selects these restore points, with a "last:" or "first:" prefix if needed."""
     time_ms = max(each.position.time_ms for each in moments)
     for occurrence in ("", "last", "first"):
         target = Target(time_ms=time_ms, occurrence=occurrence)
@@ -60,28 +60,26 @@ def _time_of(moments: list[Moment]) -> str:
 
 
 class Selection:
-    """One moment of a whole cluster. A cluster without shards counts as shard 1, which it can become."""
+    """A cluster-wide restore point, resolved per shard. An unsharded cluster counts as shard 1."""
 
     def __init__(self, archive: Archive, target: Target, cluster: str = "") -> None:
-        """Raises NotRestorable if the archive has several clusters and none is named, or ArchiveError.
+        """Select a cluster in the archive. Raises NotRestorable if the choice is ambiguous, or ArchiveError.
 
-        `cluster` is empty, or a prefix of the id of any group of the cluster. If shards were replaced
-        individually, it names one group for each of them, separated by commas.
+        `cluster` is empty, or an id prefix of any group in the cluster. If shards were replaced
+        individually, it is a comma-separated list with one group for each replaced shard.
         """
         self.url = archive.url
         self.target = target
-        # Damage in another cluster's folder must not prevent the restore of a named one.
+        # Corruption in another cluster's backups must not prevent restoring the requested cluster.
         groups = archive.clusters(on_corruption=(lambda _: None) if cluster else None)
         if not groups:
-            raise NotRestorable(
-                f"{self.url} has no backups; give the URL that `raftkv backup` has written to"
-            )
+            raise NotRestorable(f"{self.url} has no backups; use the same URL as for `raftkv backup`")
         named = []
         for prefix in filter(None, cluster.split(",")):
             found = [each for each in groups if each.info.cluster_id.startswith(prefix)]
             if len(found) != 1:
                 raise NotRestorable(
-                    f"--cluster must name one of the clusters in {self.url}:{_choices(groups)}"
+                    f"--cluster must match exactly one cluster in {self.url}:{_choices(groups)}"
                 )
             named += found
         first_ids = {each.info.first_id for each in named or groups}
@@ -97,29 +95,29 @@ class Selection:
         self._all_groups = groups
 
     def moment_of(self, shard: int) -> Moment:
-        """Return the moment of one shard. Raises ArchiveError."""
+        """Return the restore point for one shard. Raises ArchiveError."""
         group = self._group_of(shard)
         if self.target != Target():
             return group.locate(self.target)
         if shard not in self._latest:
-            raise NotRestorable(f"the cluster in {self.url} no longer has a shard {shard}; add --at")
+            raise NotRestorable(f"the cluster in {self.url} no longer has shard {shard}; specify --at")
         return self._latest[shard]
 
     def _group_of(self, shard: int) -> ClusterArchive:
-        """Return the only candidate for a shard. Raises NotRestorable."""
+        """Return the archived group for a shard. Raises NotRestorable if it is missing or ambiguous."""
         candidates = [each for each in self.groups if each.info.number == shard]
         if len(candidates) == 1:
             return candidates[0]
-        # After only shard 1 was replaced, the other shards count as those of its successor.
+        # If only shard 1 was replaced, the other shards now belong to its successor.
         if choices := candidates or [each for each in self._all_groups if each.info.number == shard]:
             raise NotRestorable(
-                f"{self.url} does not tell which backup of shard {shard} you mean; choose one, and separate"
-                f" the ids of different shards by commas:{_choices(choices)}"
+                f"the backup of shard {shard} in {self.url} is ambiguous; choose one (for several shards,"
+                f" separate the ids with commas):{_choices(choices)}"
             )
         raise NotRestorable(f"{self.url} has no backup of shard {shard}")
 
     def fixed_at(self) -> str:
-        """Return a value for --at that selects the same after the archive has grown. Raises ArchiveError."""
+        """Return an --at value that pins this selection even as the archive grows. Raises ArchiveError."""
         if self.target.index is not None:
             return str(self.target.index)
         if self.target.time_ms is not None:
@@ -131,10 +129,10 @@ class Selection:
 
     @cached_property
     def _latest(self) -> dict[int, Moment]:
-        """The moment of each shard, at the latest time that all of them have reached."""
+        """The restore point of each shard at the latest time that all shards have reached."""
         archived = {each.info.number for each in self._all_groups}
         first = self._group_of(min(each.info.number for each in self.groups)).info
-        # The folder of a removed shard stays, but its log has ended.
+        # Skip removed shards, whose backups remain but no longer advance.
         numbers = sorted(archived & {first.number, *first.shards})
         ends = {number: self._group_of(number).locate(Target()) for number in numbers}
         common = Target(time_ms=min(end.position.time_ms for end in ends.values()), occurrence="last")
@@ -146,13 +144,13 @@ class Selection:
         except NotRestorable as refusal:
             places = ", ".join(f"shard {number} at {end.position}" for number, end in ends.items())
             raise NotRestorable(
-                f"the newest backups of the shards have no common time. They end for {places}. Give --at an"
-                f" earlier time, or an entry if you restore only one shard.\n{refusal}"
+                f"the latest shard backups have no common restore point (last entries: {places}). Set --at to"
+                f" an earlier time, or to an entry index to restore a single shard.\n{refusal}"
             ) from None
 
 
 def _choices(groups: list[ClusterArchive]) -> str:
-    """Return a line for each group, with the option that selects it, and the time that its backups cover."""
+    """Format one line per group, with its --cluster option and the range that its backups cover."""
     lines = []
     for group in groups:
         info = group.info

@@ -1,6 +1,6 @@
-"""Builds the state of a moment: fetches its snapshot, and stores the rows of the later log entries.
+"""Builds the state at a restore point by fetching its base snapshot and replaying the archived log.
 
-No command runs, because the entries carry the rows that the commands have changed.
+No commands are executed, because log entries contain the resulting row changes.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from raftkv.raft.types import CLUSTER_VERSION, COMMAND, DIGEST
 
 #: The size of RocksDB's block cache, and of each of its four write buffers.
 _BUFFER_BYTES: Final = 16 << 20
-#: The rows of several entries are stored together, up to about this size.
+#: Approximate size of a write batch, which combines the rows of several entries.
 _BATCH_BYTES: Final = 4 << 20
-#: Number of deleted ranges that triggers a flush. Each one slows all reads until then.
+#: Number of range deletions that triggers a flush. Each one slows down all reads until it is flushed.
 _RANGES_MAX: Final = 64
 
 
 def build_state(moment: Moment, path: Path, reporter: Reporter) -> None:
-    """Durably make the new directory `path` a RocksDB state with the moment's rows, and without members.
+    """Durably create a RocksDB state in the new directory `path`, with the restored data but no membership.
 
-    Raises ArchiveError, StorageFailure. The directory must not be used then.
+    Raises ArchiveError or StorageFailure, in which case the directory must not be used.
     """
     _fetch_snapshot(moment, path, reporter)
     store = KvStore(path, create=False, block_cache_bytes=_BUFFER_BYTES, write_buffer_bytes=_BUFFER_BYTES)
     with closing(store):
-        store.stop_waiting()  # for disk space
+        store.stop_waiting()  # fail on a full disk rather than wait for space
         _check_is_at(store, Position.of(moment.manifest), moment)
         try:
             _replay(moment, store, reporter)
@@ -86,12 +86,12 @@ def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
                 layer = overlay.layer_from(changes.ranges, changes.puts, changes.deltas)
             except CorruptEntry as fault:
                 raise ArchiveCorrupted(
-                    f"{moment.cluster.url}: entry {entry.index} is damaged: {fault}"
+                    f"{moment.cluster.url}: entry {entry.index} is corrupt: {fault}"
                 ) from None
             except WrongBase:
                 raise HistoryMismatch(
-                    f"{moment.cluster.url}: entry {entry.index} does not fit the rows of the snapshot at"
-                    f" entry {start.index}; restore a moment before that snapshot"
+                    f"{moment.cluster.url}: entry {entry.index} does not apply to the snapshot at"
+                    f" entry {start.index}; restore to a point before that snapshot"
                 ) from None
             overlay.unstored.add(layer.puts, layer.ranges)
             time_ms = payload.time_ms
@@ -117,6 +117,6 @@ def _check_is_at(store: KvStore, expected: Position, moment: Moment) -> None:
     found = Position(store.applied.index, store.applied.term, store.applied.log_time_ms)
     if found != expected:
         raise ArchiveCorrupted(
-            f"{moment.cluster.url} is damaged: it names {expected} of term {expected.term}, but has the state"
-            f" after {found} of term {found.term}"
+            f"{moment.cluster.url} is corrupt: expected the state at {expected} of term"
+            f" {expected.term}, found {found} of term {found.term}"
         )

@@ -31,12 +31,12 @@ from raftkv.server.core.keyspace.ownership import ALL_SLOTS, FIRST_SHARD, SlotRa
 from raftkv.server.sharding.state.repair import complete_slots, slots_by_newest_owner
 from raftkv.server.sharding.state.table import SlotTable, decode_table, slots_text
 
-#: A shard's slot table, and the slots that it serves. None without shards.
+#: A shard's slot table and the slots that it serves, or None if the cluster is unsharded.
 StoredSlots = tuple[SlotTable, SlotRanges] | None
 
 
 def restore_node(moment: Moment, config: ServerConfig, reporter: Reporter = SILENT) -> list[str]:
-    """Create the data directory of an initial member of a new cluster.
+    """Create the data directory for an initial member of a new cluster from a restore point.
 
     Return a summary for the operator, line by line: what was restored, warnings, and the next steps.
     Raises AdminError, DataDirRefused, StorageFailure, OSError. No node can start on an unfinished directory.
@@ -55,20 +55,23 @@ def restore_node(moment: Moment, config: ServerConfig, reporter: Reporter = SILE
     info = moment.cluster.info
     names = ", ".join(str(each) for each, _ in members)
     if not moment.is_last:
-        notes.append(f"the archive goes on to {moment.history.end}")
-    lines = [f"{config.data_dir}: node {node_id} of a new cluster of nodes {names}, with {describe(moment)}"]
+        notes.append(f"the archive continues to {moment.history.end}")
+    lines = [
+        f"{config.data_dir}: restored node {node_id} of a new cluster (members: {names}) to"
+        f" {describe(moment)}"
+    ]
     lines += [f"note: {note}" for note in notes]
     if len(members) > 1:
-        lines.append(f"restore each of them with --cluster {info.cluster_id} --at {at}, then start them")
+        lines.append(f"restore every member with --cluster {info.cluster_id} --at {at}, then start them")
     else:
-        lines.append("start it")
+        lines.append("you can now start the node")
     if is_shard:
-        lines.append(f"restored shard {info.number}; it serves nothing until `raftkv shard repair`")
+        lines.append(f"restored shard {info.number}; it is unavailable until you run `raftkv shard repair`")
     return lines
 
 
 def describe(moment: Moment) -> str:
-    """Name the entry and the group of a moment."""
+    """Format a restore point for the operator: its entry index, term, time and cluster id."""
     at = moment.position
     return (
         f"the state after entry {at.index} of term {at.term} ({format_time(at.time_ms)}) of cluster"
@@ -77,20 +80,20 @@ def describe(moment: Moment) -> str:
 
 
 def _notes_on(state_path: Path) -> list[str]:
-    """Return what may surprise the operator when a node starts on a restored state."""
-    notes = ["users, passwords and cluster settings are also those of that moment"]
+    """Return warnings for the operator about a restored state, such as keys that have since expired."""
+    notes = ["users, passwords and cluster settings were also restored to that point in time"]
     now = (time.time_ns() // 1_000_000).to_bytes(8, "big")
     expired_count = 0
     with closed_state(state_path, scratch=state_path.parent) as state:
         if state.get(layout.IMPORT_ROW) is not None:
             notes.append(
-                "an import was running, so clients can only read until `raftkv import finish --force`"
+                "an import was running, so the cluster is read-only until `raftkv import finish --force`"
             )
         for db in range(DATABASE_COUNT):
             first, _ = layout.db_range(layout.EXPIRES, db)
             expired_count += sum(1 for _ in rows_between(state, first, first + now))
     if expired_count:
-        notes.append(f"{expired_count:,} of the keys have expired since, and will be deleted")
+        notes.append(f"{expired_count:,} of the keys have since expired and will be deleted")
     return notes
 
 
@@ -101,9 +104,9 @@ def _notes_on(state_path: Path) -> list[str]:
 def restored_state(
     moment: Moment, scratch: Path | None = None, reporter: Reporter = SILENT
 ) -> Iterator[Path]:
-    """Yield the path of a temporary, closed state of a moment, in `scratch` or in the temporary directory.
+    """Restore into a temporary directory under `scratch` or TMPDIR, and yield the path of the closed state.
 
-    Root drops its privileges to that directory's owner. Raises ArchiveError, StorageFailure, OSError.
+    If running as root, switch to that directory's owner. Raises ArchiveError, StorageFailure, OSError.
     """
     scratch = scratch or Path(gettempdir())
     become_owner(scratch)
@@ -114,7 +117,7 @@ def restored_state(
 
 
 def read_slots(state_path: Path) -> StoredSlots:
-    """Return what a closed state says about slots. Raises StorageFailure."""
+    """Read the slot table and owned slots of a closed state. None if unsharded. Raises StorageFailure."""
     with closed_state(state_path, scratch=state_path.parent) as state:
         table = state.get(layout.SLOT_TABLE_ROW)
         owned = state.get(layout.OWNED_SLOTS_ROW)
@@ -122,11 +125,11 @@ def read_slots(state_path: Path) -> StoredSlots:
 
 
 def visit_shards(selection: Selection, visit: Callable[[int], StoredSlots]) -> dict[int, SlotRanges]:
-    """Call `visit` with the number of each shard that had data. Return the slots for which each one counts.
+    """Call `visit` for each shard that had data at the restore point. Return the slots that each one owns.
 
-    `visit` restores the shard. Only the restored slot tables tell which shards existed at the selected time.
-    Two shards may have a slot that was moving. The newer one counts, as for `raftkv shard repair`. Raises
-    NotRestorable if a slot is missing, and the exceptions of `visit`.
+    `visit` must restore the shard, because only the restored slot tables show which shards existed then.
+    If two shards have a migrating slot, the newer owner wins, as in `raftkv shard repair`. Raises
+    NotRestorable if a slot is missing, and any exception from `visit`.
     """
     tables = []
     complete = {}
@@ -135,35 +138,35 @@ def visit_shards(selection: Selection, visit: Callable[[int], StoredSlots]) -> d
         number = min(due)
         if number != FIRST_SHARD and selection.target.index is not None:
             raise NotRestorable(
-                f"{selection.url} has several shards, each with its own entries; give --at a time"
+                f"{selection.url} has several shards, and entry indexes are per shard; set --at to a time"
             )
         if (stored := visit(number)) is None:
             if number == FIRST_SHARD:
                 return {FIRST_SHARD: ALL_SLOTS}
             raise NotRestorable(
-                f"shard {number} in {selection.url} had lost its data; give --at an earlier time"
+                f"shard {number} in {selection.url} had lost its data by then; set --at to an earlier time"
             )
         tables.append(stored[0])
         complete[number] = complete_slots(*stored)
         owners = slots_by_newest_owner(tables)
         due = {owner for owner, slots in owners.items() if slots}
-        # A source learns only later that its target serves the slots.
+        # The source's table may not show yet that the target has taken over the released slots.
         due |= {each.outgoing.move.target for each in tables if each.outgoing and each.outgoing.is_released}
         due -= complete.keys()
     for number, slots in complete.items():
         if lacking := minus(owners[number], slots):
             raise NotRestorable(
-                f"no shard in {selection.url} has the slots {slots_text(lacking)} at that moment; give --at"
-                " an earlier time"
+                f"no shard in {selection.url} has slots {slots_text(lacking)} at that point in time;"
+                " set --at to an earlier time"
             )
     return {number: owners[number] for number in sorted(complete)}
 
 
 @dataclass(slots=True)
 class Verification:
-    """The result of `verify`."""
+    """The result of verifying an archive: the successful test restores, and any corruption found."""
 
-    #: The restore point of each shard that could be restored, and its number of keys.
+    #: The restore point and key count of each shard that was restored.
     restored: list[tuple[Moment, int]] = field(default_factory=list)
     #: A description of each corrupt or missing object or row. Empty if the archive is intact.
     faults: set[str] = field(default_factory=set)

@@ -1,4 +1,4 @@
-"""The client's side of RAFT BACKUP: asks nodes for their state, their log, and the files of a snapshot."""
+"""The client side of RAFT BACKUP: fetches node states, log entries and snapshot files."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from raftkv.raft.codec import decode_entry
 from raftkv.raft.types import Entry, ProtocolError
 from raftkv.server.admin.backup import SourceState
 
-#: The most bytes that one request asks for. The node serves no other client while it reads entries.
+#: Maximum size of a log request. The node serves no other client while it reads the entries.
 _LOG_BYTES: Final = 256 << 10
-#: Longest waits for an answer, and for a node to make a snapshot. Both outlast a long write.
+#: Timeouts for a reply and for taking a snapshot. Both allow for a long-running write.
 ANSWER_SECONDS_MAX: Final = 100.0
 _BEGIN_SECONDS_MAX: Final = 600.0
-#: A node reads all of its data to make a snapshot. The wait is extended for a disk of this speed.
+#: Taking a snapshot reads all of a node's data, so the timeout is extended assuming this disk throughput.
 _BEGIN_BYTES_PER_SECOND: Final = 10 << 20
-#: Longest wait for an answer that another node can give as well.
+#: Timeout for requests that can be retried on another node.
 SHORT_SECONDS_MAX: Final = 10.0
-#: Pause until the rate of a download is checked again.
+#: Polling interval while a download is throttled.
 _PAUSE_SECONDS: Final = 0.005
 
 States = dict[Address, SourceState]
@@ -49,18 +49,18 @@ class NodeBusy(NodeUnavailable):
 async def ask_node(
     client: ClusterClient, node: Address, *words: Word, seconds_max: float = SHORT_SECONDS_MAX
 ) -> Any:
-    """Send RAFT BACKUP with these arguments. Raises NodeUnavailable, also for an error reply."""
+    """Send RAFT BACKUP `words` to a node and return the reply. Raises NodeUnavailable on any error."""
     try:
         return await client.on_node(node, "RAFT", "BACKUP", *words, seconds_max=seconds_max)
     except Refused as refusal:
         error = NodeBusy if refusal.code == ErrorCode.BACKUP_BUSY else NodeUnavailable
-        raise error(str(node), f"answers: {refusal}") from None
+        raise error(str(node), f"returned an error: {refusal}") from None
 
 
 async def ask_nodes(
     client: ClusterClient, nodes: Iterable[Address], *words: Word, reply_type: type[Any] | None = None
 ) -> dict[Address, Any]:
-    """Send RAFT BACKUP to all `nodes`, and return their replies. Raises AdminError if none answers."""
+    """Send RAFT BACKUP to all `nodes`, and return their replies. Raises AdminError if none responds."""
     replies, failures = await client.for_nodes(nodes).on_all("RAFT", "BACKUP", *words, reply_type=reply_type)
     if not replies:
         raise combined(failures.values())
@@ -68,16 +68,16 @@ async def ask_nodes(
 
 
 async def ask_states(client: ClusterClient, nodes: Iterable[Address], *cluster_id: str) -> States:
-    """Return the states of the nodes that answer, at least one. With a cluster id, only its nodes do."""
+    """Return the state of each reachable node, optionally only in `cluster_id`. Raises AdminError if none."""
     return await ask_nodes(client, nodes, "STATE", *cluster_id, reply_type=SourceState)
 
 
 async def read_entries(
     client: ClusterClient, node: Address, cluster_id: str, first: int
 ) -> list[Entry] | None:
-    """Return applied entries from `first` on, at least two if there are. None if `first` was dropped.
+    """Read applied entries starting at `first`, at least two if available. None if `first` was compacted.
 
-    All come from one process, so the first one shows which history the others belong to.
+    All entries come from the same process, so the first one identifies the timeline of the rest.
     Raises NodeUnavailable.
     """
     head, rest = await client.pipeline(
@@ -88,7 +88,7 @@ async def read_entries(
     )
     for reply in (head, rest):
         if isinstance(reply, hiredis.ReplyError):
-            raise NodeUnavailable(str(node), f"answers: {reply}")
+            raise NodeUnavailable(str(node), f"returned an error: {reply}")
     if head is None or rest is None:
         return None
     try:
@@ -98,7 +98,7 @@ async def read_entries(
 
 
 class Download:
-    """Reads one snapshot of a node. After `close`, the node gives that snapshot up for the next one."""
+    """Downloads one snapshot from a node. After `close`, the node may discard it to serve another backup."""
 
     def __init__(self, node: Address, login: Login, bucket: TokenBucket) -> None:
         self._node = node
@@ -113,7 +113,7 @@ class Download:
         self._client.close()
 
     async def begin(self, state: SourceState, *, may_be_stale: bool) -> Manifest:
-        """Have the node make the snapshot. Raises AdminError."""
+        """Have the node take a snapshot, and return its manifest. Raises AdminError."""
         words = ("BEGIN", "STALE") if may_be_stale else ("BEGIN",)
         seconds_max = _BEGIN_SECONDS_MAX + state.state_bytes // _BEGIN_BYTES_PER_SECOND
         reply = await self._ask(*words, seconds_max=seconds_max)
@@ -126,13 +126,13 @@ class Download:
             raise NodeUnavailable(str(self._node), f"sent an invalid snapshot: {error}") from None
 
     def read(self, name: str, offset: int, length: int) -> bytes:
-        """Return up to 4 MB of a file. It blocks, so call it outside the event loop. Raises AdminError."""
+        """Read up to 4 MB of a snapshot file. Blocks, so call it off the event loop. Raises AdminError."""
         if self._is_closed:
-            raise AdminError("the snapshot was cancelled")
+            raise AdminError("the snapshot download was canceled")
         return asyncio.run_coroutine_threadsafe(self._read(name, offset, length), self._loop).result()
 
     async def end(self, *outcome: str) -> None:
-        """Remove the snapshot from the node. Without COMPLETE or DISCARD, the node verifies its files."""
+        """Delete the snapshot on the node. Unless `outcome` is COMPLETE or DISCARD, it verifies its files."""
         with contextlib.suppress(NodeUnavailable):  # the node removes it after a timeout
             await self._ask("END", self._backup_id, *outcome, seconds_max=SHORT_SECONDS_MAX)
 
@@ -153,6 +153,6 @@ class Download:
 
 
 def leader_of(states: States) -> Address | None:
-    """Return the node that leads in the newest term of a group's `states`. None if it has not answered."""
+    """Return the leader of the highest term in `states`, or None if that leader did not respond."""
     term = max(state.term for state in states.values())
     return next((node for node, state in states.items() if state.is_leader and state.term == term), None)

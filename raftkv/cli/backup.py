@@ -1,4 +1,4 @@
-"""The commands `raftkv backup` and `raftkv restore`."""
+"""The `raftkv backup` and `raftkv restore` commands."""
 
 from __future__ import annotations
 
@@ -34,16 +34,18 @@ if TYPE_CHECKING:
     from raftkv.backup.moments import Selection
 
 UrlArgument = Annotated[
-    str, typer.Argument(metavar="URL", help="The archive: a directory, or a URL with s3://, gs:// or az://.")
+    str, typer.Argument(metavar="URL", help="Archive location: a directory, or an s3://, gs:// or az:// URL.")
 ]
-ShardOption = Annotated[int | None, typer.Option("--shard", min=1, metavar="NUMBER", help="Only this shard.")]
+ShardOption = Annotated[
+    int | None, typer.Option("--shard", min=1, metavar="NUMBER", help="Limit to this shard.")
+]
 AtOption = Annotated[
     str | None,
     typer.Option(
         "--at",
         metavar="TIME|ENTRY",
-        help="The moment of the archive: a time like 2027-01-31T10:41:07Z, or the number of the last entry to"
-        " include. Default: the latest.",
+        help="Restore point: a time such as 2027-01-31T10:41:07Z, or the index of the last log entry to"
+        " include. Default: latest.",
     ),
 ]
 ClusterOption = Annotated[
@@ -51,7 +53,7 @@ ClusterOption = Annotated[
     typer.Option(
         "--cluster",
         metavar="ID",
-        help="A cluster's id or its prefix, if the archive has several. Separate shards' ids by commas.",
+        help="Cluster id or prefix, if the archive has several. Separate shard ids with commas.",
     ),
 ]
 KeyFileOption = Annotated[
@@ -60,7 +62,7 @@ KeyFileOption = Annotated[
         "--key-file",
         metavar="FILE",
         envvar="RAFTKV_KEY_FILE",
-        help="The secret key, to read an encrypted archive.",
+        help="Secret key file for an encrypted archive.",
     ),
 ]
 
@@ -97,7 +99,7 @@ def backup(
     options: ClusterOptions,
     url: UrlArgument,
     follows: Annotated[
-        bool, typer.Option("--follow", help="Keep running, and copy each write within seconds.")
+        bool, typer.Option("--follow", help="Back up continuously, within seconds of each write.")
     ] = False,
     keep: Annotated[
         str | None,
@@ -109,9 +111,7 @@ def backup(
     ] = None,
     snapshot_interval: Annotated[
         str,
-        typer.Option(
-            "--snapshot-every", metavar="DURATION", help="With --follow: the time between snapshots."
-        ),
+        typer.Option("--snapshot-every", metavar="DURATION", help="Snapshot interval for --follow."),
     ] = "1d",
     public_keys: Annotated[
         list[str] | None,
@@ -119,23 +119,23 @@ def backup(
             "--encrypt-to",
             metavar="KEY",
             envvar="RAFTKV_ENCRYPT_TO",
-            help="Encrypt for this public key of age. Repeat it for further keys.",
+            help="Encrypt with this age public key. Repeatable.",
         ),
     ] = None,
     rate: Annotated[
-        str, typer.Option("--rate", metavar="SIZE", help="Limit for snapshots, per second. 0: none.")
+        str, typer.Option("--rate", metavar="SIZE", help="Snapshot bytes per second; 0 is unlimited.")
     ] = "64mb",
     may_be_stale: Annotated[
         bool,
-        typer.Option("--stale", help="Accept a node without a leader. Its data may be old."),
+        typer.Option("--stale", help="Allow a possibly stale backup if there is no leader."),
     ] = False,
     shard_number: ShardOption = None,
     ready_file: Annotated[
         Path | None,
-        typer.Option("--ready-file", metavar="FILE", help="With --follow: exists while the backup works."),
+        typer.Option("--ready-file", metavar="FILE", help="File that exists while --follow is healthy."),
     ] = None,
 ) -> None:
-    """Back up a running cluster with all its shards, or list or verify its archive.
+    """Back up all shards of a running cluster, or list or verify backups.
 
     Examples:
         raftkv backup s3://bucket/prod --follow --keep 14d -u db1:7001,db2:7001
@@ -148,11 +148,11 @@ def backup(
     from raftkv.engine.snapshots.limits import TokenBucket
 
     if follows and may_be_stale:
-        raise ConfigError("can't be given with --follow", source="--stale")
+        raise ConfigError("cannot be used with --follow", source="--stale")
     if ready_file and not follows:
-        raise ConfigError("needs --follow", source="--ready-file")
+        raise ConfigError("requires --follow", source="--ready-file")
     if os.environ.get("RAFTKV_KEY_FILE") and not public_keys:
-        raise ConfigError("only decrypts; give the public key with --encrypt-to", source="RAFTKV_KEY_FILE")
+        raise ConfigError("only decrypts; pass the public key with --encrypt-to", source="RAFTKV_KEY_FILE")
     keep_ms = None if keep is None else duration_ms_of(keep, option="--keep")
     interval_ms = duration_ms_of(snapshot_interval, option="--snapshot-every")
     rate_bytes = rate_bytes_of(rate, option="--rate")
@@ -187,7 +187,7 @@ def backup(
         with display:
             time_ms = run_backup(archive, job)
         if not follows:
-            typer.echo(f"{archive.url}: can be restored at {format_time(time_ms)}")
+            typer.echo(f"{archive.url}: backup complete, restore point {format_time(time_ms)}")
 
     try:
         options.with_login(run)
@@ -196,7 +196,7 @@ def backup(
 
 
 def list_backups(url: UrlArgument) -> None:
-    """List the clusters in an archive, and the periods that can be restored.
+    """List the clusters in an archive and their recovery windows.
 
     Examples:
         raftkv backup list s3://bucket/prod
@@ -215,9 +215,9 @@ def verify_backups(
     shard_number: ShardOption = None,
     key_file: KeyFileOption = None,
 ) -> None:
-    """Read all objects of a cluster's backup, and test a restore in the temporary directory.
+    """Check every object in a backup, and run a test restore in a temporary directory.
 
-    Exits with 1 if an object is corrupt or missing.
+    Exits with status 1 if an object is corrupt or missing.
 
     Examples:
         raftkv backup verify s3://bucket/prod
@@ -231,11 +231,11 @@ def verify_backups(
         shard = moment.cluster.info.shard
         typer.echo(f"{f'shard {shard}' if shard else url}: {describe(moment)} has {keys_count:,} keys")
     for fault in sorted(result.faults):
-        typer.echo(f"DAMAGED: {fault}")
+        typer.echo(f"CORRUPT: {fault}")
     if result.faults:
         typer.echo(f"problems found: {len(result.faults)}")
         raise typer.Exit(EXIT_FAILURE)
-    typer.echo("no damage found")
+    typer.echo("no corruption found")
 
 
 @with_settings
@@ -245,13 +245,13 @@ def restore(
     cluster: ClusterOption = "",
     key_file: KeyFileOption = None,
     path: Annotated[
-        Path | None, typer.Option("--config", metavar="FILE", help="Configuration file of the node.")
+        Path | None, typer.Option("--config", metavar="FILE", help="Node configuration file.")
     ] = None,
     is_conditional: Annotated[
         bool,
         typer.Option(
             "--if-new",
-            help="Wait for all members, and restore only if all are empty. For use before each start.",
+            help="Wait for all members, and restore only if all are empty. Safe to run at every startup.",
         ),
     ] = False,
     superseded: Annotated[
@@ -259,14 +259,14 @@ def restore(
         typer.Option(
             "--supersede",
             metavar="ID",
-            help="With --if-new: give up the writes of this later cluster. Repeatable.",
+            help="With --if-new: discard the writes of this successor cluster. Repeatable.",
         ),
     ] = None,
     **texts: str | None,
 ) -> None:
-    """Create the data directory of a node of a new cluster from an archive.
+    """Restore a backup into a node's data directory, to start a new cluster.
 
-    Needs the same settings as `serve`. Run it for every node, then start the nodes.
+    Takes the same settings as `serve`. Run it for every node, then start the nodes.
 
     Examples:
         raftkv restore s3://bucket/prod --config node.toml
@@ -274,12 +274,12 @@ def restore(
     config = config_of(path, texts)
     if texts.get("shard") and (written := table_in(path).get("shard", 0)) not in (0, config.shard):
         raise ConfigError(
-            f"{path} has shard = {written}, so the node would refuse this data", source="--shard"
+            f"{path} sets shard = {written}, so the node would reject this data", source="--shard"
         )
     if url.endswith(".rdb"):
-        raise AdminError(f"{url} is a file of Redis; start a cluster, and then use `raftkv import`")
+        raise AdminError(f"{url} is an RDB file; start a cluster and load it with `raftkv import`")
     if superseded and not is_conditional:
-        raise ConfigError("needs --if-new", source="--supersede")
+        raise ConfigError("requires --if-new", source="--supersede")
     from raftkv.backup.archive.archive import Archive
     from raftkv.backup.first_start import RestoreRequest, restore_if_new
     from raftkv.backup.moments import choose_moment

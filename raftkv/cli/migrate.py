@@ -1,4 +1,4 @@
-"""The commands `raftkv import`, `raftkv export` and `raftkv compare`."""
+"""The `raftkv import`, `raftkv export` and `raftkv compare` commands."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 
 _Result = TypeVar("_Result")
 
-#: Only of `raftkv compare`, whose exit codes are those of diff.
+#: Used only by `raftkv compare`, which has the same exit codes as diff.
 EXIT_NOT_COMPARED = 2
 
 
 def _pattern_of(globs: list[str]) -> re.Pattern[bytes]:
-    """Return an expression for the keys that match any of the values of --match."""
+    """Compile the --match glob patterns into one regular expression that matches any of them."""
     from raftkv.server.core.keyspace.glob import glob_expression
     from raftkv.server.core.resp.replies import CommandError
 
@@ -57,22 +57,22 @@ _SourceArgument = Annotated[
     str,
     typer.Argument(
         metavar="SOURCE",
-        help="An RDB file, an archive of `raftkv backup`, or redis://[USER:PASSWORD@]HOST:PORT of a "
-        "server or of any node of a Redis Cluster, or rediss://... for TLS. The password can also be in "
+        help="An RDB file, a backup archive, or the URL of a server or Redis Cluster node: "
+        "redis://[USER:PASSWORD@]HOST:PORT, or rediss:// for TLS. The password can also be set in "
         f"{SOURCE_PASSWORD_VARIABLE}.",
     ),
 ]
-_RoundOption = Annotated[bool, typer.Option("--round-numbers", help="Accept JSON numbers that lose digits.")]
+_RoundOption = Annotated[bool, typer.Option("--round-numbers", help="Allow JSON numbers to lose precision.")]
 _DirOption = Annotated[Path, typer.Option("--dir", metavar="DIR", help="Scratch directory.")]
 _MatchOption = Annotated[
     list[str] | None,
-    typer.Option("--match", metavar="PATTERN", help="Only these keys of an archive. Repeatable."),
+    typer.Option("--match", metavar="PATTERN", help="Read only matching keys from an archive. Repeatable."),
 ]
 _DEFAULT_DIR = Path("raftkv-import")
 
 
 def _run(options: ClusterOptions, work: Callable[[Target, Reporter], Awaitable[_Result]]) -> _Result:
-    """Run `work` with a client of all shards."""
+    """Connect to all shards of the cluster, run `work`, and return its result."""
     from raftkv.migrate.target import Target
 
     async def connected(cluster: ClusterClient) -> _Result:
@@ -91,9 +91,9 @@ def _opened_source(
     cluster: str,
     key_file: Path | None,
 ) -> Iterator[tuple[Path | Source, str]]:
-    """Yield the file or server that SOURCE names, and `ImportOptions.name`.
+    """Resolve the SOURCE argument to an RDB file or a server, and yield it with its `ImportOptions.name`.
 
-    An archive becomes a temporary file. That takes long, so the login in `options` is checked first.
+    An archive is exported to a temporary file. This is slow, so the cluster credentials are checked first.
     """
     from raftkv.backup.archive.archive import is_archive
     from raftkv.migrate.source import source_of
@@ -104,7 +104,7 @@ def _opened_source(
             raise ConfigError("must be an RDB file, an archive or a redis:// URL", source="SOURCE")
         for option, is_given in (("--match", globs), ("--at", at is not None), ("--cluster", cluster)):
             if is_given:
-                raise ConfigError("needs an archive as SOURCE", source=option)
+                raise ConfigError("requires an archive as SOURCE", source=option)
         yield source_of(text, os.environ) if is_url(text) else Path(text), ""
         return
     from raftkv.migrate.export import temporary_export
@@ -126,17 +126,17 @@ def import_data(
     options: ClusterOptions,
     text: _SourceArgument,
     follows: Annotated[
-        bool, typer.Option("--follow", help="Keep copying the server's writes until `finish`.")
+        bool, typer.Option("--follow", help="Keep replicating from the source until `finish`.")
     ] = False,
     is_merge: Annotated[
         bool,
-        typer.Option("--merge", help="Restore keys into a live cluster, replacing those of the same name."),
+        typer.Option("--merge", help="Restore keys into a live cluster, overwriting existing keys."),
     ] = False,
     keeps_existing: Annotated[
         bool, typer.Option("--keep-existing", help="With --merge: add only the missing keys.")
     ] = False,
     skips_unsupported: Annotated[
-        bool, typer.Option("--skip-unsupported", help="Leave out the keys that `check` lists.")
+        bool, typer.Option("--skip-unsupported", help="Skip the keys that `check` reports.")
     ] = False,
     rounds_numbers: _RoundOption = False,
     directory: _DirOption = _DEFAULT_DIR,
@@ -145,10 +145,10 @@ def import_data(
     cluster: ClusterOption = "",
     key_file: KeyFileOption = None,
 ) -> None:
-    """Copy the data of a Redis, a Valkey or an archive into a running cluster.
+    """Import data from Redis, Valkey or a backup archive into a running cluster.
 
-    Without --merge, the cluster must be empty, and is read-only until the import has ended. After an
-    interruption, repeat the command.
+    Without --merge, the cluster must be empty and is read-only during the import. To resume an interrupted
+    import, rerun the command.
 
     Examples:
         raftkv import redis://old:6379 --node db1:6379 --follow
@@ -158,12 +158,12 @@ def import_data(
 
     if follows and (is_merge or skips_unsupported):  # later writes need exactly the source's keys
         raise ConfigError(
-            "can't be given with --follow", source="--merge" if is_merge else "--skip-unsupported"
+            "cannot be used with --follow", source="--merge" if is_merge else "--skip-unsupported"
         )
     if follows and not text.startswith(("redis://", "rediss://")):
-        raise ConfigError("needs the URL of a server, not an archive or a file", source="--follow")
+        raise ConfigError("requires a server URL, not an archive or a file", source="--follow")
     if keeps_existing and not is_merge:
-        raise ConfigError("needs --merge", source="--keep-existing")
+        raise ConfigError("requires --merge", source="--keep-existing")
     with _opened_source(options, text, directory, globs, at, cluster, key_file) as (source, name):
         import_options = ImportOptions(
             directory,
@@ -177,9 +177,9 @@ def import_data(
         work = merge if is_merge else copy
         imported = _run(options, lambda target, reporter: work(source, target, import_options, reporter))
     if imported is None:
-        typer.echo("the import is finished or aborted: clients can write")
+        typer.echo("import finished or aborted; the cluster now accepts writes")
     else:
-        kept = f"; {imported.kept_count:,} others existed, and were kept" if keeps_existing else ""
+        kept = f"; kept {imported.kept_count:,} existing keys" if keeps_existing else ""
         typer.echo(f"imported {imported.keys_count:,} keys from {imported.source}{kept}")
 
 
@@ -194,9 +194,9 @@ def check_import(
     cluster: ClusterOption = "",
     key_file: KeyFileOption = None,
 ) -> None:
-    """List the keys and users that can't be imported.
+    """List the keys and users that cannot be imported.
 
-    Unless you name a cluster, this assumes the default limits.
+    Assumes the default limits unless you specify a cluster.
 
     Examples:
         raftkv import check dump.rdb
@@ -212,25 +212,23 @@ def check_import(
 
         with ProgressDisplay() as display:
             keys_count, blockers_count = _run(named, work) if named else asyncio.run(work(None, display))
-    outcome = f"{blockers_count:,} can't" if blockers_count else "all can"
-    typer.echo(f"{keys_count:,} keys, {outcome} be imported")
+    summary = f"{blockers_count:,} cannot" if blockers_count else "all can"
+    typer.echo(f"{keys_count:,} keys, {summary} be imported")
     raise typer.Exit(EXIT_FAILURE if blockers_count else 0)
 
 
 @with_options()
 def finish_import(
     options: ClusterOptions,
-    url: Annotated[
-        str | None, typer.Argument(metavar="SOURCE", help="The URL of the source's master.")
-    ] = None,
+    url: Annotated[str | None, typer.Argument(metavar="SOURCE", help="URL of the source master.")] = None,
     is_forced: Annotated[
-        bool, typer.Option("--force", help="End at once with the data that has arrived, without SOURCE.")
+        bool, typer.Option("--force", help="Finish immediately with the data so far; SOURCE is not needed.")
     ] = False,
     timeout_seconds: Annotated[
-        int, typer.Option("--timeout", min=0, metavar="SECONDS", help="Give up after this time.")
+        int, typer.Option("--timeout", min=0, metavar="SECONDS", help="Maximum time to wait.")
     ] = 60,
 ) -> None:
-    """End --follow, once the source takes no writes and the lag is 0.
+    """Finish a --follow import once source writes stop and the lag is zero.
 
     Examples:
         raftkv import finish redis://old:6379 --node db1:6379
@@ -239,15 +237,15 @@ def finish_import(
     from raftkv.migrate.source import source_of
 
     if not (url or is_forced):
-        raise ConfigError("is required, unless you give --force", source="SOURCE")
+        raise ConfigError("is required unless --force is set", source="SOURCE")
     source = source_of(url, os.environ) if url and not is_forced else None
     _run(options, partial(finish, source, timeout_seconds=timeout_seconds))
-    typer.echo("the import is finished: clients can write, and keys expire")
+    typer.echo("import finished; the cluster now accepts writes and expires keys")
 
 
 @with_options()
 def abort_import(options: ClusterOptions) -> None:
-    """End an unfinished import, and delete what it has copied.
+    """Abort an unfinished import and delete the imported data.
 
     Examples:
         raftkv import abort --node db1:6379
@@ -255,7 +253,7 @@ def abort_import(options: ClusterOptions) -> None:
     from raftkv.migrate.importer import abort
 
     name = _run(options, lambda target, _: abort(target))
-    typer.echo(f"the import of {name} is aborted: its keys and functions are deleted")
+    typer.echo(f"aborted the import of {name} and deleted its keys and functions")
 
 
 class _Loader(StrEnum):
@@ -284,7 +282,7 @@ def export(
         ),
     ] = None,
 ) -> None:
-    """Write all data to an RDB file that Redis and Valkey load, while the cluster serves.
+    """Export all data to an RDB file for Redis or Valkey, without downtime.
 
     Examples:
         raftkv export dump.rdb --node db1:6379 --for redis
@@ -293,9 +291,9 @@ def export(
 
     loader: Loader = "both" if server is None else server.value
     if url is None and (at is not None or cluster):
-        raise ConfigError("needs --backup", source="--cluster" if cluster else "--at")
+        raise ConfigError("requires --backup", source="--cluster" if cluster else "--at")
     if url is not None and options.has_address:
-        raise ConfigError("can't be given with --node, --host or --port", source="--backup")
+        raise ConfigError("cannot be used with --node, --host or --port", source="--backup")
     interrupt_on_sigterm()  # so that the scratch files are deleted
     with ProgressDisplay() as display:
         if url is None:
@@ -308,7 +306,7 @@ def export(
     typer.echo(f"{path}: {totals.written_count} keys, {path.stat().st_size} bytes")
     if totals.has_library_conflict:
         display.message(
-            "raftkv: warning: the shards have different function libraries; the file has those of shard 1"
+            "raftkv: warning: the shards have different function libraries; exported them from shard 1"
         )
     if totals.json_count:
         display.message(
@@ -324,12 +322,12 @@ def compare(
         str,
         typer.Argument(
             metavar="URL",
-            help="redis://[USER:PASSWORD@]HOST:PORT of a server or of any node of a Redis Cluster, or "
-            f"rediss://... for TLS. The password can also be in {SOURCE_PASSWORD_VARIABLE}.",
+            help="URL of a server or Redis Cluster node: redis://[USER:PASSWORD@]HOST:PORT, or "
+            f"rediss:// for TLS. The password can also be set in {SOURCE_PASSWORD_VARIABLE}.",
         ),
     ],
 ) -> None:
-    """Compare all data of a Redis or Valkey with that of raftkv. Stop the writes to both first.
+    """Compare all data between Redis or Valkey and raftkv. Stop writes to both first.
 
     Examples:
         raftkv compare redis://old:6379 --node db1:6379
@@ -359,11 +357,11 @@ def _counted(count: int, noun: str) -> str:
 def add_to(root: typer.Typer) -> None:
     group = typer.Typer(cls=DefaultGroup)
     group.command(DEFAULT_COMMAND, cls=Command)(import_data)
-    exit_codes = "Exit codes: 0 all keys can be imported, 1 some can't, 2 the command line is wrong."
+    exit_codes = "Exit codes: 0 all keys can be imported, 1 some cannot, 2 usage error."
     group.command("check", cls=Command, epilog=exit_codes)(check_import)
     group.command("finish", cls=Command)(finish_import)
     group.command("abort", cls=Command)(abort_import)
     root.add_typer(group, name="import")
     root.command(cls=Command)(export)
-    exit_codes = "Exit codes: 0 the data is the same, 1 it differs, 2 it could not be compared."
+    exit_codes = "Exit codes: 0 identical, 1 differences found, 2 comparison failed."
     root.command(cls=Command, epilog=exit_codes)(compare)

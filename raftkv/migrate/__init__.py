@@ -1,7 +1,7 @@
 """Moves data between raftkv and Redis or Valkey, and compares the two.
 
 `source` connects to the other server. `compare` reads both servers, and `differences` compares one key.
-`export` stores an RDB file. `importer` copies data in: `spool` receives it, `server.rdb.file_reader` and
-`batches` turn it into commands, `documents` replaces those on JSON, and `target` sends them.
+`export` writes an RDB file. `importer` runs an import: `spool` receives the data, `server.rdb.file_reader`
+and `batches` convert it to commands, `documents` rewrites JSON commands, and `target` sends the result.
 `merge` restores keys into a live cluster instead, as an ordinary client.
 """

@@ -1,6 +1,6 @@
-"""Turns a snapshot and a replication stream into steps, and the steps into batches.
+"""Converts an RDB snapshot and a replication stream into batches of import steps.
 
-A step is one command for raftkv, with the place at which the import continues after it.
+A step is one command for raftkv, plus the position at which the import resumes after that command.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from raftkv.admin.connection import AdminError
 from raftkv.server.core.resp.replies import quoted
 from raftkv.server.rdb.file_reader import ELEMENTS_MAX, Command, RdbReader, Record
 
-#: A batch ends at this size, unless that would split a transaction of the source.
+#: Target batch size. It is exceeded to avoid splitting a source transaction.
 BATCH_BYTES: Final = 256 << 10
-#: A longer transaction is split. Only readers could notice that.
+#: Larger transactions are split, which is visible only to readers.
 _TRANSACTION_BYTES_MAX: Final = 16 << 20
-#: What an argument counts besides its bytes.
+#: Per-argument overhead that counts toward the batch size.
 _ARGUMENT_BYTES: Final = 64
-#: A node closes the connection of a request with 2^20 arguments.
+#: A node closes the connection if a request has 2^20 arguments.
 _ARGUMENTS_MAX: Final = 1_000_000
 
-#: These commands of the stream change no data. PFCOUNT only caches its result.
+#: Replicated commands that do not modify data. PFCOUNT only caches its result.
 _IGNORED: Final = frozenset(b"multi exec select ping replconf publish spublish script pfcount".split())
 _FLUSHES: Final = frozenset({b"flushall", b"flushdb", b"swapdb"})
-#: Only the migration of slots causes these.
+#: Commands that are replicated only during a slot migration.
 _MIGRATING: Final = frozenset({b"restore-asking", b"trimslots", b"cluster"})
-#: Commands that can be split: the number of words before the elements, and the number for each element.
+#: Commands that can be split: (arguments before the first element, arguments per element).
 _VARIADIC: Final = {
     **dict.fromkeys((b"del", b"unlink"), (1, 1)),
     b"mset": (1, 2),
@@ -42,28 +42,28 @@ _ADD_OPTIONS: Final = frozenset(b"nx xx gt lt ch".split())
 
 
 class Step(NamedTuple):
-    #: Empty if the step only moves the position.
+    #: Empty if the step only advances the position.
     command: Command
     db: int
-    #: The import continues at the record or command at this offset, after `done_count` of its steps.
+    #: The import resumes at the record or command at this offset, skipping its first `done_count` steps.
     offset: int
     done_count: int
-    #: The number of keys that the snapshot has had so far.
+    #: Number of keys read from the snapshot so far.
     keys_count: int
     is_in_transaction: bool = False
 
 
 class MustStartOver(AdminError):
-    """The import has to begin again with a new snapshot. The message gives the reason."""
+    """The import must restart from a new snapshot. The message gives the reason."""
 
 
 def blocker_text(reader: RdbReader, record: Record) -> str:
-    name = "a library of functions" if record.key is None else f"the key {quoted(record.key)}"
-    return f"{name} (database {record.db}, offset {record.offset}) can't be imported: {reader.blocker}"
+    name = "a function library" if record.key is None else f"key {quoted(record.key)}"
+    return f"cannot import {name} (database {record.db}, offset {record.offset}): {reader.blocker}"
 
 
 def rounding_text(db: int, key: bytes, rounding: str) -> str:
-    return f"the key {quoted(key)} (database {db}) is rounded: {rounding}"
+    return f"key {quoted(key)} (database {db}) loses precision: {rounding}"
 
 
 def snapshot_steps(
@@ -74,9 +74,9 @@ def snapshot_steps(
     on_blocker: Callable[[str], None],
     on_rounding: Callable[[str], None],
 ) -> Iterator[Step]:
-    """Yield the steps after `last`. Raises CorruptFile.
+    """Yield the steps that import an RDB snapshot, resuming after `last`. Raises CorruptFile.
 
-    A key that can't be imported is left out, if `on_blocker` returns.
+    An unsupported key is reported to `on_blocker`, and is skipped unless the callback raises.
     """
     # If the import resumes within a record, `last` has counted its key already, and the loop counts it again.
     skipped_count = last.done_count
@@ -103,10 +103,10 @@ def snapshot_steps(
 
 
 class StreamParser:
-    """Turns the bytes of a replication stream into steps."""
+    """Incrementally parses a Redis replication stream into import steps."""
 
     def __init__(self, last: Step, string_bytes_max: int, *, has_functions: bool, is_alone: bool) -> None:
-        """Begin after `last`. `is_alone` is False for one of several masters of a Redis Cluster."""
+        """Resume parsing after step `last`. `is_alone` is False if the source is a Redis Cluster master."""
         self._parser = hiredis.Reader()
         self._offset = last.offset
         self._db = last.db
@@ -121,7 +121,7 @@ class StreamParser:
         self._held_bytes = 0
 
     def feed(self, data: bytes) -> list[Step]:
-        """Return the steps that are complete with these bytes. Raises AdminError, MustStartOver."""
+        """Parse more of the stream, and return the completed steps. Raises AdminError, MustStartOver."""
         self._parser.feed(data)
         steps: list[Step] = []
         try:
@@ -146,9 +146,9 @@ class StreamParser:
         elif name in (b"multi", b"exec"):
             self._is_in_transaction = name == b"multi"
         elif name in _MIGRATING:
-            raise AdminError("slots are being migrated in the source; abort the import, and retry later")
+            raise AdminError("the source is migrating slots; abort the import and retry later")
         elif name in _FLUSHES and not self._is_alone:
-            raise MustStartOver(f"the source has run {name.decode().upper()}")
+            raise MustStartOver(f"the source ran {name.decode().upper()}")
         if name in _IGNORED or (name == b"function" and not self._has_functions):
             parts: list[Command] = [[]]
         elif name.startswith(b"json."):  # `documents` needs only the keys
@@ -156,7 +156,7 @@ class StreamParser:
         else:
             parts = _split(name, command) if size_bytes > ELEMENTS_MAX else [command]
             if len(parts[0]) > _ARGUMENTS_MAX or max(map(len, command)) > self._string_bytes_max:
-                raise AdminError(f"{command_text(command)} at offset {first} exceeds the limits of raftkv")
+                raise AdminError(f"{command_text(command)} at offset {first} exceeds raftkv's size limits")
         steps = [
             Step(part, self._db, first, done_count, self._keys_count, self._is_in_transaction)
             for done_count, part in enumerate(parts[:-1], 1)
@@ -168,7 +168,7 @@ class StreamParser:
 
 
 def _split(name: bytes, command: Command) -> list[Command]:
-    """Return commands with a bounded number of elements that together do the same."""
+    """Split a variadic command into equivalent commands of at most `ELEMENTS_MAX` elements each."""
     if name not in _VARIADIC:
         return [command]
     head_count, width = _VARIADIC[name]
@@ -180,20 +180,20 @@ def _split(name: bytes, command: Command) -> list[Command]:
 
 
 def has_undefined_order(command: Command) -> bool:
-    """True for SORT with BY and ALPHA. Each server orders the elements of equal weight in its own way."""
+    """True for SORT with BY and ALPHA, where the order of ties depends on the server implementation."""
     return (
         bool(command) and command[0].lower() == b"sort" and {b"by", b"alpha"} <= {*map(bytes.lower, command)}
     )
 
 
 def command_text(command: Command) -> str:
-    """Name a command and its first argument, which usually is its key."""
+    """Format a command's name and first argument (usually the key) for an error message."""
     name = quoted(command[0].upper())[1:-1]
     return f"{name} {quoted(command[1])}" if command[1:] else name
 
 
 def size_of(command: Command) -> int:
-    """Return the bytes that a command counts toward the size of its batch."""
+    """Return a command's size in bytes for batching, including per-argument overhead."""
     return sum(map(len, command)) + _ARGUMENT_BYTES * len(command)
 
 
@@ -212,10 +212,10 @@ def batches(steps: Iterable[Step]) -> Iterator[list[Step]]:
 
 
 def arguments_of(batch: list[Step]) -> list[bytes | int]:
-    """Return the commands of a batch as arguments of RAFT IMPORT APPLY. Plain SETs join in an MSET."""
+    """Encode a batch as RAFT IMPORT APPLY arguments, combining consecutive plain SETs into one MSET."""
     arguments: list[bytes | int] = []
     db = 0
-    #: The index of the number of arguments of an MSET at the end of `arguments`.
+    #: If `arguments` ends with an MSET, the index of its argument count.
     mset_index = None
     for step in batch:
         if not (command := step.command):

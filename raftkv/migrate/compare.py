@@ -1,7 +1,7 @@
-"""`raftkv compare`: finds out whether a Redis, Valkey or Redis Cluster holds the same data as raftkv.
+"""`raftkv compare`: checks whether Redis, Valkey or a Redis Cluster holds the same data as raftkv.
 
-It only reads. For each database, it scans each shard of raftkv and compares each key with the source. Then it
-scans the source for keys that raftkv lacks. `differences` compares one key.
+The comparison is read-only. For each database, it scans every raftkv shard and compares each key with the
+source, then scans the source for keys that are missing in raftkv. `differences` compares a single key.
 """
 
 from __future__ import annotations
@@ -37,20 +37,20 @@ from raftkv.server.monitoring.report import ADDRESS_KINDS, NodeReport
 
 _Owner = TypeVar("_Owner", bound="_Server")
 
-#: Keys that are scanned, and then compared, together.
+#: Number of keys scanned and compared per batch.
 _BATCH_COUNT: Final = 1000
 #: Size of the values that are read from one server at a time.
 _BATCH_BYTES: Final = 8 * PAGE_BYTES
 _DESCRIBED_COUNT_MAX: Final = 100
-#: These errors tell something about a key. All others end the comparison.
+#: Errors that concern a single key. Any other error aborts the comparison.
 _ERRORS_OF_KEYS: Final = ("WRONGTYPE", "NOGROUP", "ERR no such key", "Existing key has wrong Redis type")
 
 
 @dataclass(slots=True)
 class ComparisonResult:
-    """What a comparison has found. The data is the same if `differences_count` is 0."""
+    """The result of a comparison. The data is identical if `differences_count` is 0."""
 
-    #: The node of raftkv that was asked first.
+    #: The raftkv node that was contacted first.
     node: Address
     keys_count: int = 0
     differences_count: int = 0
@@ -66,7 +66,7 @@ async def compare_data(source: Source, cluster: ClusterClient) -> ComparisonResu
 
 
 class _Server:
-    """A connection to one of the servers. All methods raise AdminError."""
+    """A connection to one of the servers being compared. All methods can raise AdminError."""
 
     def __init__(self, client: NodeClient, name: str, slots: Sequence[range]) -> None:
         self.client = client
@@ -74,14 +74,14 @@ class _Server:
         self.slots = slots
 
     async def ask(self, requests: Sequence[Request]) -> list[Any]:
-        """Return the replies to a pipeline, including errors."""
+        """Send a pipeline and return its replies, including error replies."""
         if not requests:
             return []
         packed = map(hiredis.pack_command, requests)  # type: ignore[arg-type]  # the stub allows one item
         return await self.client.ask(*packed, seconds_max=ANSWER_SECONDS_MAX)
 
     async def call_all(self, requests: Sequence[Request]) -> list[Any]:
-        """Return the replies to a pipeline, none of which may be an error."""
+        """Send a pipeline and return its replies. Raises AdminError on any error reply."""
         replies = await self.ask(requests)
         for request, reply in zip(requests, replies, strict=True):
             if type(reply) is hiredis.ReplyError:
@@ -92,18 +92,18 @@ class _Server:
         return (await self.call_all([request]))[0]
 
     def failure(self, request: Request, error: Exception) -> AdminError:
-        return AdminError(f"{self.name} answers {str(request[0])[2:-1]} with: {error}")
+        return AdminError(f"{str(request[0])[2:-1]} failed on {self.name}: {error}")
 
     async def cluster_id(self) -> str | None:
-        """Return the id of a raftkv cluster. None for any other server."""
+        """Return the server's cluster id, or None if it is not a raftkv node."""
         return info_fields((await self.call(b"INFO", b"raft")).decode()).get("raft_cluster_id")
 
     async def expiries(self, keys: list[bytes]) -> list[int]:
         return await self.call_all([(b"PEXPIRETIME", key) for key in keys])
 
     async def counts_by_db(self) -> dict[int, int]:
-        """Map each database that is not empty to its key count."""
-        await self.call(b"DBSIZE")  # unlike INFO, this waits until a follower of raftkv is up to date
+        """Map each non-empty database to its key count."""
+        await self.call(b"DBSIZE")  # unlike INFO, this waits until a raftkv follower is up to date
         fields = info_fields((await self.call(b"INFO", b"keyspace")).decode())
         return {int(db[2:]): int(text.split(",")[0].removeprefix("keys=")) for db, text in fields.items()}
 
@@ -116,27 +116,27 @@ class _Server:
                 return
 
     async def libraries(self) -> dict[bytes, bytes]:
-        """Return the code of each library of functions."""
+        """Return the source code of each function library, keyed by name."""
         found = map(as_map, await self.call(b"FUNCTION", b"LIST", b"WITHCODE"))
         return {library[b"library_name"]: library[b"library_code"] for library in found}
 
 
 class _Master(_Server):
-    """The source, or one master of a Redis Cluster."""
+    """A connection to the source server, or to one master if the source is a Redis Cluster."""
 
     def __init__(self, source: Source) -> None:
         super().__init__(SourceClient(source), str(source), source.slots or [range(SLOT_COUNT)])
         self.state = SourceState()
 
     async def probe(self) -> None:
-        """Find out which commands the server has."""
+        """Check that the server supports PEXPIRETIME, and detect whether it supports hash field expiry."""
         of_keys, of_fields = await self.call(b"COMMAND", b"INFO", b"pexpiretime", b"hpexpiretime")
         if of_keys is None:
-            raise AdminError(f"{self.name} lacks PEXPIRETIME; comparing needs Redis 7.0 or later")
+            raise AdminError(f"{self.name} does not support PEXPIRETIME; Redis 7.0 or later is required")
         self.state.has_field_expiry = of_fields is not None
 
     async def ask(self, requests: Sequence[Request]) -> list[Any]:
-        """Also read the server's clock after the requests."""
+        """Send a pipeline and return its replies, then record the server's time in `state.now_ms`."""
         *replies, time = await super().ask([*requests, (b"TIME",)])
         if type(time) is hiredis.ReplyError:
             raise self.failure((b"TIME",), time)
@@ -166,7 +166,7 @@ class _Comparison:
             for shard in shards:
                 targets.append(target := await self._server_of(shard))
                 stack.callback(target.client.close)
-                await target.ask([(b"READONLY",)])  # so that a follower answers on its cluster port
+                await target.ask([(b"READONLY",)])  # so that a follower serves reads on its cluster port
             cluster_ids = [await target.cluster_id() for target in targets]
             for master in masters:
                 if await master.cluster_id() in cluster_ids:
@@ -191,16 +191,16 @@ class _Comparison:
                     await self._compare_db(db, masters, [given], our_count, sum(counts.values()))
             shards_now = await ask_shards(self._cluster)
             if [shard.slots for shard in shards_now] != [shard.slots for shard in shards]:
-                raise AdminError("slots have moved in raftkv meanwhile; compare when that is over")
+                raise AdminError("raftkv migrated slots during the comparison; retry after the migration")
 
     async def _server_of(self, shard: Shard) -> _Server:
-        """Return a dedicated connection to a node of a shard, because READONLY and SELECT leave state."""
+        """Return a dedicated connection to a node in `shard`, since READONLY and SELECT are stateful."""
         nodes = self._cluster.for_nodes(shard.nodes, seconds_max=ANSWER_SECONDS_MAX)
-        if shard.number != NO_SHARD:  # otherwise its only node has answered already
+        if shard.number != NO_SHARD:  # otherwise its only node has already responded
             try:
                 await nodes.on_any("INFO", "raft")
             except AdminError as failure:
-                raise AdminError(f"no node of shard {shard.number} can be reached: {failure}") from None
+                raise AdminError(f"shard {shard.number} is unreachable: {failure}") from None
         return self._server_at(nodes.node, shard.slots)
 
     def _server_at(self, address: Address, slots: SlotRanges) -> _Server:
@@ -213,12 +213,12 @@ class _Comparison:
         own = next(each for each in report.members if each.node_id == report.node_id)
         port = own.ports[list(ADDRESS_KINDS).index("tls_standalone" if node.tls else "standalone")]
         if not port:
-            raise AdminError(f"other databases than 0 have keys, so name a standalone port instead of {node}")
+            raise AdminError(f"databases other than 0 have keys; use a standalone port instead of {node}")
         server = self._server_at(Address(node.host, port, node.tls), ALL_SLOTS)
-        # Behind a mapping of ports, this number may belong to another server, even to the source.
+        # With port mapping, this port may belong to a different server, or even to the source.
         with contextlib.closing(server.client):
             if await server.cluster_id() != report.cluster_id:
-                raise AdminError(f"{server.name} is another server than {node}; name a standalone port")
+                raise AdminError(f"{server.name} is not the same server as {node}; use a standalone port")
         return server
 
     def _report(self, difference: str) -> None:
@@ -232,13 +232,13 @@ class _Comparison:
         theirs = {library for master in masters for library in (await master.libraries()).items()}
         for name, code in sorted(theirs):
             if code != ours.get(name):
-                difference = "has other code" if name in ours else only_in(SOURCE)
+                difference = "has different code" if name in ours else only_in(SOURCE)
                 self._report(f"{where}library {quoted(name)} {difference}")
         for name in sorted(ours.keys() - dict(theirs).keys()):
             self._report(f"{where}library {quoted(name)} {only_in(TARGET)}")
 
     async def _select(self, db: int, target: _Server, counts: dict[_Server, int]) -> bool:
-        """Select a database on all servers. Return False if one lacks it, which is a difference."""
+        """Select `db` on all servers. If one has no such database, report a difference and return False."""
         for server in counts:
             (reply,) = await server.ask([(b"SELECT", db)])
             if type(reply) is not hiredis.ReplyError:
@@ -276,7 +276,7 @@ class _Comparison:
     async def _compare_keys(
         self, master: _Master, target: _Server, keys: list[bytes], *, are_gone_in_target: bool
     ) -> None:
-        """Compare those of the keys that raftkv has, or those that it lacks."""
+        """Compare the `keys` that exist in raftkv or, with `are_gone_in_target`, the ones that do not."""
         state = master.state
         target_times = zip(keys, await target.expiries(keys), strict=True)
         chosen = {key: ms for key, ms in target_times if state.is_gone(ms) == are_gone_in_target}
@@ -289,15 +289,15 @@ class _Comparison:
             KeyCheck(state, key, kind, size if type(size) is int else 0, source_ms, chosen[key])
             for key, kind, size, source_ms in zip(keys, kinds, sizes, source_times, strict=True)
         ]
-        # raftkv answers a run of the same command faster than a mix.
+        # raftkv processes a run of identical commands faster than a mix.
         checks.sort(key=lambda check: check.kind)
         for batch in _within_memory(checks):
             await self._run_checks(master, target, batch)
 
     async def _run_checks(self, master: _Master, target: _Server, checks: list[KeyCheck]) -> None:
-        """Run checks side by side. In each round, one pipeline for each server has the requests of all."""
+        """Run key checks concurrently, combining their requests into one pipeline per server and round."""
         servers = master, target
-        #: Each check that has not ended, with its key and the replies to its last requests.
+        #: The unfinished checks, each with its key and the replies to its last requests.
         running: list[tuple[bytes, Check, Any]] = [(check.key, check.run(), None) for check in checks]
         while running:
             waiting = []
@@ -323,7 +323,7 @@ def _by_slot(servers: list[_Owner]) -> dict[int, _Owner]:
 
 
 def _grouped(keys: list[bytes], owners: dict[int, _Owner]) -> Iterable[tuple[_Owner, list[bytes]]]:
-    """Return each server with its part of the keys."""
+    """Group `keys` by the server that owns their slot."""
     by_owner: defaultdict[_Owner, list[bytes]] = defaultdict(list)
     for key in keys:
         by_owner[owners[slot_of(key)]].append(key)
@@ -331,7 +331,7 @@ def _grouped(keys: list[bytes], owners: dict[int, _Owner]) -> Iterable[tuple[_Ow
 
 
 async def _ask_all(servers: Sequence[_Server], pipelines: list[list[Request]]) -> list[list[Any]]:
-    """Send each server its pipeline at the same time. An error about a key is replaced with NotThere."""
+    """Send each server its pipeline concurrently. In the replies, per-key errors become NotThere."""
     found = await asyncio.gather(*(each.ask(asked) for each, asked in zip(servers, pipelines, strict=True)))
     for server, requests, replies in zip(servers, pipelines, found, strict=True):
         for pos, reply in enumerate(replies):

@@ -1,12 +1,12 @@
-"""Finds the first difference between a key of the source and the same key of raftkv, without I/O.
+"""Finds the first difference between a key on the source and the same key in raftkv, without I/O.
 
-A check is a generator. It yields the requests for both servers, gets their replies, and returns a description
-of the difference, or "" if there is none. `compare` runs many checks side by side, so that their requests
-share pipelines. DUMP is of no use here, because equal values can have different payloads.
+A check is a generator that yields requests for both servers, receives their replies, and returns a
+description of the difference, or "" if there is none. `compare` interleaves many checks to pipeline their
+requests. DUMP cannot be used, because equal values can have different payloads.
 
-Keys and fields expire while they are compared, and not at the same moment on both servers: a paused Redis
-hides them, and raftkv keeps them during an import. So what has expired by the source's clock counts as
-missing, whether a server still shows it or not.
+Keys and fields expire during the comparison, and not at the same time on both servers: a paused Redis hides
+them, whereas raftkv keeps them during an import. Anything that has expired according to the source's clock
+therefore counts as missing, even if a server still returns it.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ _Result = TypeVar("_Result")
 Exchange = Generator[tuple[Request, Request], tuple[Any, Any], _Result]
 Check = Exchange[str]
 
-#: Replies of PEXPIRETIME and HPEXPIRETIME.
+#: Special return values of PEXPIRETIME and HPEXPIRETIME.
 NO_EXPIRY: Final = -1
 MISSING: Final = -2
-#: A value is read in pages of about this size, with at most so many elements.
+#: Approximate size and maximum element count of the pages in which a value is read.
 PAGE_BYTES: Final = 1 << 20
 _PAGE_COUNT_MAX: Final = 1000
-#: What expires this soon counts as expired, because the clocks of the two servers differ a little.
+#: Anything that expires within this time counts as expired, to allow for clock skew between the servers.
 _SKEW_MS: Final = 1000
-#: No range of a stream can begin behind this id.
+#: The highest stream id. No range can start after it.
 _LAST_ID: Final = ((1 << 64) - 1, (1 << 64) - 1)
 
 #: Positions in pairs of requests or replies.
@@ -53,25 +53,25 @@ _LENGTH_COMMANDS: Final = {
 
 
 class NotThere(Exception):
-    """Thrown into a check if its key has another type than the request needs, or has just expired."""
+    """Thrown into a check if its key has the wrong type for the request, or has just expired."""
 
 
 @dataclass(slots=True)
 class SourceState:
-    """What the checks know about the source."""
+    """The source server's capabilities and current time, shared by all key checks."""
 
     #: False before Redis 7.4 and Valkey 9.
     has_field_expiry: bool = False
-    #: By its clock, after its latest replies.
+    #: The source's clock, as of its latest replies.
     now_ms: int = 0
 
     def is_gone(self, expires_ms: int) -> bool:
-        """True if a reply of PEXPIRETIME or HPEXPIRETIME stands for something missing or expired."""
+        """True if a PEXPIRETIME or HPEXPIRETIME reply means that the key or field is missing or expired."""
         return expires_ms != NO_EXPIRY and expires_ms <= self.now_ms + _SKEW_MS
 
 
 def only_in(side: int) -> str:
-    """Describe something that only this server has."""
+    """Return the phrase that reports an item as present only on `side`, which is SOURCE or TARGET."""
     return ("is missing in raftkv", "is only in raftkv")[side]
 
 
@@ -91,7 +91,7 @@ def _expiry_text(expires_ms: int) -> str:
 
 
 def _ask(side: int, *request: bytes | int) -> Exchange[Any]:
-    """Return the reply of one server."""
+    """Send a request to only the SOURCE or the TARGET, and return the reply."""
     replies = yield (request, ()) if side == SOURCE else ((), request)
     return replies[side]
 
@@ -102,7 +102,7 @@ def _ask_both(*request: bytes | int) -> Exchange[tuple[Any, Any]]:
 
 @dataclass(slots=True)
 class KeyCheck:
-    """Compares one key."""
+    """Compares one key's type, expiry time and value between the source and raftkv."""
 
     state: SourceState
     key: bytes
@@ -120,7 +120,7 @@ class KeyCheck:
         if self.source_ms != self.target_ms:
             difference = _expiry_difference(self.source_ms, self.target_ms)
         elif (compare_content := _BY_KIND.get(self.kind)) is None:
-            difference = f"has the type {quoted(self.kind)} in the source, which raftkv lacks"
+            difference = f"has type {quoted(self.kind)} in the source, which raftkv does not support"
         else:
             try:
                 if self.size_bytes > PAGE_BYTES and self.kind in _LENGTH_COMMANDS:
@@ -130,13 +130,13 @@ class KeyCheck:
             except NotThere:
                 kinds = yield from _ask_both(b"TYPE", self.key)
                 is_changed = kinds[SOURCE] == kinds[TARGET]
-                difference = "has changed meanwhile" if is_changed else f"has the type {_versus(*kinds)}"
+                difference = "changed during the comparison" if is_changed else f"has type {_versus(*kinds)}"
         if difference and (yield from self._is_gone(SOURCE)) and (yield from self._is_gone(TARGET)):
             return ""
         return difference
 
     def _is_gone(self, side: int) -> Exchange[bool]:
-        """True if the key has expired by now, or is a hash of which all fields have."""
+        """True if the key has expired on `side`, or is a hash whose fields have all expired."""
         if self.state.is_gone(self.source_ms if side == SOURCE else self.target_ms):
             return True
         cursor = b"0"
@@ -161,7 +161,7 @@ class KeyCheck:
                 same = next(pos for pos, (one, other) in pairs if one != other)
                 if first + same < SHOWN_BYTES_MAX:
                     return f"is {_versus(source, target)}"
-                return f"continues after {first + same} bytes with {_versus(source[same:], target[same:])}"
+                return f"differs at byte {first + same}: {_versus(source[same:], target[same:])}"
             if len(source) < PAGE_BYTES:
                 break
         return ""
@@ -172,13 +172,13 @@ class KeyCheck:
             return ""
         if source is None or target is None:
             raise NotThere
-        # Compared as texts, because in Python 1, 1.0 and true are equal.
+        # Compare the serialized forms, because 1, 1.0 and True are equal in Python.
         texts = {
             json.dumps(json.loads(each, parse_int=stored_integer), sort_keys=True)
             for each in (source, target)
         }
         if len(texts) > 1:
-            return f"is another document: {_versus(source, target)}"
+            return f"has different JSON: {_versus(source, target)}"
         number = first_rounded(source)
         return "" if number is None else f"has the number {_versus(number, float(number))}"
 
@@ -188,7 +188,7 @@ class KeyCheck:
             if source != target:
                 pos, *items = _first_unequal(source, target)
                 texts = ["nothing" if each is None else each for each in items]
-                return f"has at index {first + pos} {_versus(*texts)}"
+                return f"differs at index {first + pos}: {_versus(*texts)}"
             if len(source) < self._page_count:
                 break
         return ""
@@ -203,7 +203,7 @@ class KeyCheck:
                 texts = [
                     f"{quoted(each[0])} with score {each[1]}" if each else "nothing" for each in elements
                 ]
-                return f"has at rank {first + pos} {_versus(*texts)}"
+                return f"differs at rank {first + pos}: {_versus(*texts)}"
             if len(source) < 2 * self._page_count:
                 break
         return ""
@@ -222,7 +222,7 @@ class KeyCheck:
     ) -> Check:
         """Compare an unordered collection: scan it on each server, and look its elements up on the other.
 
-        `compare_page` gets the server, a page, and True if that page is the whole content on both servers.
+        `compare_page` receives the side, a page, and whether that page is the entire value on both servers.
         """
         replies = yield from _ask_both(command, self.key, 0, b"COUNT", self._page_count)
         (source_cursor, source_items), (target_cursor, target_items) = replies
@@ -243,7 +243,7 @@ class KeyCheck:
             members = list(page)
             found = yield from _ask(1 - side, b"SMISMEMBER", self.key, *members)
             if 0 in found:
-                return f"has the member {quoted(members[found.index(0)])}, which {only_in(side)}"
+                return f"has member {quoted(members[found.index(0)])}, which {only_in(side)}"
         return ""
 
     def _fields(self, side: int, page: dict[bytes, bytes], is_on_both: bool) -> Check:
@@ -259,9 +259,9 @@ class KeyCheck:
             if all(map(self.state.is_gone, times)):
                 continue
             if times[SOURCE] != times[TARGET]:
-                return f"has the field {quoted(name)}, which {_expiry_difference(*times)}"
+                return f"has field {quoted(name)}, which {_expiry_difference(*times)}"
             if source != target:
-                return f"has the field {quoted(name)}, which is {_versus(source, target)}"
+                return f"has field {quoted(name)}, which is {_versus(source, target)}"
         return ""
 
     def _field_expiries(self, names: list[bytes]) -> Exchange[tuple[list[int], list[int]]]:
@@ -273,7 +273,7 @@ class KeyCheck:
         else:
             source = [NO_EXPIRY] * len(names)
             target = yield from _ask(TARGET, *request)
-        # For a missing key, some releases answer with an empty list.
+        # Some releases return an empty list for a missing key.
         return source or [MISSING] * len(names), target or [MISSING] * len(names)
 
     def of_stream(self) -> Check:
@@ -283,37 +283,37 @@ class KeyCheck:
         source, target = map(as_map, infos)
         for name in (b"last-generated-id", b"max-deleted-entry-id", b"entries-added"):
             if source[name] != target[name]:
-                return f"has the {name.decode()} {_versus(source[name], target[name])}"
+                return f"has {name.decode()} {_versus(source[name], target[name])}"
         if not (source[b"groups"] or target[b"groups"]):
             return ""
         groups = [_by_name(reply) for reply in (yield from _ask_both(b"XINFO", b"GROUPS", self.key))]
         for name in sorted(groups[SOURCE].keys() | groups[TARGET].keys()):
             if difference := (yield from self._group(name, *(each.get(name) for each in groups))):
-                return f"has the group {quoted(name)}, which {difference}"
+                return f"has group {quoted(name)}, which {difference}"
         return ""
 
     def _group(self, name: bytes, source: dict[bytes, Any] | None, target: dict[bytes, Any] | None) -> Check:
-        """Compare a consumer group, as far as Redis replicates it exactly.
+        """Compare the parts of a consumer group that Redis replicates exactly.
 
-        That excludes all times, the number of entries read, and consumers that have never got an entry.
+        This excludes timestamps, the entries-read counter, and consumers that never received an entry.
         """
         if source is None or target is None:
             return only_in(SOURCE if target is None else TARGET)
         last_ids = source[b"last-delivered-id"], target[b"last-delivered-id"]
         if last_ids[SOURCE] != last_ids[TARGET]:
-            return f"has the last-delivered-id {_versus(*last_ids)}"
+            return f"has last-delivered-id {_versus(*last_ids)}"
         replies = yield from _ask_both(b"XINFO", b"CONSUMERS", self.key, name)
         consumers, target_consumers = map(_by_name, replies)
-        # In an exported file, a consumer without a name owns the entries that XNACK has released.
+        # In an exported file, an unnamed consumer owns the entries released by XNACK.
         for consumer_name in sorted((consumers.keys() ^ target_consumers.keys()) - {b""}):
             consumer = consumers.get(consumer_name)
             if consumer is None or consumer[b"pending"] or consumer.get(b"inactive", -1) != -1:
                 side = TARGET if consumer is None else SOURCE
-                return f"has the consumer {quoted(consumer_name)}, which {only_in(side)}"
+                return f"has consumer {quoted(consumer_name)}, which {only_in(side)}"
         return (yield from self._by_ids("pending entry", _pending_difference, b"XPENDING", self.key, name))
 
     def _by_ids(self, noun: str, difference_of: Callable[[Any, Any], str], *request: bytes) -> Check:
-        """Compare the replies of XRANGE or XPENDING, whose items begin with an id."""
+        """Page through XRANGE or XPENDING on both servers, and compare the items by stream id."""
         count_words = (b"COUNT", self._page_count) if request[0] == b"XRANGE" else (self._page_count,)
         start = b"-"
         while True:
@@ -321,9 +321,9 @@ class KeyCheck:
             for one, other in zip_longest(source, target) if source != target else ():
                 if one is None or other is None or one[0] != other[0]:
                     side = SOURCE if _order_of(one) < _order_of(other) else TARGET
-                    return f"has the {noun} {(one, other)[side][0].decode()}, which {only_in(side)}"
+                    return f"has {noun} {(one, other)[side][0].decode()}, which {only_in(side)}"
                 if difference := difference_of(one, other):
-                    return f"has the {noun} {one[0].decode()}, which {difference}"
+                    return f"has {noun} {one[0].decode()}, which {difference}"
             if len(source) < self._page_count or _order_of(source[-1]) == _LAST_ID:
                 return ""
             start = b"(" + source[-1][0]
@@ -341,7 +341,7 @@ _BY_KIND: Final[dict[bytes, Callable[[KeyCheck], Check]]] = {
 
 
 def _first_unequal(source: list[Any], target: list[Any]) -> tuple[int, Any, Any]:
-    """Return the first position at which two lists differ, and their items there. None beyond the end."""
+    """Return the first index at which two lists differ, and both items (None past the end of a list)."""
     return next((pos, *pair) for pos, pair in enumerate(zip_longest(source, target)) if pair[0] != pair[1])
 
 
@@ -354,7 +354,7 @@ def _by_name(reply: list[list[Any]]) -> dict[bytes, dict[bytes, Any]]:
 
 
 def _order_of(item: list[Any] | None) -> tuple[int, ...]:
-    """Return the id with which an item begins, as numbers. None comes after all ids."""
+    """Return an item's stream id as a sort key. None sorts after all ids."""
     return (1 << 64,) if item is None else tuple(map(int, item[0].split(b"-")))
 
 
@@ -369,5 +369,5 @@ def _pending_difference(source: list[Any], target: list[Any]) -> str:
         return f"belongs to {_versus(consumer, target_consumer)}"
     # Redis does not replicate the deliveries of a consumer that reads its own pending entries again.
     if deliveries_count < target_deliveries_count:
-        return f"has the delivery count {_versus(deliveries_count, target_deliveries_count)}"
+        return f"has delivery count {_versus(deliveries_count, target_deliveries_count)}"
     return ""

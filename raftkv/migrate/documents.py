@@ -1,24 +1,24 @@
-"""Copies the JSON documents that a followed source changes, instead of repeating its JSON commands.
+"""Replicates JSON writes during `import --follow` by copying whole documents instead of replaying commands.
 
-Each JSON module gives paths and arithmetic another meaning. So a batch of the stream loses its JSON commands,
-and ends with the documents as the source has them now. The copies and the position are one write, so the
-importer has nothing to remember when it is killed.
+JSON modules differ in how they interpret paths and arithmetic. The JSON commands are therefore removed from
+each batch, and the source's current documents are appended instead. The copies and the import position are
+written atomically, so the importer can be killed at any time.
 
-A copy is newer than its batch, and the commands in between are still to come. That could break them:
+A copy is newer than its batch, so it could break the commands in between, which have yet to be imported:
 
-1. The source runs JSON.DEL k, RPUSH k, DEL k and JSON.SET k. The copy for JSON.DEL is in the way of RPUSH.
-2. It runs JSON.SET a and RENAME a b. The copy for JSON.SET finds nothing, so RENAME lacks its key.
+1. The source runs JSON.DEL k, RPUSH k, DEL k and JSON.SET k. The copy made for JSON.DEL makes RPUSH fail.
+2. The source runs JSON.SET a and RENAME a b. JSON.SET has nothing left to copy, so RENAME finds no key.
 
-So from the first JSON command on, only the keys of other types are exactly as at the position. Any other name
-may have any document or none, and any expiry time may be newer. Three rules make that harmless:
+After the first JSON command, only non-JSON keys match the import position exactly. Any other key may hold any
+document or be missing, and any expiry time may be newer. Three rules make this harmless:
 
 * A copy never replaces a key of another type; see IFJSON in `server.rdb.imports`.
-* No command sees a copy. The documents at its keys are deleted first. RENAME, COPY and MOVE get a
-  placeholder to carry instead, and SET and MSETEX lose their condition XX.
-* If a command can leave a document behind, or depends on an expiry time, its keys are copied afterwards.
+* No command sees a copy, because any documents at its keys are deleted first. RENAME, COPY and MOVE operate
+  on a placeholder instead, and the XX condition is removed from SET and MSETEX.
+* If a command can leave a document behind, or depends on an expiry time, its keys are copied afterward.
 
-Therefore a key is right once the last command that names it is imported. SWAPDB names no keys, so the import
-starts over if a copy has overtaken it.
+As a result, a key is correct once the last command that refers to it is imported. SWAPDB has no key
+arguments, so the import starts over if a copy is newer than a SWAPDB.
 """
 
 from __future__ import annotations
@@ -39,25 +39,25 @@ from raftkv.server.rdb.file_reader import Command, Limits, try_restore
 from raftkv.server.rdb.imports import IF_JSON
 from raftkv.server.rdb.json_values import has_document
 
-#: A database, and the name of a key.
+#: (database, key name)
 _Key = tuple[int, bytes]
-#: Sends a pipeline to the source. Returns the replies, and the offset of its stream after them.
+#: Sends a pipeline to the source. Returns the replies and the replication offset after them.
 Ask = Callable[[list[Command]], Awaitable[tuple[list[Any], int]]]
 
-#: The documents of one batch take at most so much memory in the source, unless it has a single command.
+#: Limit on the source's MEMORY USAGE for the documents in one batch, unless the batch is a single command.
 COPIES_BYTES_MAX: Final = 8 << 20
-#: Number of messages about rounded numbers that are remembered, so that they are not repeated.
+#: Number of rounding warnings that are cached to suppress duplicates.
 _ROUNDINGS_COUNT_MAX: Final = 1000
 
 _CARRYING: Final = frozenset(b"rename renamenx copy move".split())
 _EXPIRING: Final = frozenset(b"expire pexpire expireat pexpireat persist".split())
 _SETTING: Final = frozenset(b"set msetex".split())
-#: These commands do the same whatever their keys hold.
+#: Commands whose effect does not depend on the current value of their keys.
 _OVERWRITING: Final = frozenset(b"del unlink mset".split())
 
 
 class DocumentCopier:
-    """Rewrites the batches of one master's stream."""
+    """Replaces the JSON commands in a master's replication stream with copies of the affected documents."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class DocumentCopier:
         self._table = table
         self._limits = limits
         self._on_rounding = lru_cache(_ROUNDINGS_COUNT_MAX)(on_rounding)
-        #: No copy is newer than this offset of the stream. 0 until the first copy.
+        #: The replication offset of the most recent copy, or 0 before the first copy.
         self.copied_offset = copied_offset
 
     async def rewrite(self, batch: list[Step]) -> list[Step] | None:
@@ -91,7 +91,7 @@ class DocumentCopier:
                     steps.append(step._replace(command=[b"DEL", command[1]]))
                 continue
             if name == b"swapdb" and (stale or step.offset <= self.copied_offset):
-                raise MustStartOver("the source has run SWAPDB while JSON documents were being copied")
+                raise MustStartOver("the source ran SWAPDB while JSON documents were being copied")
             if command and (stale or self.copied_offset) and name not in _OVERWRITING:
                 keys = self._keys_of(name, step)
                 steps += (step._replace(command=[IF_JSON, b"DEL", key], db=db) for db, key in keys)
@@ -113,7 +113,7 @@ class DocumentCopier:
             sizes = await self._read(documents, b"MEMORY", b"USAGE")
             if sum(filter(None, sizes.values())) > COPIES_BYTES_MAX:
                 return None
-        # A key may change between these reads. Then a later command of the stream names it again.
+        # If a key changes between these reads, a later command in the stream corrects it.
         payloads = await self._read(documents, b"DUMP")
         expiries = await self._read_expiries(keys)
         return steps + await asyncio.to_thread(self._copies, batch[-1], payloads, expiries)
@@ -125,7 +125,7 @@ class DocumentCopier:
             return [(step.db, command[1]), (destination_db(name, step.db, command), destination)]
         spec = self._table.find(command)
         if spec is None or not spec.accepts(len(command)):
-            return []  # the cluster refuses the command, and says why
+            return []  # let the cluster reject the command with its own error
         return [(step.db, key) for key in keys_of(spec, command)]
 
     async def _read(self, keys: Iterable[_Key], *words: bytes) -> dict[_Key, Any]:
@@ -145,11 +145,11 @@ class DocumentCopier:
         self.copied_offset = max(self.copied_offset, offset)
         for request, reply in zip(requests, replies, strict=True):
             if isinstance(reply, Exception):
-                raise AdminError(f"the source answers {request[0].decode()} with: {reply}")
+                raise AdminError(f"{request[0].decode()} failed on the source: {reply}")
         return {key: replies[index] for key, index in indexes.items()}
 
     async def _read_expiries(self, keys: list[_Key]) -> dict[_Key, int]:
-        """Return the replies to PEXPIRETIME. Redis before 7.0 lacks it, so there the local clock helps."""
+        """Return each key's PEXPIRETIME. Before Redis 7.0, derive it from PTTL and the local clock."""
         try:
             return await self._read(keys, b"PEXPIRETIME")
         except AdminError as failure:
@@ -162,7 +162,7 @@ class DocumentCopier:
     def _copies(
         self, last: Step, payloads: dict[_Key, bytes | None], expiries: dict[_Key, int]
     ) -> list[Step]:
-        """Return the steps that store what was read, at the place of the step `last`. Raises AdminError."""
+        """Return steps at `last`'s position that store the documents and expiry times. Raises AdminError."""
         steps: list[Step] = []
         for (db, key), expires_ms in expiries.items():
             command = [b"DEL", key]
@@ -170,7 +170,7 @@ class DocumentCopier:
                 command = [b"RESTORE", key, b"0", payload, b"REPLACE"]
                 blocker, rounding = try_restore(command, self._limits)
                 if blocker:
-                    raise AdminError(f"the key {quoted(key)} (database {db}) can't be imported: {blocker}")
+                    raise AdminError(f"cannot import key {quoted(key)} (database {db}): {blocker}")
                 if rounding:
                     self._on_rounding(rounding_text(db, key, rounding))
             steps.append(last._replace(command=[IF_JSON, *command], db=db))
@@ -182,7 +182,7 @@ class DocumentCopier:
 
 
 def _without_xx(name: bytes, command: Command) -> Command:
-    """Return a SET or MSETEX that does not need its keys to exist. A master sends it only if they did."""
+    """Remove XX from a SET or MSETEX. A master replicates the command only if the condition held."""
     first = 3 if name == b"set" else 2 + 2 * int(command[1])
     options = command[first:]
     if any(word.lower().startswith(b"if") for word in options):  # IFEQ excludes XX, but may compare with "xx"

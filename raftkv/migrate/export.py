@@ -1,9 +1,9 @@
 """Exports a running cluster, or a restore point of an archive, as an RDB file for Redis or Valkey.
 
-A running cluster is first backed up into a temporary archive. That gives one point in time for all shards,
-even while slots move. The shards are then restored into a scratch directory, and converted there.
+A running cluster is first backed up to a temporary archive, which gives a single point in time across all
+shards, even during a slot migration. The shards are then restored to a scratch directory and converted.
 
-If root runs an export, it drops its privileges to the owner of the directory that it writes to.
+An export that runs as root switches to the owner of the output directory.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from raftkv.server.rdb.file_writer import ExportProgress, ExportRefused, Loader,
 def export_cluster(
     nodes: Sequence[Address], target: Path, loader: Loader, *, login: Login, reporter: Reporter = SILENT
 ) -> ExportProgress:
-    """Write all data of the cluster of `nodes` to the new file `target`, and return the totals.
+    """Export all data from the cluster at `nodes` to the new RDB file `target`, and return the totals.
 
-    The file has every write that was acknowledged before the call. Raises AdminError, StorageFailure.
+    The file includes every write acknowledged before the call. Raises AdminError, StorageFailure.
     """
     with _creating(target) as path:
         archive = Archive(str(path.with_name("archive")))
@@ -44,7 +44,7 @@ def export_cluster(
 def export_backup(
     selection: Selection, target: Path, loader: Loader, reporter: Reporter = SILENT
 ) -> ExportProgress:
-    """Like `export_cluster`, for a restore point of an archive."""
+    """Export a restore point to the new RDB file `target`. Returns and raises as `export_cluster` does."""
     with _creating(target) as path:
         return _convert(selection, path, loader, None, reporter)
 
@@ -53,9 +53,9 @@ def export_backup(
 def temporary_export(
     selection: Selection, pattern: re.Pattern[bytes] | None, directory: Path, reporter: Reporter = SILENT
 ) -> Iterator[Path]:
-    """Yield an RDB file in `directory` with the keys of a restore point, or with those that match `pattern`.
+    """Export a restore point to a temporary RDB file in `directory`, optionally filtered by key `pattern`.
 
-    Equal arguments give equal files, so an import can continue with another one. Raises AdminError,
+    The output is deterministic, so an interrupted import can resume from a new export. Raises AdminError,
     StorageFailure, OSError.
     """
     become_owner(directory)
@@ -64,7 +64,7 @@ def temporary_export(
             directory.mkdir(parents=True)
             stack.callback(directory.rmdir)
         path = Path(stack.enter_context(TemporaryDirectory(".part", "raftkv-", directory)), "keys.rdb")
-        # Unlike the format of Redis, that of Valkey has room for every expiry time of a field.
+        # Unlike the Redis format, the Valkey format can represent every hash field expiry time.
         _convert(selection, path, "valkey", pattern, reporter)
         yield path
 
@@ -100,7 +100,7 @@ def _creating(target: Path) -> Iterator[Path]:
     if target.exists():
         raise AdminError(f"{target} already exists; choose another path")
     if not directory.is_dir():
-        raise AdminError(f"the directory {directory} does not exist")
+        raise AdminError(f"directory {directory} does not exist")
     become_owner(directory)
     try:
         with TemporaryDirectory(".part", f"{target.name}.", directory) as scratch:
@@ -108,9 +108,9 @@ def _creating(target: Path) -> Iterator[Path]:
             yield path
             with open(path, "rb") as file:
                 os.fsync(file.fileno())
-            if target.exists():  # a hard link would be atomic, but some file systems have none
+            if target.exists():  # a hard link would be atomic, but not all file systems support them
                 raise AdminError(f"{target} was created during the export; choose another path")
             path.rename(target)
         sync_directory(directory)
     except OSError as failure:
-        raise AdminError(f"{target} can't be written: {failure.strerror}") from None
+        raise AdminError(f"failed to write {target}: {failure.strerror}") from None

@@ -1,12 +1,12 @@
-"""`raftkv import`: copies an RDB file, a server or a Redis Cluster into a cluster, and ends that import.
+"""`raftkv import`: imports an RDB file, a server or a Redis Cluster, and finishes or aborts the import.
 
     master --PSYNC--> `spool` --> `batches` --> `documents` --> `target` --RAFT IMPORT APPLY--> cluster
     file -----------------------> `batches`
     archive --`export`--> file
 
-An import has a *part* for the file, or for each master. Each shard stores its position in each part together
-with its data, so this process can be killed at any time. The next one continues at the earliest of them, and
-leaves out what a shard has already.
+An import has one *part* per source master, or a single part for a file. Each shard stores its position in
+each part atomically with the data, so the importer can be killed at any time. The next run resumes at the
+earliest position and skips the steps that a shard has already applied.
 """
 
 from __future__ import annotations
@@ -59,21 +59,21 @@ from raftkv.server.rdb.file_reader import CorruptFile, Limits, RdbReader
 
 _Item = TypeVar("_Item")
 
-#: While following a source, the lag is reported this often.
+#: Interval at which replication lag is reported with --follow.
 _REPORT_SECONDS: Final = 1.0
-#: A lag that has grown in each of so many periods, and is above this size, gets a warning.
+#: Warn if the lag grows for this many consecutive intervals and exceeds the minimum size.
 _GROWING_COUNT: Final = 3
 _GROWING_SECONDS: Final = 10
 _GROWING_BYTES_MIN: Final = 1 << 20
-#: `finish` needs a source that has had no writes for this long.
+#: `finish` waits until the source has received no writes for this long.
 _QUIET_SECONDS: Final = 1.0
-#: The name of the only part of a file or a single server.
+#: The part name for a file or a standalone server.
 _WHOLE: Final = "all"
-#: The id of an import ends with this between the two steps of `abort`.
+#: Suffix of the import id between the two steps of `abort`.
 _ABORTED: Final = b"-aborted"
 _UNFINISHED: Final = (
-    "The import is unfinished, and clients can't write."
-    " Repeat the command to continue, or give up with `raftkv import abort`."
+    "The import is unfinished, so the cluster is read-only."
+    " Rerun the command to resume, or cancel with `raftkv import abort`."
 )
 
 
@@ -81,7 +81,7 @@ _UNFINISHED: Final = (
 class ImportOptions:
     """The options of `copy`, `check` and `merge`."""
 
-    #: For the snapshots and streams of servers.
+    #: Scratch directory for snapshots and replication streams.
     directory: Path
     follows: bool = False
     skips_unsupported: bool = False
@@ -89,20 +89,20 @@ class ImportOptions:
     keeps_existing: bool = False
     has_functions: bool = True
     rounds_numbers: bool = False
-    #: Replaces the name of a temporary file.
+    #: Overrides the import name if the source is a temporary file.
     name: str = ""
 
     def name_of(self, source: Path | Source) -> str:
-        """Return the name of the import. Only a command with the same name can continue it."""
+        """Return the name that identifies an import of `source`. Resuming requires the same name."""
         return self.name or (source.name if isinstance(source, Path) else str(source))
 
 
 class Imported(NamedTuple):
-    """The result of `copy` or `merge`."""
+    """The source name and key counts of a completed `copy` or `merge`."""
 
     source: str
     keys_count: int
-    #: Number of other keys, which were skipped because the cluster already had them.
+    #: Number of keys skipped because they already existed in the cluster.
     kept_count: int = 0
 
 
@@ -111,33 +111,33 @@ def _size_text(size_bytes: int) -> str:
 
 
 async def _next_of(items: Iterator[_Item]) -> _Item | None:
-    """Compute the next item on a thread, so that the connections are served meanwhile."""
+    """Return the next item, or None at the end. Runs on a thread to avoid blocking the event loop."""
     return await asyncio.to_thread(next, items, None)
 
 
-# -- the masters of the source ----------------------------------------------------------------------
+# -- source masters ---------------------------------------------------------------------------------
 
 
 def _part_of(master: Source) -> str:
-    """Return the name of a master's part. It stays after a failover, and changes if slots are migrated."""
+    """Derive a master's import part name from its slots, so that the name is stable across failovers."""
     if not master.slots:
         return _WHOLE
     return f"slots-{master.slots[0].start}-{crc32(repr(master.slots).encode()):08x}"
 
 
 async def _settled_masters(source: Source) -> dict[str, Source]:
-    """Return the masters by their parts. Raises AdminError while slots are being migrated."""
+    """Return the source's masters, keyed by part name. Raises AdminError during a slot migration."""
     masters = await masters_of(source)
     for master in masters:
         if master.slots:
             with contextlib.closing(SourceClient(master)) as client:
                 if b"->-" in await client.call("CLUSTER", "NODES"):
-                    raise AdminError(f"{master} is migrating slots; import the cluster when that is over")
+                    raise AdminError(f"{master} is migrating slots; retry after the migration")
     return {_part_of(master): master for master in masters}
 
 
 async def _current_master(masters: dict[str, Source], part: str) -> Source:
-    """Return the node that has the part now, and note it in `masters`. Raises AdminError, MustStartOver."""
+    """Look up the current master for `part`, and update `masters`. Raises AdminError, MustStartOver."""
     if part == _WHOLE:
         return masters[part]
     for known in list(masters.values()):
@@ -159,7 +159,7 @@ async def _info(master: Source, *sections: str) -> dict[str, str]:
 
 
 async def _verified(file: BinaryIO, path: Path, limits: Limits, reporter: Reporter) -> RdbReader:
-    """Return a reader for an RDB file whose checksum is correct. Raises CorruptFile."""
+    """Verify an RDB file's checksum, and return a reader for the file. Raises CorruptFile."""
     reader = RdbReader(file, str(path), limits)
     report = partial(reporter.progress, f"verifying {path.name}", unit=BYTES)
     offsets = reader.verify()
@@ -176,9 +176,9 @@ async def read_snapshots(
     reporter: Reporter,
     consume: Callable[[RdbReader], Awaitable[None]],
 ) -> None:
-    """Pass the file, or a new snapshot of each master in turn, to `consume`.
+    """Call `consume` with a reader for the source file, or for a fresh snapshot of each source master.
 
-    The snapshots are stored in `directory` meanwhile. Raises AdminError, CorruptFile, OSError.
+    Snapshots are stored temporarily in `directory`, one at a time. Raises AdminError, CorruptFile, OSError.
     """
 
     async def read(path: Path) -> None:
@@ -201,18 +201,18 @@ async def read_snapshots(
         finally:
             spool.delete()
     if len(masters) > 1 and (await _settled_masters(source)).keys() != masters.keys():
-        raise MustStartOver("slots were migrated in the source, so keys may be missing; repeat the command")
+        raise MustStartOver("slots were migrated in the source, so keys may be missing; rerun the command")
 
 
 def _report_modules(reader: RdbReader, reporter: Reporter) -> None:
     for module in sorted(reader.modules):
-        reporter.message(f"the data that the module type {module} keeps outside of keys is not copied")
+        reporter.message(f"skipping auxiliary (non-key) data of module type {module}")
 
 
 def on_blocker(options: ImportOptions, reporter: Reporter, text: str) -> None:
-    """Report a key that can't be imported. Raises AdminError unless such keys are to be skipped."""
+    """Report an unsupported key as skipped, or raise AdminError without --skip-unsupported."""
     if not options.skips_unsupported:
-        advice = "" if options.follows else ", and --skip-unsupported leaves them out"
+        advice = "" if options.follows else ", and --skip-unsupported skips them"
         raise AdminError(f"{text}. `raftkv import check` lists such keys{advice}")
     reporter.message(f"skipped: {text}")
 
@@ -221,7 +221,7 @@ def on_blocker(options: ImportOptions, reporter: Reporter, text: str) -> None:
 
 
 class _Part:
-    """Imports one file, or the snapshot and the stream of one master."""
+    """Imports one RDB file, or one master's snapshot and replication stream."""
 
     def __init__(
         self,
@@ -242,7 +242,7 @@ class _Part:
         self._reporter = reporter
         #: All masters of a Redis Cluster have the same functions.
         self._has_functions = options.has_functions and (name == _WHOLE or name.startswith("slots-0-"))
-        #: As each shard has it. None before its first batch.
+        #: Each shard's import position, or None before its first batch.
         self._positions = running.positions_of(name)
         self.spool: Spool | None = None
         self._receiver: Receiver | None = None
@@ -263,13 +263,13 @@ class _Part:
 
     @property
     def trouble(self) -> str:
-        """Why the part waits for the source, or ""."""
+        """The current error on a connection to the source, or "" if there is none."""
         clients = (self._receiver, self._key_reader)
         return next((client.trouble for client in clients if client and client.trouble), "")
 
     @property
     def lag_bytes(self) -> int:
-        """How much of the stream has arrived, and is not imported."""
+        """The number of replication stream bytes that were received but are not imported yet."""
         if self.spool is None:
             return 0
         if self.position is None or self.position.snapshot:
@@ -286,7 +286,7 @@ class _Part:
         with path.open("rb") as file:
             reader = await _verified(file, path, self._limits, self._reporter)
             if any(position.history != reader.fingerprint for position in self._known_positions):
-                raise AdminError(f"{path} is not the file with which the import has begun")
+                raise AdminError(f"{path} is not the file that the import started with")
             if not self.has_snapshot:
                 await self._copy_snapshot(reader)
 
@@ -296,9 +296,9 @@ class _Part:
         if known and not self.has_snapshot and not (spool.replication_id and spool.snapshot_path.exists()):
             raise MustStartOver(f"{spool.snapshot_path} is missing")
         if not all(position.snapshot or spool.has(position.offset) for position in known):
-            # After a failover, the master would not know that one shard has writes which it lacks itself.
+            # After a failover, PSYNC would not detect that one shard is ahead of the new master.
             if len(set(self._positions.values())) > 1:
-                raise MustStartOver(f"{self._options.directory} lacks writes that only some shards have")
+                raise MustStartOver(f"{self._options.directory} is missing writes that only some shards have")
             (position,) = known
             spool.begin_stream(position.history, position.offset)
         find_master = partial(_current_master, masters, self._name)
@@ -322,14 +322,14 @@ class _Part:
             with spool.snapshot_path.open("rb") as file:
                 reader = await _verified(file, spool.snapshot_path, self._limits, self._reporter)
                 if any(each.snapshot not in ("", reader.fingerprint) for each in self._known_positions):
-                    raise MustStartOver(f"{spool.snapshot_path} is another snapshot")
+                    raise MustStartOver(f"{spool.snapshot_path} is a different snapshot")
                 await self._copy_snapshot(reader)
         spool.snapshot_path.unlink(missing_ok=True)
         if self._options.follows:
             await self._follow(spool, copier)
 
     async def _copy_snapshot(self, reader: RdbReader) -> None:
-        """The next batch is prepared while the cluster applies one."""
+        """Import an RDB snapshot, preparing each batch while the cluster applies the previous one."""
         steps = snapshot_steps(
             reader,
             self._last_step(),
@@ -345,7 +345,7 @@ class _Part:
             try:
                 batch = await _next_of(remaining)
             except (AdminError, CorruptFile):
-                await applying  # so that the import stops at the key that has failed
+                await applying  # so that the import stops at the key that failed
                 raise
             except asyncio.CancelledError:
                 applying.cancel()
@@ -377,7 +377,7 @@ class _Part:
                 if not has_warned and any(has_undefined_order(step.command) for step in batch):
                     has_warned = True
                     self._reporter.message(
-                        "the source runs SORT with BY and ALPHA: raftkv may store ties in another order"
+                        "the source runs SORT with BY and ALPHA; raftkv may order ties differently"
                     )
                 await self._apply(batch, copier)
                 spool.drop_before(batch[-1].offset)
@@ -388,7 +388,7 @@ class _Part:
         return Step([], position.db, position.offset, position.done_count, position.keys_count)
 
     async def _apply(self, batch: list[Step], origin: RdbReader | DocumentCopier) -> None:
-        """Apply steps of the snapshot that `origin` reads, or of the stream that it rewrites."""
+        """Apply a batch of snapshot or replication steps to the cluster, bisecting it if it is rejected."""
         last = batch[-1]
         is_stream = isinstance(origin, DocumentCopier)
         steps = await origin.rewrite(batch) if isinstance(origin, DocumentCopier) else batch
@@ -401,11 +401,11 @@ class _Part:
                     command = command_text(last.command or [b"RAFT"])
                     place = f"offset {last.offset} of the {'stream' if is_stream else 'snapshot'}"
                     raise AdminError(
-                        f"raftkv refuses {command} ({place}, database {last.db}): {refusal}"
+                        f"raftkv rejected {command} ({place}, database {last.db}): {refusal}"
                     ) from None
             else:
                 return
-        # The batch is too much for one write, or one command fails. Its halves show which.
+        # Either the batch is too large for one write, or a command failed. Bisect to find out.
         del steps  # each half reads its documents again
         await self._apply(batch[: len(batch) // 2], origin)
         await self._apply(batch[len(batch) // 2 :], origin)
@@ -424,7 +424,7 @@ class _Part:
     async def _apply_shares(
         self, shares: dict[int, list[Step]], after: ImportPosition, *, is_stream: bool
     ) -> None:
-        """Bring each shard to `after`, unless it has come that far. They all work at the same time."""
+        """Apply each shard's steps concurrently up to position `after`, skipping steps already applied."""
 
         async def apply(number: int, steps: list[Step]) -> None:
             if (before := self._positions[number]) is not None:
@@ -434,7 +434,7 @@ class _Part:
             await self._target.apply(number, self._running.id, self._name, before, after, arguments_of(steps))
             self._positions[number] = after
 
-        # A refusal must not cancel the other requests, because their outcome would be unknown.
+        # An error must not cancel the other requests, because their outcome would be unknown.
         for failure in await asyncio.gather(*starmap(apply, shares.items()), return_exceptions=True):
             if failure is not None:
                 raise failure
@@ -443,15 +443,15 @@ class _Part:
 async def copy(
     source: Path | Source, target: Target, options: ImportOptions, reporter: Reporter
 ) -> Imported | None:
-    """Begin or continue an import into an empty cluster. Without `follows`, end it too.
+    """Start or resume an import into an empty cluster, and finish it unless `options.follows` is set.
 
-    Return None if another process has ended the import, as is normal with `follows`.
+    Return None if another process finished or aborted the import, which is the normal case with `follows`.
     Raises AdminError, OSError.
     """
     if isinstance(source, Path):
         source.open("rb").close()
     else:
-        await _settled_masters(source)  # nothing begins unless the source answers
+        await _settled_masters(source)  # do not start an import if the source is unreachable
     found = await target.running_import()
     if found is None:
         running = RunningImport(_new_id(), options.name_of(source), options.follows, {})
@@ -460,13 +460,13 @@ async def copy(
         return None
     else:
         await _check_same(source, found, options)
-        reporter.message(f"continuing the import of {found.source}")
+        reporter.message(f"resuming the import of {found.source}")
         running = found
     try:
         running = await target.begin(running)
         for number in target.clients.keys() - running.positions.keys():
             reporter.message(
-                f"shard {number} was added during the import, so it may lack functions of the source"
+                f"shard {number} was added during the import and may be missing the source's functions"
             )
         if isinstance(source, Source):
             await copy_users(source, target, reporter)
@@ -481,29 +481,29 @@ async def copy(
     except ImportEnded:
         now = await target.running_import()
         if now is not None and now.id != running.id and not now.id.endswith(_ABORTED):
-            raise AdminError("another `raftkv import` has started over, and replaces this one") from None
+            raise AdminError("another `raftkv import` restarted the import and took over") from None
         if not options.follows:
             raise
         return None
     except (AdminError, CorruptFile, OSError, sqlite3.Error) as failure:
         now = await target.running_import()
-        if now is not None and now.id != running.id:  # another process has begun at the same time
+        if now is not None and now.id != running.id:  # another process started an import concurrently
             raise
-        if found and isinstance(failure, SpoolInUse):  # that process continues the import
+        if found and isinstance(failure, SpoolInUse):  # another process is running this import
             raise
         if now is not None and (now.parts or found):  # another process may be working on it
             raise AdminError(f"{failure}\n{_UNFINISHED}") from None
         await target.end(running)
-        raise AdminError(f"{failure}\nNo key was imported.") from None
+        raise AdminError(f"{failure}\nNo keys were imported.") from None
     except asyncio.CancelledError:
         reporter.message(_UNFINISHED)
         raise
 
 
 async def _check_same(source: Path | Source, running: RunningImport, options: ImportOptions) -> None:
-    """Raise AdminError unless this source and these options continue the unfinished import."""
+    """Raise AdminError unless `source` and `options` match the unfinished import `running`."""
     is_same = running.source == options.name_of(source)
-    if not is_same and isinstance(source, Source):  # the same data has another address after a failover
+    if not is_same and isinstance(source, Source):  # a failover changes the source's address
         infos = [await _info(master, "replication") for master in await masters_of(source)]
         known = {info.get(field) for info in infos for field in ("master_replid", "master_replid2")}
         is_same = any(
@@ -511,15 +511,13 @@ async def _check_same(source: Path | Source, running: RunningImport, options: Im
         )
     if not is_same:
         raise AdminError(
-            f"the import of {running.source} is unfinished. Continue that, or run `raftkv import abort`"
+            f"the import of {running.source} is unfinished; resume it or run `raftkv import abort`"
         )
-    if running.follows != options.follows:  # without --follow, it would end and lack the later writes
+    if running.follows != options.follows:  # without --follow, it would finish and miss later writes
         advice = (
-            "add --follow to continue it, or run `raftkv import finish`"
-            if running.follows
-            else "leave out --follow"
+            "add --follow to resume it, or run `raftkv import finish`" if running.follows else "omit --follow"
         )
-        raise AdminError(f"the import of {running.source} has begun with other options; {advice}")
+        raise AdminError(f"the import of {running.source} was started with different options; {advice}")
 
 
 def _new_id() -> bytes:
@@ -529,7 +527,7 @@ def _new_id() -> bytes:
 async def _copy_parts(
     source: Path | Source, target: Target, running: RunningImport, options: ImportOptions, reporter: Reporter
 ) -> int:
-    """Copy from the positions of `running` on, and end the import. Return the number of keys."""
+    """Import the remaining data from the positions in `running`, then finish. Return the key count."""
     masters = await _settled_masters(source) if isinstance(source, Source) else {}
     names = list(masters) or [_WHOLE]
     if not running.parts <= set(names):
@@ -559,7 +557,7 @@ async def _copy_parts(
 
 
 async def _still_running(target: Target, running: RunningImport) -> RunningImport:
-    """Return the import as it is now. Raises ImportEnded."""
+    """Fetch the current state of the import `running`. Raises ImportEnded if it is no longer active."""
     now = await target.running_import()
     if now is None or now.id != running.id or now.is_ending:
         raise ImportEnded
@@ -567,9 +565,9 @@ async def _still_running(target: Target, running: RunningImport) -> RunningImpor
 
 
 async def _watch(target: Target, running: RunningImport, parts: list[_Part], reporter: Reporter) -> None:
-    """Report the lag, and raise ImportEnded when another command ends the import.
+    """Report replication lag periodically, and raise ImportEnded when another command ends the import.
 
-    The parts notice the end only when they send a batch, which they never do for an idle source.
+    The part importers detect this only when they send a batch, which never happens with an idle source.
     """
     lags: deque[int] = deque(maxlen=_GROWING_COUNT + 1)
     last_sample_s = time.monotonic()
@@ -592,29 +590,29 @@ async def _watch(target: Target, running: RunningImport, parts: list[_Part], rep
             lags.append(lag_bytes)
             if len(lags) == lags.maxlen and [*lags] == sorted(set(lags)) and lags[0] > _GROWING_BYTES_MIN:
                 lags.clear()
-                reporter.message("the lag keeps growing: the source takes writes faster than raftkv can")
+                reporter.message("replication lag keeps growing; raftkv cannot keep up with the source")
 
 
 async def copy_users(source: Source, target: Target, reporter: Reporter) -> None:
-    """Copy the ACL users of a server, replacing those of the same names. Raises AdminError."""
+    """Copy the source's ACL users, overwriting users with the same name. Raises AdminError."""
     commands = await user_commands(source, target.user, reporter.message)
     for command in commands:
         await target.first.on_any(*command)
     if commands:
         reporter.message(f"users copied: {len(commands)}")
-    # They may be the cluster's own, so they are not deleted.
+    # Other users may have been created directly in raftkv, so they are not deleted.
     expected = {b"default", target.user.encode(), *(command[2] for command in commands)}
     if others := sorted(set(await target.first.on_any("ACL", "USERS")) - expected):
-        reporter.message(f"raftkv keeps users that were not copied now: {', '.join(map(quoted, others))}")
+        reporter.message(f"keeping existing raftkv users: {', '.join(map(quoted, others))}")
 
 
-# -- ending -----------------------------------------------------------------------------------------
+# -- finishing and aborting -------------------------------------------------------------------------
 
 
 async def finish(
     source: Source | None, target: Target, reporter: Reporter, *, timeout_seconds: float
 ) -> None:
-    """End the import once the source takes no writes, and the cluster has all. Without `source`, at once."""
+    """Finish the import once `source` is idle and fully replicated, or immediately if `source` is None."""
     try:
         running = await target.running_import()
     except ForeignImport:
@@ -629,7 +627,7 @@ async def finish(
         while reason := await _reason_to_wait(source, target, running):
             if time.monotonic() > deadline_s:
                 raise AdminError(
-                    f"not finished after {timeout_seconds:g} s, and the import goes on: {reason}"
+                    f"timed out after {timeout_seconds:g} s; the import is still in progress: {reason}"
                 )
             reporter.waiting(reason)
         await _check_maxmemory(target)
@@ -638,35 +636,34 @@ async def finish(
 
 
 async def _check_maxmemory(target: Target) -> None:
-    """Raise AdminError if the end of the import would evict keys, or leave a cluster that refuses writes."""
+    """Raise AdminError if a shard exceeds maxmemory, since finishing would cause evictions or OOM errors."""
     for number, client in target.clients.items():
-        await client.on_any(
-            "RAFT", "IMPORT", "STATE"
-        )  # unlike INFO, this waits until a follower is up to date
+        # Unlike INFO, this waits until a follower is up to date.
+        await client.on_any("RAFT", "IMPORT", "STATE")
         memory = info_fields((await client.on_any("INFO", "memory")).decode())
         if 0 < int(memory["maxmemory"]) < (used_bytes := int(memory["used_memory"])):
             where = "raftkv" if number == NO_SHARD else f"shard {number}"
             raise AdminError(
-                f"the data has {_size_text(used_bytes)} in {where}, which exceeds maxmemory."
-                " Raise that with CONFIG SET, or accept evictions or -OOM with `raftkv import finish --force`"
+                f"the data uses {_size_text(used_bytes)} in {where}, which exceeds maxmemory. Raise the"
+                " limit with CONFIG SET, or accept evictions or -OOM with `raftkv import finish --force`"
             )
 
 
 async def _reason_to_wait(source: Source, target: Target, running: RunningImport) -> str:
-    """Watch the source for a moment. Return "" if it had no writes, and the cluster has all earlier ones.
+    """Return why the import cannot finish yet, or "" if the source is idle and fully replicated.
 
-    The offset alone can't show that writes have stopped, because expiry and PING move it too.
+    The replication offset alone cannot show that writes have stopped, since expiry and PING also advance it.
     """
     masters = await _settled_masters(source)
     before = {part: await _info(master, "persistence", "replication") for part, master in masters.items()}
     await asyncio.sleep(_QUIET_SECONDS)
     running = await _still_running(target, running)
     if not running.parts <= masters.keys():
-        return "the source has other slots than it had; start `raftkv import --follow` again"
+        return "the source's slot assignment has changed; rerun `raftkv import --follow`"
     for part, master in masters.items():
         info = before[part]
         if info.get("role") != "master":
-            raise AdminError(f"{master} is a replica, which may lag; name the master")
+            raise AdminError(f"{master} is a replica and may be lagging; specify the master")
         position = earliest(running.positions_of(part).values())
         if position is None or position.snapshot:
             return f"the snapshot of {master} is not imported yet"
@@ -675,21 +672,21 @@ async def _reason_to_wait(source: Source, target: Target, running: RunningImport
             after.get(name) != info.get(name)
             for name in ("rdb_changes_since_last_save", "rdb_last_save_time")
         ):
-            return f"{master} still takes writes; stop its clients"
+            return f"{master} is still receiving writes; stop its clients"
         if position.history != info.get("master_replid"):
-            return f"the import does not follow {master}"
+            return f"the import is not replicating from {master}"
         if (lag_bytes := int(info["master_repl_offset"]) - position.offset) > 0:
-            return f"the lag behind {master} is {_size_text(lag_bytes)}; `raftkv import --follow` must run"
+            return f"the lag behind {master} is {_size_text(lag_bytes)}; is `raftkv import --follow` running?"
     return ""
 
 
 async def abort(target: Target) -> str:
-    """End the import, and delete its keys and functions. Return the name of its source. Raises AdminError."""
+    """Abort the import and delete its keys and functions. Return the source name. Raises AdminError."""
     if (running := await target.running_import()) is None:
         raise AdminError("no import is in progress")
     if running.is_ending:
         raise AdminError(
-            "the import has ended on some shards, where clients can write; run `raftkv import finish --force`"
+            "some shards already finished the import and accept writes; run `raftkv import finish --force`"
         )
     await target.end(await target.reset(running, _new_id() + _ABORTED))
     return running.source
@@ -705,9 +702,9 @@ async def check(
     reporter: Reporter,
     on_finding: Callable[[str], None],
 ) -> tuple[int, int]:
-    """Describe each key or user that can't be imported exactly to `on_finding`, and change nothing.
+    """Do a dry run, calling `on_finding` for each key or user that cannot be imported exactly.
 
-    Return the number of keys, and how many can't be imported. Raises AdminError, CorruptFile, OSError.
+    Return the total and unsupported key counts. Raises AdminError, CorruptFile, OSError.
     """
     keys_count = 0
     blockers_count = 0

@@ -1,16 +1,16 @@
 """`raftkv import --merge`: restores keys into a live cluster, as an ordinary client that runs a Lua script.
 
-The cluster keeps no state for a merge, so the process may be killed at any time. Each key changes in one
-atomic step. A short string needs only a SET. Any other value is built under a temporary name in the key's
-slot, and then renamed, because a script that fails keeps its earlier writes.
+The cluster keeps no state for a merge, so the process can be killed at any time. Each key is replaced
+atomically. A small string needs only a SET. Any other value is built under a temporary name in the key's
+slot and then renamed, because a failed script does not roll back its earlier writes.
 
-A large value takes several requests, the *parts*. Each part renames the temporary key too:
+A large value is sent in *chunks*, one per request. Each chunk also renames the temporary key:
 
-    raftkv-restore:{tag}:ID:0  --part 1-->  ...:ID:1  --part 2-->  ...:ID:2  --last part-->  the key
+    raftkv-restore:{tag}:ID:0  --chunk 1-->  ...:ID:1  --chunk 2-->  ...:ID:2  --last chunk-->  the key
 
-So a key named ID:n holds exactly the first n parts, and a part runs only if it finds its predecessor's key.
-If that key was evicted or has expired, or if the part has already run before an unknown outcome,
-the value is rebuilt with a new ID. Temporary keys have a TTL, so those of a killed process disappear.
+A key named ID:n thus holds exactly the first n chunks, and a chunk runs only if its predecessor's key exists.
+If that key was evicted or expired, or if the chunk already ran but its reply was lost, the value is rebuilt
+under a new ID. Temporary keys have a TTL, so they are cleaned up even if the process is killed.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from raftkv.server.core.resp.replies import quoted
 from raftkv.server.rdb.file_reader import Command, RdbReader, Record
 
 TEMPORARY_PREFIX: Final = b"raftkv-restore:"
-#: Each part renews this TTL. It has to outlast a failover.
+#: Each chunk renews this TTL, which must outlast a failover.
 TEMPORARY_TTL_MS: Final = 60_000
-#: A part, or a batch of small keys, ends at this size. Other clients wait while the script runs.
+#: Target size of a chunk or a batch of small keys. Other clients are blocked while the script runs.
 _REQUEST_BYTES: Final = 64 << 10
 #: Lua can pass at most 8,000 arguments to a command.
 _ENTRY_FIELDS_MAX: Final = 3990
@@ -48,8 +48,8 @@ _RETRY_SECONDS: Final = 0.2
 #: If a shard has no leader for this long, check whether it still owns its slots.
 _LEADER_SECONDS: Final = 10
 
-#: ARGV has 1 for --keep-existing or else 0, and then `_Part.arguments` of each part. The reply has an outcome
-#: for each part, and ends at the first error. No keys are declared, so that a batch can span slots.
+#: ARGV is the --keep-existing flag (1 or 0), then `_Part.arguments` for each chunk. The reply has one outcome
+#: per chunk and stops at the first error. No keys are declared, so that a batch can span slots.
 _SCRIPT: Final = """
 local keeps_existing = ARGV[1] == '1'
 local time = redis.call('TIME')
@@ -104,7 +104,7 @@ class _Part:
     name: bytes
     next_name: bytes
     is_first: bool
-    #: Without their key argument.
+    #: The key argument is omitted from these commands.
     commands: list[Command]
 
     def arguments(self) -> Command:
@@ -115,7 +115,7 @@ class _Part:
 
 
 def _parts_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Part]:
-    """Yield the parts that restore a key under a new ID. An unsupported key gets no last part."""
+    """Yield the chunks that rebuild a key under a new temporary name, omitting the last if unsupported."""
     prefix = b"%b{%b}:%b:" % (TEMPORARY_PREFIX, tag_of(slot_of(key)), secrets.token_hex(8).encode())
     part = _Part(record.db, key, record.expires_ms, prefix + b"0", key, is_first=True, commands=[])
     parts_count = 0
@@ -158,9 +158,9 @@ def _parts_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Part]:
 async def merge(
     source: Path | Source, target: Target, options: ImportOptions, reporter: Reporter
 ) -> Imported:
-    """Restore the keys of an RDB file or a server into a cluster that keeps serving.
+    """Merge the keys from an RDB file or a server into a live cluster.
 
-    Raises AdminError, CorruptFile, OSError. Each key is then either unchanged or completely restored.
+    Raises AdminError, CorruptFile, OSError. After a failure, each key is either unchanged or fully restored.
     """
     limits = await target.limits()
     limits = limits._replace(rounds_numbers=options.rounds_numbers, entry_fields_max=_ENTRY_FIELDS_MAX)
@@ -169,23 +169,23 @@ async def merge(
     if isinstance(source, Source) and not options.keeps_existing:
         await copy_users(source, target, reporter)
     if expired_count := merger.outcomes[b"expired"]:
-        reporter.message(f"skipped {expired_count:,} keys that have expired")
+        reporter.message(f"skipped {expired_count:,} expired keys")
     if lost_count := merger.outcomes[b"lost"]:
         raise AdminError(
             f"{lost_count:,} large keys could not be restored, probably because of eviction."
-            " Raise maxmemory, and repeat the command"
+            " Raise maxmemory and rerun the command"
         )
     return Imported(options.name_of(source), merger.outcomes[b"done"], merger.outcomes[b"kept"])
 
 
 class _Merger:
-    """Sends small keys in batches, and large keys part by part."""
+    """Restores RDB records into a live cluster: small keys in batches, and large keys in chunks."""
 
     def __init__(self, target: Target, options: ImportOptions, reporter: Reporter) -> None:
         self._target = target
         self._options = options
         self._reporter = reporter
-        #: The number of keys, by the outcome of their last part.
+        #: Key counts by the outcome of each key's last chunk.
         self.outcomes: Counter[bytes] = Counter()
         self._batch: list[_Part] = []
         self._batch_bytes = 0
@@ -211,7 +211,7 @@ class _Merger:
                 await client.on_leader(*command)
 
     async def _restore_key(self, reader: RdbReader, record: Record, key: bytes) -> None:
-        """Add a small key to the batch, or build a large one now. Read the record to its end."""
+        """Add a small key to the batch, or restore a large key immediately. Consumes the whole record."""
         for attempt in range(_BUILD_ATTEMPTS_MAX):
             if attempt:
                 self._reporter.message(f"rebuilding {quoted(key)}, because its temporary key was lost")
@@ -230,7 +230,7 @@ class _Merger:
             if outcome != b"lost":
                 break
         else:
-            self._reporter.message(f"the key {quoted(key)} (database {record.db}) was not restored")
+            self._reporter.message(f"key {quoted(key)} (database {record.db}) was not restored")
         self.outcomes[outcome] += 1
 
     async def _flush(self, reader: RdbReader) -> None:
@@ -239,7 +239,7 @@ class _Merger:
         self._batch_bytes = 0
 
     async def _send(self, parts: list[_Part], reader: RdbReader) -> list[bytes]:
-        """Run each part on the shard that serves its key. Return the outcomes, in any order."""
+        """Apply each chunk on the shard that serves its key. Return the outcomes, in any order."""
         detail = f"{self.outcomes[b'done']:,} keys"
         self._reporter.progress("restoring", reader.offset, reader.size_bytes, unit=BYTES, detail=detail)
         outcomes = []
@@ -259,8 +259,8 @@ class _Merger:
                 for part, reply in zip(share, replies, strict=True):
                     if isinstance(reply, Exception):
                         raise AdminError(
-                            f"the key {quoted(part.key)} (database {part.db}) was not restored: {reply}\n"
-                            "Each key is either unchanged or restored. Fix the cause, and repeat the command."
+                            f"key {quoted(part.key)} (database {part.db}) was not restored: {reply}\n"
+                            "Each key is either unchanged or restored. Fix the cause and rerun the command."
                         )
                     if reply == b"moved":
                         parts.append(part)
@@ -269,10 +269,10 @@ class _Merger:
             if not parts:
                 return outcomes
             await asyncio.sleep(_RETRY_SECONDS)
-        raise AdminError(f"no shard serves the key {quoted(parts[0].key)}; see `raftkv shard list`")
+        raise AdminError(f"no shard serves key {quoted(parts[0].key)}; see `raftkv shard list`")
 
     async def _try_on_shard(self, number: int, parts: list[_Part]) -> list[bytes | Exception] | None:
-        """Run the script at most once, and return its reply. None if the parts have to be sent again."""
+        """Run the merge script at most once on a shard. Return its reply, or None if it must be retried."""
         client = self._target.clients[number]
         try:
             await asyncio.wait_for(client.members(), _LEADER_SECONDS)

@@ -1,6 +1,6 @@
-"""Finds the shards of a cluster, and decides which of them run a command of an import.
+"""Discovers a cluster's shards, and routes imported commands to them.
 
-To import and compare, a cluster that is not sharded is one shard with all slots.
+Import and compare treat an unsharded cluster as a single shard that owns all slots.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftkv.server.rdb.imports import IF_JSON
 from raftkv.server.server import build_table
 from raftkv.server.sharding.state.table import is_partition
 
-#: The number of a cluster that is not sharded, as in the setting `shard`.
+#: The shard number of an unsharded cluster, as in the `shard` setting.
 NO_SHARD: Final = 0
 
 
@@ -31,12 +31,12 @@ NO_SHARD: Final = 0
 class Shard:
     number: int
     slots: SlotRanges
-    #: The node that was asked comes first. In the other shards, the leader comes last.
+    #: The queried node comes first. In the other shards, the leader comes last.
     nodes: tuple[Address, ...]
 
 
 async def ask_shards(cluster: ClusterClient) -> list[Shard]:
-    """Return the shards, ordered by number. Raises AdminError."""
+    """Fetch the cluster's shards, ordered by number. Raises AdminError."""
     view = await fetch_view(cluster)
     asked = cluster.node
     if view is None:
@@ -47,12 +47,12 @@ async def ask_shards(cluster: ClusterClient) -> list[Shard]:
         nodes.sort(key=lambda node: node != asked)
         shards.append(Shard(shard.number, shard.slots, tuple(nodes)))
     if shards[0].number != FIRST_SHARD or not is_partition(shard.slots for shard in shards):
-        raise AdminError(f"{asked} has not heard from all shards; see `raftkv shard list`")
+        raise AdminError(f"{asked} has not discovered all shards; see `raftkv shard list`")
     return shards
 
 
 async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run coroutines until all have returned, or raise the first failure."""
+    """Run coroutines concurrently. If one fails, cancel the rest and raise its exception."""
     try:
         async with asyncio.TaskGroup() as group:
             for work in works:
@@ -71,24 +71,24 @@ def slot_owners(slots: dict[int, SlotRanges]) -> list[int]:
 
 
 class Unroutable(Exception):
-    """No shard can run a command alone. The message gives the reason."""
+    """A command cannot be routed to a single shard. The message gives the reason."""
 
 
 class Router:
-    """Spreads commands over the shards.
+    """Routes imported commands to the shards that own their keys.
 
-    A transaction is spread too. Each of its commands depends only on the earlier ones of its own slot, and
-    those keep their order. So the final state is right, and only readers can notice.
+    Transactions are split across shards too. Each command depends only on earlier commands for the same slot,
+    whose order is preserved, so the final state is correct and the split is visible only to readers.
     """
 
     def __init__(self, slots: dict[int, SlotRanges]) -> None:
-        """`slots` has those of each shard."""
+        """`slots` maps each shard number to the slots that the shard owns."""
         self._numbers = list(slots)
         self.table = build_table()
         self._owners = slot_owners(slots)
 
     def shares_of(self, batch: list[Step]) -> dict[int, list[Step]]:
-        """Return the steps for each shard. The parts of a step all have its place. Raises Unroutable."""
+        """Split a batch by shard. A step that is split keeps its position on each. Raises Unroutable."""
         if self._numbers == [NO_SHARD]:
             return {NO_SHARD: batch}
         shares: dict[int, list[Step]] = {number: [] for number in self._numbers}
@@ -99,13 +99,13 @@ class Router:
         return shares
 
     def _route(self, db: int, command: Command) -> Iterator[tuple[int, int, Command]]:
-        """Yield shards, databases and commands that together do the same."""
+        """Split a command into equivalent single-shard commands. Yield (shard, database, command)."""
         name = command[0].lower()
         if name == b"flushall":
             for each in range(DATABASE_COUNT):
                 yield from self._route(each, [b"FLUSHDB"])
         elif len(dbs := _databases_of(name, db, command)) > 1 and 0 in dbs:
-            raise Unroutable("with shards, no command can use database 0 together with another one")
+            raise Unroutable("in a sharded cluster, a command cannot span database 0 and another database")
         elif name == b"function" or (name == b"flushdb" and db == 0):
             for number in self._numbers:
                 yield number, 0, command
@@ -120,10 +120,10 @@ class Router:
             command = command[1:]
         spec = self.table.find(command)
         if spec is None or not spec.accepts(len(command)):
-            return FIRST_SHARD  # it refuses the command, and says why
+            return FIRST_SHARD  # let the shard reject the command with its own error
         slots = set(map(slot_of, keys_of(spec, command)))
         if len(slots) > 1:
-            raise Unroutable("with shards, its keys must be in one slot; give them a common hash tag")
+            raise Unroutable("in a sharded cluster, its keys must be in one slot; use a common hash tag")
         return self._owners[slots.pop()] if slots else FIRST_SHARD
 
 
@@ -135,7 +135,7 @@ def _databases_of(name: bytes, db: int, command: Command) -> set[int]:
 
 
 def destination_db(name: bytes, db: int, command: Command) -> int:
-    """Return the database to which a command writes if `db` is selected. `name` is in lower case."""
+    """Return the database that a command writes to if `db` is selected. `name` must be lowercase."""
     if name == b"move":
         return int(command[2])
     if name == b"copy" and b"db" in (options := [word.lower() for word in command[3:]]):
@@ -144,7 +144,10 @@ def destination_db(name: bytes, db: int, command: Command) -> int:
 
 
 def _by_key(name: bytes, command: Command) -> list[Command]:
-    """Split a command that treats each key alone. A master sends a conditional one only if it took effect."""
+    """Split DEL, UNLINK and the MSET variants into one command per key. Other commands are unchanged.
+
+    Conditions are dropped, because a master replicates a conditional command only if it took effect.
+    """
     if name in (b"del", b"unlink"):
         return [[command[0], key] for key in command[1:]]
     if name in (b"mset", b"msetnx"):

@@ -1,4 +1,4 @@
-"""Connects to the Redis or Valkey server that a URL names, and finds the masters of a Redis Cluster."""
+"""Connects to a Redis or Valkey server by URL, and discovers the masters of a Redis Cluster."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from raftkv.admin.connection import (
 )
 from raftkv.engine.config.settings import ConfigError
 
-#: Longest wait for the replies to one batch of requests.
+#: Timeout for the replies to one batch of requests.
 ANSWER_SECONDS_MAX: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A Redis or Valkey server, with the credentials for it. As a text, it is only HOST:PORT."""
+    """The address and credentials of a Redis or Valkey server. `str()` shows only HOST:PORT."""
 
     address: Address
-    #: "" if the URL names none. Redis before 6 has no users.
+    #: Empty if the URL has no user name. Redis before 6 has no users.
     user: str = ""
     password: str = field(default="", repr=False)
-    #: The slots of a master of a Redis Cluster, as found by `masters_of`. Otherwise empty.
+    #: The slots of a Redis Cluster master, as found by `masters_of`. Otherwise empty.
     slots: tuple[range, ...] = ()
-    #: The id of such a master in its cluster.
+    #: The node id of a Redis Cluster master.
     node_id: str = ""
 
     def __str__(self) -> str:
@@ -43,7 +43,7 @@ class Source:
 
 
 def source_of(url: str, environ: Mapping[str, str]) -> Source:
-    """Parse a URL. If it has no password, take the one in the environment. Raises ConfigError."""
+    """Parse a source URL, falling back to the environment for the password. Raises ConfigError."""
     parsed = parse_url(url, source="the URL", password_variable=SOURCE_PASSWORD_VARIABLE)
     try:
         tls = client_context(**parsed.tls_files) if parsed.has_tls else None
@@ -63,33 +63,33 @@ class SourceClient(NodeClient):
         self.source = source
 
     async def ask(self, *requests: bytes, seconds_max: float = ANSWER_SECONDS_MAX) -> list[Any]:
-        """As `NodeClient.ask`, but without PasswordRefused, which would prompt for raftkv's password."""
+        """Send a pipeline. PasswordRefused becomes AdminError, to avoid a prompt for raftkv's password."""
         try:
             return await super().ask(*requests, seconds_max=seconds_max)
         except PasswordRefused as refusal:
-            raise AdminError(f"{refusal} Give it in the URL or in {SOURCE_PASSWORD_VARIABLE}.") from None
+            raise AdminError(f"{refusal} Set it in the URL or in {SOURCE_PASSWORD_VARIABLE}.") from None
 
     async def call(self, *words: str | bytes | int) -> Any:
-        """Send one request and return its reply. Raises AdminError, also if the reply is an error."""
+        """Send one request and return its reply. Raises AdminError on failure or an error reply."""
         (reply,) = await self.ask(encode_request(*words))
         if isinstance(reply, hiredis.ReplyError):
-            raise AdminError(f"{self.source} answers {words[0]!s} with: {reply}")
+            raise AdminError(f"{words[0]!s} failed on {self.source}: {reply}")
         return reply
 
     async def info(self, section: str) -> dict[str, str]:
-        """Return the fields of a section of INFO. Raises AdminError."""
+        """Return the fields of an INFO section. Raises AdminError."""
         return info_fields((await self.call("INFO", section)).decode(errors="replace"))
 
 
 async def masters_of(source: Source) -> list[Source]:
-    """Return the masters that have slots, ordered by their first slot, or `[source]` if it is no cluster.
+    """Return the Redis Cluster masters that own slots, in slot order, or `[source]` if it is standalone.
 
     Raises AdminError.
     """
     with contextlib.closing(SourceClient(source)) as client:
         server = await client.info("server")
         if "sentinel" in (server.get("redis_mode"), server.get("server_mode")):
-            raise AdminError(f"{source} is a Sentinel; name the master that it reports")
+            raise AdminError(f"{source} is a Sentinel; specify the master that it monitors")
         if (await client.info("cluster")).get("cluster_enabled") != "1":
             return [source]
         rows = await client.call("CLUSTER", "SLOTS")

@@ -1,7 +1,7 @@
-"""Receives a master's snapshot and replication stream (redis PSYNC), and keeps them on the local disk.
+"""Receives a master's snapshot and replication stream (redis PSYNC), and spools them to local disk.
 
-A master drops a replica that reads too slowly. So the data is stored as fast as it arrives, and is imported
-from the disk. An offset is the number of bytes of the stream before a place, as in Redis's INFO.
+A master disconnects a replica that reads too slowly, so the data is stored as fast as it arrives and imported
+from disk. Offsets are replication offsets in bytes, as in Redis's INFO.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from raftkv.admin.reporter import BYTES, Reporter
 from raftkv.migrate.batches import BATCH_BYTES, MustStartOver
 from raftkv.migrate.source import Source, SourceClient
 
-#: A master sends something every 10 s by default, unless its clients are paused (redis repl-timeout).
+#: Read timeout (redis repl-timeout). A master pings every 10 s by default, unless its clients are paused.
 _SILENCE_SECONDS_MAX: Final = 60.0
 _RETRY_SECONDS: Final = 0.5
 _ACK_SECONDS: Final = 1.0
-#: The master is not ready yet.
+#: Errors from a master that is not ready yet.
 _RETRIED_ERRORS: Final = (b"-LOADING", b"-NOMASTERLINK", b"-MASTERDOWN", b"-BUSY")
-#: Another node of a Redis Cluster has the key now, or soon will.
+#: Errors for a key that has moved, or is moving, to another Redis Cluster node.
 _REDIRECTIONS: Final = (b"-MOVED", b"-ASK", b"-CLUSTERDOWN")
-#: Valkey sends its newer types only to a replica of such a version. Redis answers with an error.
+#: Valkey sends its newer types only to replicas that report a recent version. Redis replies with an error.
 _HANDSHAKE: Final = (
     encode_request("REPLCONF", "capa", "eof", "capa", "psync2"),
     encode_request("REPLCONF", "version", "9.1.0"),
 )
-#: The source must not rely on this replica. With the offset 0, it never counts for WAIT or FAILOVER. And the
-#: handshake names no port, so Sentinel can't reach it, and never promotes it.
+#: The source must not rely on this replica. Acknowledging offset 0 keeps it from counting for WAIT or
+#: FAILOVER, and because the handshake announces no port, Sentinel cannot reach or promote it.
 _ACK: Final = encode_request("REPLCONF", "ACK", 0)
 
 _SCHEMA: Final = """
@@ -49,17 +49,17 @@ CREATE TABLE IF NOT EXISTS stream (end INTEGER PRIMARY KEY, data BLOB);
 
 
 class SpoolInUse(AdminError):
-    """Another process has opened the files."""
+    """Another import process has the spool files open."""
 
 
 class Spool:
-    """The files of one master: its snapshot, and the part of its stream that is not imported yet.
+    """An on-disk buffer for one master's snapshot and the replication data that is not imported yet.
 
-    The stream is in SQLite, so a crash of the machine can shorten it, but can't damage it.
+    The stream is stored in SQLite, so a machine crash can truncate it but cannot corrupt it.
     """
 
     def __init__(self, directory: Path, part: str, import_id: bytes) -> None:
-        """Open the files. Those of another import are emptied. Raises AdminError, OSError."""
+        """Open or create the spool, discarding data from any other import. Raises AdminError, OSError."""
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.snapshot_path = directory / f"{part}.rdb"
         self._path = directory / f"{part}.sqlite"
@@ -69,16 +69,16 @@ class Spool:
             self._database.executescript(_SCHEMA)
         except sqlite3.Error as failure:
             if failure.sqlite_errorcode == sqlite3.SQLITE_BUSY:
-                raise SpoolInUse(f"another `raftkv import` is running, and uses {directory}") from None
-            raise AdminError(f"{self._path} can't be used: {failure}") from None
+                raise SpoolInUse(f"another `raftkv import` is running in {directory}") from None
+            raise AdminError(f"failed to open {self._path}: {failure}") from None
         origin = self._database.execute("SELECT * FROM origin WHERE import_id = ?", (import_id,)).fetchone()
         (end,) = self._database.execute("SELECT max(end) FROM stream").fetchone()
         #: "" until the snapshot is complete.
         self.replication_id: str = origin[1] if origin else ""
-        #: Where the stream continues the snapshot, and where its stored part ends.
+        #: The replication offsets of the snapshot and of the end of the spooled stream.
         self.snapshot_offset: int = origin[2] if origin else 0
         self.end: int = end if origin and end else self.snapshot_offset
-        #: Set when the snapshot is complete, and when the stream grows or gets another id.
+        #: Set when the snapshot is complete, the stream grows, or the replication id changes.
         self.has_news = asyncio.Event()
 
     def begin_stream(self, replication_id: str, offset: int) -> None:
@@ -91,7 +91,7 @@ class Spool:
         self.has_news.set()
 
     def rename_stream(self, replication_id: str) -> None:
-        """Note the id under which the stream continues after a failover."""
+        """Record the stream's new replication id after a failover."""
         with self._database as database:
             database.execute("UPDATE origin SET replication_id = ?", (replication_id,))
         self.replication_id = replication_id
@@ -104,11 +104,11 @@ class Spool:
         self.has_news.set()
 
     def has(self, offset: int) -> bool:
-        """True if the stream is stored from this offset on."""
+        """True if the spool contains the replication stream starting at `offset`."""
         return bool(self.replication_id) and (offset == self.end or bool(self.read(offset)))
 
     def read(self, offset: int) -> bytes:
-        """Return the stream from this offset on, about as much as a batch takes."""
+        """Return about one batch of the replication stream, starting at `offset`."""
         data = bytearray()
         for end, chunk in self._database.execute(
             "SELECT * FROM stream WHERE end > ? ORDER BY end", (offset,)
@@ -120,7 +120,7 @@ class Spool:
         return bytes(data)
 
     def drop_before(self, offset: int) -> None:
-        """Forget what is imported. The last piece stays, because it tells where the stream ends."""
+        """Delete the stream before `offset`. The last chunk is kept because it records the end offset."""
         with self._database as database:
             database.execute("DELETE FROM stream WHERE end < ?", (offset,))
 
@@ -128,7 +128,7 @@ class Spool:
         self._database.close()
 
     def delete(self) -> None:
-        """Close and delete the files, and the directory if it is empty then."""
+        """Close and delete the spool files, and remove their directory if it is empty."""
         self.close()
         self._path.unlink(missing_ok=True)
         self.snapshot_path.unlink(missing_ok=True)
@@ -147,20 +147,20 @@ class Receiver:
         reporter: Reporter,
         copied_offset: int = 0,
     ) -> None:
-        """`find_master` returns the master to ask after the connection was lost.
+        """Prepare to replicate from `master`. After a disconnect, `find_master` returns the current master.
 
-        The cluster may have JSON documents from as late as `copied_offset`, even if the spool was lost.
+        The cluster may hold JSON documents as recent as `copied_offset`, even if the spool was lost.
         """
         self._copied_offset = copied_offset
         self._spool = spool
         self._master = master
         self._find_master = find_master
         self._reporter = reporter
-        #: Why there is no connection, or "".
+        #: The current connection error, or "".
         self.trouble = ""
 
     async def run(self, *, follows: bool) -> None:
-        """Receive the snapshot unless the spool has had one. If `follows`, go on until cancelled.
+        """Receive a snapshot if none was received yet. With `follows`, keep replicating until canceled.
 
         Raises AdminError, MustStartOver.
         """
@@ -188,25 +188,25 @@ class Receiver:
         writer.write(encode_request("PSYNC", *wanted))
         answer = await self._line(reader)
         if answer.startswith(_RETRIED_ERRORS):
-            raise ConnectionBroken(str(self._master), f"answers {answer[1:].decode(errors='replace')}")
+            raise ConnectionBroken(str(self._master), f"returned {answer[1:].decode(errors='replace')}")
         self.trouble = ""
         match answer.decode(errors="replace").split():
             case ["+CONTINUE", *new_id] if spool.replication_id:
                 if new_id and new_id[0] != spool.replication_id and spool.end < self._copied_offset:
-                    raise MustStartOver(f"{self._master} may lack writes that were copied before a failover")
+                    raise MustStartOver(f"{self._master} may have lost already imported writes in a failover")
                 spool.rename_stream(new_id[0] if new_id else spool.replication_id)
             case ["+FULLRESYNC", _, _] if spool.replication_id:
                 raise MustStartOver(
-                    f"{self._master} has restarted, or no longer has the writes since the connection was lost"
-                    " (a larger repl-backlog-size keeps them longer)"
+                    f"{self._master} requires a full resync because it restarted or its replication backlog"
+                    " overflowed (consider a larger repl-backlog-size)"
                 )
             case ["+FULLRESYNC", replication_id, offset] if offset.isdecimal():
                 await self._receive_snapshot(reader)
                 spool.begin_stream(replication_id, int(offset))
             case words:
                 raise AdminError(
-                    f"{self._master} answers PSYNC with: {' '.join(words).lstrip('-')}."
-                    " If it allows no replicas, import an RDB file instead"
+                    f"PSYNC failed on {self._master}: {' '.join(words).lstrip('-')}."
+                    " If the server does not allow replicas, import an RDB file instead"
                 )
         if follows:
             acknowledging = asyncio.create_task(_acknowledge(writer))
@@ -217,11 +217,15 @@ class Receiver:
                 acknowledging.cancel()
 
     async def _receive_snapshot(self, reader: asyncio.StreamReader) -> None:
-        """It begins with `$size`, or with `$EOF:mark`. Then it ends with the mark, until we send an ACK."""
+        """Receive the master's RDB snapshot into the spool.
+
+        The transfer starts with `$size`, or with `$EOF:mark` if it is diskless. A diskless transfer ends with
+        the mark, after which the master sends nothing until it receives an ACK.
+        """
         header = await self._line(reader)
         mark = header[5:] if header.startswith(b"$EOF:") else b""
         if not mark and not header[1:].isdigit():
-            raise ConnectionBroken(str(self._master), f"has sent no snapshot: {header[:200]!r}")
+            raise ConnectionBroken(str(self._master), f"did not send a snapshot: {header[:200]!r}")
         received_bytes = 0
         tail = b""
         task = f"receiving from {self._master}"
@@ -238,7 +242,7 @@ class Receiver:
             await asyncio.to_thread(os.fsync, file.fileno())
 
     async def _line(self, reader: asyncio.StreamReader) -> bytes:
-        """Return the next line. A master sends empty ones while it prepares the snapshot."""
+        """Read the next line, skipping the empty keepalive lines that precede a snapshot."""
         while not (line := (await self._received(reader.readline())).strip()):
             pass
         return line
@@ -248,33 +252,36 @@ class Receiver:
             async with asyncio.timeout(_SILENCE_SECONDS_MAX):
                 if data := await reading:
                     return data
-            reason = "has closed the connection"
+            reason = "closed the connection"
         except TimeoutError:
-            reason = f"has sent nothing for {_SILENCE_SECONDS_MAX:g} s"
+            reason = f"sent no data for {_SILENCE_SECONDS_MAX:g} s"
         except (OSError, ValueError) as failure:
-            reason = f"can't be read: {failure}"
+            reason = f"is unreachable: {failure}"
         raise ConnectionBroken(str(self._master), reason)
 
 
 class KeyReader:
-    """Reads keys of the master whose stream a `Receiver` stores in the spool.
+    """Reads keys directly from the master that a `Receiver` is replicating from.
 
-    Replies are returned only once the spool has every write that they show. Otherwise a failover could lose
-    such a write unnoticed. This way, a successor that lacks it refuses to continue the stream.
+    Replies are held back until the spool contains every write that they reflect. If a failover then loses
+    such a write, the new master rejects the partial resync, so the loss cannot go unnoticed.
     """
 
     def __init__(self, spool: Spool, master: Source, find_master: Callable[[], Awaitable[Source]]) -> None:
         self._spool = spool
         self._client = SourceClient(master)
         self._find_master = find_master
-        #: Why the current requests are being repeated, or "".
+        #: The error that is causing the current requests to be retried, or "".
         self.trouble = ""
 
     def close(self) -> None:
         self._client.close()
 
     async def ask(self, requests: list[list[bytes]]) -> tuple[list[Any], int]:
-        """Return the replies, and the stream's offset after them. Raises AdminError, MustStartOver."""
+        """Send a pipeline. Return its replies and the replication offset after them.
+
+        Retries on connection errors. Raises AdminError, MustStartOver.
+        """
         while True:
             try:
                 answer = await self._ask_once(requests)
@@ -295,9 +302,9 @@ class KeyReader:
         for reply in replies:
             error = f"-{reply}".encode() if isinstance(reply, hiredis.ReplyError) else b""
             if error.startswith(_RETRIED_ERRORS + _REDIRECTIONS):
-                raise ConnectionBroken(master, f"answers {reply}")
+                raise ConnectionBroken(master, f"returned {reply}")
         if not isinstance(text := replies.pop(), bytes):
-            raise AdminError(f"{master} answers INFO with: {text}")
+            raise AdminError(f"INFO failed on {master}: {text}")
         info = info_fields(text.decode(errors="replace"))
         offset = int(info["master_repl_offset"])
         while info["master_replid"] == spool.replication_id and offset >= known_offset:
@@ -305,7 +312,7 @@ class KeyReader:
                 return replies, offset
             spool.has_news.clear()
             await spool.has_news.wait()
-        raise ConnectionBroken(master, "does not have the stream that is being imported")
+        raise ConnectionBroken(master, "does not have the replication stream that is being imported")
 
 
 async def _acknowledge(writer: asyncio.StreamWriter) -> None:

@@ -1,17 +1,17 @@
-"""Finds the shards of the cluster that receives an import, and sends RAFT IMPORT to them.
+"""Discovers the shards of an import's target cluster, and sends RAFT IMPORT to them.
 
-`server.rdb.imports` describes that command. Repeating it does no harm.
+The command is idempotent; see `server.rdb.imports`.
 
-Each shard has its own row for the import, with its own positions. The row of the first shard decides: that
-shard begins first, is reset first, and ends last. No batch is sent until all shards have the same id. So the
-rows show which step was interrupted:
+Each shard has its own import state, with its own positions. The first shard is authoritative: it starts first,
+is reset first, and finishes last. No batch is sent until all shards have the same import id, so their states
+show which step was interrupted:
 
-    a shard's row                                      the next process
-    has another id of the same import                  resets it
-    is of another import, which a restore brings back  stops; only `finish --force` ends that
-    is missing, and no shard has a position            begins there
-    is missing otherwise, and the shard has slots      ends the import everywhere
-    is missing otherwise, and it has none              leaves the shard out, because it is new
+    if a shard's import state                        the next run
+    has a different id of the same import            resets the shard
+    belongs to another import (after a restore)      fails until `finish --force` is run
+    is missing, and no shard has a position          starts the import on the shard
+    is otherwise missing, and the shard has slots    finishes the import on all shards
+    is otherwise missing, and it has no slots        skips the shard, because it is new
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ from raftkv.server.sharding.state.table import is_partition
 class ImportPosition(msgspec.Struct, frozen=True, omit_defaults=True):
     """How far the data of one master or file has been imported. The cluster stores it as JSON."""
 
-    #: The fingerprint of the snapshot while that is being imported, then "".
+    #: The snapshot's fingerprint while it is being imported, then "".
     snapshot: str
     #: The master's replication id, or the fingerprint of a file.
     history: str
-    #: The fields of the last `Step`. The offset is one in the snapshot, and then one in the stream.
+    #: The fields of the last `Step`. The offset refers to the snapshot at first, then to the stream.
     db: int
     offset: int
     done_count: int
     keys_count: int
-    #: The offset of the stream at which a JSON document was last copied, or 0. It may exceed `offset`.
+    #: The replication offset at which a JSON document was last copied, or 0. It may exceed `offset`.
     copied_offset: int = 0
 
     @property
     def place(self) -> tuple[bool, int, int]:
-        """Rises with each step."""
+        """A key for ordering positions, which increases with each import step."""
         return not self.snapshot, self.offset, self.done_count
 
 
 def earliest(positions: Collection[ImportPosition | None]) -> ImportPosition | None:
-    """Return the position up to which all shards have a part. None if one of them has nothing."""
+    """Return the earliest of the shards' import positions, or None if any shard has no position yet."""
     known = [position for position in positions if position is not None]
     return min(known, key=lambda position: position.place) if known and len(known) == len(positions) else None
 
@@ -64,17 +64,17 @@ class RunningImport:
     id: bytes
     source: str
     follows: bool
-    #: By the number of each shard that has this id, and then by the name of the part. A part is missing until
+    #: Keyed by shard number (for shards with this import id), then by part name. A part is missing until
     #: its first batch is applied.
     positions: dict[int, dict[str, ImportPosition]]
-    #: The ids of the shards that have missed a reset.
+    #: The old import id of each shard that missed a reset.
     stale_ids: dict[int, bytes] = field(default_factory=dict)
-    #: True if it has ended on some shards. Clients may have written there since.
+    #: True if the import has finished on some shards, which may have accepted client writes since.
     is_ending: bool = False
 
     @property
     def parts(self) -> set[str]:
-        """The parts of which some shard has a batch."""
+        """The names of the parts (source masters or file) from which any shard has applied a batch."""
         return set().union(*self.positions.values())
 
     def positions_of(self, part: str) -> dict[int, ImportPosition | None]:
@@ -82,36 +82,36 @@ class RunningImport:
 
 
 def _first_id(import_id: bytes) -> bytes:
-    """Return the id with which an import has begun. Each reset gives it another suffix."""
+    """Return the original import id, without the suffix that a reset adds."""
     return import_id.partition(b"-")[0]
 
 
 class ForeignImport(AdminError):
-    """A shard has the row of an import that the first shard does not have."""
+    """A shard has an import in progress that does not match the first shard's import."""
 
     def __init__(self, number: int, source: bytes) -> None:
         super().__init__(
             f"shard {number} is in the middle of another import, from {source.decode(errors='replace')}."
-            " A backup that was made during an import causes this."
-            " `raftkv import finish --force` ends the imports of all shards, and keeps their keys"
+            " This happens after restoring a backup taken during an import."
+            " Run `raftkv import finish --force` to finish the imports on all shards and keep their keys"
         )
 
 
 class ImportEnded(AdminError):
     def __init__(self) -> None:
-        super().__init__("another command has ended the import")
+        super().__init__("the import was finished or aborted by another command")
 
 
 class PositionMoved(Exception):
-    """Another process has applied a batch. It may be the last one of a process that was killed."""
+    """Another process advanced the import position, possibly with its last batch before it was killed."""
 
 
 class Target:
-    """A client of all shards of a cluster. Its methods raise AdminError."""
+    """A client for all shards of the cluster that receives an import. Its methods can raise AdminError."""
 
     def __init__(self, cluster: ClusterClient) -> None:
         self.user = cluster.login.user
-        #: By the number of the shard, in order.
+        #: Keyed by shard number, in ascending order.
         self.clients = {NO_SHARD: cluster}
         self.slots: dict[int, SlotRanges] = {NO_SHARD: ALL_SLOTS}
 
@@ -121,15 +121,15 @@ class Target:
 
     @classmethod
     async def connect(cls, cluster: ClusterClient) -> Target:
-        """Find the shards, and check that each is reachable."""
+        """Discover the cluster's shards, and check that each is reachable."""
         await cluster.discover()
         target = cls(cluster)
         if not await target.maybe_refresh():
-            raise AdminError(f"{cluster.node} has not heard from all shards; see `raftkv shard list`")
+            raise AdminError(f"{cluster.node} has not discovered all shards; see `raftkv shard list`")
         return target
 
     async def maybe_refresh(self) -> bool:
-        """Update `clients` and `slots`. Return False if the node that was asked does not know all shards."""
+        """Refresh `clients` and `slots`. Return False if the queried node's shard list is incomplete."""
         if (view := await fetch_view(self.first)) is None:
             return True
         slots = {shard.number: shard.slots for shard in view.shards}
@@ -142,7 +142,7 @@ class Target:
                 try:
                     await client.discover()
                 except AdminError as failure:
-                    raise AdminError(f"no node of shard {shard.number} can be reached: {failure}") from None
+                    raise AdminError(f"shard {shard.number} is unreachable: {failure}") from None
             clients[shard.number] = client
         self.clients = clients
         self.slots = slots
@@ -160,8 +160,8 @@ class Target:
             if refusal.code == ErrorCode.NOT_EMPTY:
                 owner = f"shard {number}" if len(self.clients) > 1 else "the cluster"
                 raise AdminError(
-                    f"{owner} has keys or functions already; `INFO keyspace` there lists the databases."
-                    " Delete them first, or add --merge, which replaces those that the source has too"
+                    f"{owner} already has keys or functions (see `INFO keyspace`)."
+                    " Delete them first, or use --merge to overwrite any that also exist in the source"
                 ) from None
             raise
 
@@ -174,7 +174,7 @@ class Target:
         after: ImportPosition,
         arguments: list[bytes | int],
     ) -> None:
-        """Run a batch on a shard, and move the position of its part. Raises PositionMoved, Refused."""
+        """Apply a batch on a shard and advance the position of `part`. Raises PositionMoved, Refused."""
         positions = (b"" if before is None else msgspec.json.encode(before), msgspec.json.encode(after))
         await self._call(number, "APPLY", import_id, part, *positions, *arguments)
 
@@ -185,7 +185,7 @@ class Target:
         return Limits(string_bytes_max, command_bytes_max)
 
     async def router(self, running: RunningImport) -> Router:
-        """Ask each shard for its slots. They can't change during the import."""
+        """Build a router from each shard's slots, which cannot change during the import."""
         slots = {}
         for number in running.positions:
             await self._call(number, "STATE")  # this waits until a follower is up to date
@@ -194,14 +194,14 @@ class Target:
                 next(each.slots for each in view.shards if each.number == number) if view else ALL_SLOTS
             )
         if not is_partition(slots.values()):
-            raise AdminError("slots have moved to a new shard just now")
+            raise AdminError("slots were just migrated to a new shard")
         return Router(slots)
 
     async def _import_states(self) -> dict[int, Any]:
         """Return each shard's reply to RAFT IMPORT STATE. Raises ForeignImport."""
         suspects: set[tuple[int, bytes]] = set()
         while True:
-            # The first shard is asked last, so that no other one seems to have missed a reset which is newer.
+            # Query the first shard last, so that a concurrent reset cannot make a newer id look stale.
             replies = {number: await self._call(number, "STATE") for number in reversed(self.clients)}
             ids = {number: _first_id(reply[0]) for number, reply in replies.items() if reply is not None}
             foreign = {(number, each) for number, each in ids.items() if each != ids.get(min(replies))}
@@ -210,10 +210,10 @@ class Target:
             if confirmed := foreign & suspects:
                 number, _ = min(confirmed)
                 raise ForeignImport(number, replies[number][1])
-            suspects = foreign  # the import may have ended between the questions
+            suspects = foreign  # the import may have finished between the requests
 
     async def running_import(self) -> RunningImport | None:
-        """Return the import of the first shard, or None. Raises ForeignImport."""
+        """Return the import in progress according to the first shard, or None. Raises ForeignImport."""
         replies = await self._import_states()
         if (first := replies[min(replies)]) is None:
             return None
@@ -234,7 +234,7 @@ class Target:
         return RunningImport(import_id, name, bool(follows), positions, stale_ids, is_ending)
 
     async def begin(self, running: RunningImport) -> RunningImport:
-        """Bring the import to the shards that lack its id, and return it as it is then."""
+        """Start the import on the shards that do not have its id yet, and return its updated state."""
         positions = dict(running.positions)
         for number in self.clients:
             if number in running.stale_ids:
@@ -248,7 +248,7 @@ class Target:
         return replace(running, positions=positions, stale_ids={})
 
     async def reset(self, running: RunningImport, suffix: bytes) -> RunningImport:
-        """Forget the positions, and delete what was imported. Return the new import."""
+        """Delete the imported data and positions, and return the restarted import with its new id."""
         new_id = _first_id(running.id) + b"-" + suffix
         ids = dict.fromkeys(running.positions, running.id) | running.stale_ids
         for number in sorted(ids):
@@ -260,7 +260,7 @@ class Target:
             await self._call(number, "END", running.stale_ids.get(number, running.id))
 
     async def end_all(self) -> None:
-        """End whatever import each shard has."""
+        """Finish any import in progress on every shard, regardless of its id."""
         for number in reversed(self.clients):
             if (state := await self._call(number, "STATE")) is not None:
                 await self._call(number, "END", state[0])

@@ -15,9 +15,9 @@ from raftkv.server.server import build_table
 
 
 async def user_commands(source: Source, own_user: str, say: Callable[[str], None]) -> list[Command]:
-    """Return an ACL SETUSER for each user that can be copied, and `say` what can't.
+    """Return an ACL SETUSER command for each source user that can be copied, and `say` what is skipped.
 
-    The users `default` and `own_user` are left out. A change could lock the import out, or open the cluster.
+    `default` and `own_user` are skipped, since changing them could lock out the import or expose the cluster.
     """
     with contextlib.closing(SourceClient(source)) as client:
         try:
@@ -25,32 +25,32 @@ async def user_commands(source: Source, own_user: str, say: Callable[[str], None
         except ConnectionBroken:
             raise
         except AdminError as failure:
-            say(f"users are not copied: {failure}")
+            say(f"skipping all users: {failure}")
             return []
     table = build_table()
     commands = []
     for line in lines:
         _, name, *words = line.split()
-        user = f"the user {quoted(name)}"
+        user = f"user {quoted(name)}"
         if name.decode(errors="replace") in ("default", own_user):
             if name != b"default" or b"nopass" not in words:
-                say(f"{user} is not copied; set its password and rights in raftkv yourself")
+                say(f"skipping {user}; set its password and permissions in raftkv manually")
             continue
         unknown = [rule for word in words if _names_unknown_command(rule := word.strip(b"()"), table)]
         rules = [_without(word, unknown) for word in words]
         try:
             prepare_rules(rules, table)
         except CommandError as refused:
-            say(f"{user} is not copied: {refused.reply.text.removeprefix('ERR ')}")
+            say(f"skipping {user}: {refused.reply.text.removeprefix('ERR ')}")
             continue
         if unknown:
-            say(f"{user} is copied without rules for what raftkv lacks: {quoted(b' '.join(unknown))}")
+            say(f"{user}: skipping rules for unsupported commands: {quoted(b' '.join(unknown))}")
         commands.append([b"ACL", b"SETUSER", name, b"reset", *filter(None, rules)])
     return commands
 
 
 def _names_unknown_command(rule: bytes, table: CommandTable) -> bool:
-    """True for a rule about a command or category that raftkv lacks. It has no effect there."""
+    """True if an ACL rule refers to a command or category that raftkv does not have, and so has no effect."""
     if not rule.startswith((b"+", b"-")):
         return False
     try:
@@ -61,6 +61,6 @@ def _names_unknown_command(rule: bytes, table: CommandTable) -> bool:
 
 
 def _without(word: bytes, rules: list[bytes]) -> bytes:
-    """Remove the rule from a word if it is one of `rules`. The parentheses of a selector stay."""
+    """Remove the ACL rule from `word` if it is one of `rules`, preserving any selector parentheses."""
     rule = word.strip(b"()")
     return word.replace(rule, b"") if rule in rules else word

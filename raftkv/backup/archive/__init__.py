@@ -1,7 +1,7 @@
-"""Reads and writes archives: the snapshots and logs of clusters, in a directory or in object storage.
+"""Reads and writes backup archives, which hold snapshots and logs in a directory or in object storage.
 
-Start with `archive`, which shows the layout. `cluster` reads and writes the folder of one Raft group, and
-`history` tells from the names in that folder which moments can be restored. `segments` encodes log entries,
-`objects` adds checksums and encryption, and `stores` holds the bytes. `pruning` deletes old objects under
-one of the `locks`, and `listing` is `raftkv backup list`. All calls block, and any thread may make them.
+Start with `archive`, which shows the layout. `cluster` reads and writes the backups of one Raft group, and
+`timeline` derives the recovery windows from their object names. `segments` encodes log entries, `objects`
+adds checksums and encryption, and `stores` has the storage backends. `pruning` enforces retention, guarded by
+`locks`, and `listing` implements `raftkv backup list`. All calls block and can be made from any thread.
 """

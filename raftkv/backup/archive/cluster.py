@@ -1,7 +1,7 @@
 """Writes and reads the snapshots and the log of one Raft group in an archive.
 
-A file is stored in parts, each an object that is encrypted by itself. So memory does not depend on the size
-of a file, and a killed copier leaves no multipart upload behind.
+Each file is split into parts that are encrypted and stored as separate objects, so memory usage does not
+depend on the file size, and a killed agent leaves no multipart upload behind.
 """
 
 from __future__ import annotations
@@ -45,40 +45,40 @@ from raftkv.raft.types import Entry, ProtocolError
 
 PART_BYTES: Final = 8 << 20
 _READ_BYTES: Final = 1 << 20
-#: Limits of the objects that are fetched ahead. A day has up to 17,280 small segments, so latency dominates.
+#: Prefetch limits. A day's log has up to 17,280 small segments, so request latency dominates a restore.
 _PREFETCH_COUNT_MAX: Final = 32
 _PREFETCH_BYTES_MAX: Final = 16 << 20
 
-#: Progress callback: (bytes done, bytes in total).
+#: Progress callback: (bytes done, total bytes).
 OnBytes = Callable[[int, int], None]
-#: Returns bytes of a node's snapshot: (name of a file, offset, length).
+#: Reads from a node's snapshot: (file name, offset, length).
 ReadFile = Callable[[str, int, int], bytes]
 _Decoded = TypeVar("_Decoded")
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfo:
-    """The content of INFO."""
+    """The metadata of an archived Raft group, stored in its INFO object."""
 
     cluster_id: str
-    #: The number of the shard, and the cluster id of its shard 1. 0 and empty without shards.
+    #: The shard number, and the cluster id of shard 1. 0 and empty if the cluster is unsharded.
     shard: int
     first_shard_id: str
     #: The ids of the groups with the same shard number that were in the archive before this one.
     predecessors: tuple[str, ...]
-    #: The version of the last copier.
+    #: The raftkv version of the most recent backup agent.
     release: str
-    #: The numbers of all shards, as the last copier has seen them.
+    #: All shard numbers, as last seen by the backup agent.
     shards: tuple[int, ...] = ()
 
     @property
     def number(self) -> int:
-        """The number of the shard. A cluster without shards counts as shard 1, which it can become."""
+        """The shard number. An unsharded cluster counts as shard 1, which it may later become."""
         return self.shard or 1
 
     @property
     def first_id(self) -> str:
-        """The id that all shards of the cluster have in common."""
+        """The cluster id of shard 1, which identifies the cluster as a whole."""
         return self.first_shard_id or self.cluster_id
 
 
@@ -89,7 +89,7 @@ class _SnapshotContent(Struct):
 
 
 class ClusterArchive:
-    """The folder of one group, from `Archive`. All methods raise ArchiveError."""
+    """The backups of one Raft group within an `Archive`. All methods can raise ArchiveError."""
 
     def __init__(self, store: Store, keys: Keys, info: ClusterInfo, now_ms: Callable[[], int]) -> None:
         self.info = info
@@ -99,7 +99,7 @@ class ClusterArchive:
         self._keys = keys
 
     def histories(self) -> list[History]:
-        """List all snapshots and segments, and return their histories in the order of creation."""
+        """List the group's snapshots and segments, and return their timelines in creation order."""
         return histories_of(self.store.names(f"{self.info.cluster_id}/histories"))
 
     def stored_parts(self) -> set[str]:
@@ -109,21 +109,22 @@ class ClusterArchive:
     # -- writing ----------------------------------------------------------------------------
 
     def new_history(self, reverts_count: int = 0) -> str:
-        """Return the name for a new history. The history exists once it has a snapshot or a segment."""
+        """Generate a name for a new timeline. The timeline exists once it has a snapshot or a segment."""
         number = max((int(each.name.partition("-")[0]) for each in self.histories()), default=0)
         suffix = f"-revert{reverts_count}" if reverts_count else ""
         return f"{number + 1:08}-{secrets.token_hex(4)}{suffix}"
 
     def end_of(self, history: History) -> Position:
-        """Return the position after which the log of a history continues."""
+        """Return the position of a timeline's last archived entry, or of its snapshot if it has no log."""
         if history.last_segment is None:
             return history.snapshots[-1].position
         return self.content_of(history.last_segment).last
 
     def add_entries(self, history: str, previous: Position, entries: Sequence[Entry]) -> Position:
-        """Store the entries after `previous`, and return the last one's position. Also raises CorruptEntry.
+        """Archive the entries that follow `previous`, and return the position of the last one.
 
-        The caller has checked that the source of the entries has `previous`. A failed call can be repeated.
+        The caller must verify that the source log contains `previous`. A failed call is safe to retry.
+        Also raises CorruptEntry.
         """
         for segment, content in make_segments(history, previous, entries, self._keys):
             self._write(segment.name, msgpack.encode(content))
@@ -139,10 +140,10 @@ class ClusterArchive:
         node_id: int,
         on_bytes: OnBytes = lambda _done, _total: None,
     ) -> int:
-        """Store a node's snapshot, and return the number of bytes that the archive lacked.
+        """Archive a node's snapshot, and return the number of bytes that had to be uploaded.
 
-        Parts that exist are read back, and replaced if they are damaged. One file at a time is verified in
-        the temporary directory. Also raises SnapshotCorrupted, StorageFailure, and the exceptions of `read`.
+        Existing parts are read back, and replaced if corrupt. Files are verified one at a time in the
+        temporary directory. Also raises SnapshotCorrupted, StorageFailure, and any exception from `read`.
         """
         tag = self._keys.tag
         new_bytes = 0
@@ -153,7 +154,7 @@ class ClusterArchive:
                 lock.renew()
                 return read(name, offset, length)
 
-            # A node removes a snapshot that nobody reads.
+            # The node deletes its snapshot if it is not read for a while.
             keep_alive = partial(read_locked, manifest.files[0].name, 0, 1)
             stored = self.stored_parts()
             for file in manifest.files:
@@ -181,7 +182,7 @@ class ClusterArchive:
             self._write(snapshot.name, msgpack.encode(_SnapshotContent(manifest.encode(), node_id, tag)))
             if not self.stored_parts().issuperset(self.parts_of(snapshot)):
                 self.store.delete([f"{self.info.cluster_id}/{snapshot.name}"])
-                raise ArchiveBusy(f"{self.url}: files of the new snapshot were deleted meanwhile; try again")
+                raise ArchiveBusy(f"{self.url}: snapshot files were deleted during the upload; try again")
         return new_bytes
 
     # -- reading ----------------------------------------------------------------------------
@@ -190,11 +191,11 @@ class ClusterArchive:
         return self._read_snapshot(snapshot)[0]
 
     def node_of(self, snapshot: StoredSnapshot) -> int:
-        """Return the id of the node that made a snapshot. Only that node's snapshots share files with it."""
+        """Return the id of the node that took a snapshot. Only snapshots from the same node share files."""
         return self._read_snapshot(snapshot)[1].node_id
 
     def parts_of(self, snapshot: StoredSnapshot) -> dict[str, int]:
-        """Return the names of the objects with a snapshot's files, and their sizes before encryption."""
+        """Map the name of each object that holds a snapshot's files to its unencrypted size."""
         manifest, content = self._read_snapshot(snapshot)
         return {
             name: min(PART_BYTES, file.size_bytes - offset)
@@ -203,25 +204,26 @@ class ClusterArchive:
         }
 
     def content_of(self, segment: Segment) -> Content:
-        # Compression and the steps may add to the size.
+        """Fetch a segment and check it against its name. The entries are not decrypted."""
+        # Compression overhead and `steps` can make the object larger than its entries.
         content = self._decode(segment.name, Content, min(2 * segment.size_bytes, SEGMENT_BYTES_MAX))
         has_all_steps = 0 < len(content.steps) == content.last.index - content.previous.index
         ends = (content.previous.index + 1, content.last.point)
         if not has_all_steps or ends != (segment.first_index, segment.last):
             raise ArchiveCorrupted(
-                f"{self.url}/{segment.name} is damaged: it has other entries than it names"
+                f"{self.url}/{segment.name} is corrupt: entries do not match the object name"
             )
         return content
 
     def chunks(self, file: SnapshotFile, key_tag: str) -> Iterator[bytes]:
-        """Yield the content of a file. Its digest is checked after the last piece."""
+        """Yield a snapshot file in decrypted chunks. Its digest is verified after the last chunk."""
         digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
         for name in _parts_of(file, key_tag).values():
             chunk = self._keys.decrypt(self._read(name, PART_BYTES), key_tag, self.url)
             digest.update(chunk)
             yield chunk
         if digest.digest() != file.digest:
-            raise ArchiveCorrupted(f"{self.url}/files/{file.digest.hex()}-* is damaged: its digest is wrong")
+            raise ArchiveCorrupted(f"{self.url}/files/{file.digest.hex()}-* is corrupt: digest mismatch")
 
     def entries(self, history: History, after: Position, last: Position) -> Iterator[Entry]:
         """Yield the entries that follow `after`, up to `last`, and check that they form one chain."""
@@ -236,7 +238,7 @@ class ClusterArchive:
                     content.check_has(last, url)
                 for entry in content.entries(segment, self._keys, url):
                     if entry.index == after.index and not after.is_at(entry):
-                        raise HistoryMismatch(f"{url} belongs to another history: it has another {after}")
+                        raise HistoryMismatch(f"{url} belongs to a different timeline: {after} differs")
                     if after.index < entry.index <= last.index:
                         yield entry
                 after = content.last
@@ -244,7 +246,7 @@ class ClusterArchive:
     def _prefetch(
         self, segments: Iterable[Segment]
     ) -> Generator[tuple[Segment, Future[Content]], None, None]:
-        """Yield each segment with the request for its content, in order. Later ones are fetched meanwhile."""
+        """Yield each segment in order with a future for its content, while prefetching later segments."""
         pending: deque[tuple[Segment, Future[Content]]] = deque()
         with ThreadPoolExecutor(_PREFETCH_COUNT_MAX) as pool:
             for segment in segments:
@@ -257,9 +259,9 @@ class ClusterArchive:
             yield from pending
 
     def locate(self, target: Target) -> Moment:
-        """Return the one moment that `target` means, or raise NotRestorable. That needs no secret key.
+        """Resolve `target` to a unique restore point, or raise NotRestorable. No secret key is needed.
 
-        A time means the last entry that is not later, and must not be after the end of its period.
+        A time selects the last entry at or before it, and must fall within a recovery window.
         """
         histories = self.histories()
         periods = [(history, period) for history in histories for period in history.periods]
@@ -267,52 +269,55 @@ class ClusterArchive:
             raise NotRestorable(f"{self.url} has no complete snapshot")
         if target == Target():
             newest = newest_history(histories)
-            assert newest is not None, "a period has no history"
+            assert newest is not None, "recovery window without a timeline"
             target = Target(index=newest.end.index)
             found = [(each, period) for each, period in periods if period.last == newest.end]
         else:
             found = [(each, period) for each, period in periods if period.has(target)]
         if not found:
-            raise NotRestorable(f"{self.url} can't restore {target}: {_why_not(target, histories)}")
+            raise NotRestorable(f"{self.url}: cannot restore to {target}: {_why_not(target, histories)}")
         places = {self._position_in(history, period, target): (history, period) for history, period in found}
         if target.time_ms is not None:
-            # Several periods may have this time. Drop the candidates that only seem to differ from the
+            # Several windows may contain this time. Drop the candidates that are equivalent to the
             # latest one. If more than one remains, the time is ambiguous.
             best = max(places, key=lambda each: (each.time_ms, each.index))
             if best.time_ms == 0:
-                raise NotRestorable(f"{self.url} can't restore {target}: its first write is later")
+                raise NotRestorable(f"{self.url}: cannot restore to {target}: it precedes the first write")
             for position, (history, _) in list(places.items()):
-                # A period may end between two entries of the same millisecond.
+                # A window may end between two entries with the same timestamp.
                 is_cut_short = position.time_ms == best.time_ms and history is not places[best][0]
-                # Reverted volumes keep their old time until the next write. That hides no lost write.
+                # Reverted volumes keep their old time until the next write, so this hides no lost write.
                 has_no_write_yet = position.time_ms == history.snapshots[0].position.time_ms
                 if is_cut_short or (has_no_write_yet and history.name > places[best][0].name):
                     del places[position]
         if len(places) > 1 and not target.occurrence:
-            advice = "the time" if target.index else f"the entry, or first:{target}, or last:{target}"
+            advice = "a time" if target.index else f"an entry index, first:{target} or last:{target}"
             raise NotRestorable(
-                f"{self.url} has {target} more than once, as after a reset of the clock or reverted volumes:"
-                f" {' and '.join(map(str, places))}; give --at {advice}"
+                f"{self.url} contains {target} more than once, for example after a clock reset or a volume"
+                f" rollback: {' and '.join(map(str, places))}; set --at to {advice}"
             )
         ordered = sorted(places, key=lambda each: (reverts_in(places[each][0].name), each.index))
         position = ordered[0 if target.occurrence == "first" else -1]
         history, _ = places[position]
         snapshot = self._base_of(history, position.index)
         if snapshot.position.index == position.index and snapshot.position != position:
-            raise HistoryMismatch(f"{self.url}/{snapshot.name} belongs to another history than its log")
+            raise HistoryMismatch(f"{self.url}/{snapshot.name} belongs to a different timeline than its log")
         manifest, content = self._read_snapshot(snapshot)
         is_last = all(period.last.index <= position.index for _, period in found)
         return Moment(self, history, position, manifest, content.key_tag, is_last)
 
     def _base_of(self, history: History, index: int) -> StoredSnapshot:
-        """Return the newest complete snapshot that leads to an entry. Without one, return the newest."""
+        """Return the latest complete snapshot from which the log can be replayed up to `index`.
+
+        If there is none, fall back to the latest snapshot at or before `index`.
+        """
         snapshots = history.snapshots_until(index)[::-1]
         stored = self.stored_parts()
         connected = takewhile(lambda each: history.reach_from(each) >= index, snapshots)
         return next((each for each in connected if not self.missing_from(each, stored)), snapshots[0])
 
     def _position_in(self, history: History, period: Period, target: Target) -> Position:
-        """Return the last entry of a period that is not after the target."""
+        """Return the last position in a recovery window that is at or before `target`."""
 
         def fits(position: Position) -> bool:
             is_inside = period.first.index <= position.index <= period.last.index
@@ -330,12 +335,12 @@ class ClusterArchive:
             positions += filter(fits, self.content_of(last).positions())
         return max(reversed(positions), key=lambda each: each.index)
 
-    # -- checking, without a secret key -----------------------------------------------------
+    # -- verification (needs no secret key) -------------------------------------------------
 
     def missing_from(self, snapshot: StoredSnapshot, stored: set[str]) -> str | None:
-        """Describe an object that a snapshot lacks. None if it is complete. Only the manifest is read.
+        """Return an error message if a snapshot is missing an object, else None. Reads only the manifest.
 
-        `stored` is from `stored_parts`, and must have been listed after the snapshot.
+        `stored` is the result of `stored_parts`, which must be called after the snapshot was listed.
         """
         try:
             missing = self.parts_of(snapshot).keys() - stored
@@ -344,17 +349,17 @@ class ClusterArchive:
         return f"{self.url}/{min(missing)} is missing" if missing else None
 
     def check_complete(self, history_name: str, last_index: int, first_index: int = 0) -> int:
-        """Raise ArchiveCorrupted if a history's newest snapshot or its log up to `last_index` lacks an object.
+        """Raise ArchiveCorrupted if a timeline's latest snapshot or its log up to `last_index` is incomplete.
 
-        Only the segments from `first_index` on are listed. Return the value for the next check, so that its
-        cost does not grow with the retention period.
+        Only segments starting at `first_index` are listed. Return the `first_index` for the next check, so
+        that the cost does not grow with the retention period.
         """
         directory = f"{self.info.cluster_id}/histories/{history_name}"
         names = [f"snapshots/{name}" for name in self.store.names(f"{directory}/snapshots")]
         names += (f"log/{name}" for name in self.store.names(f"{directory}/log", after=f"{first_index:016}"))
         history = newest_history(histories_of(f"{history_name}/{name}" for name in names))
         if history is None or not history.snapshots:
-            raise ArchiveCorrupted(f"{self.store.url}/{directory} has lost its snapshots")
+            raise ArchiveCorrupted(f"{self.store.url}/{directory}: all snapshots are missing")
         snapshot = history.snapshots[-1]
         if fault := self.missing_from(snapshot, self.stored_parts()):
             raise ArchiveCorrupted(fault)
@@ -363,7 +368,7 @@ class ClusterArchive:
         return next((each.first_index for each in history.chain(snapshot.position.index)), first_index)
 
     def fault_of_part(self, name: str) -> str | None:
-        """Read a part of a file back, and describe its damage. None if it is intact."""
+        """Read back a stored file part. Return an error message if it is corrupt or missing, else None."""
         try:
             self._read(name, PART_BYTES)
         except ArchiveCorrupted as fault:
@@ -371,21 +376,21 @@ class ClusterArchive:
         return None
 
     def check_continued(self, history: History, snapshot: StoredSnapshot) -> None:
-        """Raise ArchiveCorrupted if a segment follows a snapshot, and can't be replayed on it."""
+        """Raise ArchiveCorrupted if the segment that follows a snapshot cannot be replayed on top of it."""
         if segment := next(history.chain(snapshot.position.index), None):
             self.content_of(segment).check_has(snapshot.position, f"{self.url}/{segment.name}")
 
     def faults(self, on_bytes: OnBytes = lambda _done, _total: None) -> Iterator[str]:
-        """Read all snapshots and segments, and describe each one that is damaged, missing or out of place."""
+        """Read all snapshots and segments. Yield a message for each corrupt, missing or mismatched one."""
         found = list(self._faults_in(self.histories(), on_bytes))
-        # An agent may have pruned meanwhile. It deletes a manifest before the snapshot's other objects.
+        # Ignore snapshots that were pruned concurrently. Pruning deletes the manifest first.
         remaining = {each for history in self.histories() for each in history.snapshots} if found else set()
         return (text for text, affected in found if remaining.intersection(affected))
 
     def _faults_in(
         self, histories: list[History], on_bytes: OnBytes
     ) -> Iterator[tuple[str, list[StoredSnapshot]]]:
-        """Yield the description of each fault, and the snapshots whose restores it affects."""
+        """Yield a message for each corrupt or missing object, along with the snapshots that it affects."""
         parts: dict[str, int] = {}
         users = defaultdict(list)
         for history in histories:
@@ -410,7 +415,7 @@ class ClusterArchive:
             last = None
             for segment, request in self._prefetch(history.segments()):
                 if segment.first_index > index + 1:
-                    missing = f"the entries {index + 1} to {segment.first_index - 1} are missing"
+                    missing = f"entries {index + 1} to {segment.first_index - 1} are missing"
                     yield (
                         f"{self.url}/histories/{history.name}/log: {missing}",
                         history.snapshots_until(index),
@@ -439,43 +444,43 @@ class ClusterArchive:
         try:
             return msgpack.decode(self._read(name, bytes_max), type=kind)
         except DecodeError as error:
-            raise ArchiveCorrupted(f"{self.url}/{name} is damaged: {error}") from error
+            raise ArchiveCorrupted(f"{self.url}/{name} is corrupt: {error}") from error
 
     def _read_snapshot(self, snapshot: StoredSnapshot) -> tuple[Manifest, _SnapshotContent]:
         content = self._decode(snapshot.name, _SnapshotContent, MANIFEST_BYTES_MAX)
         try:
             manifest = Manifest.decode(content.manifest)
         except ProtocolError as error:
-            raise ArchiveCorrupted(f"{self.url}/{snapshot.name} is damaged: {error}") from error
-        # The tag becomes a part of paths.
+            raise ArchiveCorrupted(f"{self.url}/{snapshot.name} is corrupt: {error}") from error
+        # The key tag is validated because it is used in paths.
         if Position.of(manifest) != snapshot.position or not content.key_tag.isalnum():
             raise ArchiveCorrupted(
-                f"{self.url}/{snapshot.name} is damaged: it is not the snapshot that it names"
+                f"{self.url}/{snapshot.name} is corrupt: manifest does not match the object name"
             )
         return manifest, content
 
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """The state after one entry: a snapshot, and the entries to replay on it."""
+    """A restorable state: a base snapshot, plus the log entries to replay on it up to `position`."""
 
     cluster: ClusterArchive
     history: History
     position: Position
     manifest: Manifest
     key_tag: str
-    #: True if the period ends here. The cluster may then have logged more entries with the same time.
+    #: True if the recovery window ends here. The cluster may have logged more entries with the same time.
     is_last: bool
 
     @property
     def restored_id(self) -> bytes:
-        """The value for `Identity.restored`. It does not depend on the snapshot that a replay starts from."""
+        """A hash that identifies this point in `Identity.restored`, regardless of its base snapshot."""
         at = self.position
         text = f"{self.cluster.info.cluster_id} {at.index} {at.term} {at.time_ms}"
         return hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).digest()
 
     def chunks(self, file: SnapshotFile) -> Iterator[bytes]:
-        """Yield the content of a file of the snapshot. Raises ArchiveError, even after the last piece."""
+        """Yield a file of the base snapshot in chunks. Can raise ArchiveError even after the last chunk."""
         return self.cluster.chunks(file, self.key_tag)
 
     def entries(self) -> Iterator[Entry]:
@@ -484,7 +489,7 @@ class Moment:
 
 
 def _parts_of(file: SnapshotFile, key_tag: str) -> dict[int, str]:
-    """Return the names of a file's parts, by their offsets."""
+    """Return the object names of a file's parts, keyed by offset."""
     return {
         offset: f"files/{file.digest.hex()}-{key_tag}-{offset // PART_BYTES}"
         for offset in range(0, file.size_bytes, PART_BYTES)
@@ -500,7 +505,7 @@ def _download(file: SnapshotFile, read: ReadFile, path: Path) -> None:
         with disk_failures(f"copying {file.name} to {gettempdir()} (TMPDIR)"), open(path, "ab") as copy:
             copy.write(data)
     if digest.digest() != file.digest:
-        raise SnapshotCorrupted(f"{file.name} has arrived with a wrong digest")
+        raise SnapshotCorrupted(f"{file.name}: digest mismatch after download")
     try:
         if file.is_table:
             verify_table(path, scratch=path.parent)
@@ -511,18 +516,18 @@ def _download(file: SnapshotFile, read: ReadFile, path: Path) -> None:
 
 
 def _why_not(target: Target, histories: list[History]) -> str:
-    """Say why a target can't be restored, and name the nearest moments that can."""
+    """Return a message that explains why `target` is not restorable and gives the nearest restore points."""
     ends = [end for history in histories for each in history.periods for end in (each.first, each.last)]
     ends.sort(key=lambda end: (target.distance_to(end), end.index))
     before = [end for end in ends if target.distance_to(end) < 0][-1:]
     after = [end for end in ends if target.distance_to(end) >= 0][:1]
     if not before:
-        return f"it was pruned, or is older than the first backup; the oldest moment is {after[0]}"
+        return f"it was pruned or predates the first backup; the earliest restore point is {after[0]}"
     if after:
-        return f"it is in a gap; the nearest moments are {before[0]} and {after[0]}"
+        return f"it falls in a gap; the nearest restore points are {before[0]} and {after[0]}"
     if any(target.distance_to(history.end) >= 0 for history in histories):
         return (
-            f"a segment or snapshot before it is missing or unfinished; the nearest moment is {before[0]},"
-            " which --at selects"
+            "an earlier segment or snapshot is missing or incomplete; the nearest restore point is"
+            f" {before[0]}, which you can select with --at"
         )
-    return f"the archive ends before it; the newest moment is {before[0]}"
+    return f"it is past the end of the archive; the latest restore point is {before[0]}"

@@ -1,4 +1,4 @@
-"""The exceptions of an archive. Their messages are meant for the operator."""
+"""Exceptions raised by archive operations. Their messages are written for the operator."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from raftkv.admin.connection import AdminError
 
 
 class ArchiveError(AdminError):
-    """An archive can't be used."""
+    """Base class for failures to read or write an archive."""
 
 
 class StoreUnavailable(ArchiveError):
-    """The directory or the object storage has failed. The call can be repeated."""
+    """A file system or object storage operation failed. The call can be retried."""
 
 
 class ArchiveBusy(StoreUnavailable):
-    """Another process has a lock that excludes this work, or the caller's own lock has expired."""
+    """Another process holds a conflicting lock, or the caller's own lock expired."""
 
 
 class ArchiveInUse(ArchiveError):
@@ -22,22 +22,22 @@ class ArchiveInUse(ArchiveError):
 
 
 class AccessDenied(ArchiveError):
-    """The credentials are wrong, or lack a right."""
+    """The storage credentials are invalid or do not have the required permissions."""
 
 
 class ArchiveCorrupted(ArchiveError):
-    """An object is not as it was written."""
+    """An archived object failed an integrity check."""
 
 
 class ObjectMissing(ArchiveCorrupted):
-    """An object does not exist."""
+    """A required object does not exist in the archive."""
 
     def __init__(self, url: str) -> None:
         super().__init__(f"{url} is missing")
 
 
 class HistoryMismatch(ArchiveCorrupted):
-    """Log entries don't continue the entry or the snapshot before them."""
+    """Log entries belong to a different timeline than the preceding entry or snapshot."""
 
 
 class WrongKey(ArchiveError):
@@ -45,4 +45,4 @@ class WrongKey(ArchiveError):
 
 
 class NotRestorable(ArchiveError):
-    """The archive has no state for a target, or more than one."""
+    """The restore target matches no restore point in the archive, or is ambiguous."""

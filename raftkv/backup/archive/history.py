@@ -1,16 +1,16 @@
-"""Tells from the names of snapshots and segments which moments an archive can restore. It does no I/O.
+"""Derives an archive's timelines and recovery windows from its object names, without I/O.
 
-A *history* is one chain of log entries, with snapshots of states along it. The copier begins another history
-whenever it can't prove that the cluster's log continues the chain. A *period* is a part of a history in which
-every entry can be restored, and in which the time never goes back:
+A *timeline* is one chain of log entries, with snapshots along it. The archiver starts a new timeline whenever
+it cannot prove that the cluster's log continues the chain. A *recovery window* is a range of a timeline in
+which every entry is restorable and time never goes backward:
 
-    history 1   S-------S-------           -------S-----        S: a snapshot, -: an entry
-                [    period    ]  missing         [    ]
-    history 2                                              S-------
+    timeline 1  S-------S-------           -------S-----        S: a snapshot, -: an entry
+                [    window    ]  missing         [    ]
+    timeline 2                                             S-------
                                                        gap [      ]
 
-A `Target` is the user's --at. `ClusterArchive.locate` turns it into a `Moment`, which has all that a restore
-reads. A `Position` identifies an entry. A `Point` has only its index and time, as a segment's name does.
+A `RestoreTarget` is the value of --at, which `ClusterArchive.locate` resolves to a `RestorePoint`.
+A `Position` identifies an entry. A `Point` has only the index and time, as found in a segment name.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ _PACKED: Final = struct.Struct(">5Q??")
 
 
 def format_time(time_ms: int) -> str:
-    """Return a Unix time as `parse_target` reads it."""
+    """Format a Unix time as an ISO 8601 UTC timestamp, which `parse_target` accepts."""
     try:
-        moment = _EPOCH + timedelta(milliseconds=time_ms)
+        time = _EPOCH + timedelta(milliseconds=time_ms)
     except OverflowError:
         return f"{time_ms} ms"
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """Identifies an entry. Index and term are not enough: both repeat after all volumes were reverted."""
+    """Identifies a log entry by index, term and time. Index and term can repeat after a volume rollback."""
 
     index: int
     term: int
@@ -80,7 +80,7 @@ class Position:
         return Point(self.index, self.time_ms)
 
     def matches(self, other: Position) -> bool:
-        """True if both are equal, also in their checksums if both have one."""
+        """True if the positions are equal. Checksums are compared only if both are known."""
         return self == other and (None in (self.checksum, other.checksum) or self.checksum == other.checksum)
 
     def is_at(self, entry: Entry) -> bool:
@@ -93,24 +93,24 @@ class Position:
 
 
 def checksum_of(entry: Entry) -> int:
-    """Return 64 bits that depend on the kind and the payload of an entry."""
+    """Return a 64-bit hash of an entry's kind and payload."""
     return xxhash.xxh3_64_intdigest(entry.payload, seed=entry.kind)
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What to restore: the state after an entry, or at a log time. With neither, the latest state."""
+    """The point to restore to, as an entry index or a log time. If neither is set, the latest state."""
 
     index: int | None = None
     time_ms: int | None = None
-    #: "first" or "last" selects an entry if a group has the time more than once. Otherwise empty.
+    #: "first" or "last" to disambiguate a time that occurs more than once in the log, otherwise empty.
     occurrence: str = ""
 
     def distance_to(self, point: Point) -> int:
-        """Return by how many entries or milliseconds `point` is later. Negative if it is earlier."""
+        """Return how far `point` is past this target, in entries or milliseconds. Negative if before it."""
         if self.index is not None:
             return point.index - self.index
-        assert self.time_ms is not None, "the latest state has no fixed place"
+        assert self.time_ms is not None, "the latest state has no fixed position"
         return point.time_ms - self.time_ms
 
     def __str__(self) -> str:
@@ -122,9 +122,9 @@ class Target:
 
 
 def parse_target(text: str) -> Target:
-    """Parse an index, a time of ISO 8601 with its zone, or "latest". Raises ValueError.
+    """Parse an entry index, an ISO 8601 timestamp with a time zone, or "latest". Raises ValueError.
 
-    A time may begin with "first:" or "last:".
+    A timestamp may have the prefix "first:" or "last:".
     """
     if text == "latest":
         return Target()
@@ -134,19 +134,19 @@ def parse_target(text: str) -> Target:
     try:
         time_ms = (datetime.fromisoformat(time) - _EPOCH) // timedelta(milliseconds=1)
         return Target(time_ms=time_ms, occurrence=occurrence)
-    except (ValueError, TypeError):  # the latter without a zone
+    except (ValueError, TypeError):  # TypeError if the time zone is missing
         raise ValueError(
-            f"expected an entry's number, or a time with its zone like 2027-01-31T10:41:07Z, not {text!r}"
+            f"expected an entry index or a time with a time zone, such as 2027-01-31T10:41:07Z, not {text!r}"
         ) from None
 
 
 @dataclass(frozen=True, slots=True)
 class StoredSnapshot:
-    """The fields in the name of a snapshot's object."""
+    """The metadata of an archived snapshot, as encoded in its object name."""
 
     history: str
     position: Position
-    #: Unix time of the upload, by the copier's clock.
+    #: Unix time of the upload, on the agent's clock.
     made_ms: int
 
     @property
@@ -157,7 +157,7 @@ class StoredSnapshot:
 
 @dataclass(slots=True)
 class Segment:
-    """The fields in the name of a segment's object. Invariant: the times of its entries never go back."""
+    """The metadata of a log segment, as encoded in its object name. Its entry times never decrease."""
 
     history: str
     first_index: int
@@ -189,7 +189,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """Entries that can all be restored, from `first` to `last` inclusive."""
+    """A range of log entries that are all restorable, from `first` to `last` inclusive."""
 
     first: Point
     last: Point
@@ -199,22 +199,22 @@ class Period:
 
 
 class History:
-    """The snapshots and segments of one history, as one listing has found them. There is at least one."""
+    """The snapshots and segments of one chain of log entries, as of one archive listing. Never empty."""
 
     def __init__(self, name: str, snapshots: list[StoredSnapshot], packed_segments: list[bytes]) -> None:
-        """Use `histories_of` to make one."""
+        """Sort a timeline's parsed object names. Use `histories_of` rather than calling this directly."""
         self.name = name
-        #: The oldest first.
+        #: Oldest first.
         self.snapshots = sorted(snapshots, key=lambda each: (each.position.index, each.made_ms))
         # Two weeks have 240,000 segments, which take 10 MB in this form.
         self._packed = b"".join(sorted(packed_segments))
 
     def segments(self) -> Iterator[Segment]:
-        """Yield all segments by their first index. Those of two copiers may overlap."""
+        """Yield all segments, ordered by first index. Segments written by different agents may overlap."""
         return (Segment(self.name, *fields) for fields in _PACKED.iter_unpack(self._packed))
 
     def chain(self, index: int) -> Iterator[Segment]:
-        """Yield segments that have the entries after `index`, up to the first missing entry."""
+        """Yield the segments that contain the entries after `index`, stopping at the first gap."""
         for segment in self.segments():
             if segment.first_index > index + 1:
                 return
@@ -223,7 +223,7 @@ class History:
                 yield segment
 
     def snapshots_until(self, index: int) -> list[StoredSnapshot]:
-        """Return the snapshots at or before an entry, the oldest first."""
+        """Return the snapshots at or before `index`, oldest first."""
         return [each for each in self.snapshots if each.position.index <= index]
 
     def reach_from(self, snapshot: StoredSnapshot) -> int:
@@ -232,7 +232,7 @@ class History:
         return max((segment.last_index for segment in self.chain(index)), default=index)
 
     def log_bytes_after(self, index: int) -> int:
-        """Return about how many bytes of entries follow `index`."""
+        """Return the approximate size of the archived log after `index`."""
         return sum(segment.size_bytes for segment in self.chain(index))
 
     @cached_property
@@ -249,11 +249,11 @@ class History:
 
     @cached_property
     def periods(self) -> list[Period]:
-        """The periods, by index, assuming that all snapshots are complete."""
+        """The recovery windows in index order, assuming that all snapshots are complete."""
         return self.periods_from(self.snapshots)
 
     def periods_from(self, snapshots: Iterable[StoredSnapshot]) -> list[Period]:
-        """Return the periods that can be restored from these snapshots, which are sorted by index."""
+        """Return the recovery windows reachable from `snapshots`, which must be sorted by index."""
         periods = []
         starts = deque(each.position.point for each in snapshots)
         while starts:
@@ -270,7 +270,7 @@ class History:
 
 
 def histories_of(names: Iterable[str]) -> list[History]:
-    """Return the histories in the order of their creation. `names` are relative to "histories/".
+    """Group object names, relative to "timelines/", into timelines. Return them in creation order.
 
     Unknown names are ignored, so pruning leaves such objects alone.
     """
@@ -287,23 +287,23 @@ def histories_of(names: Iterable[str]) -> list[History]:
 
 
 def newest_history(histories: Sequence[History]) -> History | None:
-    """Return the history with the cluster's latest state. None if there is no history.
+    """Return the timeline that contains the cluster's latest state, or None if there are no timelines.
 
-    Times don't count, because a clock may have been ahead. Indexes go back only with reverted volumes.
+    Timestamps are ignored because a clock may have been ahead. Indexes decrease only on a volume rollback.
     """
     return max(histories, key=lambda each: (reverts_in(each.name), each.end.index, each.name), default=None)
 
 
 def reverts_in(history_name: str) -> int:
-    """Return how often reverted volumes had set the group's index back when a history began."""
+    """Return the number of volume rollbacks that preceded a timeline, as encoded in its name."""
     return int(history_name.partition("-revert")[2] or 0)
 
 
 def reverts_before(position: Position, newest: History | None, *, is_current: bool) -> int:
-    """Return the number of reverts for a history that begins with a snapshot at `position`.
+    """Return the volume rollback count for a new timeline that starts with a snapshot at `position`.
 
-    `newest` was listed before the snapshot was made. `is_current` means that the snapshot has all entries
-    that were committed by then. Otherwise only its time tells reverted volumes from a stale node.
+    `newest` must have been listed before the snapshot was taken. `is_current` means that the snapshot has all
+    entries committed by then. Otherwise only its timestamp distinguishes a rollback from a stale node.
     """
     if newest is None:
         return 0

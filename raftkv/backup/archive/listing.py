@@ -1,4 +1,4 @@
-"""Describes the periods that an archive can restore, its gaps, and each flush."""
+"""Lists an archive's recovery windows, gaps, snapshots, and FLUSHALL or FLUSHDB commands."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from raftkv.backup.archive.history import History, Period, Point, format_time
 
 
 def list_archive(archive: Archive) -> Iterator[str]:
-    """Yield the lines of `raftkv backup list`. That needs no secret key. Raises ArchiveError."""
+    """Yield the output lines of `raftkv backup list`. No secret key is needed. Raises ArchiveError."""
     faults: list[ArchiveCorrupted] = []
     clusters = archive.clusters(on_corruption=faults.append)
-    yield from (f"DAMAGED: {fault}" for fault in faults)
+    yield from (f"CORRUPT: {fault}" for fault in faults)
     if not clusters:
         raise NotRestorable(f"{archive.url} has no backups")
     for cluster in clusters:
         info = cluster.info
         title = f"cluster {info.cluster_id}" + (f", shard {info.shard}" if info.shard else "")
         if successors := [each.info for each in clusters if info.cluster_id in each.info.predecessors]:
-            title += f", followed by {successors[0].cluster_id}"
+            title += f", replaced by {successors[0].cluster_id}"
         yield title
         for line in _lines_of(cluster):
             yield f"  {line}"
@@ -38,18 +38,18 @@ def _lines_of(cluster: ClusterArchive) -> Iterator[str]:
         complete = []
         for snapshot in history.snapshots:
             if fault := cluster.missing_from(snapshot, stored):
-                yield f"DAMAGED: the snapshot at {snapshot.position} can't be restored: {fault}"
+                yield f"CORRUPT: the snapshot at {snapshot.position} cannot be restored: {fault}"
             else:
                 complete.append(snapshot)
         periods = history.periods_from(complete)
         for period in periods:
             first = period.first
             if reached is not None and first.index > reached.index + 1:
-                yield f"gap: entries {reached.index + 1} to {first.index - 1} can't be restored"
+                yield f"gap: entries {reached.index + 1} to {first.index - 1} cannot be restored"
             elif reached is not None and first.index > reached.index and first.time_ms < reached.time_ms:
-                yield "the clock was set back, so times repeat"
+                yield "the clock was set back, so timestamps repeat"
             elif reached is not None and first.index <= reached.index and first.time_ms > reached.time_ms:
-                yield "the cluster went back to an older state, so entries repeat"
+                yield "the cluster was rolled back, so entry indexes repeat"
             if reached is None or period.last.index > reached.index or period.last.time_ms > reached.time_ms:
                 reached = period.last
             if first == period.last:
@@ -58,11 +58,11 @@ def _lines_of(cluster: ClusterArchive) -> Iterator[str]:
                 yield f"restorable from {first} to {period.last}"
                 yield from (f"  {line}" for _, line in sorted(set(_events_of(cluster, history, period))))
         if not periods or periods[-1].last != history.end:
-            yield f"gap: the log up to {history.end} follows a missing or unfinished segment or snapshot"
+            yield f"gap: the log up to {history.end} follows a missing or incomplete segment or snapshot"
 
 
 def _events_of(cluster: ClusterArchive, history: History, period: Period) -> Iterator[tuple[int, str]]:
-    """Yield an index and a line for each snapshot and flush of a period. Overlapping segments repeat some."""
+    """Yield (index, output line) for each snapshot and flush in a window, possibly with duplicates."""
     indexes = range(period.first.index, period.last.index + 1)
     for snapshot in history.snapshots:
         if snapshot.position.index in indexes:
@@ -78,6 +78,6 @@ def _events_of(cluster: ClusterArchive, history: History, period: Period) -> Ite
         flushes = set(content.flushes)
         for before, position in pairwise(content.positions()):
             if position.index in flushes and before.index in indexes:
-                # Only a time selects a moment of all shards.
+                # Indexes are per shard, so only a time can select a cluster-wide restore point.
                 at = format_time(position.time_ms - 1) if cluster.info.shard else before.index
-                yield position.index, f"flush at {position}; the state before it is --at {at}"
+                yield position.index, f"flush at {position}; to undo it, restore with --at {at}"

@@ -1,10 +1,10 @@
-"""Keeps pruning from deleting the files of a snapshot whose manifest is not written yet.
+"""Prevents pruning from deleting the files of a snapshot whose manifest has not been written yet.
 
-Each side writes an object "locks/<kind>-<expiry>-<random>", and then lists the folder. It stops if it finds
-a lock of the other kind, so at most one side goes on. That needs no conditional writes, which some servers
-ignore. Snapshots don't exclude each other, so the lock of a killed copier does not delay the next copier.
+Each side writes an object "locks/<kind>-<expiry>-<random>" and then lists the directory. It backs off if it
+finds a lock of the other kind, so at most one side proceeds. This avoids conditional writes, which some
+servers ignore. Snapshot locks are shared, so a lock left by a killed agent does not delay the next agent.
 
-Expiry relies on clocks. So a snapshot also checks its files again after it has written its manifest.
+Because expiry relies on clocks, a snapshot's files are checked again after its manifest is written.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ _NAME: Final = re.compile(r"(snapshot|pruning)-([0-9]{1,19})-[0-9a-f]+")
 
 
 class Lock:
-    """A context manager. Entering raises ArchiveBusy, or another ArchiveError."""
+    """An expiring lock that keeps snapshot uploads and pruning from running concurrently.
+
+    Use it as a context manager. Entering raises ArchiveBusy on a conflict, or another ArchiveError.
+    """
 
     def __init__(
         self, store: Store, cluster_id: str, kind: Literal["snapshot", "pruning"], now_ms: Callable[[], int]
@@ -36,7 +39,7 @@ class Lock:
         self._now_ms = now_ms
         self._token = secrets.token_hex(8)
         self._written_ms = now_ms()
-        #: The objects of this lock, the newest last.
+        #: The objects written for this lock, oldest first.
         self._names: list[str] = []
 
     def __enter__(self) -> Lock:
@@ -50,8 +53,8 @@ class Lock:
                     expired.append(f"{self._directory}/{found[0]}")
                 elif found[1] != self._kind:
                     raise ArchiveBusy(
-                        f"{self._store.url} is locked by another process's {found[1]}; try again, at the"
-                        f" latest after {format_time(expiry_ms)}"
+                        f"{self._store.url} is locked by another process ({found[1]}); try again later."
+                        f" The lock expires at {format_time(expiry_ms)}"
                     )
             self._discard(expired)
         except BaseException:
@@ -63,15 +66,13 @@ class Lock:
         self._discard(self._names)
 
     def renew(self) -> None:
-        """Extend the lock if that is due. Call this before each step. Raises ArchiveBusy after expiry."""
+        """Extend the lock if renewal is due. Call before each step. Raises ArchiveBusy if it has expired."""
         age_ms = self._now_ms() - self._written_ms
         if age_ms >= LOCK_MS:
-            raise ArchiveBusy(
-                f"{self._store.url}: the {self._kind} stalled until its lock expired; try again"
-            )
+            raise ArchiveBusy(f"{self._store.url}: {self._kind} stalled and its lock expired; try again")
         if age_ms >= _RENEWAL_MS:
             self._write()
-            # The previous object stays: a listing that runs right now could miss both it and the new one.
+            # Keep the previous object, or a concurrent listing could miss both it and the new one.
             if len(self._names) > 2:
                 self._discard([self._names.pop(0)])
 

@@ -1,12 +1,12 @@
-"""Gives each object of an archive a format and a checksum, and encrypts the users' data in it.
+"""Wraps each archive object in a header with a format version and a checksum, and encrypts user data.
 
     +--------+--------+----------+---------+
     | "RKVA" | format | checksum | content |
     | 4      | 1      | 16       |         |
     +--------+--------+----------+---------+
 
-The checksum is XXH3 of the format, the object's name and the stored content. So it reveals an object under a
-wrong name, and needs no secret key. It does not reveal forgery by someone who can write to the store.
+The checksum is the XXH3 of the format, the object name and the stored content, so it detects misplaced
+objects and needs no secret key. It does not detect tampering by someone with write access to the store.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ FORMAT: Final = 6
 PLAIN: Final = "plain"
 _MAGIC: Final = b"RKVA"
 _HEAD_BYTES: Final = 21
-#: Upper limit of what the head and encryption add to an object.
+#: Upper bound on the size that the header and encryption add to an object.
 _OVERHEAD_BYTES: Final = 1 << 20
 
 
 def write_object(store: Store, name: str, content: bytes) -> None:
-    """Create or replace an object. Raises ArchiveError."""
+    """Create or replace an object, prefixing `content` with a checksummed header. Raises ArchiveError."""
     store.put(name, _head_of(FORMAT, name, content) + content)
 
 
 def read_object(store: Store, name: str, bytes_max: int) -> bytes:
-    """Return the checked content of an object. Raises ArchiveCorrupted, or another ArchiveError."""
+    """Read an object, verify its header, and return its content. Raises ArchiveCorrupted, ArchiveError."""
     stored = store.get(name, bytes_max + _OVERHEAD_BYTES)
     content = stored[_HEAD_BYTES:]
     number = int.from_bytes(stored[len(_MAGIC) : len(_MAGIC) + 1])
     if stored[:_HEAD_BYTES] != _head_of(number, name, content):
-        raise ArchiveCorrupted(f"{store.url}/{name} is damaged: its checksum is wrong")
+        raise ArchiveCorrupted(f"{store.url}/{name} is corrupt: checksum mismatch")
     if number != FORMAT:
         raise ArchiveError(
             f"{store.url}/{name} has format {number}, but this release supports {FORMAT}; use the release"
@@ -57,15 +57,15 @@ def _head_of(number: int, name: str, content: bytes) -> bytes:
 
 
 class Keys:
-    """Keys of age: public ones to write with, and secret ones to read with."""
+    """An archive's age encryption keys: public keys for writing, and secret keys for reading."""
 
     def __init__(self, encrypt_to: Sequence[str], key_file: Path | None) -> None:
-        """`key_file` is as `age-keygen` writes it, and may have several keys. Raises ArchiveError."""
+        """Load the keys. `key_file` holds one or more keys in `age-keygen` format. Raises ArchiveError."""
         self._key_file = key_file
         self._identities = [] if key_file is None else _read_identities(key_file)
         self._recipients = [_recipient_of(text) for text in encrypt_to]
         names = " ".join(sorted(map(str, self._recipients)))
-        #: Identifies the public keys, so that no snapshot reuses a file that other keys have encrypted.
+        #: Identifies the public keys, so that a snapshot never reuses a file encrypted with different keys.
         self.tag = hashlib.blake2b(names.encode(), digest_size=8).hexdigest() if names else PLAIN
 
     def encrypt(self, data: bytes) -> bytes:
@@ -73,17 +73,17 @@ class Keys:
         return bytes(_pyrage().encrypt(data, self._recipients)) if self._recipients else data
 
     def decrypt(self, data: bytes, tag: str, url: str) -> bytes:
-        """Undo the `encrypt` of keys with this tag. `url` is for the message of WrongKey."""
+        """Decrypt `data` unless its key `tag` is PLAIN. Raises WrongKey, with `url` in the message."""
         if tag == PLAIN:
             return data
         if not self._identities:
-            raise WrongKey(f"{url} is encrypted; give the secret key with --key-file")
+            raise WrongKey(f"{url} is encrypted; pass the secret key with --key-file")
         try:
             return bytes(_pyrage().decrypt(data, self._identities))
         except _pyrage().DecryptError:
             raise WrongKey(
-                f"no key in {self._key_file} decrypts {url}; give the secret key that belongs to the"
-                " backup's --encrypt-to"
+                f"no key in {self._key_file} can decrypt {url}; use the secret key that matches the"
+                " backup's --encrypt-to key"
             ) from None
 
 
@@ -91,8 +91,8 @@ def _recipient_of(text: str) -> Any:
     try:
         return _pyrage().x25519.Recipient.from_str(text.strip())
     except _pyrage().RecipientError:
-        # The text is not repeated, because it may be the secret key.
-        raise ArchiveError("--encrypt-to needs a public key as `age-keygen` prints it: age1...") from None
+        # Do not echo the value, because it may be the secret key.
+        raise ArchiveError("--encrypt-to must be an age public key (age1...) from `age-keygen`") from None
 
 
 def _read_identities(path: Path) -> list[Any]:
@@ -100,11 +100,11 @@ def _read_identities(path: Path) -> list[Any]:
         lines = [line.strip() for line in path.read_text(errors="replace").splitlines()]
         found = [_pyrage().x25519.Identity.from_str(line) for line in lines if line and line[0] != "#"]
     except OSError as error:
-        raise ArchiveError(f"the key file {path} can't be read: {error.strerror}") from error
+        raise ArchiveError(f"failed to read key file {path}: {error.strerror}") from error
     except _pyrage().IdentityError:
         found = []
     if not found:
-        raise ArchiveError(f"{path} must have secret keys as `age-keygen` writes them: AGE-SECRET-KEY-1...")
+        raise ArchiveError(f"{path} must contain age secret keys (AGE-SECRET-KEY-1...) from `age-keygen`")
     return found
 
 
@@ -112,5 +112,5 @@ def _pyrage() -> Any:
     try:
         import pyrage
     except ImportError:
-        raise ArchiveError(f"encryption needs the package pyrage; {INSTALL_ADVICE}") from None
+        raise ArchiveError(f"encryption requires the pyrage package; {INSTALL_ADVICE}") from None
     return pyrage

@@ -1,8 +1,8 @@
-"""Deletes the objects that only old moments of one Raft group need. Other groups are never touched.
+"""Deletes one Raft group's backups that are past the retention period. Other groups are never touched.
 
-Each history keeps a *base*, its newest intact snapshot that is old enough, and all that follows. A whole
-history goes once it has ended before another one's base. Manifests are deleted first, so an interrupted run
-leaves no snapshot that lacks its files or its log.
+Each timeline retains its *base*, the latest intact snapshot before the retention period, and everything after
+it. A timeline that ended before another timeline's base is deleted entirely. Manifests are deleted first, so
+an interrupted run never leaves a snapshot without its files or its log.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _NAMES_PER_REQUEST: Final = 500
 
 @dataclass(slots=True)
 class Pruned:
-    """The numbers of deleted objects, and the damage because of which more was kept."""
+    """The result of `prune`: counts of deleted objects, and any corruption that prevented deleting more."""
 
     snapshots_count: int = 0
     segments_count: int = 0
@@ -34,10 +34,10 @@ class Pruned:
 
 
 def prune(cluster: ClusterArchive, keep_ms: int, *, now_ms: int) -> Pruned:
-    """Keep all moments of the last `keep_ms`, and delete older ones. Raises ArchiveError.
+    """Delete objects that no restore point within the last `keep_ms` needs. Raises ArchiveError.
 
-    Age counts from the newest restorable entry, or from `now_ms` if that is earlier. So neither a pause of
-    the backups nor one wrong clock ages the archive.
+    Age is measured from the latest restorable entry, or from `now_ms` if that is earlier, so that neither a
+    backup outage nor a single wrong clock makes backups expire early.
     """
     pruned = Pruned()
     histories = cluster.histories()
@@ -51,7 +51,7 @@ def prune(cluster: ClusterArchive, keep_ms: int, *, now_ms: int) -> Pruned:
         if history is not newest
         and all(end.time_ms <= cutoff_ms for end in (history.end, *(each.last for each in history.periods)))
     ]
-    # The latest first, so that a history is deleted before its base would be read in vain.
+    # Process the latest timeline first, to avoid verifying the base of one that is about to be deleted.
     remaining = sorted(histories, key=lambda each: (each.end.time_ms, each.end.index, each.name))
     while remaining:
         history = remaining.pop()
@@ -75,21 +75,24 @@ def prune(cluster: ClusterArchive, keep_ms: int, *, now_ms: int) -> Pruned:
                 remaining.remove(other)
             break
     try:
-        with suppress(ArchiveBusy):  # a snapshot is being added, so the files wait for the next run
+        with suppress(ArchiveBusy):  # a snapshot is being uploaded, so leave the files for the next run
             pruned.parts_count = _delete_unused_parts(cluster)
-    except ArchiveCorrupted as corruption:  # a manifest, whose files are unknown
+    except ArchiveCorrupted as corruption:  # a corrupt manifest could refer to any file
         pruned.faults.append(str(corruption))
     return pruned
 
 
 def _old_snapshots(history: History, cutoff_ms: int, now_ms: int) -> list[StoredSnapshot]:
-    """Return the snapshots that may be the base. One that follows a recent snapshot only seems old."""
+    """Return the snapshots up to `cutoff_ms`, which are the candidates for the timeline's base.
+
+    A snapshot that follows a recent one is excluded, because its timestamp only makes it look old.
+    """
     past = (each for each in history.snapshots if each.position.time_ms <= now_ms)
     return list(takewhile(lambda each: each.position.time_ms <= cutoff_ms, past))
 
 
 def _fault_of(cluster: ClusterArchive, history: History, snapshot: StoredSnapshot) -> str | None:
-    """Read a snapshot back, and describe its first damage. None if it is intact."""
+    """Read a snapshot back, and return a message for the first corruption found. None if it is intact."""
     try:
         cluster.check_continued(history, snapshot)
         return next(filter(None, map(cluster.fault_of_part, cluster.parts_of(snapshot))), None)
@@ -109,7 +112,7 @@ def _delete_unused_parts(cluster: ClusterArchive) -> int:
     keep_used()  # first without the lock, which delays snapshots for minutes if this process is killed
     if not unused:
         return 0
-    _delete(cluster, ["locks/probe"])  # fail now if deletes are forbidden, because the lock would then stay
+    _delete(cluster, ["locks/probe"])  # fail early if deletes are forbidden: the lock could not be released
     with Lock(cluster.store, cluster.info.cluster_id, "pruning", cluster.now_ms) as lock:
         keep_used()
         return _delete(cluster, unused, lock.renew)

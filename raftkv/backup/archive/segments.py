@@ -1,4 +1,4 @@
-"""Cuts log entries into segments, and encodes and decodes the content of a segment. It does no I/O."""
+"""Splits log entries into segments for the archive, and encodes and decodes them, without I/O."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.engine.group.batch import decode_payload
 from raftkv.raft.codec import decode_entry, encode_entry
 from raftkv.raft.types import COMMAND, Entry, ProtocolError
 
-#: A segment takes no further entry once it has this size.
+#: A segment is closed once it reaches this size.
 FULL_SEGMENT_BYTES: Final = 8 << 20
 SEGMENT_BYTES_MAX: Final = ENTRY_BYTES_MAX + 2 * FULL_SEGMENT_BYTES
 
@@ -27,7 +27,7 @@ class Content(Struct):
     #: The entry before the first one.
     previous: Position
     last: Position
-    #: For each entry: by how much its term and its time exceed those of the entry before it.
+    #: For each entry: its term and time, as deltas from the previous entry.
     steps: list[tuple[int, int]] = []
     #: Indexes of the entries with a FLUSHALL or FLUSHDB.
     flushes: list[int] = []
@@ -44,29 +44,29 @@ class Content(Struct):
         return [*found, self.last]
 
     def check_has(self, position: Position, url: str) -> None:
-        """Raise HistoryMismatch unless `position` is that of `previous` or of an entry."""
+        """Raise HistoryMismatch unless `position` matches `previous` or an entry in this segment."""
         if not (position.matches(self.previous) or any(map(position.matches, self.positions()))):
             raise HistoryMismatch(
-                f"{url} belongs to another history: it does not continue {position} of term {position.term}"
+                f"{url} belongs to a different timeline: it does not follow {position}, term {position.term}"
             )
 
     def entries(self, segment: Segment, keys: Keys, url: str) -> list[Entry]:
-        """Return the entries. Raises WrongKey, ArchiveCorrupted."""
+        """Decrypt, decompress and return the segment's log entries. Raises WrongKey, ArchiveCorrupted."""
         compressed = keys.decrypt(self.data, self.key_tag, url)
         try:
             data = zlib.decompressobj().decompress(compressed, min(segment.size_bytes, SEGMENT_BYTES_MAX) + 1)
             entries = [decode_entry(each) for each in msgpack.decode(data, type=list[memoryview])]
         except (zlib.error, DecodeError, ProtocolError) as error:
-            raise ArchiveCorrupted(f"{url} is damaged: {error}") from error
+            raise ArchiveCorrupted(f"{url} is corrupt: {error}") from error
         if len(entries) != len(self.steps) or checksum_of(entries[-1]) != self.last.checksum:
-            raise ArchiveCorrupted(f"{url} is damaged: it has other entries than it names")
+            raise ArchiveCorrupted(f"{url} is corrupt: entries do not match the segment header")
         return entries
 
 
 def make_segments(
     history: str, previous: Position, entries: Sequence[Entry], keys: Keys
 ) -> Iterator[tuple[Segment, Content]]:
-    """Yield segments with the entries that follow `previous`. Raises HistoryMismatch, CorruptEntry."""
+    """Pack `entries`, which must follow `previous`, into segments. Raises HistoryMismatch, CorruptEntry."""
     content = Content(previous, previous)
     encoded: list[bytes] = []
     size_bytes = 0
@@ -74,7 +74,7 @@ def make_segments(
         before = content.last
         if entry.index != before.index + 1 or entry.term < before.term:
             raise HistoryMismatch(
-                f"entry {entry.index} of term {entry.term} does not continue {before} of term {before.term}"
+                f"entry {entry.index} of term {entry.term} does not follow {before} of term {before.term}"
             )
         payload = decode_payload(entry.payload) if entry.kind is COMMAND else None
         time_ms = before.time_ms if payload is None else payload.time_ms

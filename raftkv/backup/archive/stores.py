@@ -1,6 +1,6 @@
-"""Keeps named byte strings in a directory, or in a bucket of S3, Google Cloud Storage or Azure.
+"""Storage backends for archives: a local directory, S3, Google Cloud Storage or Azure.
 
-Directories don't go through obstore, whose `LocalStore` syncs nothing and follows any user's symbolic links.
+Directories bypass obstore, because its `LocalStore` does not fsync and follows any user's symbolic links.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ from raftkv.engine.offline.owner import become_owner
 from raftkv.engine.storage.files import make_directory, sync_directory
 
 INSTALL_ADVICE: Final = "install it with `pip install 'raftkv[backup]'`"
-#: By the scheme of a URL: the usual variables with credentials.
+#: The usual credential environment variables, by URL scheme.
 CREDENTIALS: Final = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     "gs": "GOOGLE_APPLICATION_CREDENTIALS",
     "az": "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
 }
-#: A larger object is uploaded in several requests. Only a huge log entry makes one.
+#: Larger objects use a multipart upload. Only a huge log entry produces such an object.
 _REQUEST_BYTES_MAX: Final = 16 << 20
-#: The folder in which a directory's files are written, before they get their names.
+#: The staging directory in which files are written before they are renamed into place.
 _UNFINISHED: Final = ".unfinished"
-#: An unfinished file of this age was left by a killed process.
+#: A staged file older than this was left behind by a killed process.
 _ABANDONED_SECONDS: Final = 3600
 
 
 class Store(Protocol):
-    """Names are relative paths. All methods raise StoreUnavailable or AccessDenied."""
+    """An object store keyed by relative paths. All methods can raise StoreUnavailable or AccessDenied."""
 
     url: str
 
@@ -49,42 +49,42 @@ class Store(Protocol):
         """Create or replace an object, atomically and durably."""
 
     def get(self, name: str, bytes_max: int) -> bytes:
-        """Return an object. Raises ObjectMissing, or ArchiveCorrupted if it has more than `bytes_max`."""
+        """Return an object's content. Raises ObjectMissing, or ArchiveCorrupted if it exceeds `bytes_max`."""
 
     def names(self, directory: str, after: str = "") -> Iterator[str]:
-        """Yield the names of all objects below a folder, relative to that folder, in any order.
+        """Yield the relative names of all objects under a directory, recursively and in any order.
 
-        Only names that sort after `after` are listed, which saves requests in a large folder.
+        Only names that sort after `after` are listed, which saves requests in a large directory.
         """
 
     def directories(self) -> list[str]:
-        """Return the names of the top folders."""
+        """Return the names of the top-level directories."""
 
     def delete(self, names: Sequence[str]) -> None:
         """Delete objects durably, in any order. Missing ones are skipped."""
 
     def become_owner(self) -> None:
-        """Drop the privileges of root before it writes; see `raftkv.engine.offline.owner`."""
+        """If running as root, switch to the store's owner; see `raftkv.engine.offline.owner`."""
 
 
 def open_store(url: str) -> Store:
-    """Return the store at a URL or path, without using it yet. Raises ArchiveError."""
+    """Return the store for a URL or path, without accessing it. Raises ArchiveError."""
     scheme, separator, _ = url.partition("://")
     is_mistyped = re.match(rf"\s*({'|'.join(CREDENTIALS)})(:|;?//)", url, re.IGNORECASE)
     if url and not separator and not is_mistyped:
         return Directory(Path(url))
     if scheme not in CREDENTIALS:
-        raise ArchiveError(f"{url!r} is no archive; give a directory, or a URL with s3://, gs:// or az://")
+        raise ArchiveError(f"invalid archive {url!r}: expected a directory or an s3://, gs:// or az:// URL")
     return Bucket(url)
 
 
 def _check_size(url: str, size_bytes: int, bytes_max: int) -> None:
     if size_bytes > bytes_max:
-        raise ArchiveCorrupted(f"{url} is damaged: it has {size_bytes} bytes, expected at most {bytes_max}")
+        raise ArchiveCorrupted(f"{url} is corrupt: size is {size_bytes} bytes, expected at most {bytes_max}")
 
 
 class Directory:
-    """A `Store` of files. The directory is made by the first `put`."""
+    """A `Store` backed by a local directory, which the first `put` creates."""
 
     def __init__(self, path: Path) -> None:
         self.url = str(path)
@@ -93,12 +93,12 @@ class Directory:
     def put(self, name: str, content: bytes) -> None:
         path = self._path / name
         fresh = self._path / _UNFINISHED / f"{secrets.token_hex(8)}.new"
-        with self._failures(f"writing {name}"):
+        with self._failures(f"write {name}"):
             for directory in (fresh.parent, path.parent):
                 if not directory.is_dir():
                     make_directory(directory)
             for other in fresh.parent.glob("*.new"):
-                with suppress(FileNotFoundError):  # another writer has finished it
+                with suppress(FileNotFoundError):  # another writer renamed it into place
                     if other.lstat().st_mtime < time.time() - _ABANDONED_SECONDS:
                         other.unlink()
             try:
@@ -112,7 +112,7 @@ class Directory:
             sync_directory(path.parent)
 
     def get(self, name: str, bytes_max: int) -> bytes:
-        with self._failures(f"reading {name}"):
+        with self._failures(f"read {name}"):
             try:
                 file = (self._path / name).open("rb")
             except FileNotFoundError:
@@ -133,13 +133,13 @@ class Directory:
         return [name for name, is_directory in self._list("") if is_directory and name != _UNFINISHED]
 
     def delete(self, names: Sequence[str]) -> None:
-        with self._failures("deleting"):
+        with self._failures("delete objects"):
             for name in names:
                 (self._path / name).unlink(missing_ok=True)
             for directory in {Path(name).parent for name in names}:
                 with suppress(FileNotFoundError):
                     sync_directory(self._path / directory)
-                # Empty folders go, as in a bucket. The top two levels stay: others may be about to use them.
+                # Remove empty directories, except the top two levels, which another process may need.
                 for each in (directory, *directory.parents)[:-3]:
                     with suppress(OSError):  # it is not empty
                         (self._path / each).rmdir()
@@ -149,7 +149,7 @@ class Directory:
 
     def _list(self, directory: str) -> Iterator[tuple[str, bool]]:
         with (
-            self._failures("listing"),
+            self._failures("list objects"),
             suppress(FileNotFoundError),
             os.scandir(self._path / directory) as entries,
         ):
@@ -160,14 +160,14 @@ class Directory:
         try:
             yield
         except OSError as error:
-            message = f"{self.url}: {action} failed: {error.strerror or error}"
-            if isinstance(error, PermissionError):  # root may have become another user by now
+            message = f"{self.url}: failed to {action}: {error.strerror or error}"
+            if isinstance(error, PermissionError):  # name the user, since root may have dropped privileges
                 raise AccessDenied(f"{message}; give user {os.geteuid()} access to the archive") from error
             raise StoreUnavailable(message) from error
 
 
 class Bucket:
-    """A `Store` in object storage. obstore finds the credentials, and repeats failed requests."""
+    """A `Store` backed by object storage. obstore discovers credentials and retries failed requests."""
 
     def __init__(self, url: str) -> None:
         self.url = url.rstrip("/")
@@ -175,9 +175,9 @@ class Bucket:
             from obstore.exceptions import BaseError
             from obstore.store import from_url
         except ImportError:
-            raise ArchiveError(f"{url} needs the package obstore; {INSTALL_ADVICE}") from None
+            raise ArchiveError(f"{url} requires the obstore package; {INSTALL_ADVICE}") from None
         self._errors = (BaseError, OSError, ValueError)
-        # A bucket with S3 Object Lock refuses uploads without a checksum.
+        # A bucket with S3 Object Lock rejects uploads without a checksum.
         options: dict[str, Any] = {"checksum_algorithm": "SHA256"} if url.startswith("s3:") else {}
         try:
             # With `client_options`, obstore would ignore variables such as AWS_ALLOW_HTTP and AWS_TIMEOUT.
@@ -195,14 +195,14 @@ class Bucket:
                 **options,
             )
         except self._errors as error:
-            raise ArchiveError(f"{url} can't be used: {_reason_of(error)}") from error
+            raise ArchiveError(f"failed to open {url}: {_reason_of(error)}") from error
 
     def put(self, name: str, content: bytes) -> None:
-        with self._failures(f"writing {name}"):
+        with self._failures(f"write {name}"):
             self._store.put(name, content, use_multipart=len(content) > _REQUEST_BYTES_MAX, max_concurrency=2)
 
     def get(self, name: str, bytes_max: int) -> bytes:
-        with self._failures(f"reading {name}"):
+        with self._failures(f"read {name}"):
             try:
                 response = self._store.get(name)
             except FileNotFoundError:
@@ -211,18 +211,18 @@ class Bucket:
             return bytes(response.bytes())
 
     def names(self, directory: str, after: str = "") -> Iterator[str]:
-        with self._failures("listing"):
+        with self._failures("list objects"):
             for page in self._store.list(
                 directory, offset=f"{directory}/{after}" if after else None, chunk_size=1000
             ):
                 yield from (each["path"].removeprefix(f"{directory}/") for each in page)
 
     def directories(self) -> list[str]:
-        with self._failures("listing"):
+        with self._failures("list objects"):
             return list(self._store.list_with_delimiter()["common_prefixes"])
 
     def delete(self, names: Sequence[str]) -> None:
-        with self._failures("deleting"):
+        with self._failures("delete objects"):
             try:
                 self._store.delete(names)
             except FileNotFoundError:  # unlike S3, the other clouds stop at a missing object
@@ -238,30 +238,30 @@ class Bucket:
         try:
             yield
         except self._errors as error:
-            message = f"{self.url}: {action} failed: {_reason_of(error)}"
+            message = f"{self.url}: failed to {action}: {_reason_of(error)}"
             credentials = CREDENTIALS[self.url.partition(":")[0]]
-            # Every failure of a listing has the same type, so only the text tells them apart.
+            # All listing errors have the same type, so only the message distinguishes them.
             if re.search("401 Unauthorized|403 Forbidden", str(error)):
                 raise AccessDenied(
-                    f"{message}; check the credentials, such as {credentials}, and their rights"
+                    f"{message}; check the credentials, such as {credentials}, and their permissions"
                 ) from error
             if "BadScheme" in str(error):
-                message += "; an endpoint without TLS needs AWS_ALLOW_HTTP=true"
-            elif re.search(r"169\.254\.169\.254|metadata\.google", str(error)):  # the last place to look
-                message += f"; no credentials were found, so set {credentials}"
+                message += "; an endpoint without TLS requires AWS_ALLOW_HTTP=true"
+            elif re.search(r"169\.254\.169\.254|metadata\.google", str(error)):  # the last credential source
+                message += f"; no credentials found, set {credentials}"
             raise StoreUnavailable(message) from error
         except BaseException as error:
             # obstore panics if it can't build a request. That exception's class can't be imported.
             if type(error).__name__ != "PanicException":
                 raise
             raise StoreUnavailable(
-                f"{self.url}: {action} failed: {error}; check that the credentials have no line break,"
-                " and that an endpoint begins with https:// or http://"
+                f"{self.url}: failed to {action}: {error}; check that the credentials contain no line break"
+                " and that the endpoint starts with https:// or http://"
             ) from error
 
 
 def _reason_of(error: Exception) -> str:
-    """Return an error of obstore as one line, without its debugging output and the server's XML."""
+    """Format an obstore error as one line, without its debug output or the server's XML."""
     text, _, details = str(error).partition("Debug source:")
     if answer := re.search(r"<Code>(.*?)</Code>\s*<Message>([^<\n]*)", text):
         return f"{answer[1]}: {answer[2].rstrip('.')}"

@@ -1,7 +1,7 @@
-"""DUMP and RESTORE, in Redis's format: a type byte and the value. `encoding` has the format's parts.
+"""DUMP and RESTORE, in Redis's format: a type byte followed by the value. See `encoding` for the primitives.
 
-RESTORE builds the value with the same methods as other commands, and replaces the key only at the end. So no
-payload can cause invalid rows, and a refused one changes nothing.
+RESTORE builds the value with the same methods as other commands and replaces the key only at the end, so no
+payload can produce invalid rows, and a rejected payload changes nothing.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ from raftkv.server.rdb.encoding import (
 )
 
 #: Descriptions of the RDB types that raftkv does not support, for the error message.
-_LACKING_OF_BOTH: Final[dict[int, str]] = {RdbType.MODULE_VALUE_BETA: "the value of a module"}
+_LACKING_OF_BOTH: Final[dict[int, str]] = {RdbType.MODULE_VALUE_BETA: "a module value"}
 _LACKING_OF_REDIS: Final = _LACKING_OF_BOTH | {RdbType.ARRAY: "an array"}
-#: The class of a collection, by the type byte of its key.
+#: Collection classes by type byte.
 _CLASSES: Final[dict[int, type[Collection]]] = {
     layout.LIST: List,
     layout.SET: Set,
@@ -73,28 +73,28 @@ _DUMPED: Final = {
     layout.SORTED_SET: RdbType.SORTED_SET,
 }
 
-#: Flags of a stream's entry.
+#: Stream entry flags.
 _DELETED = 1
 _HAS_COMMON_FIELDS = 2
 #: Maximum number of fields in a restored stream entry, to bound its memory. One XADD can have about as many.
 _ENTRY_FIELDS_MAX: Final = 500_000
 _UINT64_MAX: Final = (1 << 64) - 1
-#: The latest expiry time of a hash field that Redis accepts, in the year 10889. Valkey allows later times,
-#: and Redis refuses a whole file that has one.
+#: The latest hash field expiry time that Redis accepts, in the year 10889. Valkey allows later times, but
+#: Redis rejects any file that contains one.
 _REDIS_FIELD_EXPIRES_MS_MAX: Final = (1 << 48) - 1
 #: Redis reads only this many bytes of a score that is stored as text.
 _SCORE_TEXT_MAX: Final = 127
 #: The cost that is added to `Keyspace.work` for finding the pending entries of a group or consumer.
 _OWNER_WORK: Final = 1024
-#: A long string is written in pieces of this size.
+#: Large strings are written in chunks of this size.
 _CHUNK_BYTES: Final = 256 << 10
 _TIME: Final = struct.Struct("<q")
 
 
 def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
-    """Answer DUMP. The payload has a low RDB version, so that older releases of Redis accept it.
+    """Handle DUMP. The payload uses a low RDB version so that older Redis releases accept it.
 
-    Raises CommandError if the payload exceeds the limit for replies.
+    Raises CommandError if the payload exceeds the reply size limit.
     """
     out = PayloadWriter(keyspace)
     if (record := keyspace.find(args[1])) is None:
@@ -106,7 +106,7 @@ def on_dump(keyspace: Keyspace, args: list[bytes]) -> Steps:
 def dump_value(
     keyspace: Keyspace, out: PayloadWriter, key: bytes, kind: int, value: bytes
 ) -> Generator[None, None, int | None]:
-    """Write the RDB type and value of an existing `key` to `out`, and yield from time to time.
+    """Write the RDB type and value of an existing `key` to `out`, yielding periodically.
 
     `kind` and `value` are the key's stored type byte and stored value. Return the lowest RDB version that has
     the format, or None if nothing was written because all fields of a hash have expired. Raises CommandError
@@ -148,9 +148,9 @@ def dump_value(
 
 
 def _dump_expiring_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
-    """Write a hash with expiring fields in the format of Redis 7.4.
+    """Write a hash with expiring fields in the Redis 7.4 format.
 
-    The earliest expiry time comes first. Each field has its distance from that time plus 1, or 0 for never.
+    The earliest expiry time comes first. Each field stores its offset from that time plus 1, or 0 for no TTL.
     """
     first_ms = min(fields.first_expiry_ms, _REDIS_FIELD_EXPIRES_MS_MAX)
     out.begin_value(RdbType.EXPIRING_HASH)
@@ -165,7 +165,7 @@ def _dump_expiring_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
 
 
 def _dump_valkey_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
-    """Write a hash whose fields expire in Valkey's format, in which -1 means never."""
+    """Write a hash with expiring fields in the Valkey format, where -1 means no TTL."""
     out.begin_value(RdbType.VALKEY_EXPIRING_HASH)
     out.lengths(len(fields))
     for page in fields.pages_with_expiries():
@@ -177,15 +177,15 @@ def _dump_valkey_hash(out: PayloadWriter, fields: Hash) -> Iterator[None]:
 
 
 def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Generator[None, None, int]:
-    """Write a stream in the format of Redis 7.0, or of 7.2 if it has consumers. Return the RDB version.
+    """Write a stream in the Redis 7.0 format, or 7.2 if it has consumers. Return the RDB version.
 
-    These formats have no place for the deduplication state of XADD IDMP, and each pending entry needs a
-    consumer. So entries that XNACK has released get a consumer without a name, and the delivery time 0.
+    These formats cannot store the XADD IDMP deduplication state. They also require a consumer for each
+    pending entry, so entries released by XNACK get an unnamed consumer and a delivery time of 0.
     """
     groups_count = len(stream.names.tagged(GROUPS_TAG))
     counters = stream.counters
     has_consumers = stream.names.tree.count > groups_count or bool(stream.pending.tree.count)
-    # Each page becomes a listpack. Their number comes first, and a file can't be changed afterwards.
+    # Each page becomes a listpack. Count them first, because the count precedes them in the streamed output.
     pages_count = 0
     for _ in stream.tree.slices(0, len(stream)):
         pages_count += 1
@@ -227,8 +227,8 @@ def _dump_stream(keyspace: Keyspace, out: PayloadWriter, stream: Stream) -> Gene
 def _items_of(entries: list[bytes]) -> Iterator[bytes | int]:
     """Yield the items of a listpack that holds these stream entries. Ids are relative to the first one.
 
-    head:   number of entries | of deleted ones | of common fields | field ... | 0
-    entry:  flags | ms | seq | (value ...) or (number of fields | field | value ...) | number of these items
+    header: entry count | deleted count | common field count | field ... | 0
+    entry:  flags | ms | seq | (value ...) or (field count | field | value ...) | item count
 
     The common fields are those of the first entry. An entry with the same fields stores only its values.
     """
@@ -245,7 +245,7 @@ def _items_of(entries: list[bytes]) -> Iterator[bytes | int]:
 
 
 def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """Answer RESTORE.
+    """Handle RESTORE: create a key from a DUMP payload.
 
     Raises CommandError if an option or the payload is invalid, and StringTooLong, TooLarge or TooSlow if the
     value exceeds a limit.
@@ -301,7 +301,7 @@ def on_restore(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def _read_options(words: list[bytes]) -> dict[bytes, int]:
-    """Return the options of RESTORE by their names. IDLETIME and FREQ exclude each other."""
+    """Parse RESTORE's options into a dict keyed by name. IDLETIME and FREQ are mutually exclusive."""
     options: dict[bytes, int] = {}
     rest = iter(words)
     for word in map(bytes.lower, rest):
@@ -320,19 +320,19 @@ def _read_options(words: list[bytes]) -> dict[bytes, int]:
 
 
 def _read_type(reader: PayloadReader) -> int:
-    """Read and return a payload's RDB type. Raises CommandError, naming the type, if raftkv lacks it."""
+    """Read and return a payload's RDB type. Raises CommandError if raftkv does not support the type."""
     code = reader.integer(1)
     is_valkey = reader.version >= VALKEY_9
     if lacking := (_LACKING_OF_BOTH if is_valkey else _LACKING_OF_REDIS).get(code):
         raise _cannot_restore(lacking)
     own_types = {RdbType.VALKEY_EXPIRING_HASH} if is_valkey else REDIS_EXPIRING_TYPES | STREAM_TYPES
     if code > RdbType.STREAM_7_2 and code not in own_types:
-        raise _cannot_restore(f"the type {code} of RDB version {reader.version}")
+        raise _cannot_restore(f"type {code} of RDB version {reader.version}")
     return code
 
 
 def _cannot_restore(content: str) -> CommandError:
-    return refusal(f"raftkv can't restore {content}; copy its content with other commands")
+    return refusal(f"raftkv cannot restore {content}; copy its content with other commands")
 
 
 def _read_collection(reader: PayloadReader, code: int, keyspace: Keyspace, key: bytes) -> Collection:
@@ -367,7 +367,7 @@ def _fill_table(target: NamedElements[Any], items: list[Any]) -> None:
 
 
 def _fill_expiring_hash(keyspace: Keyspace, target: Hash, fields: list[tuple[bytes, bytes, int]]) -> None:
-    """Add each (name, value, expiry time) to a hash, except for expired fields. Refuse duplicates."""
+    """Add each (name, value, expiry time) to a hash, skipping expired fields and rejecting duplicates."""
     names = [name for name, _, _ in fields]
     require(0 < len(names) == len(set(names)))
     for position in by_page(names):
@@ -384,7 +384,7 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
     counters = stream.counters
     count = reader.length()
     last_id = _read_id(reader)
-    # Some releases have stored too high a length, and Redis still loads their files.
+    # Some releases stored a length that is too large, and Redis still loads their files.
     require(count >= len(stream) and last_id >= counters.last_id)
     counters.last_id = last_id
     if code != RdbType.STREAM_6:
@@ -399,7 +399,7 @@ def _read_stream(reader: PayloadReader, code: int, stream: Stream) -> None:
 
 
 def _read_producers(reader: PayloadReader, stream: Stream) -> None:
-    """Read into `stream` the producers and message ids with which XADD IDMP detects duplicates."""
+    """Read the XADD IDMP deduplication state (producers and message ids) into `stream`."""
     counters = stream.counters
     counters.message_duration_s = reader.length()
     counters.messages_max = reader.length()
@@ -486,7 +486,7 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
         active_ms = reader.integer(8, signed=True) if code >= RdbType.STREAM_7_2 else seen_ms
         require(len(name) <= NAME_BYTES_MAX and stream.consumer(group, name) is None)
         require(seen_ms >= 0 and active_ms >= -1)
-        if not (name or seen_ms):  # no real consumer was seen at the time 0; see `_dump_stream`
+        if not (name or seen_ms):  # a real consumer never has a seen time of 0; see `_dump_stream`
             _read_released(reader, stream, group, unowned)
             continue
         consumer = Consumer(name, group.tag + stream.new_tag(), seen_ms, active_ms)
@@ -503,7 +503,7 @@ def _read_group(reader: PayloadReader, code: int, stream: Stream) -> None:
 def _read_released(
     reader: PayloadReader, stream: Stream, group: ConsumerGroup, unowned: dict[bytes, tuple[int, int]]
 ) -> None:
-    """Read the ids of the pending entries that XNACK has released, and add these entries to `group`.
+    """Read the ids of the pending entries released by XNACK, and add these entries to `group`.
 
     `unowned` has the delivery time and count of the entries that are not assigned yet. Each id that is read
     is removed from it.

@@ -1,14 +1,14 @@
-"""Reads and writes the parts of Redis's RDB format: lengths, strings, collections and the checksum.
+"""Reads and writes the primitives of Redis's RDB format: lengths, strings, collections and the checksum.
 
 The numbers are sizes in bytes:
 
-    payload     content | RDB version 2 | CRC-64 of all that 8
+    payload     content | RDB version 2 | CRC-64 of the preceding bytes 8
     listpack    size 4 | count 2 | (encoding | data | size of both) ... | ff
     ziplist     size 4 | offset of the last item 4 | count 2 | (previous size | encoding | data) ... | ff
     zipmap      count 1 | (size | field | size | free 1 | value | free bytes) ... | ff
     intset      width 4 | count 4 | integer ...
 
-Anybody can compute a checksum, so the reader trusts no length or count. DUMP works in steps.
+Anyone can compute a valid checksum, so the reader trusts no length or count. DUMP runs incrementally.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ REDIS_6: Final = 9
 REDIS_7_0: Final = 10
 REDIS_7_2: Final = 11
 REDIS_7_4: Final = 12
-#: The first of Valkey's own RDB versions. In these, the types from 22 on differ from those of Redis.
+#: The first Valkey-specific RDB version. From this version on, types 22 and above differ from Redis.
 VALKEY_9: Final = 80
 
 
 class RdbType(IntEnum):
-    """The byte that precedes a value. Redis and Valkey agree on those up to STREAM_7_2."""
+    """The type byte that precedes an RDB value. Redis and Valkey share the types up to STREAM_7_2."""
 
     STRING = 0
     LIST = 1
@@ -50,13 +50,13 @@ class RdbType(IntEnum):
     SORTED_SET = 5
     MODULE_VALUE_BETA = 6
     MODULE_VALUE = 7
-    #: Lists that consist of packed lists.
+    #: Quicklists.
     ZIPLISTS = 14
     LISTPACKS = 18
     STREAM_6 = 15
     STREAM_7_0 = 19
     STREAM_7_2 = 21
-    #: Hashes whose fields expire. The release candidates of Redis 7.4 wrote the first two.
+    #: Hashes with expiring fields. The first two were written by Redis 7.4 release candidates.
     EXPIRING_HASH_BETA = 22
     EXPIRING_LISTPACK_BETA = 23
     EXPIRING_HASH = 24
@@ -68,9 +68,9 @@ class RdbType(IntEnum):
 
 
 class Opcode(IntEnum):
-    """The first byte of those records of an RDB file that do not hold a key."""
+    """The first byte of an RDB record that does not hold a key."""
 
-    #: The next key's metadata in Redis, and a running migration of slots in Valkey.
+    #: The next key's metadata in Redis, or an ongoing slot migration in Valkey.
     METADATA = 243
     SLOT_SIZES = 244
     LIBRARY = 245
@@ -92,14 +92,14 @@ REDIS_EXPIRING_TYPES: Final = frozenset(range(RdbType.EXPIRING_HASH_BETA, RdbTyp
 
 BAD_FORMAT: Final = Error("ERR Bad data format")
 
-#: Widths of integers, by the byte that precedes them.
+#: Integer widths by encoding byte.
 _LISTPACK_WIDTHS: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 _ZIPLIST_WIDTHS: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
 #: Each item of a listpack ends with its size, the back-length. It grows by one byte at each of these sizes.
 _BACK_LENGTH_STEPS: Final = (0, 1 << 7, 1 << 14, 1 << 21, 1 << 28)
 #: For items of these sizes, Redis before 8.8 and Valkey before 9.1 pad the back-length with a leading zero
 #: byte: 16383 is 00 ff ff there, and 7f ff in later releases. Each server reads only its own form, and such a
-#: string has no other encoding, so no listpack suits both.
+#: string has no other encoding, so no listpack is compatible with both.
 _PADDED_SIZES: Final = frozenset({(1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1})
 _UNKNOWN_COUNT: Final = 0xFFFF
 #: Widths of strings that are stored as integers, by their first byte.
@@ -156,7 +156,7 @@ class RdbBytes:
         return self._length_from(self.take(1)[0])
 
     def _length_from(self, mark: int) -> int:
-        """Read the rest of a length whose first byte is `mark`. It has 6, 14, 32 or 64 bits."""
+        """Read the rest of a 6-, 14-, 32- or 64-bit length whose first byte is `mark`."""
         if mark < 0x80:
             return mark if mark < 0x40 else (mark & 0x3F) << 8 | self.take(1)[0]
         require(mark <= 0x81)
@@ -173,7 +173,7 @@ class RdbBytes:
                 yield b"%d" % mark
             elif mark < 0xC0:
                 yield self.take(mark & 0x3F)
-            elif mark < 0xE0:  # a signed integer of 13 bits
+            elif mark < 0xE0:  # a signed 13-bit integer
                 yield b"%d" % (((mark & 0x0F) - (mark & 0x10) << 8) + self.integer(1))
             elif mark <= 0xF0:
                 yield self.take(self.integer(4) if mark == 0xF0 else (mark & 0x0F) << 8 | self.integer(1))
@@ -214,7 +214,7 @@ class RdbBytes:
         require(not self.has_more)
 
     def score_text(self) -> bytes:
-        """Read a score that is stored as text, as in the oldest format of sorted sets.
+        """Read a score that is stored as text, as in the oldest sorted set format.
 
         The length bytes 253, 254 and 255 stand for nan, inf and -inf.
         """
@@ -261,14 +261,14 @@ COLLECTION_KINDS: Final[dict[int, int]] = {
 class RdbDecoder(RdbBytes, ABC):
     """Decodes strings and collections, for RESTORE and for RDB files.
 
-    The methods raise CommandError if the format is invalid. Each subclass adds its own limits on memory.
+    The methods raise CommandError if the format is invalid. Each subclass adds its own memory limits.
     """
 
-    #: The RDB version of the server that has written the bytes.
+    #: The RDB version of the input.
     version: int
 
     def string(self) -> bytes:
-        """Read a string. It is stored after its length, as an integer, or compressed."""
+        """Read a string, which may be length-prefixed, integer-encoded or LZF-compressed."""
         mark = self.take(1)[0]
         if mark < 0x40:
             return self.take(mark)
@@ -307,8 +307,8 @@ class RdbDecoder(RdbBytes, ABC):
     def elements(self, code: int) -> Iterator[tuple[Any, ...]]:
         """Return the elements of a collection whose type is in `COLLECTION_KINDS`. They are read lazily.
 
-        An element of a list or set is (item,), that of a hash (field, value), and that of a sorted set
-        (member, score). A score is a float or a text, and is not validated.
+        Elements are (item,) for lists and sets, (field, value) for hashes, and (member, score) for sorted
+        sets. A score is a float or a byte string, and is not validated.
         """
         if code in _PACKED_TYPES:
             kind, packing = _PACKED_TYPES[code]
@@ -332,7 +332,7 @@ class RdbDecoder(RdbBytes, ABC):
         return self.items(RdbBytes.whole if container == 1 else RdbBytes.listpack)
 
     def expiring_fields(self, code: int) -> Iterator[tuple[bytes, bytes, int]]:
-        """Yield the name, value and expiry time in ms of each field of a hash. The time 0 means never."""
+        """Yield (name, value, expiry time in ms) for each hash field. A time of 0 means no TTL."""
         earliest_ms = self.integer(8) if code in (RdbType.EXPIRING_HASH, RdbType.EXPIRING_LISTPACK) else 1
         if code in (RdbType.EXPIRING_LISTPACK_BETA, RdbType.EXPIRING_LISTPACK):
             for name, value, text in _grouped(self.items(RdbBytes.listpack), 3):
@@ -362,7 +362,7 @@ def _grouped(items: Iterator[bytes], width: int) -> Iterator[tuple[bytes, ...]]:
 
 
 class PayloadReader(RdbDecoder):
-    """Decodes a DUMP payload within a command's limits of time and memory. Call `verify` first."""
+    """Decodes a DUMP payload within the command's time and memory limits. Call `verify` first."""
 
     def __init__(self, keyspace: Keyspace, payload: bytes) -> None:
         super().__init__(payload)
@@ -390,7 +390,7 @@ class PayloadReader(RdbDecoder):
         self._keyspace.check_time()
 
     def string(self) -> bytes:
-        """Read a string, and count its memory. Also raises StringTooLong, TooLarge and TooSlow."""
+        """Read a string and charge it to the memory limit. Also raises StringTooLong, TooLarge, TooSlow."""
         text = super().string()
         self.count_item(len(text))
         return text
@@ -408,10 +408,10 @@ class PayloadReader(RdbDecoder):
 
 
 def decompress(data: bytes, size_bytes: int) -> bytes:
-    """Decode a string that is compressed with LZF. Raises CommandError unless it has `size_bytes` bytes.
+    """Decompress an LZF string. Raises CommandError unless the result is `size_bytes` long.
 
     The C library allocates the stated size, counts in 32 bits, and reads the first byte of the input without
-    a check. So impossible sizes and empty inputs are refused before the call.
+    a check, so impossible sizes and empty inputs are rejected before the call.
     """
     require(0 < size_bytes <= _LZF_RATIO * len(data) and max(size_bytes, len(data)) < 1 << 31)
     try:
@@ -427,7 +427,7 @@ class PayloadWriter:
 
     def __init__(self, keyspace: Keyspace, *, is_for_valkey: bool = False) -> None:
         self._keyspace = keyspace
-        #: Decides the format of values that Redis and Valkey store in different ways.
+        #: Selects the format for values that Redis and Valkey encode differently.
         self.is_for_valkey = is_for_valkey
         self.data = bytearray()
 
@@ -436,7 +436,7 @@ class PayloadWriter:
         self.put(code.to_bytes(1))
 
     def put(self, data: bytes | bytearray) -> None:
-        """Append `data`. Raises CommandError if the payload would exceed the size limit for replies."""
+        """Append `data`. Raises CommandError if the payload would exceed the reply size limit."""
         if len(self.data) + len(data) > self._keyspace.reply_bytes_max:
             raise CommandError(REPLY_TOO_LONG)
         self._keyspace.work += len(data) + 64
@@ -461,7 +461,7 @@ class PayloadWriter:
             self._keyspace.work += 64 * len(texts)
             self.put(b"".join([_SHORT_LENGTHS[len(text)] + text + suffix for text, suffix in pairs]))
             return
-        for text, suffix in pairs:  # joining would copy a long text
+        for text, suffix in pairs:  # joining would copy a large string
             self.string(text)
             self.put(suffix)
 
@@ -489,7 +489,7 @@ class PayloadWriter:
         self.string(packed)
 
     def _pads_back_length(self) -> bool:
-        """True if an item with one of `_PADDED_SIZES` gets the form of older servers. DUMP never uses it."""
+        """True if listpack back-lengths are padded for older servers; see `_PADDED_SIZES`. False for DUMP."""
         return False
 
     def finish(self, version: int) -> bytes:

@@ -1,8 +1,8 @@
-"""The process that writes the whole answer to SYNC to its standard output.
+"""The child process that writes the SYNC reply, an RDB file, to standard output.
 
     python -m raftkv.server.rdb.export_process CHECKPOINT FORM
 
-FORM is "keys" or "functions". The size is not known at first, so a random mark ends the file:
+FORM is "keys" or "functions". The size is not known in advance, so a random marker terminates the file:
 
     $EOF:mark 40 \\r\\n | file | mark 40
 """
@@ -21,10 +21,10 @@ from raftkv.server.rdb.file_writer import ExportProgress, write_rdb
 
 
 def write_answer(checkpoint: Path, form: str, out: BinaryIO) -> None:
-    """Write the answer to SYNC, with an RDB file of the RocksDB `checkpoint`, to `out`.
+    """Write the SYNC reply, an RDB export of the RocksDB `checkpoint`, to `out`.
 
     `form` is "keys" or "functions". Raises StorageFailure if the checkpoint can't be read, after writing an
-    error reply unless the file has begun. Raises OSError if `out` fails.
+    error reply if nothing was written yet. Raises OSError if writing to `out` fails.
     """
     mark = secrets.token_hex(20).encode()
     has_begun = False
@@ -46,7 +46,7 @@ def write_answer(checkpoint: Path, form: str, out: BinaryIO) -> None:
 
 
 if __name__ == "__main__":
-    # End silently if the node has closed the pipe, or was stopped from a terminal.
+    # Exit silently if the node closes the pipe or is stopped from a terminal.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     write_answer(Path(sys.argv[1]), sys.argv[2], sys.stdout.buffer)

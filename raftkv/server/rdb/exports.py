@@ -1,4 +1,4 @@
-"""Makes a checkpoint for SYNC, runs the process that writes it as an RDB file, and cleans up afterwards."""
+"""Creates a checkpoint for SYNC, runs the process that exports it as an RDB file, and cleans up afterward."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 #: Capacity of the pipe from the export process. The node empties it once per tick, which allows 100 MB/s.
 PIPE_BYTES: Final = 1 << 20
-#: Longest wait for the exit code of the child, before it is killed.
+#: How long to wait for the child process to exit before killing it.
 _EXIT_SECONDS: Final = 1.0
 
 
@@ -34,10 +34,10 @@ class Exports:
     """
 
     def __init__(self, disks: Disks, worker: Worker) -> None:
-        """`worker` is the node's snapshot thread, which also makes the RocksDB checkpoints for exports."""
+        """`worker` is the node's snapshot thread, which also creates the RocksDB checkpoints for exports."""
         self._disks = disks
         self._worker = worker
-        #: True from the beginning of an export until its files are removed.
+        #: True from the start of an export until its files are removed.
         self.is_busy = False
         # Only the worker uses these.
         self._checkpoint: Path | None = None
@@ -51,9 +51,8 @@ class Exports:
     def running(self, form: str) -> Iterator[int]:
         """Run an export process for the current state while the block runs. Raises OSError.
 
-        `form` selects the content of the answer; see `export_process`.
-
-        Yields a non-blocking pipe with the answer to SYNC, which may be an error or incomplete.
+        Yields a non-blocking pipe with the SYNC reply, which may be an error or incomplete. `form` is "keys"
+        or "functions"; see `export_process`.
         """
         assert not self.is_busy, "another export is running"
         read_end, write_end = os.pipe()
@@ -70,7 +69,7 @@ class Exports:
     def _start(self, form: str, write_end: int) -> None:
         try:
             self._checkpoint = make_checkpoint(self._disks.kv_store, self._disks.data_dir.snapshots_path)
-            # The child finds its modules where this process does, whatever the working directory has.
+            # Give the child this process's module search path, regardless of the working directory.
             environ = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
             command = (sys.executable, "-P", "-m", "raftkv.server.rdb.export_process", self._checkpoint, form)
             inherited = [self._disks.data_dir.handle.descriptor]  # the checkpoint's path refers to it
@@ -78,22 +77,22 @@ class Exports:
                 command, stdin=subprocess.DEVNULL, stdout=write_end, env=environ, pass_fds=inherited
             )
         except (StorageFailure, OSError) as failure:
-            log.warning("export: %s", failure)
-            with contextlib.suppress(OSError):  # the client has left
-                os.write(write_end, encode(Error(f"ERR the export can't begin: {failure}"), 2))
+            log.warning("failed to start RDB export: %s", failure)
+            with contextlib.suppress(OSError):  # the client disconnected
+                os.write(write_end, encode(Error(f"ERR failed to start the export: {failure}"), 2))
         finally:
             os.close(write_end)
 
     def _clean_up(self) -> None:
         if self._child is not None:
-            # A child that has failed may have met damage. The pipe is closed, so a running child ends soon.
+            # A failed child may have hit corruption. The pipe is closed, so a running child exits soon.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 if self._child.wait(_EXIT_SECONDS) > 0:
                     self._disks.kv_store.suspect()
             self._child.kill()
             self._child.wait()
         if self._checkpoint is not None:
-            shutil.rmtree(self._checkpoint, ignore_errors=True)  # the next start removes what is left
+            shutil.rmtree(self._checkpoint, ignore_errors=True)  # leftovers are removed at startup
         self._child = None
         self._checkpoint = None
 

@@ -1,11 +1,11 @@
-"""Reads an RDB file of Redis or Valkey, and turns its keys and functions into commands.
+"""Reads a Redis or Valkey RDB file, and converts its keys and functions into commands.
 
-    file     "REDIS0014" or "VALKEY080" | record ... | ff | CRC-64 of all that 8
-    record   [expiry] [other notes] | type 1 | key | value,  or  opcode 1 | its operands
+    file     "REDIS0014" or "VALKEY080" | record ... | ff | CRC-64 of the preceding bytes 8
+    record   [expiry] [other metadata] | type 1 | key | value,  or  opcode 1 | its operands
 
-`server.rdb.encoding` describes the parts of values. A collection becomes a series of commands with a bounded
-number of elements each, so neither this process nor a node ever holds it as a whole. The same record always
-becomes the same commands. That lets an import resume in the middle of one.
+`server.rdb.encoding` describes the value encodings. A collection becomes a series of commands with a bounded
+number of elements each, so neither this process nor a node ever holds all of it in memory. The conversion is
+deterministic, which lets an import resume in the middle of a record.
 
 The file may be hostile. No length is trusted, and every loop consumes bytes.
 """
@@ -55,10 +55,10 @@ Command = list[bytes]
 #: The command arguments that add one element to a collection, such as a hash's field and value.
 Element = tuple[bytes, ...]
 
-#: A command has about this many elements or bytes at most.
+#: Approximate limits on the elements and bytes per command.
 ELEMENTS_MAX: Final = 1000
 COMMAND_BYTES: Final = 256 << 10
-#: Limit for the names of the groups, consumers and producers of one stream.
+#: Limit on the total size of a stream's group, consumer and producer names.
 _GROUPS_BYTES_MAX: Final = 8 << 20
 _CHECKED_AT_ONCE: Final = 256 << 10
 _HEADER_BYTES: Final = 9
@@ -67,7 +67,7 @@ _FIRST_VERSION_WITH_CHECKSUM: Final = 5
 _MARK_BYTES: Final = 40
 _END_WITH_MARK: Final = re.compile(rb"\xff.{8}[0-9a-f]{%d}" % _MARK_BYTES, re.DOTALL)
 
-#: The command that adds elements, by the type byte of a key.
+#: The command that adds elements, by type byte.
 _ADDING: Final = {
     layout.HASH: b"HSET",
     layout.LIST: b"RPUSH",
@@ -76,7 +76,7 @@ _ADDING: Final = {
 }
 #: By opcode: how many length-encoded numbers follow it. The import skips these records.
 _LENGTHS_OF_NOTES: Final[dict[int, int]] = {Opcode.IDLE_TIME: 1, Opcode.DB_SIZES: 2, Opcode.SLOT_SIZES: 3}
-#: The beginning of a stream without entries: no listpacks, and eight counters of 0.
+#: The encoded prefix of an empty stream: no listpacks, and eight zero counters.
 _EMPTY_STREAM: Final = bytes(9)
 
 _JSON_MODULE: Final = "ReJSON-RL"
@@ -85,12 +85,12 @@ _UNKNOWN_COUNT: Final = (1 << 64) - 1
 
 
 class Limits(NamedTuple):
-    """Decides which values can be imported."""
+    """The target cluster's limits, which determine whether a value can be imported."""
 
-    #: The cluster's settings proto-max-bulk-len and command-bytes-max.
+    #: The cluster's proto-max-bulk-len and command-bytes-max settings.
     string_bytes_max: int
     command_bytes_max: int
-    #: True if the numbers of JSON documents may be rounded.
+    #: True if numbers in JSON documents may be rounded.
     rounds_numbers: bool = False
     #: Maximum number of fields in an entry of a large stream, or 0 for no limit.
     entry_fields_max: int = 0
@@ -121,31 +121,31 @@ class RdbReader(RdbDecoder):
     """
 
     def __init__(self, file: BinaryIO, name: str, limits: Limits) -> None:
-        """Read the header of `file`, which error messages call `name`. Raises CorruptFile.
+        """Read the header of `file`. `name` is used in error messages. Raises CorruptFile.
 
-        `limits` are those of the target cluster. A key that exceeds them can't be imported.
+        A key that exceeds the target cluster's `limits` cannot be imported.
         """
         super().__init__(b"")
         self._file = file
         self._name = name
         self._limits = limits
         self._end = self.size_bytes = _size_without_mark(file)
-        #: The key of the current record, and that of the one before.
+        #: The keys of the current and previous records.
         self._key: bytes | None = None
         self._last_key: bytes | None = None
         #: Why the current record can't be imported, or "". Its commands are invalid from then on.
         self.blocker = ""
-        #: Describes a number of the current record that is rounded, or "".
+        #: Describes a number in the current record that loses precision, or "".
         self.rounding = ""
-        #: The modules that have stored something besides the values of keys.
+        #: The modules that stored auxiliary (non-key) data in the file.
         self.modules: set[str] = set()
         self._seek(0)
         if not (header := re.fullmatch(rb"REDIS(\d{4})|VALKEY(\d{3})", file.read(_HEADER_BYTES))):
-            raise self._corruption("it does not begin like an RDB file")
+            raise self._corruption("not an RDB file")
         self.version = int(header[1] or header[2])
         self._is_valkey = self.version >= VALKEY_9
         self._seek(_HEADER_BYTES)
-        #: The database that is selected in the replication stream which continues this file.
+        #: The database selected at the start of the replication stream that follows this file.
         self.stream_db = 0
         try:
             while self.take(1)[0] == Opcode.PROPERTY:
@@ -161,20 +161,20 @@ class RdbReader(RdbDecoder):
         """The current position in the file."""
         return self._pos
 
-    def _corruption(self, reason: str = "its format is invalid") -> CorruptFile:
+    def _corruption(self, reason: str = "invalid format") -> CorruptFile:
         place = f"at offset {self._pos}"
         if self._key is not None:
-            place += f", in the key {quoted(self._key)}"
+            place += f", in key {quoted(self._key)}"
         elif self._last_key is not None:
-            place += f", after the key {quoted(self._last_key)}"
-        return CorruptFile(f"{self._name} can't be read {place}: {reason}")
+            place += f", after key {quoted(self._last_key)}"
+        return CorruptFile(f"failed to read {self._name} {place}: {reason}")
 
     # -- the whole file ---------------------------------------------------------------------
 
     def verify(self) -> Iterator[int]:
-        """Check that the file is complete and undamaged, and yield the current offset as progress.
+        """Check that the file is complete and intact, yielding the current offset as progress.
 
-        Afterwards the attribute `fingerprint` identifies the file's content. Raises CorruptFile.
+        Sets `fingerprint`, which identifies the file's content. Raises CorruptFile.
         """
         self._seek(0)
         crc = bytes(8)
@@ -185,14 +185,14 @@ class RdbReader(RdbDecoder):
         self.fingerprint = checksum_of(stored[::-1], crc).hex()
         if stored == crc:
             return
-        # The file has no checksum, or is damaged. In that case, the records may show where.
+        # The file either has no checksum or is corrupt. Parsing the records may locate the corruption.
         last = 0
         for record in self.records():
             for _ in record.commands:
                 if self._pos - last >= _CHECKED_AT_ONCE:
                     yield (last := self._pos)
         if any(stored) and self.version >= _FIRST_VERSION_WITH_CHECKSUM:
-            raise self._corruption("the checksum is wrong, so some value before it is damaged")
+            raise self._corruption("checksum mismatch; the file is corrupt")
 
     def records(self, offset: int = 0, db: int = 0) -> Iterator[Record]:
         """Yield the file's keys and function libraries. Raises CorruptFile.
@@ -204,7 +204,9 @@ class RdbReader(RdbDecoder):
         try:
             while (code := self.take(1)[0]) != Opcode.END:
                 if code < Opcode.METADATA or code == Opcode.LIBRARY:
-                    self.blocker = "" if db < DATABASE_COUNT else f"raftkv has {DATABASE_COUNT} databases"
+                    self.blocker = (
+                        "" if db < DATABASE_COUNT else f"raftkv has only {DATABASE_COUNT} databases"
+                    )
                     self.rounding = ""
                     self._key = key = None if code == Opcode.LIBRARY else self.string()
                     yield Record(offset, db, key, self._commands(code, key, expires_ms), expires_ms)
@@ -227,7 +229,7 @@ class RdbReader(RdbDecoder):
             self.take(8)
         if self.has_more:
             raise self._corruption(
-                "more data follows its end, as in an append-only file; make a file with SAVE"
+                "unexpected trailing data, possibly an append-only file; create an RDB file with SAVE"
             )
 
     def _skip_note(self, code: int) -> None:
@@ -242,13 +244,13 @@ class RdbReader(RdbDecoder):
             self.modules.add(self._module_name())
             self._skip_module_value()
         elif code == Opcode.METADATA and self._is_valkey:
-            raise self._corruption("it was saved while slots were migrated; save it again afterwards")
+            raise self._corruption("the file was saved during a slot migration; save it again afterward")
         elif code == Opcode.METADATA:
             for _ in range(self.length()):
                 self.take(4)
                 self._skip_module_value()
         else:
-            raise self._corruption(f"the opcode {code} of RDB version {self.version} is unknown")
+            raise self._corruption(f"unknown opcode {code} in RDB version {self.version}")
 
     # -- strings ----------------------------------------------------------------------------
 
@@ -313,7 +315,7 @@ class RdbReader(RdbDecoder):
             raise self._corruption() from None
 
     def _value(self, code: int, key: bytes) -> Iterable[Command]:
-        """Return the commands that recreate `key` from a value of the RDB type `code`, except a string."""
+        """Return the commands that recreate `key` from a non-string value of RDB type `code`."""
         if self._is_valkey and code == RdbType.VALKEY_EXPIRING_HASH:
             return _expiring_hash(key, self.expiring_fields(code))
         if code <= RdbType.STREAM_7_2 or not self._is_valkey:
@@ -327,9 +329,9 @@ class RdbReader(RdbDecoder):
                 return self._module_value(key)
             if code == RdbType.ARRAY:
                 self._skip_array()
-                self.blocker = "raftkv has no arrays"
+                self.blocker = "raftkv does not support arrays"
                 return ()
-        raise self._corruption(f"the type {code} of RDB version {self.version} is unknown")
+        raise self._corruption(f"unknown type {code} in RDB version {self.version}")
 
     def _collection(self, code: int, key: bytes) -> Iterator[Command]:
         kind = COLLECTION_KINDS[code]
@@ -367,13 +369,13 @@ class RdbReader(RdbDecoder):
         name = self._module_name()
         self._skip_module_value()
         if name != _JSON_MODULE:
-            self.blocker = f"raftkv lacks the module type {name}"
+            self.blocker = f"raftkv does not support module type {name}"
         elif self._pos - first + 11 > self._limits.string_bytes_max:
             self.blocker = "the document exceeds proto-max-bulk-len"
         return [] if self.blocker else [self._restore(key, RdbType.MODULE_VALUE, self._copy(first))]
 
     def _module_name(self) -> str:
-        """Read the id of a module's type: nine letters of 6 bits, and a version of 10 bits."""
+        """Read a module type id (nine 6-bit characters and a 10-bit version), and return the name."""
         module_id = self.length()
         return "".join(_MODULE_LETTERS[module_id >> shift & 63] for shift in range(58, 9, -6))
 
@@ -393,9 +395,9 @@ class RdbReader(RdbDecoder):
                 self.take(4 if kind == 3 else 8)
 
     def _restore(self, key: bytes, code: int, value: bytes) -> Command:
-        """Return the RESTORE command that gives `key` the encoded `value` of the RDB type `code`.
+        """Return a RESTORE command that sets `key` to the encoded `value` of RDB type `code`.
 
-        If a node would refuse the command, `blocker` is set to the reason.
+        If a node would reject the command, `blocker` is set to the reason.
         """
         payload = b"%c%b%b" % (code, value, self.version.to_bytes(2, "little"))
         command = [b"RESTORE", key, b"0", payload + checksum_of(payload), b"REPLACE"]
@@ -406,7 +408,7 @@ class RdbReader(RdbDecoder):
     # -- streams ----------------------------------------------------------------------------
 
     def _stream(self, code: int, key: bytes) -> Iterator[Command]:
-        """Yield one RESTORE for a small stream. A large one is built in four steps.
+        """Yield the commands that recreate a stream: one RESTORE if it is small, otherwise four steps.
 
         1. RESTORE creates it with its groups and consumers, but without entries.
         2. `_pending` adds the pending entries.
@@ -424,7 +426,7 @@ class RdbReader(RdbDecoder):
                 groups += chunk
         end = self._pos
         if len(groups) > _GROUPS_BYTES_MAX:
-            self.blocker = f"its groups and consumers have more than {_GROUPS_BYTES_MAX} bytes"
+            self.blocker = f"its groups and consumers exceed {_GROUPS_BYTES_MAX} bytes"
             return
         is_small = end - first <= COMMAND_BYTES
         if is_small:
@@ -456,7 +458,7 @@ class RdbReader(RdbDecoder):
     def _bare_groups(self, code: int) -> Iterator[bytes]:
         """Read a stream's consumer groups, and yield their RDB bytes with all pending entries left out.
 
-        The state with which XADD IDMP detects duplicates follows, if the RDB type `code` has it.
+        The XADD IDMP deduplication state follows, if RDB type `code` includes it.
         """
         first = self._pos
         groups_count = self.length()
@@ -467,7 +469,7 @@ class RdbReader(RdbDecoder):
             self._lengths(2 if code == RdbType.STREAM_6 else 3)
             yield self._chunk(first)
             if code == RdbType.STREAM_6:
-                yield b"\x81" + _UNKNOWN_COUNT.to_bytes(8)  # the number of entries that it has read
+                yield b"\x81" + _UNKNOWN_COUNT.to_bytes(8)  # the entries-read counter
             for _ in range(self.length()):
                 self.take(ID_BYTES + 8)
                 self.length()
@@ -509,8 +511,8 @@ class RdbReader(RdbDecoder):
     def _pending(self, code: int, key: bytes) -> Iterator[Command]:
         """Yield the commands that recreate the pending entries of all consumer groups of the stream `key`.
 
-        The stream has no entries before and after these commands. XCLAIM ignores an id whose entry is
-        missing, but deleted entries may be pending. So each id gets a placeholder entry first.
+        The stream is empty before and after these commands. Deleted entries may still be pending, but XCLAIM
+        ignores an id whose entry is missing, so each id gets a placeholder entry first.
         """
         empty = ([b"XTRIM", key, b"MAXLEN", b"0"], [b"XSETID", key, b"0-0"])
         last_id = b""
@@ -551,7 +553,7 @@ class RdbReader(RdbDecoder):
     def _owners(self, code: int) -> Iterator[tuple[bytes | None, bytes]]:
         """Read a group's consumers, and yield (consumer name, entry id) for each pending entry.
 
-        The name is None for an entry that XNACK has released.
+        The name is None for an entry released by XNACK.
         """
         for _ in range(self.length()):
             consumer = self.string()
@@ -586,7 +588,7 @@ def _size_without_mark(file: BinaryIO) -> int:
 
 
 class _NoRows:
-    """A `RowReader` without any rows, for trying out RESTORE without a database."""
+    """An empty `RowReader`, for a dry run of RESTORE without a database."""
 
     def get(self, _row_key: bytes) -> None:
         return None
@@ -599,9 +601,9 @@ class _NoRows:
 
 
 def try_restore(restore: Command, limits: Limits) -> tuple[str, str]:
-    """Run RESTORE on an empty state, as a node would.
+    """Do a dry run of a RESTORE command against an empty keyspace.
 
-    Return why the value can't be imported, and which of its numbers is rounded if it can. Each may be "".
+    Return (why the value cannot be imported, a warning about a rounded JSON number). Either may be "".
     """
     if len(restore[3]) > limits.string_bytes_max:
         return "it exceeds proto-max-bulk-len", ""
@@ -617,15 +619,15 @@ def try_restore(restore: Command, limits: Limits) -> tuple[str, str]:
         text = read_text(payload) if payload.take(1)[0] == RdbType.MODULE_VALUE else b""
         on_restore(keyspace, restore)
     except CommandError as refused:
-        return f"RESTORE answers {refused.reply.text}", ""
+        return f"RESTORE failed: {refused.reply.text}", ""
     except TooLarge:
         return "building it takes more memory than command-bytes-max", ""
     except StringTooLong:
         return "it exceeds proto-max-bulk-len", ""
     if (number := first_rounded(text)) is None:
         return "", ""
-    rounding = f"its number {quoted(number)} becomes {float(number)!r}"
-    return ("", rounding) if limits.rounds_numbers else (f"{rounding}, which needs --round-numbers", "")
+    rounding = f"the number {quoted(number)} becomes {float(number)!r}"
+    return ("", rounding) if limits.rounds_numbers else (f"{rounding}, which requires --round-numbers", "")
 
 
 def _chunks(elements: Iterable[Element]) -> Iterator[list[Element]]:

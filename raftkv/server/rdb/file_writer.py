@@ -1,14 +1,14 @@
-"""Writes the data of a checkpoint or backup as an RDB file, in parts of bounded size.
+"""Writes a checkpoint or backup as an RDB file, in chunks of bounded size.
 
-    file       "REDIS0011" | (f5 | code of a library) ... | database ... | ff | CRC-64 of all that 8
+    file       "REDIS0011" | (f5 | library code) ... | database ... | ff | CRC-64 of the preceding bytes 8
     database   fe | number | fb | keys | keys with an expiry | key ...
     key        (fc | expires_ms 8) | type 1 | key | value
 
-Types and values are those of DUMP. Version 11 is the newest that Redis and Valkey have in common. It has no
-hashes whose fields expire. With those, the file begins with "REDIS0012" or "VALKEY080".
+Types and values are encoded as in DUMP. Version 11 is the latest that both Redis and Valkey read. It does not
+support hash field expiry, so a file with expiring fields starts with "REDIS0012" or "VALKEY080" instead.
 
-The keyspace is opened at the time 0. So keys and fields that have expired are written too, and the server
-that loads the file drops them. Shards follow each other, so a file may select database 0 several times.
+The keyspace is opened at time 0, so expired keys and fields are written too and are dropped when the file is
+loaded. Shards are written one after another, so a file may select database 0 several times.
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ from raftkv.server.rdb.encoding import REDIS_7_2, REDIS_7_4, VALKEY_9, Opcode, P
 from raftkv.server.rdb.functions import dump_libraries
 from raftkv.server.scripting.stored_functions import all_libraries
 
-#: The server that is to load the file. "both" refuses data that the servers store in different ways.
+#: The server that will load the file. "both" rejects data that the servers encode differently.
 Loader = Literal["both", "redis", "valkey", "redis-before-8.8", "valkey-before-9.1"]
 
 _PART_BYTES: Final = 256 << 10
 _CACHE_BYTES: Final = 8 << 20
-#: The progress is also reported after so many keys that don't match.
+#: Progress is also reported each time this many non-matching keys have been skipped.
 _SKIPPED_PER_PART: Final = 10_000
 
 
 class ExportRefused(Exception):
-    """The data can't be written as requested. The text says what to do."""
+    """The data cannot be exported in the requested format. The message suggests a fix."""
 
 
 @dataclass(slots=True)
@@ -58,7 +58,7 @@ class ExportProgress:
     total_count: int = 0
     #: Number of written keys that hold JSON.
     json_count: int = 0
-    #: True if some shard has other function libraries than the first one, whose libraries are written.
+    #: True if the shards have different function libraries. Only the first shard's are written.
     has_library_conflict: bool = False
 
 
@@ -74,14 +74,14 @@ def write_rdb(
     has_keys: bool = True,
     pattern: re.Pattern[bytes] | None = None,
 ) -> ExportProgress:
-    """Encode closed RocksDB states as one RDB file, and pass it to `on_part` in parts. Return the totals.
+    """Encode closed RocksDB states as one RDB file, and pass it to `on_part` in chunks. Return the totals.
 
-    `states` maps the directory of each shard to the slots to take from it, or to None for the slots that it
-    serves. `loader` is the kind of server that will load the file. The file has the function libraries, and
-    with `has_keys` also the keys. With `pattern`, only keys that match it as a whole are written. Makes a
-    temporary directory inside each state.
+    `states` maps each shard's directory to the slots to export, or to None for the slots that the shard
+    serves. `loader` is the kind of server that will load the file. The file contains the function libraries
+    and, with `has_keys`, the keys. With `pattern`, only fully matching keys are written. Creates a temporary
+    directory inside each state.
 
-    Raises ExportRefused, possibly after some parts, StorageFailure, and the OSErrors of `on_part`.
+    Raises ExportRefused (possibly after some chunks), StorageFailure, and any OSError from `on_part`.
     """
     # The header depends on all shards. They are opened one at a time, to bound memory and open files.
     counts: list[layout.KeyCount] = []
@@ -93,8 +93,8 @@ def write_rdb(
     hashes_count = sum(count.expiring_hashes for count in counts)
     if hashes_count and loader == "both":
         raise ExportRefused(
-            f"fields expire in {hashes_count} of the hashes, which Redis and Valkey store in different ways;"
-            " add --for redis, valkey, redis-before-8.8 (7.4 or later) or valkey-before-9.1 (9.0)"
+            f"found expiring fields in {hashes_count} of the hashes; Redis and Valkey encode them differently,"
+            " so add --for redis, valkey, redis-before-8.8 (7.4 or later) or valkey-before-9.1 (9.0)"
         )
     version = REDIS_7_2 if not hashes_count else VALKEY_9 if "valkey" in loader else REDIS_7_4
     progress = ExportProgress(
@@ -123,7 +123,7 @@ def write_rdb(
 
 @contextmanager
 def _opened(path: Path) -> Iterator[Keyspace]:
-    """Yield the keyspace of a closed state, for reading. Raises StorageFailure."""
+    """Open the RocksDB state at `path` read-only, and yield its keyspace. Raises StorageFailure."""
     with opened_to_read(path, state_options(_CACHE_BYTES), what="the state", scratch=path) as rows:
         yield Keyspace(
             WriteBatch(_ClosedRows(rows)),
@@ -153,7 +153,7 @@ class _ClosedRows:
 
 
 class _ShardWriter(PayloadWriter):
-    """Encodes one shard's data, and passes it to a callback in parts instead of keeping it in memory."""
+    """Encodes one shard's data, and streams it to a callback in chunks instead of keeping it in memory."""
 
     def __init__(
         self,
@@ -173,7 +173,10 @@ class _ShardWriter(PayloadWriter):
     def write_databases(
         self, slots: SlotRanges | None, pattern: re.Pattern[bytes] | None, *, has_sizes: bool
     ) -> None:
-        """Write the keys. The sizes let a server preallocate a database, so only the first shard has them."""
+        """Write each database's keys that are in `slots` and match `pattern`.
+
+        `has_sizes` adds the hints that let a server preallocate a database. Only the first shard sets it.
+        """
         if slots is None:
             ownership = self._keyspace.ownership
             slots = ALL_SLOTS if ownership is None else ownership.ranges
@@ -213,8 +216,8 @@ class _ShardWriter(PayloadWriter):
     def _pads_back_length(self) -> bool:
         if self._loader == "both":
             raise ExportRefused(
-                f"the stream {quoted(self._key)} has a value of a length that older and newer servers store"
-                " in different ways; add --for redis, valkey, redis-before-8.8 or valkey-before-9.1"
+                f"stream {quoted(self._key)} has a value whose length older and newer servers encode"
+                " differently; add --for redis, valkey, redis-before-8.8 or valkey-before-9.1"
             )
         return "before" in self._loader
 

@@ -1,4 +1,4 @@
-"""FUNCTION DUMP and FUNCTION RESTORE: libraries of functions in the RDB format."""
+"""FUNCTION DUMP and FUNCTION RESTORE, which serialize function libraries in the RDB format."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def on_dump(host: FunctionHost, _args: list[bytes]) -> Reply:
 def dump_libraries(keyspace: Keyspace, out: PayloadWriter) -> None:
     """Write the code of all function libraries to `out`, for FUNCTION DUMP or an RDB file.
 
-    Raises CommandError if a payload exceeds the limit for replies.
+    Raises CommandError if the payload exceeds the reply size limit.
     """
     for library in all_libraries(keyspace.rows):
         out.put(_LIBRARY_MARK)
@@ -45,7 +45,7 @@ def dump_libraries(keyspace: Keyspace, out: PayloadWriter) -> None:
 
 
 def _unpack_libraries(host: FunctionHost, payload: bytes) -> list[Library]:
-    """Return the libraries in a payload of FUNCTION DUMP. Their code is run to find their functions."""
+    """Return the libraries in a FUNCTION DUMP payload, running their code to discover their functions."""
     reader = PayloadReader(host.keyspace, payload)
     libraries = []
     functions_count = 0

@@ -1,4 +1,4 @@
-"""RAFT IMPORT: the cluster's side of `raftkv import`.
+"""RAFT IMPORT: the server side of `raftkv import`.
 
     RAFT IMPORT BEGIN id source [FOLLOW]
     RAFT IMPORT APPLY id part from to [count argument ...] ...
@@ -6,24 +6,24 @@
     RAFT IMPORT END id
     RAFT IMPORT STATE      ->  [id, source, 1 with FOLLOW, [part, position, ...]]
 
-STATE replies with null if there is no import. BEGIN needs a cluster without keys and functions.
+STATE returns null if no import is in progress. BEGIN requires a cluster with no keys or functions.
 
-From BEGIN to END, the state has the row of an `ImportState`. Then nothing expires or is evicted, and other
-clients can't write. The source alone decides when a key goes, as a master does for its replicas. Otherwise:
+From BEGIN to END, an `ImportState` row disables expiry, eviction, and writes from other clients. Only the
+source deletes keys, as a master does for its replicas. Otherwise this could happen:
 
 1. The source runs RPUSH on a list that is about to expire, and then PERSIST.
 2. The list expires here before these two commands arrive.
-3. RPUSH creates another list, which lacks the old elements.
+3. RPUSH creates a new list without the old elements.
 
-An import has a part for each master of the source. APPLY runs commands and moves the part's position in one
-write, and only if the position is still `from`. So no command runs twice. Positions mean nothing to the
-server. Every step may be repeated if its reply was lost.
+An import has one part per source master. APPLY atomically runs commands and advances the part's position, but
+only if the position is still `from`, so no command runs twice. Positions are opaque to the server. Every step
+is idempotent and can be retried if its reply was lost.
 
-A command of APPLY may have the prefix IFJSON. Then it is skipped if its first argument names a key of another
-type than JSON. `raftkv.migrate.documents` explains why.
+A command in APPLY with the prefix IFJSON is skipped if its first argument is an existing non-JSON key; see
+`raftkv.migrate.documents`.
 
-Each shard has an import of its own, and the tool sends it the commands for its slots. So no slot may move
-from BEGIN to END: BEGIN is refused during a move, and `handover.start` during an import.
+Each shard has its own import and receives the commands for its slots, so slots must not move between BEGIN
+and END. BEGIN is rejected during a slot migration, and a slot migration is rejected during an import.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from raftkv.server.sharding.state.table import read_table
 IF_JSON: Final = b"IFJSON"
 HAS_DATA: Final = Error(f"{ErrorCode.NOT_EMPTY} the cluster has keys or functions")
 NO_SUCH_IMPORT: Final = Error(f"{ErrorCode.NO_IMPORT} this import has ended")
-OTHER_POSITION: Final = Error(f"{ErrorCode.WRONG_POSITION} the import is at another position")
+OTHER_POSITION: Final = Error(f"{ErrorCode.WRONG_POSITION} the import is at a different position")
 _OTHER_IMPORT: Final = Error("ERR another import is in progress")
 #: Maximum size of the stored `ImportState`, which each APPLY rewrites. It suffices for the 1,000 masters that
 #: a Redis Cluster can have.
@@ -62,9 +62,9 @@ _ROW_BYTES_MAX: Final = 1 << 20
 class ImportState(Struct, array_like=True):
     #: Identifies the import. `raftkv import` chooses it.
     id: bytes
-    #: The name of the file or the address of the server.
+    #: The file name or server address.
     source: bytes
-    #: True if `raftkv import` must go on copying the source's writes after its snapshot.
+    #: True if `raftkv import` must keep replicating from the source after the snapshot.
     follows: bool
     positions: dict[bytes, bytes] = {}
 
@@ -87,7 +87,7 @@ def on_import(host: ScriptRunner, args: list[bytes]) -> Reply:
             if state is not None:
                 return OK if state.id == args[3] else _OTHER_IMPORT
             if (table := read_table(keyspace)) is not None and (table.outgoing or table.incoming):
-                return Error(f"ERR shard {table.shard} is moving slots; import when that is over")
+                return Error(f"ERR shard {table.shard} is migrating slots; retry after the migration")
             if keyspace.counts_by_db() or all_libraries(keyspace.rows):
                 return HAS_DATA
             keyspace.set_import(_encode(ImportState(args[3], args[4], follows=len(args) == 6)))
@@ -114,7 +114,7 @@ def _checked(state: ImportState | None, import_id: bytes) -> ImportState:
 def _encode(state: ImportState) -> bytes:
     encoded = msgpack.encode(state)
     if len(encoded) > _ROW_BYTES_MAX:
-        raise CommandError(Error("ERR the names and positions of an import may have at most 1 MB"))
+        raise CommandError(Error("ERR import names and positions must not exceed 1 MB"))
     return encoded
 
 
@@ -126,15 +126,15 @@ def _apply(host: ScriptRunner, state: ImportState, args: list[bytes]) -> None:
     if position != before:
         raise CommandError(OTHER_POSITION)
     state.positions[part] = after
-    encoded = _encode(state)  # refuses a long position before any command runs
+    encoded = _encode(state)  # rejects an oversized position before any command runs
     _run_all(host, _requests_in(args, 7))
     host.keyspace.set_import(encoded)
 
 
 def _run_all(host: ScriptRunner, requests: Iterable[list[bytes]]) -> None:
-    """Run the imported `requests`, which may be SELECT and write commands, beginning in database 0.
+    """Run the imported `requests`, which may be SELECT or write commands, starting in database 0.
 
-    Raises ScriptAborted if one of them fails, so that the whole RAFT IMPORT is undone.
+    Raises ScriptAborted if one of them fails, so that the whole RAFT IMPORT is rolled back.
     """
     keyspace = host.keyspace
     keyspace.db = 0
@@ -158,7 +158,7 @@ def _run_one(host: ScriptRunner, args: list[bytes]) -> Reply:
         keyspace.db = read_database(args[1], is_standalone=True)
         return OK
     if not is_refused_in_import(spec) or spec.is_local or spec.wrapped is not None:
-        return Error(f"ERR raftkv can't import the command '{spec.name.decode()}'")
+        return Error(f"ERR raftkv cannot import the command '{spec.name.decode()}'")
     user = host.context.user
     if user.is_restricted and (denial := user.denial(spec, args)):
         return Error(f"NOPERM {denial.text(user)}")
@@ -184,7 +184,7 @@ def _requests_in(args: list[bytes], first: int) -> Iterator[list[bytes]]:
 def _reset(keyspace: Keyspace, state: ImportState, new_id: bytes) -> None:
     """Delete the imported keys and functions, and restart the import under `new_id`."""
     encoded = _encode(ImportState(new_id, state.source, state.follows))
-    # Without a position, any keys are from a move that ended before its source could begin the import.
+    # Without a position, any keys came from a slot migration that completed before its source got BEGIN.
     if state.positions:
         keyspace.flush_all()
         for library in all_libraries(keyspace.rows):

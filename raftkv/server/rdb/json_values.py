@@ -1,10 +1,10 @@
 """Reads and writes JSON documents in the RDB format, in which they are values of the module type ReJSON-RL.
 
-    type 7 | id of the module type | (kind of the item | item) ... | 0
+    type 7 | module type id | (item kind | item) ... | 0
 
-The id has nine letters of 6 bits each, and 10 bits for the version of the items:
+The id consists of nine 6-bit characters and a 10-bit encoding version:
 
-    0   a tree of nodes; RedisJSON 1.0 writes this, and raftkv refuses it
+    0   a tree of nodes; RedisJSON 1.0 writes this, and raftkv rejects it
     2   the JSON text, and the name and path of an index, if there is one
     3   the JSON text; RedisJSON 2.0 to 8.6 and valkey-json write this, and all later releases read it
     4   the document in CBOR (RFC 8949) with typed arrays (RFC 8746); RedisJSON 8.8 writes this
@@ -23,13 +23,13 @@ from raftkv.server.json.documents import DEPTH_MAX, Value, encode
 from raftkv.server.rdb.encoding import BAD_FORMAT, PayloadReader, PayloadWriter, RdbBytes, RdbType, require
 
 _VERSION_BITS: Final = 10
-#: The module type's name as a number. Redis uses the alphabet of base64, and "AAA" pads it to whole bytes.
+#: The module type name as a number. Redis uses the base64 alphabet, and "AAA" pads it to whole bytes.
 _TYPE_ID: Final = int.from_bytes(urlsafe_b64decode("AAAReJSON-RL"))
 _WITH_INDEX, _TEXT, _CBOR = 2, 3, 4
-#: The opcodes that precede the items of a module's value.
+#: The opcodes that precede the items of a module value.
 _END, _UNSIGNED, _STRING = 0, 2, 5
 _FIRST_FORMAT: Final = Error(
-    "ERR raftkv can't read the format of RedisJSON 1.0;"
+    "ERR raftkv cannot read the RedisJSON 1.0 format;"
     " load the data into RedisJSON 2 or valkey-json, and copy it from there"
 )
 
@@ -37,9 +37,9 @@ _FIRST_FORMAT: Final = Error(
 _POSITIVE, _NEGATIVE, _BYTES, _UTF8, _ARRAY, _MAP, _TAG, _OTHER = range(8)
 _CONSTANTS: Final = {20: False, 21: True, 22: None}
 _FLOATS: Final = {25: ">e", 26: ">f", 27: ">d"}
-#: The `struct` format of the numbers of a typed array, by its tag.
+#: The `struct` format of a typed array's elements, by tag.
 _TYPED_ARRAYS: Final = dict(zip((64, 69, 70, 71, 72, 77, 78, 79, 84, 85, 86), "BHIQbhiqefd", strict=True))
-#: RedisJSON's own tag for bfloat16, which is the upper half of a float of 32 bits.
+#: RedisJSON's own tag for bfloat16, which is the upper half of a 32-bit float.
 _BFLOAT16: Final = 0x10000
 
 
@@ -65,13 +65,13 @@ def write_text(out: PayloadWriter, text: bytes) -> None:
 def read_text(reader: PayloadReader) -> bytes:
     """Read a RedisJSON value after its type byte, and return its JSON text, which is not validated.
 
-    Raises CommandError if the value is malformed or of another module, and the limit errors of `reader`.
+    Raises CommandError if the value is malformed or belongs to another module, and `reader`'s limit errors.
     """
     type_id = reader.length()
     if type_id == _TYPE_ID << _VERSION_BITS:
         raise CommandError(_FIRST_FORMAT)
     if not is_document(type_id):
-        reason = "ERR raftkv can't restore the value of a module; copy its content with other commands"
+        reason = "ERR raftkv cannot restore a module value; copy its content with other commands"
         raise CommandError(Error(reason))
     version = type_id % (1 << _VERSION_BITS)
     content = _read_string(reader)
@@ -97,9 +97,9 @@ def _read_string(reader: PayloadReader) -> bytes:
 def _read_cbor(reader: PayloadReader, cbor: RdbBytes, depth_left: int) -> Value:
     """Decode one value from `cbor`, in the subset of CBOR that RedisJSON writes.
 
-    The value may nest `depth_left` levels deep. `reader` enforces the limits of time and memory.
+    The value may nest `depth_left` levels deep. `reader` enforces the time and memory limits.
 
-    A library would also follow tags for shared references, patterns and the like, and could not count.
+    A CBOR library could not enforce these limits, and would also decode tags such as shared references.
     """
     reader.count_item()
     major, minor = divmod(cbor.take(1)[0], 32)
@@ -153,10 +153,10 @@ def _read_typed_array(reader: PayloadReader, cbor: RdbBytes, tag: int) -> list[V
 
 
 def _shortest(number: float, precision: str) -> float:
-    """Return the shortest decimal that rounds to a float of low precision, as RedisJSON shows it."""
+    """Return the shortest decimal that rounds to the low-precision float `number`, as RedisJSON prints it."""
     if not isfinite(number) or (precision != "f" and number.is_integer()):
         return number
-    for digits in range(6 if precision == "f" else 1, 10):  # zeros at the end are dropped anyway
+    for digits in range(6 if precision == "f" else 1, 10):  # trailing zeros are dropped anyway
         decimal = float(f"{number:.{digits}g}")
         if _rounded(decimal, precision) == number:
             return decimal
@@ -167,7 +167,7 @@ def _rounded(number: float, precision: str) -> float:
     """Round `number` to the float format `precision`: "e" (16 bits), "f" (32 bits) or "bfloat16"."""
     if precision == "bfloat16":
         bits = int.from_bytes(struct.pack(">f", number))
-        return _from_bfloat16(bits + 0x7FFF + (bits >> 16 & 1) >> 16)  # ties go to the even one
+        return _from_bfloat16(bits + 0x7FFF + (bits >> 16 & 1) >> 16)  # round half to even
     return float(struct.unpack(precision, struct.pack(precision, number))[0])
 
 

@@ -1,9 +1,9 @@
-"""REPLCONF and SYNC, as far as `redis-cli --rdb` needs them to fetch an RDB file.
+"""The subset of REPLCONF and SYNC that `redis-cli --rdb` needs to fetch an RDB file.
 
-A child process writes the file into a pipe; see `exports`. The loop only copies bytes from there to the
-socket, as fast as the client takes them. So TLS and the limits of the connection apply as usual.
+A child process writes the file to a pipe; see `exports`. The event loop only copies bytes from the pipe to
+the socket as fast as the client reads them, so TLS and connection limits apply as usual.
 
-A replica is refused: the log has rows, and no commands that it could follow.
+Redis replicas are rejected, because the log contains row changes rather than commands they could replay.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkv.server.rdb.exports import PIPE_BYTES, Exports
 
 log = logging.getLogger(__name__)
 
-#: A client that takes no bytes for this long is closed (the default of redis repl-timeout).
+#: A client that reads nothing for this long is disconnected (the default of redis repl-timeout).
 _STALL_NS_MAX: Final = 60_000_000_000
 
 #: The `Session.rdb_form` that each option and value of REPLCONF requests.
@@ -52,37 +52,37 @@ def on_replconf(session: Session, args: list[bytes]) -> Reply:
 
 
 async def on_sync(exports: Exports, session: Session, _args: list[bytes]) -> Reply:
-    """Send an RDB file with every write that was acknowledged before, and then close the connection.
+    """Send an RDB file that includes all previously acknowledged writes, then close the connection.
 
-    A replica that PSYNC has refused tries SYNC next. So a client must first show that it wants only a file,
-    with REPLCONF or with CLUSTER NODES: `redis-cli --cluster backup` sends that, and a replica never does.
+    A replica falls back to SYNC when PSYNC fails, so a client must first identify itself as a backup tool,
+    with REPLCONF or with CLUSTER NODES, which `redis-cli --cluster backup` sends and a replica never does.
     """
     if not session.rdb_form:
-        return Error(f"ERR SYNC is only supported for redis-cli --rdb, from Redis 6.2 on: {_NO_STREAM}")
+        return Error(f"ERR SYNC is only supported for redis-cli --rdb (6.2 or later): {_NO_STREAM}")
     if refusal := refusal_of_all(session.node.keyspace.ownership):
         return refusal
     task = await current_task()
     try:
         await task.read(lambda _keyspace: None)
     except CommandError as refused:  # as ERR, because the standalone port hides outages
-        return Error(f"ERR this node can't export now: {refused.reply.text}")
+        return Error(f"ERR this node cannot export right now: {refused.reply.text}")
     while exports.is_busy and not session.connection.has_ended:
         await task.wait_for_tick()
     if exports.is_low_on_space:
-        return Error("ERR this node is short of disk space; use another node")
+        return Error("ERR this node is low on disk space; use another node")
     if not session.connection.has_ended:
         try:
             with exports.running(session.rdb_form) as pipe:
-                log.info("export: begun for client %s", session.connection.address)
+                log.info("started RDB export for client %s", session.connection.address)
                 await _pass_on(task, pipe)
         except OSError as failure:
-            return Error(f"ERR the export can't begin: {failure.strerror}")
+            return Error(f"ERR failed to start the export: {failure.strerror}")
     session.close()
     return Encoded(b"")
 
 
 async def _pass_on(task: Task, pipe: int) -> None:
-    """Copy an export from `pipe` to the client, until the pipe ends or the client leaves or stalls."""
+    """Stream an export from `pipe` to the client, until EOF or until the client disconnects or stalls."""
     context = task.context
     session = task.session
     push_buffer = context.pubsub.push_buffers[session.client_id]
@@ -99,7 +99,7 @@ async def _pass_on(task: Task, pipe: int) -> None:
                     return
                 push_buffer.write((push_buffer.replies.take() or b"") + data)
         elif context.tick_ns - max(taken_ns, context.stall_end_ns) > _STALL_NS_MAX:
-            log.warning("closing client %s: it does not read its export", session.connection.address)
+            log.warning("closing client %s: stopped reading its RDB export", session.connection.address)
             session.node.kill_client(session.client_id)
             return
         await task.wait_for_tick()

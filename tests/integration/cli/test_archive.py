@@ -38,7 +38,7 @@ def test_archive_works_in_a_bucket_and_explains_its_failures(
         (port,) = free_ports(1)
         for name, value, kind, text in (
             ("AWS_SECRET_ACCESS_KEY", "wrong", AccessDenied, "SignatureDoesNotMatch.*check the credentials"),
-            ("AWS_ALLOW_HTTP", "false", StoreUnavailable, "needs AWS_ALLOW_HTTP=true"),
+            ("AWS_ALLOW_HTTP", "false", StoreUnavailable, "requires AWS_ALLOW_HTTP=true"),
             ("AWS_ENDPOINT_URL", f"http://{LOOPBACK}:{port}", StoreUnavailable, "Connection refused"),
         ):
             with monkeypatch.context() as patch:

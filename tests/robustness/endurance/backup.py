@@ -50,7 +50,7 @@ class Backup:
 
     def take_gaps(self) -> list[str]:
         """Return the copier's log lines about the gaps since the last call."""
-        lines = [line for line in self.copier.log_path.read_text().splitlines() if "after a gap" in line]
+        lines = [line for line in self.copier.log_path.read_text().splitlines() if "leaving a gap" in line]
         new = lines[self._gaps_count :]
         self._gaps_count = len(lines)
         return new
@@ -74,7 +74,7 @@ class Backup:
         self._tool("restore", "restore", str(self._path), f"--at={index}", config).finish()
         _, restored = stored_state(spare.data_dir)
         assert restored == rows, f"the rows in {spare.data_dir} differ from those of node {node.node_id}"
-        snapshots_count = self.copier.log_path.read_text().count("stored the state")
+        snapshots_count = self.copier.log_path.read_text().count("stored snapshot")
         return (
             f"archive: {snapshots_count} snapshots, {self._gaps_count} gaps; verified;"
             f" entry {index} was restored with the same {len(rows)} rows as in the cluster"

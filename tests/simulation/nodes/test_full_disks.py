@@ -197,7 +197,7 @@ async def test_the_log_that_is_retained_for_a_failing_archive_fills_no_disk(worl
     host = world.add("agent", [])
     archive = host.disk.path / "archive"
     world.spawn("backup", archive, "--follow", node=leader, on=host)
-    await world.event(text="stored the state")
+    await world.event(text="stored snapshot")
     await leave_free(group, 24)
     host.disk.fail("write")
     log_sizes = []
@@ -209,6 +209,6 @@ async def test_the_log_that_is_retained_for_a_failing_archive_fills_no_disk(worl
     assert max(log_sizes) > 4 * MB, "the log was not retained"
     assert world.logged("writes_refused") == []
     host.disk.heal()
-    await world.event(text="stored the state")
+    await world.event(text="stored snapshot")
     await world.cli("backup", "verify", archive)
     await check_recovery(world, group, 0)

@@ -139,7 +139,7 @@ async def test_a_key_that_a_client_creates_meanwhile_is_kept(world: World) -> No
     tool = start_merge(world, node, await lost_keys(world, node, LARGE_LIST), "--keep-existing")
     await pause_in_large_key(tool, node)
     await node.call("RPUSH", "list", "new")
-    assert "; 1 others existed" in await output_of(world, tool)
+    assert "; kept 1 existing keys" in await output_of(world, tool)
     assert (await node.call("LRANGE", "list", 0, -1), await node.call("DBSIZE")) == ([b"new"], 1)
 
 

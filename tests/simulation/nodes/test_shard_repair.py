@@ -68,14 +68,14 @@ async def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(worl
 
     moves = asyncio.create_task(move())
     await world.until(partial(is_sending, first), "slots move")
-    assert "can be restored at" in (await world.cli("backup", backup, node=second)).stdout
+    assert "backup complete, restore point" in (await world.cli("backup", backup, node=second)).stdout
     must_stop.set()
     await moves
-    assert (await world.cli("backup", "verify", backup)).stdout.endswith("no damage found\n")
+    assert (await world.cli("backup", "verify", backup)).stdout.endswith("no corruption found\n")
     corrupt = Path(shutil.copytree(backup, world.path / "corrupt"))
     victim = min(corrupt.glob(f"{second.identity.cluster_id.hex()}/files/*"))
     victim.write_text("corrupt")
-    assert f"DAMAGED: {victim}" in (await world.cli("backup", "verify", corrupt, code=1)).stdout
+    assert f"CORRUPT: {victim}" in (await world.cli("backup", "verify", corrupt, code=1)).stdout
     await shard(world, first, "move", "0-999", "--to", 2)
     await routed(world, first, [("DEL", key) for key in KEYS[100:]])
     merged = await world.cli("import", backup, "--merge", "--keep-existing", node=second)
@@ -85,7 +85,7 @@ async def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(worl
 
     one = world.add("c", "c")
     two = world.add("d", "d", shard=2, first_shard=one.address, standalone_port=0)
-    assert "name one with" in await restore(world, one, backup, code=1)
+    assert "select one with" in await restore(world, one, backup, code=1)
     assert "node.toml has shard = 2" in await restore(world, two, backup, "--shard", 1, code=2)
     assert "restored shard 1" in await restore(world, one, backup, "--shard", 1)
     assert "raftkv shard repair" in await restore(world, two, backup)

@@ -130,7 +130,7 @@ def test_a_node_without_a_leader_is_waited_for_or_has_to_be_asked_for_old_data(
     node.leaderless_count = 3
     back_up(node.place, tmp_path)
     node.leaderless_count = 100
-    with pytest.raises(AdminError, match="no sound node has a leader; use --stale"):
+    with pytest.raises(AdminError, match="no healthy node has a leader; use --stale"):
         back_up(node.place, tmp_path)
     back_up(node.place, tmp_path, may_be_stale=True)
     assert snapshots_count(tmp_path) == 2
@@ -154,7 +154,7 @@ def test_forgotten_public_key_writes_no_plain_data(node: Node, tmp_path: Path) -
         assert told.returncode == 2, told.stderr
         assert "--encrypt-to" in told.stderr
     told = raftkv("backup", "new", "--node", str(node.place), cwd=tmp_path, RAFTKV_KEY_FILE="key")
-    assert "give the public key with --encrypt-to" in told.stderr
+    assert "pass the public key with --encrypt-to" in told.stderr
     assert set(tmp_path.rglob("*")) == before
 
 
@@ -183,7 +183,7 @@ def test_damaged_file_is_fetched_once_more(node: Node, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("spoil", "error"),
     [
-        (lambda data: bytes((data[0] ^ 1,)) + data[1:], "sent a damaged snapshot"),
+        (lambda data: bytes((data[0] ^ 1,)) + data[1:], "sent a corrupt snapshot"),
         (lambda data: data[1:], "did not send the requested"),
         (lambda data: data + b"x", "did not send the requested"),
     ],

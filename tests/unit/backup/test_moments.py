@@ -50,7 +50,7 @@ def test_several_clusters_are_listed_and_need_a_choice(archive: Archive) -> None
             f"  --cluster {'a' * 32}  from entry 1 (00.030Z) to entry 2 (00.050Z)",
         ]
     assert (chosen(archive, 35, cluster="b"), chosen(archive, cluster="b")) == (("b", 20), ("b", 40))
-    with pytest.raises(NotRestorable, match="--cluster must name one of"):
+    with pytest.raises(NotRestorable, match="--cluster must match exactly one"):
         chosen(archive, cluster="c")
 
 
@@ -78,7 +78,9 @@ def test_each_replaced_shard_needs_a_choice(archive: Archive) -> None:
     add(archive, "b", 10, 20, shard=2, first="a")
     add(archive, "c", 25, 30, shard=2, first="a")
     for cluster in ("", "a", "b,c"):
-        with pytest.raises(NotRestorable, match=r"shard 2 you mean.*\n  --cluster b.*\n  --cluster c"):
+        with pytest.raises(
+            NotRestorable, match=r"shard 2 in .* is ambiguous.*\n  --cluster b.*\n  --cluster c"
+        ):
             chosen(archive, cluster=cluster, shard=2)
     assert [chosen(archive, cluster=each, shard=1) for each in "bc"] == [("a", 10), ("a", 30)]
 
@@ -101,7 +103,7 @@ def test_the_latest_moment_of_shards_is_one_that_all_current_ones_have_reached(a
     add(archive, "c", 15, 20, shard=3, first="a")
     assert (chosen(archive, shard=1), chosen(archive, shard=2)) == (("a", 30), ("b", 40))
     assert Selection(archive, Target()).fixed_at() == "1970-01-01T00:00:00.040Z"
-    with pytest.raises(NotRestorable, match="no longer has a shard 3"):
+    with pytest.raises(NotRestorable, match="no longer has shard 3"):
         chosen(archive, shard=3)
     assert chosen(archive, 17, shard=3) == ("c", 15)
 
@@ -133,7 +135,7 @@ def test_the_shards_of_two_clusters_do_not_mix(archive: Archive) -> None:
     add(archive, "b", 10, 30, shard=2, first="a")
     add(archive, "c", 50, 60, shard=1, first="c")
     for shard in (1, 2):
-        with pytest.raises(NotRestorable, match="which backup of shard 2"):
+        with pytest.raises(NotRestorable, match="the backup of shard 2 in .* is ambiguous"):
             chosen(archive, cluster="c", shard=shard)
     add(archive, "d", 50, 60, shard=2, first="c")
     assert [chosen(archive, cluster=each, shard=2) for each in "ca"] == [("d", 60), ("b", 30)]
@@ -155,7 +157,7 @@ def test_a_moving_slot_counts_for_its_target_once_it_has_arrived(archive: Archiv
 
     assert owners(released, receiving) == {1: ALL_SLOTS, 2: ()}
     assert owners(released, arrived) == owners(finished, arrived) == {1: rest, 2: moved}
-    with pytest.raises(NotRestorable, match="has the slots 0-99 at that moment"):
+    with pytest.raises(NotRestorable, match="has slots 0-99 at that point in time"):
         owners(finished, receiving)
-    with pytest.raises(NotRestorable, match="give --at a time"):
+    with pytest.raises(NotRestorable, match="set --at to a time"):
         owners(finished, arrived, index=1)

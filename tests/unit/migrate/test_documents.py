@@ -193,9 +193,7 @@ def test_a_document_that_raftkv_cannot_keep_stops_the_import_until_it_is_changed
     following = Following()
     following.limits = Limits(100, 80 << 20)
     following.write(f'JSON.SET a $ "{"x" * 90}"')
-    with pytest.raises(
-        AdminError, match=r"the key 'a' \(database 0\) can't be imported: .*proto-max-bulk-len"
-    ):
+    with pytest.raises(AdminError, match=r"cannot import key 'a' \(database 0\): .*proto-max-bulk-len"):
         following.maybe_import()
     following.write("JSON.SET a $ 1")
     following.assert_same()

@@ -31,7 +31,7 @@ def test_recovery_must_be_forced(tmp_path: Path) -> None:
     ("words", "error"),
     [
         (["--keep", "14"], "--keep: expected a duration such as 90s, 30m, 12h or 14d, not '14'"),
-        (["--follow", "--stale"], "--stale: can't be given with --follow"),
+        (["--follow", "--stale"], "--stale: cannot be used with --follow"),
     ],
 )
 def test_wrong_options_are_refused(tmp_path: Path, words: list[str], error: str) -> None:

@@ -83,34 +83,33 @@ _CHANGES: list[dict[str, str]] = [
         "SET new 1": "'new' is only in raftkv",
         f"PEXPIREAT expiring {LATE_MS + 1}": "'expiring' expires " + _versus(_LATE, _LATER),
         "PERSIST large:set": "'large:set' expires " + _versus(_LATE, "never"),
-        "RPUSH list c": "'list' has at index 3 " + _versus("nothing", "'c'"),
-        "SADD set c": "'set' has the member 'c', which is only in raftkv",
-        "HSET hash b 3": "'hash' has the field 'b', which is " + _versus("'2'", "'3'"),
-        "ZADD zset 0.2 a": "'zset' has at rank 1 " + _versus("'a' with score 0.1", "'a' with score 0.2"),
-        "HPERSIST session FIELDS 1 a": "'session' has the field 'a', which expires "
-        + _versus(_LATE, "never"),
-        "XSETID drained 6-0": "'drained' has the last-generated-id " + _versus("'5-5'", "'6-0'"),
-        "XGROUP DESTROY unused g": "'unused' has the group 'g', which is missing in raftkv",
-        "XGROUP SETID stream g 3-0": "'stream' has the group 'g', which has the last-delivered-id "
+        "RPUSH list c": "'list' differs at index 3: " + _versus("nothing", "'c'"),
+        "SADD set c": "'set' has member 'c', which is only in raftkv",
+        "HSET hash b 3": "'hash' has field 'b', which is " + _versus("'2'", "'3'"),
+        "ZADD zset 0.2 a": "'zset' differs at rank 1: " + _versus("'a' with score 0.1", "'a' with score 0.2"),
+        "HPERSIST session FIELDS 1 a": "'session' has field 'a', which expires " + _versus(_LATE, "never"),
+        "XSETID drained 6-0": "'drained' has last-generated-id " + _versus("'5-5'", "'6-0'"),
+        "XGROUP DESTROY unused g": "'unused' has group 'g', which is missing in raftkv",
+        "XGROUP SETID stream g 3-0": "'stream' has group 'g', which has last-delivered-id "
         + _versus("'2-0'", "'3-0'"),
-        "SETRANGE large:chunks 1500001 N": "'large:chunks' continues after 1500001 bytes with "
+        "SETRANGE large:chunks 1500001 N": "'large:chunks' differs at byte 1500001: "
         + _versus("'nd'", "'Nd'"),
-        "LSET large:list 2400 x": "'large:list' has at index 2400 " + _versus("'2400'", "'x'"),
-        "HDEL large:hash f1234": "'large:hash' has the field 'f1234', which is missing in raftkv",
-        "ZREM large:zset m2499": "'large:zset' has at rank 2499 "
+        "LSET large:list 2400 x": "'large:list' differs at index 2400: " + _versus("'2400'", "'x'"),
+        "HDEL large:hash f1234": "'large:hash' has field 'f1234', which is missing in raftkv",
+        "ZREM large:zset m2499": "'large:zset' differs at rank 2499: "
         + _versus("'m2499' with score 833.0", "nothing"),
-        "XACK large:stream g 2050-0": "'large:stream' has the group 'g', which has the pending entry 2050-0,"
+        "XACK large:stream g 2050-0": "'large:stream' has group 'g', which has pending entry 2050-0,"
         " which is missing in raftkv",
         "FUNCTION FLUSH": "library 'greetings' is missing in raftkv",
     },
     {
-        "SET list 1": "'list' has the type " + _versus("'list'", "'string'"),
+        "SET list 1": "'list' has type " + _versus("'list'", "'string'"),
         "DEL session": "'session' is missing in raftkv",
-        "SREM large:set m77": "'large:set' has the member 'm77', which is missing in raftkv",
-        f"HPEXPIREAT large:hash {LATE_MS + 1} FIELDS 1 f2000": "'large:hash' has the field 'f2000',"
+        "SREM large:set m77": "'large:set' has member 'm77', which is missing in raftkv",
+        f"HPEXPIREAT large:hash {LATE_MS + 1} FIELDS 1 f2000": "'large:hash' has field 'f2000',"
         " which expires " + _versus(_LATE, _LATER),
-        "XDEL large:stream 2400-0": "'large:stream' has the entry 2400-0, which is missing in raftkv",
-        "XGROUP CREATECONSUMER unused g eve": "'unused' has the group 'g', which has the consumer 'eve',"
+        "XDEL large:stream 2400-0": "'large:stream' has entry 2400-0, which is missing in raftkv",
+        "XGROUP CREATECONSUMER unused g eve": "'unused' has group 'g', which has consumer 'eve',"
         " which is only in raftkv",
         "SELECT 15;SREM last 1": "database 15: 'last' is missing in raftkv",
         "SELECT 9;SET new 1": "database 9: 'new' is only in raftkv",
@@ -134,9 +133,9 @@ def test_other_registers_owners_and_code_are_differences(node: NodeProcess, redi
     registers, *others = differences(redis, node.standalone_port)
     assert registers.startswith("'h' is 'HYLL")
     assert others == [
-        "'s' has the group 'g', which has the pending entry 1-0, which belongs to " + _versus("'a'", "'b'"),
-        "'t' has the entry 1-0, which is " + _versus("'f a'", "'f b'"),
-        "library 'greetings' has other code",
+        "'s' has group 'g', which has pending entry 1-0, which belongs to " + _versus("'a'", "'b'"),
+        "'t' has entry 1-0, which is " + _versus("'f a'", "'f b'"),
+        "library 'greetings' has different code",
     ]
 
 
@@ -178,7 +177,7 @@ def test_what_expires_during_a_cut_over_is_no_difference(
             write(node.standalone_port, ["RAFT IMPORT END id"] * is_importing)
         write(node.standalone_port, ["SET string:599 1", "HSET part:0 0 1"])
         assert differences(source, node.standalone_port) == [
-            "'part:0' has the field '0', which is only in raftkv",
+            "'part:0' has field '0', which is only in raftkv",
             "'string:599' is only in raftkv",
         ]
 
@@ -267,6 +266,6 @@ def test_json_documents_are_compared_by_their_content(node: NodeProcess, tmp_pat
         ours = ['JSON.SET same $ {"b":[2],"a":1}', "JSON.SET other $ [true]", "SET text 1"]
         write(node.standalone_port, ours)
         assert differences(source, node.standalone_port) == [
-            "'other' is another document: " + _versus("'[1]'", "'[true]'"),
-            "'text' has the type " + _versus("'ReJSON-RL'", "'string'"),
+            "'other' has different JSON: " + _versus("'[1]'", "'[true]'"),
+            "'text' has type " + _versus("'ReJSON-RL'", "'string'"),
         ]

@@ -103,7 +103,7 @@ def test_a_stream_value_of_16378_bytes_needs_the_name_of_the_server(
     write(node.standalone_port, [("SET", "a", bytes(300_000)), ("XADD", "s", "1", "f", bytes(16_378))])
     done = export(node, tmp_path)
     assert (done.returncode, os.listdir(tmp_path)) == (1, [])
-    assert "the stream 's' has a value of a length" in done.stderr
+    assert "stream 's' has a value whose length" in done.stderr
     assert export(node, tmp_path, "--for", "redis-before-8.8").returncode == 0
     assert_loads_equal(node, tmp_path, "redis-server")
 
@@ -122,7 +122,7 @@ def test_fields_that_expire_need_the_name_of_the_server(
     write(node.standalone_port, [*all_types(), *EXPIRING_FIELDS])
     done = export(node, tmp_path)
     assert (done.returncode, os.listdir(tmp_path)) == (1, [])
-    assert "fields expire in 2 of the hashes" in done.stderr
+    assert "expiring fields in 2 of the hashes" in done.stderr
     assert "add --for redis" in done.stderr
     # These expire before the file is loaded.
     write(node.standalone_port, ["SET brief 1 PX 2500", "HSETEX fleeting PX 2500 FIELDS 1 a 1"])
@@ -181,7 +181,7 @@ def test_a_node_without_a_majority_exports_nothing(cluster: Cluster, tmp_path: P
     other.kill()
     done = export(follower, tmp_path)
     assert (done.returncode, list(tmp_path.glob("dump*"))) == (1, [])
-    assert "can't be backed up" in done.stderr
+    assert "failed to back up" in done.stderr
 
 
 def test_a_backup_is_exported_without_a_cluster(node: NodeProcess, tmp_path: Path) -> None:
@@ -298,7 +298,7 @@ def test_a_full_disk_leaves_no_file(node: NodeProcess, tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 1
-    assert done.stderr.endswith("raftkv: dump.rdb can't be written: File too large\n")
+    assert done.stderr.endswith("raftkv: failed to write dump.rdb: File too large\n")
     assert os.listdir(tmp_path) == []
     wait_until_clean(node)
 

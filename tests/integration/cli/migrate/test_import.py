@@ -142,7 +142,7 @@ def test_a_killed_import_of_a_file_resumes_inside_a_list(
     assert "the import of dump.rdb is unfinished" in run_import(node, tmp_path, url_of(redis)).stderr
     (other := tmp_path / "other").mkdir()
     (other / "dump.rdb").write_bytes(b"REDIS0004\xff")
-    assert "is not the file with which the import has begun" in run_import(node, other, "dump.rdb").stderr
+    assert "is not the file that the import started with" in run_import(node, other, "dump.rdb").stderr
 
     assert run_import(node, tmp_path, "dump.rdb").stdout == "imported 1 keys from dump.rdb\n"
     assert_same(redis, port)
@@ -154,7 +154,7 @@ def test_a_damaged_file_changes_nothing(node: NodeProcess, redis: int, tmp_path:
     done = run_import(node, tmp_path, "cut.rdb")
     assert done.returncode == 1
     assert "cut.rdb can't be read at offset " in done.stderr
-    assert "in the key 'members': the file is truncated" in done.stderr
+    assert "in key 'members': the file is truncated" in done.stderr
     assert (ask(node.standalone_port, "DBSIZE"), ask(node.standalone_port, "SET", "a", 1)) == (0, b"OK")
 
 
@@ -162,10 +162,11 @@ def test_a_cluster_with_data_needs_merge(node: NodeProcess, redis: int, tmp_path
     write(redis, ["RPUSH both new", "SET theirs 1"])
     write(node.standalone_port, ["RPUSH both old", "SET ours 1"])
     refused = run_import(node, tmp_path, url_of(redis))
-    assert (refused.returncode, "add --merge" in refused.stderr) == (1, True)
+    assert (refused.returncode, "use --merge" in refused.stderr) == (1, True)
     assert run_import(node, tmp_path, url_of(redis), "--merge", "--follow").returncode == 2
     assert (
-        "; 1 others existed" in run_import(node, tmp_path, url_of(redis), "--merge", "--keep-existing").stdout
+        "; kept 1 existing keys"
+        in run_import(node, tmp_path, url_of(redis), "--merge", "--keep-existing").stdout
     )
     assert run_import(node, tmp_path, url_of(redis), "--merge").returncode == 0
     assert ask(node.standalone_port, "LRANGE", "both", 0, -1) == [b"new"]
@@ -202,15 +203,15 @@ def test_keys_that_raftkv_lacks_are_listed_and_can_be_skipped(node: NodeProcess,
         write(source, ["SELECT 17", "SET far 1", "SAVE"])
         checked = raftkv("import", "check", url_of(source), cwd=tmp_path)
     *lines, summary = checked.stdout.splitlines()
-    assert (checked.returncode, summary) == (1, "5 keys, 4 can't be imported")
+    assert (checked.returncode, summary) == (1, "5 keys, 4 cannot be imported")
     assert sorted((line.split()[2], line.partition(": ")[2]) for line in lines) == [
-        ("'array'", "raftkv has no arrays"),
-        ("'far'", "raftkv has 16 databases"),
+        ("'array'", "raftkv does not support arrays"),
+        ("'far'", "raftkv has only 16 databases"),
         ("'log'", "RESTORE answers ERR Bad data format"),
         ("'ranks'", "it has a member of more than 1048576 bytes"),
     ]
     stopped = run_import(node, tmp_path, "dump.rdb")
-    assert (stopped.returncode, "--skip-unsupported leaves them out" in stopped.stderr) == (1, True)
+    assert (stopped.returncode, "--skip-unsupported skips them" in stopped.stderr) == (1, True)
     assert run_import(node, tmp_path, "dump.rdb", "--skip-unsupported").returncode == 0
     assert ask(node.standalone_port, "KEYS", "*") == [b"a"]
 
@@ -218,14 +219,14 @@ def test_keys_that_raftkv_lacks_are_listed_and_can_be_skipped(node: NodeProcess,
 def test_numbers_are_rounded_only_on_request(node: NodeProcess, tmp_path: Path) -> None:
     value = document_value("[0.12345678901234567890123]")
     (tmp_path / "dump.rdb").write_bytes(b"REDIS0011\7\1k" + value + b"\xff" + bytes(8))
-    rounding = "its number '0.12345678901234567890123' becomes 0.12345678901234568"
-    refusal = f"the key 'k' (database 0, offset 9) can't be imported: {rounding}, which needs --round-numbers"
+    rounding = "the number '0.12345678901234567890123' becomes 0.12345678901234568"
+    refusal = f"cannot import key 'k' (database 0, offset 9): {rounding}, which requires --round-numbers"
     for mode in (["check"], []):
         stopped = run_import(node, tmp_path, *mode, "dump.rdb")
         assert (stopped.returncode, refusal in stopped.stdout + stopped.stderr) == (1, True)
         done = run_import(node, tmp_path, *mode, "dump.rdb", "--round-numbers")
         assert done.returncode == 0
-        assert f"the key 'k' (database 0) is rounded: {rounding}" in done.stdout + done.stderr
+        assert f"key 'k' (database 0) loses precision: {rounding}" in done.stdout + done.stderr
     assert ask(node.standalone_port, "JSON.GET", "k") == b"[0.12345678901234568]"
 
 
@@ -243,7 +244,7 @@ def test_a_server_with_tls_and_users_is_imported(node: NodeProcess, tmp_path: Pa
         url = f"rediss://mover:secret@127.0.0.1:{tls_port}?cacert={authority.path}"
         done = run_import(node, tmp_path, url)
     assert done.returncode == 0, done.stderr
-    assert "the user 'one' is not copied" in done.stderr
+    assert "skipping user 'one'" in done.stderr
     assert ask(node.standalone_port, "ACL", "USERS") == [b"app", b"default", b"mover"]
     write(node.standalone_port, ["AUTH app word", "GET app:a", "XADD log * a 1"])
     assert "no permissions" in str(node.ask("ACL", "DRYRUN", "app", "SET", "app:a", 2))
@@ -270,7 +271,7 @@ def test_finish_waits_until_writes_have_stopped_and_arrived(
         )
         try:
             wait_until(lambda: ask(redis, "GET", "n"), "the writes begin")
-            assert "still takes writes" in run_import(node, tmp_path, *finish).stderr
+            assert "is still receiving writes" in run_import(node, tmp_path, *finish).stderr
         finally:
             busy.kill()
             busy.wait()
@@ -297,7 +298,7 @@ def test_an_import_that_follows_is_not_ended_by_one_that_does_not(
         pass
     write(redis, ["SET later 1"])
     refused = run_import(node, tmp_path, url_of(redis))
-    assert (refused.returncode, "add --follow to continue it" in refused.stderr) == (1, True)
+    assert (refused.returncode, "add --follow to resume it" in refused.stderr) == (1, True)
     with following(node, tmp_path, redis):
         assert ask(node.standalone_port, "GET", "later") == b"1"
 
@@ -309,12 +310,12 @@ def test_a_second_tool_that_fails_does_not_end_the_import_of_the_first(
     with contextlib.closing(Import(tmp_path, node.port, url_of(redis), "--follow")) as tool:
         tool.wait_for(lambda: b"connected_slaves:1" in ask(redis, "INFO", "replication"), "it waits for data")
         refused = run_import(node, tmp_path, url_of(redis), "--follow")
-        assert refused.stderr.endswith("another `raftkv import` is running, and uses raftkv-import\n")
+        assert refused.stderr.endswith("another `raftkv import` is running in raftkv-import\n")
         assert str(ask(node.standalone_port, "SET", "a", 1)) == IMPORTING.text
 
         import_id = node.ask("RAFT", "IMPORT", "STATE")[0]  # a tool with another --dir may start over
         assert node.ask("RAFT", "IMPORT", "RESET", import_id, import_id + b"-2") == b"OK"
-        assert (tool.wait_for_end(), "has started over" in tool.output()) == (1, True)
+        assert (tool.wait_for_end(), "restarted the import" in tool.output()) == (1, True)
 
 
 @pytest.mark.release
@@ -354,7 +355,7 @@ def test_a_sort_with_an_undefined_order_gets_one_warning(
         for options, count in (("ALPHA", 0), ("BY w* alpha", 1), ("BY w* ALPHA", 1)):
             write(redis, ["SADD s a b", f"SORT s {options} STORE sorted"])
             catch_up(tool, node, redis)
-            assert tool.output().count("may store ties in another order") == count
+            assert tool.output().count("may order ties differently") == count
 
 
 def test_an_unknown_command_stops_the_import_and_abort_deletes_it(
@@ -402,7 +403,7 @@ def test_a_migration_of_slots_stops_the_import(node: NodeProcess, tmp_path: Path
         assert "is migrating slots" in run_import(node, tmp_path, "finish", url_of(first)).stderr
         write(first, [f"MIGRATE 127.0.0.1 {second} {{b}}mark 0 60000"])
         assert tool.wait_for_end() == 1
-    assert "slots are being migrated" in tool.output()
+    assert "the source is migrating slots" in tool.output()
 
 
 def test_the_import_follows_a_failover_in_a_redis_cluster(node: NodeProcess, tmp_path: Path) -> None:
@@ -473,4 +474,4 @@ def test_sentinel_promotes_the_real_replica_and_the_import_continues_there(
         write(replica, ["INCR later"])
         with following(node, tmp_path, replica) as tool:
             assert_same(replica, node.standalone_port)
-    assert "continuing the import" in tool.output()
+    assert "resuming the import" in tool.output()

@@ -91,7 +91,7 @@ def test_the_data_of_any_module_is_passed_over() -> None:
     blockers: list[str] = []
     assert [step.command for step in steps_of(data, blockers=blockers)] == [[b"SET", b"k", b"v"], []]
     assert blockers == [
-        "the key 'b' (database 0, offset 9) can't be imported: raftkv lacks the module type MBbloomLx"
+        "cannot import key 'b' (database 0, offset 9): raftkv does not support module type MBbloomLx"
     ]
 
 
@@ -112,18 +112,18 @@ def test_the_standard_output_of_redis_cli_is_read_but_no_append_only_file(tmp_pa
         write(port, ["SET a text"])
         data = subprocess.check_output(["redis-cli", "-p", str(port), "--rdb", "-"])
     assert [step.command for step in steps_of(data)] == [[b"SET", b"a", b"text"], []]
-    with pytest.raises(CorruptFile, match="the checksum is wrong"):
+    with pytest.raises(CorruptFile, match="checksum mismatch"):
         steps_of(data.replace(b"text", b"test"))
     commands = packed([("SET", "b", b"\xff" + b"0" * 48)])
     for rest in (commands, commands[:40], commands[:-2]):
-        with pytest.raises(CorruptFile, match="as in an append-only file"):
+        with pytest.raises(CorruptFile, match="possibly an append-only file"):
             steps_of(file_of() + rest)
 
 
 def test_hostile_lengths_allocate_nothing() -> None:
     endless = b"\x81" + b"\xff" * 8
     for value in (b"\0\1k" + endless, b"\2\1k" + endless, b"\x15\1k" + endless, b"\0\1k" + bomb(1000, 10)):
-        with pytest.raises(CorruptFile, match=r"at offset \d+, in the key 'k'"):
+        with pytest.raises(CorruptFile, match=r"at offset \d+, in key 'k'"):
             steps_of(file_of(value))
     blockers: list[str] = []
     steps_of(file_of(b"\0\1k" + bomb(1, 1 << 31)), blockers=blockers)

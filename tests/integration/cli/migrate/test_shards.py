@@ -207,7 +207,7 @@ def test_an_import_that_one_shard_refuses_leaves_none_behind(
     first, second = shards
     write(second.wait_for_leader().port, ["SET b 1"])
     done = _run(tmp_path, first.wait_for_leader().port, "import", url_of(source))
-    assert "shard 2 has keys or functions already" in done.stderr
+    assert "shard 2 already has keys or functions" in done.stderr
     assert ask(first.wait_for_leader().port, "SET", "a", "1") == b"OK"
     assert ask(second.wait_for_leader().port, "GET", "b") == b"1"
 
@@ -222,8 +222,8 @@ def test_an_import_that_has_ended_on_one_shard_can_only_be_finished(
         tool.wait_for(lambda: "following" in tool.output(), "the snapshot")
     import_id = ask(port, "RAFT", "IMPORT", "STATE")[0]
     write(second.wait_for_leader().port, [("RAFT", "IMPORT", "END", import_id), "SET b 2"])
-    assert "has ended on some shards" in _run(tmp_path, port, "import", "abort").stderr
-    assert "is finished" in _run(tmp_path, port, "import", url_of(source), "--follow").stdout
+    assert "some shards already finished" in _run(tmp_path, port, "import", "abort").stderr
+    assert "import finished" in _run(tmp_path, port, "import", url_of(source), "--follow").stdout
     assert [ask(port, "INCR", "a"), ask(second.wait_for_leader().port, "GET", "b")] == [2, b"2"]
 
 
@@ -311,8 +311,8 @@ def test_a_shard_that_cannot_be_reached_is_named(
     outcomes.append(raftkv("export", "dump.rdb", "--node", f"127.0.0.1:{port}", cwd=tmp_path))
     second.start()
     assert [done.returncode for done in outcomes] == [1, 2, 1]
-    assert all("no node of shard 2 can be reached" in done.stderr for done in outcomes[:2])
-    assert "shard 2 can't be backed up" in outcomes[2].stderr
+    assert all("shard 2 is unreachable" in done.stderr for done in outcomes[:2])
+    assert "failed to back up shard 2" in outcomes[2].stderr
 
 
 @pytest.mark.parametrize("has_other_import", [False, True])

@@ -41,8 +41,7 @@ def test_matching_keys_come_back_and_newer_ones_can_stay(node: NodeProcess, tmp_
     with Wire(node.standalone_port) as wire:
         wire.call("MSET", "user:2", "new", "user:3", "new")
         assert merge(node, tmp_path, *options, "--keep-existing") == (
-            "imported 4 keys from archive --at 4 --match 'user:*' --match cart;"
-            " 1 others existed, and were kept\n"
+            "imported 4 keys from archive --at 4 --match 'user:*' --match cart; kept 1 existing keys\n"
         )
         assert wire.call("MGET", "user:1", "user:2", "cart", "carts") == [b"old", b"new", b"old", None]
         assert (wire.call("LLEN", "user:list"), wire.call("PEXPIRETIME", "user:2")) == (10_000, -1)

@@ -149,10 +149,10 @@ def test_a_snapshot_of_a_node_with_other_rows_is_noticed(group: ArchivedGroup, t
     group.store.write({row_key: None}, [], group.store.applied)
     group.add_snapshot()
     told = raftkv("backup", "verify", "archive", cwd=tmp_path)
-    assert (told.returncode, told.stdout.count("DAMAGED: ") > 0) == (1, True)
+    assert (told.returncode, told.stdout.count("CORRUPT: ") > 0) == (1, True)
     group.store.write({row_key: row}, [], group.store.applied)
     group.write("HSET hash b 1")
-    with pytest.raises(HistoryMismatch, match="entry 3 does not fit the rows of the snapshot at entry 2"):
+    with pytest.raises(HistoryMismatch, match="entry 3 does not apply to the snapshot at entry 2"):
         restore(group.cluster_archive.locate(Target()), tmp_path / "data")
     assert_no_node_starts(tmp_path / "data")
 
@@ -179,26 +179,26 @@ def test_a_restore_names_its_entry_and_what_may_surprise(group: ArchivedGroup, t
     told = raftkv("restore", "archive", "--at", "1970-01-01T01:00:00.029+01:00", *node, cwd=tmp_path)
     assert told.stdout.splitlines() == [
         (
-            "data: node 1 of a new cluster of nodes 1, 2, with the state after entry 2 of term 1"
+            "data: restored node 1 of a new cluster (members: 1, 2) to the state after entry 2 of term 1"
             f" (1970-01-01T00:00:00.020Z) of cluster {CLUSTER_ID}"
         ),
-        "note: users, passwords and cluster settings are also those of that moment",
-        "note: an import was running, so clients can only read until `raftkv import finish --force`",
-        "note: 1 of the keys have expired since, and will be deleted",
-        "note: the archive goes on to entry 3 (1970-01-01T00:00:00.030Z)",
-        f"restore each of them with --cluster {CLUSTER_ID} --at 2, then start them",
+        "note: users, passwords and cluster settings were also restored to that point in time",
+        "note: an import was running, so the cluster is read-only until `raftkv import finish --force`",
+        "note: 1 of the keys have since expired and will be deleted",
+        "note: the archive continues to entry 3 (1970-01-01T00:00:00.030Z)",
+        f"restore every member with --cluster {CLUSTER_ID} --at 2, then start them",
     ], told.stderr
 
 
 @pytest.mark.parametrize(
     ("line", "code", "text"),
     [
-        ("restore . --at 2027-01-31T10:41:07", 2, "a time with its zone"),
+        ("restore . --at 2027-01-31T10:41:07", 2, "a time with a time zone"),
         ("restore missing", 1, "missing has no backups"),
-        ("restore dump.rdb", 1, "use `raftkv import`"),
-        ("export dump.rdb --node h:1 --at 5", 2, "--at: needs --backup"),
-        ("import redis://h:1 --node h:2 --match a*", 2, "--match: needs an archive"),
-        ("import . --node h:2 --keep-existing", 2, "--keep-existing: needs --merge"),
+        ("restore dump.rdb", 1, "load it with `raftkv import`"),
+        ("export dump.rdb --node h:1 --at 5", 2, "--at: requires --backup"),
+        ("import redis://h:1 --node h:2 --match a*", 2, "--match: requires an archive"),
+        ("import . --node h:2 --keep-existing", 2, "--keep-existing: requires --merge"),
         ("import . --node h:2 --follow", 2, "not an archive"),
     ],
 )

@@ -117,7 +117,7 @@ def check_contract(store: Store) -> None:
     assert sorted(store.names("a")) == ["b/c/d", "e"]
     assert list(store.names("a", after="c")) == ["e"]
     assert store.get("a/e", 3) == b"new"
-    with pytest.raises(ArchiveCorrupted, match="a/e is damaged: it has 3 bytes, expected at most 2"):
+    with pytest.raises(ArchiveCorrupted, match="a/e is corrupt: size is 3 bytes, expected at most 2"):
         store.get("a/e", 2)
     store.delete([])
     store.delete(["a/missing", "a/b/c/d"])

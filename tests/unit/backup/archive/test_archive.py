@@ -103,9 +103,9 @@ def test_refusal_names_the_nearest_moments(sample: Sample) -> None:
     sample.fill(10).begin_history()
     sample.fill(30)
     for index, reason in (
-        (9, "it was pruned, .* the oldest moment is entry 10 "),
-        (21, "it is in a gap; the nearest moments are entry 20 .* and entry 30 "),
-        (41, "the archive ends before it; the newest moment is entry 40 "),
+        (9, "it was pruned .* the earliest restore point is entry 10 "),
+        (21, "it falls in a gap; the nearest restore points are entry 20 .* and entry 30 "),
+        (41, "it is past the end of the archive; the latest restore point is entry 40 "),
     ):
         for target in (Target(index), Target(time_ms=index * 10 - 9)):
             with pytest.raises(NotRestorable, match=reason):
@@ -115,7 +115,7 @@ def test_refusal_names_the_nearest_moments(sample: Sample) -> None:
 def test_empty_cluster_does_not_cover_the_time_before_its_first_write(sample: Sample) -> None:
     sample.snapshot(1, shift_ms=-10)
     sample.cluster.add_entries(sample.history, position_at(1, shift_ms=-10), [entry_at(2)])
-    with pytest.raises(NotRestorable, match="its first write is later"):
+    with pytest.raises(NotRestorable, match="it precedes the first write"):
         sample.restore(time_ms=19)
 
 
@@ -150,7 +150,7 @@ def test_latest_state_is_that_of_reverted_volumes_although_the_clock_was_ahead(s
 def test_latest_state_is_refused_if_its_snapshot_is_missing(sample: Sample) -> None:
     sample.fill(10).begin_history()
     sample.log(31, 40)
-    with pytest.raises(NotRestorable, match="missing or unfinished; the nearest moment is entry 20 "):
+    with pytest.raises(NotRestorable, match="missing or incomplete; the nearest restore point is entry 20 "):
         sample.restore()
 
 
@@ -207,15 +207,15 @@ def test_any_damage_to_any_object_is_refused(sample: Sample) -> None:
         flipped = [good[:pos] + bytes([good[pos] ^ 1]) + good[pos + 1 :] for pos in (0, 4, 5, len(good) - 1)]
         for bad in (b"", good[:-1], good + b"\0", other, *flipped):
             path.write_bytes(bad)
-            with pytest.raises(ArchiveCorrupted, match=f"{path} is damaged"):
+            with pytest.raises(ArchiveCorrupted, match=f"{path} is corrupt"):
                 sample.restore()
-            assert set(sample.cluster.faults()) == {f"{path} is damaged: its checksum is wrong"}
+            assert set(sample.cluster.faults()) == {f"{path} is corrupt: checksum mismatch"}
         path.unlink()
         with pytest.raises(ArchiveError, match=r"is missing|no complete snapshot"):
             sample.restore()
         path.write_bytes(good)
     paths[-1].unlink()
-    assert list(sample.cluster.faults()) == [f"{paths[-1].parent}: the entries 11 to 20 are missing"]
+    assert list(sample.cluster.faults()) == [f"{paths[-1].parent}: entries 11 to 20 are missing"]
 
 
 @pytest.mark.parametrize("is_in_digest", [False, True])
@@ -227,7 +227,7 @@ def test_damaged_table_of_a_node_is_not_stored(sample: Sample, tmp_path: Path, i
     if is_in_digest:
         table = replace(table, digest=digest_of(path.read_bytes()))
     manifest = replace(snapshot.manifest, files=(table, *others))
-    with pytest.raises(SnapshotCorrupted, match="checksum mismatch" if is_in_digest else "wrong digest"):
+    with pytest.raises(SnapshotCorrupted, match="checksum mismatch" if is_in_digest else "digest mismatch"):
         sample.cluster.add_snapshot(sample.history, manifest, snapshot.read, node_id=1)
     assert (sample.cluster.histories(), sample.cluster.stored_parts()) == ([], set())
 
@@ -242,7 +242,7 @@ def test_only_a_restore_needs_the_secret_key(tmp_path: Path) -> None:
     assert b"age-encryption.org/v1" in sample.object_at("log", 21).read_bytes()
     assert sample.prune(0).snapshots_count == 1
     assert list(sample.cluster.faults()) == []
-    with pytest.raises(WrongKey, match="is encrypted; give the secret key with --key-file"):
+    with pytest.raises(WrongKey, match="is encrypted; pass the secret key with --key-file"):
         sample.restore()
     make_key(tmp_path / "other")
     with pytest.raises(WrongKey, match=f"no key in {tmp_path}/other decrypts"):
@@ -297,13 +297,13 @@ def test_other_format_is_not_overwritten(sample: Sample, monkeypatch: pytest.Mon
 def test_bad_arguments_get_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "public").write_text(make_key(tmp_path / "key"))
     for url, options, advice in (
-        ("ftp://host", {}, "give a directory, or a URL with s3://"),
-        ("", {}, "give a directory"),
-        ("s3:/bucket/x", {}, "a URL with s3://"),
-        ("gs//bucket", {}, "a URL with s3://"),
-        ("AZ:container", {}, "a URL with s3://"),
-        ("a", {"encrypt_to": ["AGE-SECRET-KEY-1"]}, "needs a public key"),
-        ("a", {"key_file": tmp_path / "public"}, "must have secret keys"),
+        ("ftp://host", {}, "expected a directory or an s3://"),
+        ("", {}, "expected a directory"),
+        ("s3:/bucket/x", {}, "an s3://"),
+        ("gs//bucket", {}, "an s3://"),
+        ("AZ:container", {}, "an s3://"),
+        ("a", {"encrypt_to": ["AGE-SECRET-KEY-1"]}, "must be an age public key"),
+        ("a", {"key_file": tmp_path / "public"}, "must contain age secret keys"),
         ("a", {"key_file": tmp_path / "missing"}, "can't be read: No such file"),
     ):
         with pytest.raises(ArchiveError, match=advice):
@@ -319,7 +319,7 @@ def test_malformed_variables_get_advice(monkeypatch: pytest.MonkeyPatch, key: st
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", key)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
     monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
-    with pytest.raises(ArchiveError, match="no line break, and that an endpoint begins with https://"):
+    with pytest.raises(ArchiveError, match="no line break and that the endpoint starts with https://"):
         Archive("s3://bucket").clusters()
 
 
@@ -329,7 +329,7 @@ def test_target_is_an_entry_or_a_time_with_a_zone() -> None:
         parse_target("1970-01-01 01:00:01.001+01:00") == parse_target(format_time(1001)) == Target(None, 1001)
     )
     for text in ("", "-1", "yesterday", "2027-01-31T10:41:07"):
-        with pytest.raises(ValueError, match="a time with its zone"):
+        with pytest.raises(ValueError, match="a time with a time zone"):
             parse_target(text)
 
 
@@ -346,12 +346,12 @@ def test_list_shows_periods_gaps_and_flushes(sample: Sample) -> None:
         f"cluster {CLUSTER_ID}, followed by {'01' * 16}",
         "  restorable from entry 10 (00.100Z) to entry 22 (00.220Z)",
         "    snapshot at entry 10 (00.100Z)",
-        "    flush at entry 22 (00.220Z); the state before it is --at 21",
-        "  gap: entries 23 to 29 can't be restored",
+        "    flush at entry 22 (00.220Z); to undo it, restore with --at 21",
+        "  gap: entries 23 to 29 cannot be restored",
         "  restorable at entry 30 (00.300Z)",
-        "  the cluster went back to an older state, so entries repeat",
+        "  the cluster was rolled back, so entry indexes repeat",
         "  restorable at entry 25 (00.750Z)",
-        "  gap: the log up to entry 29 (00.790Z) follows a missing or unfinished segment or snapshot",
+        "  gap: the log up to entry 29 (00.790Z) follows a missing or incomplete segment or snapshot",
         f"cluster {'01' * 16}, shard 1",
         "  no complete snapshot",
     ]

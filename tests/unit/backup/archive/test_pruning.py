@@ -46,7 +46,7 @@ def test_no_file_goes_while_a_manifest_is_damaged(tmp_path: Path) -> None:
     sample = Sample(tmp_path).fill(10, 20, 30)
     path = sample.object_at("snapshots", 30)
     path.write_bytes(b"damage")
-    assert sample.prune(200) == Pruned(1, 0, 0, [f"{path} is damaged: its checksum is wrong"])
+    assert sample.prune(200) == Pruned(1, 0, 0, [f"{path} is corrupt: checksum mismatch"])
 
 
 def test_snapshot_added_just_before_the_lock_keeps_its_files(
@@ -71,7 +71,7 @@ def test_lock_lasts_only_while_it_is_renewed(tmp_path: Path) -> None:
         for _ in range(3):
             lock.renew()
             sample.now_ms += LOCK_MS - 1
-            with pytest.raises(ArchiveBusy, match="locked by another process's pruning"):
+            with pytest.raises(ArchiveBusy, match="locked by another process .pruning."):
                 sample.snapshot(10)
         sample.now_ms += 1
         sample.snapshot(10)

@@ -28,7 +28,7 @@ def outcome_of(sample: Sample, index: int | None = None) -> object:
 def test_a_segment_that_follows_an_entry_with_other_rows_is_refused(sample: Sample) -> None:
     sample.fill(10).log(21, 30, value=b"other")
     assert outcome_of(sample) is HistoryMismatch
-    assert "another history" in next(sample.cluster.faults())
+    assert "different timeline" in next(sample.cluster.faults())
 
 
 def test_a_segment_that_overlaps_entries_with_other_rows_is_refused(sample: Sample) -> None:

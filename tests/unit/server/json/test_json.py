@@ -548,8 +548,8 @@ def test_restore_refuses_damaged_documents() -> None:
     for content, reason in (
         (b"\x03\x05\x01{\x00", "ERR invalid JSON"),
         (b"\x03\x02\x01\x00", "ERR Bad data format"),
-        (b"\x00\x02\x01\x00", "ERR raftkv can't read the format of RedisJSON 1.0; load the data into"),
-        (b"\x05\x05\x011\x00", "ERR raftkv can't restore the value of a module"),
+        (b"\x00\x02\x01\x00", "ERR raftkv cannot read the RedisJSON 1.0 format; load the data into"),
+        (b"\x05\x05\x011\x00", "ERR raftkv cannot restore a module value"),
     ):
         refused = replica.write(b"RESTORE", b"k", b"0", payload_of(replica, MODULE + content), b"REPLACE")
         assert refused.text.startswith(reason)

@@ -128,17 +128,17 @@ def test_hostile_payloads_are_refused() -> None:
 @pytest.mark.parametrize(
     ("code", "version", "content"),
     [
-        (7, 11, "the value of a module"),
-        (23, 81, "the type 23 of RDB version 81"),
-        (27, 81, "the type 27 of RDB version 81"),
-        (29, 15, "the type 29 of RDB version 15"),
+        (7, 11, "a module value"),
+        (23, 81, "type 23 of RDB version 81"),
+        (27, 81, "type 27 of RDB version 81"),
+        (29, 15, "type 29 of RDB version 15"),
     ],
 )
 def test_a_payload_is_judged_by_its_type(code: int, version: int, content: str) -> None:
     """The same number means different types in Redis and Valkey."""
     replica = Replica()
     assert replica.write(b"RESTORE", b"k", b"0", sealed(b"%c\0" % code, version)) == Error(
-        f"ERR raftkv can't restore {content}; copy its content with other commands"
+        f"ERR raftkv cannot restore {content}; copy its content with other commands"
     )
     assert replica.write(b"RESTORE", b"k", b"0", sealed(b"\0\1a", version)) == OK
 

@@ -17,7 +17,7 @@ def test_no_import_begins_during_a_move() -> None:
     gate.let_pass(holds_last=True)
     for number in shards.numbers:
         assert shards.ask(number, "RAFT IMPORT BEGIN id source") == [
-            f"ERR shard {number} is moving slots; import when that is over"
+            f"ERR shard {number} is migrating slots; retry after the migration"
         ]
     shards.assert_clean()
     assert shards.ask(1, "RAFT IMPORT BEGIN id source") == [b"OK"]
