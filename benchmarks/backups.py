@@ -108,13 +108,13 @@ def _measure(stack: contextlib.ExitStack, directory: Path, options: argparse.Nam
     wait_until_calm([node.pid for node in cluster.nodes])
     yield f"state on disk: {_info(leader, 'state_bytes') >> 20:,} MB"
 
-    copier = _Tool(
+    agent = _Tool(
         stack, environment, "backup", url, "--follow", f"--node={leader.host.address}:{leader.port}"
     )
     began = time.perf_counter()
     during = []
     while not _info(leader, "log_archived_index"):
-        assert copier.process.poll() is None, "the copier has ended"
+        assert agent.process.poll() is None, "the copier has ended"
         during.append(_run_mix(cluster, keys, options.seconds / 4))
     yield f"first snapshot, within {time.perf_counter() - began:.0f} s: {_summary(during)}"
 
@@ -124,18 +124,18 @@ def _measure(stack: contextlib.ExitStack, directory: Path, options: argparse.Nam
         _wait_until_archived(cluster)
         following.append(_run_mix(cluster, keys, options.seconds))
         _wait_until_archived(cluster)
-        copier.process.send_signal(signal.SIGSTOP)
+        agent.process.send_signal(signal.SIGSTOP)
         alone.append(_run_mix(cluster, keys, options.seconds))
-        copier.process.send_signal(signal.SIGCONT)
+        agent.process.send_signal(signal.SIGCONT)
     yield f"copier paused: {_summary(alone)}"
     yield f"copier following: {_summary(following)}"
     costs = sorted(one.leader_us / other.leader_us - 1 for one, other in zip(following, alone, strict=True))
     yield f"cost to the leader: {statistics.median(costs):+.1%} (from {costs[0]:+.1%} to {costs[-1]:+.1%})"
     yield f"longest lag: {max(each.lag_seconds_max for each in following):.1f} s"
     _wait_until_archived(cluster)
-    copier_seconds = cpu_seconds(copier.process.pid)
-    copier.process.terminate()
-    yield f"copier: {copier.finish()}, {copier_seconds:.1f} s of processor time"
+    agent_seconds = cpu_seconds(agent.process.pid)
+    agent.process.terminate()
+    yield f"copier: {agent.finish()}, {agent_seconds:.1f} s of processor time"
     cluster.close()
 
     (node,) = Cluster(directory / "restored", node_count=1).nodes

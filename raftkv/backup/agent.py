@@ -25,9 +25,9 @@ from raftkv.admin.connection import Address, AdminError
 from raftkv.admin.shards.view import fetch_view
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError, ArchiveInUse
-from raftkv.backup.archive.history import format_time
-from raftkv.backup.copier import Copier, Job, name_of
-from raftkv.backup.source import SHORT_SECONDS_MAX, NodeBusy, ask_states
+from raftkv.backup.archive.timeline import format_time
+from raftkv.backup.archiver import Archiver, Job, name_of
+from raftkv.backup.source import SHORT_SECONDS_MAX, NodeBusy, fetch_states
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.storage.errors import StorageFailure
 from raftkv.engine.storage.threads import log_before_exit
@@ -77,9 +77,9 @@ class _Run:
         self._job = job
         self._client = ClusterClient(job.seeds, login=job.login)
         #: Keyed by shard number. An unsharded cluster counts as shard 1, which it may later become.
-        self._copiers: dict[int, Copier] = {}
+        self._archivers: dict[int, Archiver] = {}
         #: The background tasks of each archiver.
-        self._tasks: dict[Copier, list[asyncio.Task[None]]] = {}
+        self._tasks: dict[Archiver, list[asyncio.Task[None]]] = {}
         self._task_group = asyncio.TaskGroup()
         #: By shard number: the cluster id and nodes of each group to back up, even if it has no archiver.
         self._groups: dict[int, tuple[str, list[Address]]] = {}
@@ -90,45 +90,45 @@ class _Run:
         self._has_written = False
 
     async def run(self) -> int:
-        moment_ms = 0
+        restore_point_ms = 0
         try:
             async with self._task_group:
                 if self._job.is_following:
                     await self._follow()
                 else:
-                    moment_ms = await self._copy_once()
-                for copier in list(self._tasks):
-                    self._stop(copier)
+                    restore_point_ms = await self._copy_once()
+                for archiver in list(self._tasks):
+                    self._stop(archiver)
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from None
         finally:
             self._client.close()
-        return moment_ms
+        return restore_point_ms
 
     async def _copy_once(self) -> int:
         await self._discover()
-        moment_ms = 0
+        restore_point_ms = 0
         for _ in range(_COMMON_TIME_ATTEMPTS_MAX):
-            for copier in self._copiers.values():
-                if copier.needs_first_snapshot:
-                    await self._retry(copier, copier.copy_snapshot)
-                    moment_ms = max(moment_ms, copier.changed_ms)
+            for archiver in self._archivers.values():
+                if archiver.needs_first_snapshot:
+                    await self._retry(archiver, archiver.copy_snapshot)
+                    restore_point_ms = max(restore_point_ms, archiver.changed_ms)
             if not self._needs_common_time:
                 break
-            for copier in self._copiers.values():
-                await self._retry(copier, partial(copier.copy_log, beyond_ms=moment_ms))
+            for archiver in self._archivers.values():
+                await self._retry(archiver, partial(archiver.copy_log, beyond_ms=restore_point_ms))
             await self._retry(_CLUSTER, self._discover)  # slots may have moved to a new shard
-            if all(copier.has_passed(moment_ms) for copier in self._copiers.values()):
+            if all(archiver.has_passed(restore_point_ms) for archiver in self._archivers.values()):
                 break
             await asyncio.sleep(_RETRY_SECONDS)
         else:
-            raise AdminError(f"some shards did not reach {format_time(moment_ms)}; check their clocks")
-        for copier in self._copiers.values():
-            self._stop(copier)
-            await copier.release_log()
-        for copier in self._copiers.values():
-            await copier.prune()
-        return moment_ms
+            raise AdminError(f"some shards did not reach {format_time(restore_point_ms)}; check their clocks")
+        for archiver in self._archivers.values():
+            self._stop(archiver)
+            await archiver.release_log()
+        for archiver in self._archivers.values():
+            await archiver.prune()
+        return restore_point_ms
 
     async def _follow(self) -> None:
         stopping = asyncio.Event()
@@ -144,29 +144,29 @@ class _Run:
         discovery.cancel()
         reporting.cancel()
         for _ in range(2 if self._needs_common_time else 1):  # the first pass finds the last change
-            await asyncio.gather(*map(self._copy_rest, self._copiers.values()))
+            await asyncio.gather(*map(self._copy_remaining_log, self._archivers.values()))
 
     @property
     def _needs_common_time(self) -> bool:
         return self._job.shard is None and any(
-            each.cluster_archive.info.shard for each in self._copiers.values()
+            each.cluster_archive.info.shard for each in self._archivers.values()
         )
 
     @property
     def _changed_ms(self) -> int:
         """The time of the latest write on any shard, which every archived log must pass. -1 if unsharded."""
-        return max(each.changed_ms for each in self._copiers.values()) if self._needs_common_time else -1
+        return max(each.changed_ms for each in self._archivers.values()) if self._needs_common_time else -1
 
     # -- discovery and health reports ---------------------------------------------------------
 
     async def _discover(self) -> None:
         """Start an archiver for each new group, and stop the archivers of replaced or removed groups."""
         job = self._job
-        known_ids = {each.cluster_archive.info.cluster_id for each in self._copiers.values()}
-        first = self._copiers.get(FIRST_SHARD)
-        answers = await ask_states(self._client, [*job.seeds, *(first.members if first else ())])
+        known_ids = {each.cluster_archive.info.cluster_id for each in self._archivers.values()}
+        first = self._archivers.get(FIRST_SHARD)
+        states = await fetch_states(self._client, [*job.seeds, *(first.members if first else ())])
         # Switch to a different cluster only through an address that the user specified.
-        usable = [each for each in answers.items() if each[0] in job.seeds or each[1].cluster_id in known_ids]
+        usable = [each for each in states.items() if each[0] in job.seeds or each[1].cluster_id in known_ids]
         if not usable:
             raise AdminError(f"{job.seeds[0]} is unreachable")
         node, state = max(
@@ -191,18 +191,18 @@ class _Run:
         first_id = "" if view is None else groups[FIRST_SHARD][0]
         numbers = () if view is None else tuple(sorted(groups))
 
-        for key, copier in list(self._copiers.items()):
-            info = copier.cluster_archive.info
+        for key, archiver in list(self._archivers.items()):
+            info = archiver.cluster_archive.info
             if any(cluster_id == info.cluster_id for cluster_id, _ in groups.values()):
                 continue
             # If none of these hold, the node simply has not discovered this shard yet.
             if view is None or key in groups or key in view.removed or info.first_shard_id != first_id:
-                log.warning("%s was replaced or removed; its backups remain in the archive", copier)
+                log.warning("%s was replaced or removed; its backups remain in the archive", archiver)
                 try:  # time-limited, because the lease is not renewed while this runs
-                    await asyncio.wait_for(self._copy_rest(copier), SHORT_SECONDS_MAX)
+                    await asyncio.wait_for(self._copy_remaining_log(archiver), SHORT_SECONDS_MAX)
                 except TimeoutError:
-                    log.warning("%s is unreachable; the archive may be missing its last entries", copier)
-                self._stop(self._copiers.pop(key))
+                    log.warning("%s is unreachable; the archive may be missing its last entries", archiver)
+                self._stop(self._archivers.pop(key))
 
         self._groups = {
             number or FIRST_SHARD: (cluster_id, [Address(host, port, node.tls) for host, port in addresses])
@@ -216,15 +216,15 @@ class _Run:
 
     async def _claim(self, cluster_id: str, *, renews: bool) -> None:
         """Check that this cluster may write to the archive. Stop archiving if another holds the lease."""
-        if not self._copiers and await asyncio.to_thread(self._archive.lacks_public_keys):
+        if not self._archivers and await asyncio.to_thread(self._archive.lacks_public_keys):
             raise ConfigError(f"{self._archive.url} is encrypted; pass --encrypt-to or use another archive")
         try:
             await asyncio.to_thread(
                 self._archive.claim, cluster_id, renews=renews, is_polling=self._job.is_following
             )
         except ArchiveInUse:
-            while self._copiers:
-                self._stop(self._copiers.popitem()[1])
+            while self._archivers:
+                self._stop(self._archivers.popitem()[1])
             raise
 
     async def _adopt(
@@ -234,12 +234,12 @@ class _Run:
 
         `first_id` is the cluster id of shard 1, and `numbers` lists all shards. Both are empty if unsharded.
         """
-        copier = self._copiers.get(number or FIRST_SHARD)
-        cluster_archive = None if copier is None else copier.cluster_archive
+        archiver = self._archivers.get(number or FIRST_SHARD)
+        cluster_archive = None if archiver is None else archiver.cluster_archive
         if cluster_archive is not None and not await asyncio.to_thread(
             self._archive.is_registered, cluster_id
         ):
-            log.warning("%s: the archive's INFO object is missing or corrupt; rewriting it", copier)
+            log.warning("%s: the archive's INFO object is missing or corrupt; rewriting it", archiver)
             cluster_archive = None
         if cluster_archive is None or (cluster_archive.info.first_shard_id, cluster_archive.info.shards) != (
             first_id,
@@ -250,25 +250,25 @@ class _Run:
             )
             cluster_archive = await asyncio.to_thread(register)
             self._has_written = True
-        if copier is not None:
-            copier.update(cluster_archive, members)
+        if archiver is not None:
+            archiver.update(cluster_archive, members)
             return
-        copier = Copier(self._job, self._client, cluster_archive, members)
+        archiver = Archiver(self._job, self._client, cluster_archive, members)
         work = []
         if self._job.is_following:
-            await asyncio.to_thread(copier.resume)
-            await copier.check()  # before reporting to the nodes that the archive is restorable
-            work += [self._copy_snapshots(copier), self._repeat(copier, copier.check, CHECK_SECONDS)]
-        self._copiers[number or FIRST_SHARD] = copier
+            await asyncio.to_thread(archiver.resume)
+            await archiver.check()  # before reporting to the nodes that the archive is restorable
+            work += [self._copy_snapshots(archiver), self._repeat(archiver, archiver.check, CHECK_SECONDS)]
+        self._archivers[number or FIRST_SHARD] = archiver
         if self._job.is_following or self._needs_common_time:
             # The log hold is renewed in a separate task, so that it does not expire if the store hangs.
-            work += [self._copy_log(copier), self._repeat(copier, copier.hold_log)]
-        self._tasks[copier] = [self._task_group.create_task(each) for each in work]
+            work += [self._copy_log(archiver), self._repeat(archiver, archiver.hold_log)]
+        self._tasks[archiver] = [self._task_group.create_task(each) for each in work]
         if self._job.is_following:
             await self._report()  # so that readiness does not wait for the next round
 
-    def _stop(self, copier: Copier) -> None:
-        for task in self._tasks.pop(copier):
+    def _stop(self, archiver: Archiver) -> None:
+        for task in self._tasks.pop(archiver):
             task.cancel()
             self._failures.pop(task, None)
 
@@ -278,7 +278,7 @@ class _Run:
         All shards get the same report, because a restore needs them all and a failing one may be unreachable.
         """
         failure = next(self._current_failures(), "")
-        if not (failure or self._copiers):
+        if not (failure or self._archivers):
             self._job.on_readiness(False)
             return
         words = [name_of(self._archive.url), failure] if failure else [name_of(self._archive.url)]
@@ -288,18 +288,18 @@ class _Run:
             )
             for number, (cluster_id, members) in self._groups.items()
         }
-        is_complete = self._copiers.keys() >= self._groups.keys()
+        is_complete = self._archivers.keys() >= self._groups.keys()
         outcomes = zip(requests, await asyncio.gather(*requests.values()), strict=True)
         self._unreachable = [number for number, (replies, _) in outcomes if not replies]
         self._job.on_readiness(is_complete and not self._unreachable and not failure)
 
     def _current_failures(self) -> Iterator[str]:
         """Yield the reasons why the cluster's latest writes can't be restored."""
-        yield from (self._described(each, each.fault) for each in self._copiers.values() if each.fault)
+        yield from (self._described(each, each.fault) for each in self._archivers.values() if each.fault)
         yield from self._failures.values()
         if self._needs_common_time:
             yield from (f"the agent cannot reach shard {number}" for number in self._unreachable)
-        restorable = [each for each in self._copiers.values() if not each.needs_first_snapshot]
+        restorable = [each for each in self._archivers.values() if not each.needs_first_snapshot]
         for one, other in permutations(restorable, 2):
             if one.end_ms - other.end_ms > _SHARD_LAG_MS_MAX:
                 yield f"{other} is far behind {one}; check its health and the clocks of both shards"
@@ -309,36 +309,36 @@ class _Run:
 
     # -- per-group tasks ----------------------------------------------------------------------
 
-    async def _copy_log(self, copier: Copier) -> None:
+    async def _copy_log(self, archiver: Archiver) -> None:
         """Archive a group's log once per round, or sooner if the group is idle and another shard changes."""
         # The time of the last entry if the previous round archived nothing, otherwise -1.
         stalled_ms = -1
         while True:
             due_s = time.monotonic() + ROUND_SECONDS
-            own_ms = copier.changed_ms
-            end_ms = copier.end_ms
+            own_ms = archiver.changed_ms
+            end_ms = archiver.end_ms
             target_ms = self._changed_ms
-            await self._retry(copier, partial(copier.copy_log, beyond_ms=max(target_ms, stalled_ms)))
-            stalled_ms = end_ms if copier.end_ms == end_ms else -1
-            is_idle = copier.changed_ms == own_ms
+            await self._retry(archiver, partial(archiver.copy_log, beyond_ms=max(target_ms, stalled_ms)))
+            stalled_ms = end_ms if archiver.end_ms == end_ms else -1
+            is_idle = archiver.changed_ms == own_ms
             while time.monotonic() < due_s:
                 await asyncio.sleep(_POLL_SECONDS)
                 if is_idle and self._changed_ms != target_ms:
                     break
 
-    async def _copy_snapshots(self, copier: Copier) -> None:
+    async def _copy_snapshots(self, archiver: Archiver) -> None:
         while True:
-            while not copier.is_snapshot_due:
+            while not archiver.is_snapshot_due:
                 await asyncio.sleep(_POLL_SECONDS)
-            await self._retry(copier, copier.copy_snapshot, pause_s_max=_SNAPSHOT_RETRY_SECONDS_MAX)
-            await self._retry(copier, copier.copy_log)
-            await copier.prune()
+            await self._retry(archiver, archiver.copy_snapshot, pause_s_max=_SNAPSHOT_RETRY_SECONDS_MAX)
+            await self._retry(archiver, archiver.copy_log)
+            await archiver.prune()
 
-    async def _copy_rest(self, copier: Copier) -> None:
+    async def _copy_remaining_log(self, archiver: Archiver) -> None:
         try:
-            await copier.copy_log(beyond_ms=self._changed_ms)
+            await archiver.copy_log(beyond_ms=self._changed_ms)
         except AdminError as failure:
-            log.warning("%s: the archive may be missing the last entries: %s", copier, failure)
+            log.warning("%s: the archive may be missing the last entries: %s", archiver, failure)
 
     async def _repeat(
         self, subject: object, step: Callable[[], Awaitable[None]], pause_s: float = ROUND_SECONDS
@@ -364,7 +364,7 @@ class _Run:
                 is_archive_failure = isinstance(failure, ArchiveError) and not isinstance(
                     failure, ArchiveBusy
                 )
-                if is_archive_failure or (isinstance(subject, Copier) and subject.needs_first_snapshot):
+                if is_archive_failure or (isinstance(subject, Archiver) and subject.needs_first_snapshot):
                     self._failures[asyncio.current_task()] = self._described(subject, failure)
                 if not self._job.is_following:
                     may_retry = failures_count < _ATTEMPTS_MAX or isinstance(failure, NodeBusy)

@@ -17,10 +17,10 @@ from pathlib import Path
 from raftkv.admin.connection import AdminError
 from raftkv.admin.reporter import SILENT, Reporter
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.cluster import ClusterInfo, Moment
-from raftkv.backup.archive.history import Target
-from raftkv.backup.moments import choose_moment, is_new_shard
+from raftkv.backup.archive.cluster import ClusterInfo, RestorePoint
+from raftkv.backup.archive.timeline import RestoreTarget
 from raftkv.backup.restore import restore_node
+from raftkv.backup.selection import choose_restore_point, is_new_shard
 from raftkv.engine.environment import Environment
 from raftkv.engine.membership.bootstrap import Survey, agree_on_restore
 from raftkv.engine.membership.bootstrap_protocol import NONCE_BYTES
@@ -38,7 +38,7 @@ class RestoreRequest:
 
     #: Called only for a new cluster, so that other nodes can start without the archive or its key.
     open_archive: Callable[[], Archive]
-    target: Target
+    target: RestoreTarget
     #: The --cluster option; see `Selection`.
     cluster: str
     #: The ids of successor clusters whose writes the operator agrees to discard.
@@ -66,7 +66,7 @@ class _FirstStart:
         self._request = request
         self._config = config
         #: The most recently selected restore point.
-        self._moment: Moment | None = None
+        self._restore_point: RestorePoint | None = None
 
     async def run(self, reporter: Reporter) -> list[str]:
         config = self._config
@@ -80,11 +80,11 @@ class _FirstStart:
                 if await agree_on_restore(
                     survey,
                     lambda index: asyncio.to_thread(self._choose, index),
-                    wants_newest=self._request.target == Target(),
+                    wants_newest=self._request.target == RestoreTarget(),
                     on_waiting=cache(reporter.message),  # each reason only once
                 ):
-                    assert self._moment is not None, "no restore point was selected"
-                    return await asyncio.to_thread(restore_node, self._moment, config, reporter)
+                    assert self._restore_point is not None, "no restore point was selected"
+                    return await asyncio.to_thread(restore_node, self._restore_point, config, reporter)
         finally:
             await transport.close()
         # Persist the cluster id, so that this node cannot bootstrap an empty cluster if the others fail now.
@@ -104,15 +104,17 @@ class _FirstStart:
         """
         request = self._request
         shard = self._config.shard
-        if self._moment is not None:
-            self._moment = self._moment.cluster.locate(Target(index=index))
+        if self._restore_point is not None:
+            self._restore_point = self._restore_point.cluster.locate(RestoreTarget(index=index))
         else:
             archive = request.open_archive()
             if is_new_shard(archive, shard):
                 return None
-            self._moment = choose_moment(archive, request.target, cluster=request.cluster, shard=shard)
-            _refuse_second_use(archive, self._moment.cluster.info, request)
-        return self._moment.position.index, self._moment.restored_id
+            self._restore_point = choose_restore_point(
+                archive, request.target, cluster=request.cluster, shard=shard
+            )
+            _refuse_second_use(archive, self._restore_point.cluster.info, request)
+        return self._restore_point.position.index, self._restore_point.restored_id
 
 
 def _refuse_second_use(archive: Archive, info: ClusterInfo, request: RestoreRequest) -> None:

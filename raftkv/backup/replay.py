@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.admin.reporter import BYTES, Reporter
-from raftkv.backup.archive.cluster import Moment
-from raftkv.backup.archive.errors import ArchiveCorrupted, HistoryMismatch, NotRestorable
-from raftkv.backup.archive.history import Position
+from raftkv.backup.archive.cluster import RestorePoint
+from raftkv.backup.archive.errors import ArchiveCorrupted, NotRestorable, TimelineMismatch
+from raftkv.backup.archive.timeline import Position
 from raftkv.engine.digests import COMPARISON_ROW
 from raftkv.engine.group.batch import CorruptEntry, decode_payload
 from raftkv.engine.offline.restore import flush_rows, store_rows
@@ -34,32 +34,32 @@ _BATCH_BYTES: Final = 4 << 20
 _RANGES_MAX: Final = 64
 
 
-def build_state(moment: Moment, path: Path, reporter: Reporter) -> None:
+def build_state(restore_point: RestorePoint, path: Path, reporter: Reporter) -> None:
     """Durably create a RocksDB state in the new directory `path`, with the restored data but no membership.
 
     Raises ArchiveError or StorageFailure, in which case the directory must not be used.
     """
-    _fetch_snapshot(moment, path, reporter)
+    _fetch_snapshot(restore_point, path, reporter)
     store = KvStore(path, create=False, block_cache_bytes=_BUFFER_BYTES, write_buffer_bytes=_BUFFER_BYTES)
     with closing(store):
         store.stop_waiting()  # fail on a full disk rather than wait for space
-        _check_is_at(store, Position.of(moment.manifest), moment)
+        _check_is_at(store, Position.of(restore_point.manifest), restore_point)
         try:
-            _replay(moment, store, reporter)
+            _replay(restore_point, store, reporter)
         except UnknownClusterVersion as unknown:
-            raise NotRestorable(f"{moment.cluster.url}: {unknown}") from None
-        _check_is_at(store, moment.position, moment)
+            raise NotRestorable(f"{restore_point.cluster.url}: {unknown}") from None
+        _check_is_at(store, restore_point.position, restore_point)
         flush_rows(store)
 
 
-def _fetch_snapshot(moment: Moment, path: Path, reporter: Reporter) -> None:
+def _fetch_snapshot(restore_point: RestorePoint, path: Path, reporter: Reporter) -> None:
     done_bytes = 0
-    total_bytes = moment.manifest.size_bytes
+    total_bytes = restore_point.manifest.size_bytes
     with disk_failures(f"restoring into {path}"):
         path.mkdir()
-        for file in moment.manifest.files:
+        for file in restore_point.manifest.files:
             with open(path / file.name, "wb") as copy:
-                for chunk in moment.chunks(file):
+                for chunk in restore_point.chunks(file):
                     copy.write(chunk)
                     done_bytes += len(chunk)
                     reporter.progress("fetching the snapshot", done_bytes, total_bytes, unit=BYTES)
@@ -69,15 +69,15 @@ def _fetch_snapshot(moment: Moment, path: Path, reporter: Reporter) -> None:
         sync_directory(path.parent)
 
 
-def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
+def _replay(restore_point: RestorePoint, store: KvStore, reporter: Reporter) -> None:
     overlay = Overlay(store)
     start = store.applied
-    entries_count = moment.position.index - start.index
+    entries_count = restore_point.position.index - start.index
     applied = AppliedState(start.index, start.term, start.log_time_ms)
     cluster_version = decode_cluster_version(store.get(CLUSTER_VERSION_ROW))
     batch_bytes = 0
     ranges_count = 0
-    for entry in moment.entries():
+    for entry in restore_point.entries():
         time_ms = applied.log_time_ms
         if entry.kind is COMMAND:
             try:
@@ -86,11 +86,11 @@ def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
                 layer = overlay.layer_from(changes.ranges, changes.puts, changes.deltas)
             except CorruptEntry as fault:
                 raise ArchiveCorrupted(
-                    f"{moment.cluster.url}: entry {entry.index} is corrupt: {fault}"
+                    f"{restore_point.cluster.url}: entry {entry.index} is corrupt: {fault}"
                 ) from None
             except WrongBase:
-                raise HistoryMismatch(
-                    f"{moment.cluster.url}: entry {entry.index} does not apply to the snapshot at"
+                raise TimelineMismatch(
+                    f"{restore_point.cluster.url}: entry {entry.index} does not apply to the snapshot at"
                     f" entry {start.index}; restore to a point before that snapshot"
                 ) from None
             overlay.unstored.add(layer.puts, layer.ranges)
@@ -113,10 +113,10 @@ def _replay(moment: Moment, store: KvStore, reporter: Reporter) -> None:
     store_rows(overlay, store, applied)
 
 
-def _check_is_at(store: KvStore, expected: Position, moment: Moment) -> None:
+def _check_is_at(store: KvStore, expected: Position, restore_point: RestorePoint) -> None:
     found = Position(store.applied.index, store.applied.term, store.applied.log_time_ms)
     if found != expected:
         raise ArchiveCorrupted(
-            f"{moment.cluster.url} is corrupt: expected the state at {expected} of term"
+            f"{restore_point.cluster.url} is corrupt: expected the state at {expected} of term"
             f" {expected.term}, found {found} of term {found.term}"
         )

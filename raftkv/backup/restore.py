@@ -12,11 +12,11 @@ from tempfile import TemporaryDirectory, gettempdir
 
 from raftkv.admin.connection import AdminError
 from raftkv.admin.reporter import BYTES, SILENT, Reporter
-from raftkv.backup.archive.cluster import Moment
+from raftkv.backup.archive.cluster import RestorePoint
 from raftkv.backup.archive.errors import ArchiveCorrupted, NotRestorable
-from raftkv.backup.archive.history import format_time
-from raftkv.backup.moments import Selection, at_of
+from raftkv.backup.archive.timeline import format_time
 from raftkv.backup.replay import build_state
+from raftkv.backup.selection import Selection, at_of
 from raftkv.engine.offline.findings import Findings
 from raftkv.engine.offline.owner import become_owner, become_owner_of_data
 from raftkv.engine.offline.restore import restoring
@@ -35,7 +35,7 @@ from raftkv.server.sharding.state.table import SlotTable, decode_table, slots_te
 StoredSlots = tuple[SlotTable, SlotRanges] | None
 
 
-def restore_node(moment: Moment, config: ServerConfig, reporter: Reporter = SILENT) -> list[str]:
+def restore_node(restore_point: RestorePoint, config: ServerConfig, reporter: Reporter = SILENT) -> list[str]:
     """Create the data directory for an initial member of a new cluster from a restore point.
 
     Return a summary for the operator, line by line: what was restored, warnings, and the next steps.
@@ -46,19 +46,19 @@ def restore_node(moment: Moment, config: ServerConfig, reporter: Reporter = SILE
     check_volume(config.data_dir, config.data_mount)
     node_id = config.member.node_id
     members = tuple((member.node_id, member.peer_address) for member in config.members)
-    at = at_of(moment)
+    at = at_of(restore_point)
     become_owner_of_data(Path(config.data_dir), create=True)
-    with restoring(Path(config.data_dir), node_id, members, moment.restored_id) as state_path:
-        build_state(moment, state_path, reporter)
+    with restoring(Path(config.data_dir), node_id, members, restore_point.restored_id) as state_path:
+        build_state(restore_point, state_path, reporter)
         notes = _notes_on(state_path)
         is_shard = bool(config.shard or read_slots(state_path))
-    info = moment.cluster.info
+    info = restore_point.cluster.info
     names = ", ".join(str(each) for each, _ in members)
-    if not moment.is_last:
-        notes.append(f"the archive continues to {moment.history.end}")
+    if not restore_point.is_last:
+        notes.append(f"the archive continues to {restore_point.timeline.end}")
     lines = [
         f"{config.data_dir}: restored node {node_id} of a new cluster (members: {names}) to"
-        f" {describe(moment)}"
+        f" {describe(restore_point)}"
     ]
     lines += [f"note: {note}" for note in notes]
     if len(members) > 1:
@@ -70,12 +70,12 @@ def restore_node(moment: Moment, config: ServerConfig, reporter: Reporter = SILE
     return lines
 
 
-def describe(moment: Moment) -> str:
+def describe(restore_point: RestorePoint) -> str:
     """Format a restore point for the operator: its entry index, term, time and cluster id."""
-    at = moment.position
+    at = restore_point.position
     return (
         f"the state after entry {at.index} of term {at.term} ({format_time(at.time_ms)}) of cluster"
-        f" {moment.cluster.info.cluster_id}"
+        f" {restore_point.cluster.info.cluster_id}"
     )
 
 
@@ -102,7 +102,7 @@ def _notes_on(state_path: Path) -> list[str]:
 
 @contextmanager
 def restored_state(
-    moment: Moment, scratch: Path | None = None, reporter: Reporter = SILENT
+    restore_point: RestorePoint, scratch: Path | None = None, reporter: Reporter = SILENT
 ) -> Iterator[Path]:
     """Restore into a temporary directory under `scratch` or TMPDIR, and yield the path of the closed state.
 
@@ -112,7 +112,7 @@ def restored_state(
     become_owner(scratch)
     with TemporaryDirectory(".part", "raftkv-", scratch) as directory:
         path = Path(directory, "state")
-        build_state(moment, path, reporter)
+        build_state(restore_point, path, reporter)
         yield path
 
 
@@ -154,9 +154,9 @@ def visit_shards(selection: Selection, visit: Callable[[int], StoredSlots]) -> d
         due |= {each.outgoing.move.target for each in tables if each.outgoing and each.outgoing.is_released}
         due -= complete.keys()
     for number, slots in complete.items():
-        if lacking := minus(owners[number], slots):
+        if missing := minus(owners[number], slots):
             raise NotRestorable(
-                f"no shard in {selection.url} has slots {slots_text(lacking)} at that point in time;"
+                f"no shard in {selection.url} has slots {slots_text(missing)} at that point in time;"
                 " set --at to an earlier time"
             )
     return {number: owners[number] for number in sorted(complete)}
@@ -167,7 +167,7 @@ class Verification:
     """The result of verifying an archive: the successful test restores, and any corruption found."""
 
     #: The restore point and key count of each shard that was restored.
-    restored: list[tuple[Moment, int]] = field(default_factory=list)
+    restored: list[tuple[RestorePoint, int]] = field(default_factory=list)
     #: A description of each corrupt or missing object or row. Empty if the archive is intact.
     faults: set[str] = field(default_factory=set)
 
@@ -180,10 +180,12 @@ def verify(selection: Selection, shard: int | None = None, reporter: Reporter = 
     result = Verification()
 
     def check(number: int) -> StoredSlots:
-        moment = selection.moment_of(number)
+        restore_point = selection.restore_point_of(number)
         findings = Findings()
-        with restored_state(moment, None, reporter) as path:
-            result.restored.append((moment, sum(check_rows(path, findings, reporter.progress).values())))
+        with restored_state(restore_point, None, reporter) as path:
+            result.restored.append(
+                (restore_point, sum(check_rows(path, findings, reporter.progress).values()))
+            )
             check_tables(path, findings, reporter.progress)
             result.faults.update(finding.text for finding in findings.all())
             return read_slots(path)

@@ -30,7 +30,7 @@ from raftkv.server.admin.backup import SourceState
 #: Maximum size of a log request. The node serves no other client while it reads the entries.
 _LOG_BYTES: Final = 256 << 10
 #: Timeouts for a reply and for taking a snapshot. Both allow for a long-running write.
-ANSWER_SECONDS_MAX: Final = 100.0
+REPLY_SECONDS_MAX: Final = 100.0
 _BEGIN_SECONDS_MAX: Final = 600.0
 #: Taking a snapshot reads all of a node's data, so the timeout is extended assuming this disk throughput.
 _BEGIN_BYTES_PER_SECOND: Final = 10 << 20
@@ -46,7 +46,7 @@ class NodeBusy(NodeUnavailable):
     """The node is sending a snapshot to another backup or export."""
 
 
-async def ask_node(
+async def call_node(
     client: ClusterClient, node: Address, *words: Word, seconds_max: float = SHORT_SECONDS_MAX
 ) -> Any:
     """Send RAFT BACKUP `words` to a node and return the reply. Raises NodeUnavailable on any error."""
@@ -57,7 +57,7 @@ async def ask_node(
         raise error(str(node), f"returned an error: {refusal}") from None
 
 
-async def ask_nodes(
+async def call_nodes(
     client: ClusterClient, nodes: Iterable[Address], *words: Word, reply_type: type[Any] | None = None
 ) -> dict[Address, Any]:
     """Send RAFT BACKUP to all `nodes`, and return their replies. Raises AdminError if none responds."""
@@ -67,9 +67,9 @@ async def ask_nodes(
     return replies
 
 
-async def ask_states(client: ClusterClient, nodes: Iterable[Address], *cluster_id: str) -> States:
+async def fetch_states(client: ClusterClient, nodes: Iterable[Address], *cluster_id: str) -> States:
     """Return the state of each reachable node, optionally only in `cluster_id`. Raises AdminError if none."""
-    return await ask_nodes(client, nodes, "STATE", *cluster_id, reply_type=SourceState)
+    return await call_nodes(client, nodes, "STATE", *cluster_id, reply_type=SourceState)
 
 
 async def read_entries(
@@ -148,8 +148,8 @@ class Download:
             raise NodeUnavailable(str(self._node), f"did not send the requested {length} bytes of {name}")
         return data
 
-    async def _ask(self, *words: Word, seconds_max: float = ANSWER_SECONDS_MAX) -> Any:
-        return await ask_node(self._client, self._node, *words, seconds_max=seconds_max)
+    async def _ask(self, *words: Word, seconds_max: float = REPLY_SECONDS_MAX) -> Any:
+        return await call_node(self._client, self._node, *words, seconds_max=seconds_max)
 
 
 def leader_of(states: States) -> Address | None:

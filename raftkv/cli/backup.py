@@ -30,8 +30,8 @@ from raftkv.engine.config.settings import ConfigError
 from raftkv.server.systemd import Notifier
 
 if TYPE_CHECKING:
-    from raftkv.backup.archive import history
-    from raftkv.backup.moments import Selection
+    from raftkv.backup.archive import timeline
+    from raftkv.backup.selection import Selection
 
 UrlArgument = Annotated[
     str, typer.Argument(metavar="URL", help="Archive location: a directory, or an s3://, gs:// or az:// URL.")
@@ -67,8 +67,8 @@ KeyFileOption = Annotated[
 ]
 
 
-def _target_of(at: str | None) -> history.Target:
-    from raftkv.backup.archive.history import parse_target
+def _target_of(at: str | None) -> timeline.RestoreTarget:
+    from raftkv.backup.archive.timeline import parse_target
 
     try:
         return parse_target("latest" if at is None else at)
@@ -78,7 +78,7 @@ def _target_of(at: str | None) -> history.Target:
 
 def selection_of(url: str, at: str | None, cluster: str, key_file: Path | None) -> Selection:
     from raftkv.backup.archive.archive import Archive
-    from raftkv.backup.moments import Selection
+    from raftkv.backup.selection import Selection
 
     return Selection(Archive(url, key_file=key_file), _target_of(at), cluster)
 
@@ -101,7 +101,7 @@ def backup(
     follows: Annotated[
         bool, typer.Option("--follow", help="Back up continuously, within seconds of each write.")
     ] = False,
-    keep: Annotated[
+    retention: Annotated[
         str | None,
         typer.Option(
             "--keep",
@@ -143,8 +143,8 @@ def backup(
     """
     from raftkv.backup.agent import run_backup
     from raftkv.backup.archive.archive import Archive
-    from raftkv.backup.archive.history import format_time
-    from raftkv.backup.copier import Job
+    from raftkv.backup.archive.timeline import format_time
+    from raftkv.backup.archiver import Job
     from raftkv.engine.snapshots.limits import TokenBucket
 
     if follows and may_be_stale:
@@ -153,7 +153,7 @@ def backup(
         raise ConfigError("requires --follow", source="--ready-file")
     if os.environ.get("RAFTKV_KEY_FILE") and not public_keys:
         raise ConfigError("only decrypts; pass the public key with --encrypt-to", source="RAFTKV_KEY_FILE")
-    keep_ms = None if keep is None else duration_ms_of(keep, option="--keep")
+    retention_ms = None if retention is None else duration_ms_of(retention, option="--keep")
     interval_ms = duration_ms_of(snapshot_interval, option="--snapshot-every")
     rate_bytes = rate_bytes_of(rate, option="--rate")
     archive = Archive(url, encrypt_to=public_keys or ())
@@ -178,7 +178,7 @@ def backup(
             is_following=follows,
             may_be_stale=may_be_stale,
             shard=shard_number,
-            keep_ms=keep_ms,
+            retention_ms=retention_ms,
             snapshot_interval_ms=interval_ms,
             bucket=TokenBucket(rate_bytes),
             reporter=display,
@@ -227,9 +227,9 @@ def verify_backups(
     interrupt_on_sigterm()  # so that the temporary state is deleted
     with ProgressDisplay() as display:
         result = verify(selection_of(url, at, cluster, key_file), shard_number, display)
-    for moment, keys_count in result.restored:
-        shard = moment.cluster.info.shard
-        typer.echo(f"{f'shard {shard}' if shard else url}: {describe(moment)} has {keys_count:,} keys")
+    for restore_point, keys_count in result.restored:
+        shard = restore_point.cluster.info.shard
+        typer.echo(f"{f'shard {shard}' if shard else url}: {describe(restore_point)} has {keys_count:,} keys")
     for fault in sorted(result.faults):
         typer.echo(f"CORRUPT: {fault}")
     if result.faults:
@@ -282,8 +282,8 @@ def restore(
         raise ConfigError("requires --if-new", source="--supersede")
     from raftkv.backup.archive.archive import Archive
     from raftkv.backup.first_start import RestoreRequest, restore_if_new
-    from raftkv.backup.moments import choose_moment
     from raftkv.backup.restore import restore_node
+    from raftkv.backup.selection import choose_restore_point
 
     target = _target_of(at)
     open_archive = partial(Archive, url, key_file=key_file)
@@ -292,8 +292,8 @@ def restore(
             request = RestoreRequest(open_archive, target, cluster, superseded or ())
             lines = restore_if_new(request, config, display)
         else:
-            moment = choose_moment(open_archive(), target, cluster, config.shard)
-            lines = restore_node(moment, config, display)
+            restore_point = choose_restore_point(open_archive(), target, cluster, config.shard)
+            lines = restore_node(restore_point, config, display)
     typer.echo("\n".join(lines))
 
 

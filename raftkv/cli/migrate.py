@@ -33,7 +33,7 @@ from raftkv.engine.config.settings import ConfigError
 if TYPE_CHECKING:
     from raftkv.admin.cluster import ClusterClient
     from raftkv.migrate.source import Source
-    from raftkv.migrate.target import Target
+    from raftkv.migrate.target import TargetCluster
     from raftkv.server.rdb.file_writer import Loader
 
 _Result = TypeVar("_Result")
@@ -71,12 +71,12 @@ _MatchOption = Annotated[
 _DEFAULT_DIR = Path("raftkv-import")
 
 
-def _run(options: ClusterOptions, work: Callable[[Target, Reporter], Awaitable[_Result]]) -> _Result:
+def _run(options: ClusterOptions, work: Callable[[TargetCluster, Reporter], Awaitable[_Result]]) -> _Result:
     """Connect to all shards of the cluster, run `work`, and return its result."""
-    from raftkv.migrate.target import Target
+    from raftkv.migrate.target import TargetCluster
 
     async def connected(cluster: ClusterClient) -> _Result:
-        return await work(await Target.connect(cluster), cluster.reporter)
+        return await work(await TargetCluster.connect(cluster), cluster.reporter)
 
     return options.run(connected)
 
@@ -207,7 +207,7 @@ def check_import(
     import_options = ImportOptions(directory, rounds_numbers=rounds_numbers)
     with _opened_source(named, text, directory, globs, at, cluster, key_file) as (source, _):
 
-        async def work(target: Target | None, reporter: Reporter) -> tuple[int, int]:
+        async def work(target: TargetCluster | None, reporter: Reporter) -> tuple[int, int]:
             return await check(source, target, import_options, reporter, print)
 
         with ProgressDisplay() as display:

@@ -22,14 +22,14 @@ from raftkv.migrate.differences import (
     SOURCE,
     TARGET,
     Check,
+    KeyChanged,
     KeyCheck,
-    NotThere,
     Request,
-    SourceState,
+    SourceInfo,
     only_in,
 )
-from raftkv.migrate.shards import NO_SHARD, Shard, ask_shards
-from raftkv.migrate.source import ANSWER_SECONDS_MAX, Source, SourceClient, masters_of
+from raftkv.migrate.shards import NO_SHARD, Shard, fetch_shards
+from raftkv.migrate.source import REPLY_SECONDS_MAX, Source, SourceClient, masters_of
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS, SlotRanges
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
 from raftkv.server.core.resp.replies import quoted
@@ -43,7 +43,7 @@ _BATCH_COUNT: Final = 1000
 _BATCH_BYTES: Final = 8 * PAGE_BYTES
 _DESCRIBED_COUNT_MAX: Final = 100
 #: Errors that concern a single key. Any other error aborts the comparison.
-_ERRORS_OF_KEYS: Final = ("WRONGTYPE", "NOGROUP", "ERR no such key", "Existing key has wrong Redis type")
+_KEY_ERRORS: Final = ("WRONGTYPE", "NOGROUP", "ERR no such key", "Existing key has wrong Redis type")
 
 
 @dataclass(slots=True)
@@ -78,7 +78,7 @@ class _Server:
         if not requests:
             return []
         packed = map(hiredis.pack_command, requests)  # type: ignore[arg-type]  # the stub allows one item
-        return await self.client.ask(*packed, seconds_max=ANSWER_SECONDS_MAX)
+        return await self.client.ask(*packed, seconds_max=REPLY_SECONDS_MAX)
 
     async def call_all(self, requests: Sequence[Request]) -> list[Any]:
         """Send a pipeline and return its replies. Raises AdminError on any error reply."""
@@ -126,7 +126,7 @@ class _Master(_Server):
 
     def __init__(self, source: Source) -> None:
         super().__init__(SourceClient(source), str(source), source.slots or [range(SLOT_COUNT)])
-        self.state = SourceState()
+        self.state = SourceInfo()
 
     async def probe(self) -> None:
         """Check that the server supports PEXPIRETIME, and detect whether it supports hash field expiry."""
@@ -154,7 +154,7 @@ class _Comparison:
         self.result = ComparisonResult(cluster.node)
 
     async def run(self, source: Source) -> None:
-        shards = await ask_shards(self._cluster)
+        shards = await fetch_shards(self._cluster)
         given = self._server_at(self._cluster.node, ALL_SLOTS)
         masters = [_Master(each) for each in await masters_of(source)]
         if sum(len(slots) for master in masters for slots in master.slots) != SLOT_COUNT:
@@ -189,13 +189,13 @@ class _Comparison:
                     await self._compare_db(0, masters, targets, our_count, sum(counts.values()))
                 elif await self._select(db, given, {given: our_count, **counts}):  # it is not sharded
                     await self._compare_db(db, masters, [given], our_count, sum(counts.values()))
-            shards_now = await ask_shards(self._cluster)
+            shards_now = await fetch_shards(self._cluster)
             if [shard.slots for shard in shards_now] != [shard.slots for shard in shards]:
                 raise AdminError("raftkv migrated slots during the comparison; retry after the migration")
 
     async def _server_of(self, shard: Shard) -> _Server:
         """Return a dedicated connection to a node in `shard`, since READONLY and SELECT are stateful."""
-        nodes = self._cluster.for_nodes(shard.nodes, seconds_max=ANSWER_SECONDS_MAX)
+        nodes = self._cluster.for_nodes(shard.nodes, seconds_max=REPLY_SECONDS_MAX)
         if shard.number != NO_SHARD:  # otherwise its only node has already responded
             try:
                 await nodes.on_any("INFO", "raft")
@@ -303,7 +303,7 @@ class _Comparison:
             waiting = []
             for key, check, replies in running:
                 try:
-                    asked = check.throw(NotThere()) if replies is NotThere else check.send(replies)
+                    asked = check.throw(KeyChanged()) if replies is KeyChanged else check.send(replies)
                 except StopIteration as end:
                     if end.value:
                         self._report(f"database {self._db}: {quoted(key)} {end.value}")
@@ -314,8 +314,8 @@ class _Comparison:
             running = []
             for key, check, asked in waiting:
                 replies = asked[SOURCE] and next(source_replies), asked[TARGET] and next(target_replies)
-                is_there = NotThere not in replies
-                running.append((key, check, replies if is_there else NotThere))
+                is_there = KeyChanged not in replies
+                running.append((key, check, replies if is_there else KeyChanged))
 
 
 def _by_slot(servers: list[_Owner]) -> dict[int, _Owner]:
@@ -331,14 +331,14 @@ def _grouped(keys: list[bytes], owners: dict[int, _Owner]) -> Iterable[tuple[_Ow
 
 
 async def _ask_all(servers: Sequence[_Server], pipelines: list[list[Request]]) -> list[list[Any]]:
-    """Send each server its pipeline concurrently. In the replies, per-key errors become NotThere."""
+    """Send each server its pipeline concurrently. In the replies, per-key errors become KeyChanged."""
     found = await asyncio.gather(*(each.ask(asked) for each, asked in zip(servers, pipelines, strict=True)))
     for server, requests, replies in zip(servers, pipelines, found, strict=True):
         for pos, reply in enumerate(replies):
             if type(reply) is hiredis.ReplyError:
-                if not str(reply).startswith(_ERRORS_OF_KEYS):
+                if not str(reply).startswith(_KEY_ERRORS):
                     raise server.failure(requests[pos], reply)
-                replies[pos] = NotThere
+                replies[pos] = KeyChanged
     return found
 
 

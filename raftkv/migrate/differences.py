@@ -18,7 +18,7 @@ from itertools import count, zip_longest
 from typing import Any, Final, TypeVar
 
 from raftkv.admin.connection import as_map
-from raftkv.backup.archive.history import format_time
+from raftkv.backup.archive.timeline import format_time
 from raftkv.server.core.commands.data.hyperloglog import have_same_registers
 from raftkv.server.core.resp.replies import SHOWN_BYTES_MAX, quoted
 from raftkv.server.json.rounding import first_rounded, stored_integer
@@ -52,12 +52,12 @@ _LENGTH_COMMANDS: Final = {
 }
 
 
-class NotThere(Exception):
+class KeyChanged(Exception):
     """Thrown into a check if its key has the wrong type for the request, or has just expired."""
 
 
 @dataclass(slots=True)
-class SourceState:
+class SourceInfo:
     """The source server's capabilities and current time, shared by all key checks."""
 
     #: False before Redis 7.4 and Valkey 9.
@@ -104,7 +104,7 @@ def _ask_both(*request: bytes | int) -> Exchange[tuple[Any, Any]]:
 class KeyCheck:
     """Compares one key's type, expiry time and value between the source and raftkv."""
 
-    state: SourceState
+    state: SourceInfo
     key: bytes
     #: The source's replies to TYPE and MEMORY USAGE.
     kind: bytes
@@ -127,7 +127,7 @@ class KeyCheck:
                     length = yield from _ask(SOURCE, _LENGTH_COMMANDS[self.kind], self.key)
                     self._page_count = min(_PAGE_COUNT_MAX, 1 + length * PAGE_BYTES // self.size_bytes)
                 difference = yield from compare_content(self)
-            except NotThere:
+            except KeyChanged:
                 kinds = yield from _ask_both(b"TYPE", self.key)
                 is_changed = kinds[SOURCE] == kinds[TARGET]
                 difference = "changed during the comparison" if is_changed else f"has type {_versus(*kinds)}"
@@ -150,7 +150,7 @@ class KeyCheck:
                     return False
                 if cursor == b"0":
                     return True
-        except NotThere:
+        except KeyChanged:
             return False
 
     def of_string(self) -> Check:
@@ -171,7 +171,7 @@ class KeyCheck:
         if source == target:
             return ""
         if source is None or target is None:
-            raise NotThere
+            raise KeyChanged
         # Compare the serialized forms, because 1, 1.0 and True are equal in Python.
         texts = {
             json.dumps(json.loads(each, parse_int=stored_integer), sort_keys=True)

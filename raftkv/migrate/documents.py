@@ -56,7 +56,7 @@ _SETTING: Final = frozenset(b"set msetex".split())
 _OVERWRITING: Final = frozenset(b"del unlink mset".split())
 
 
-class DocumentCopier:
+class JsonRewriter:
     """Replaces the JSON commands in a master's replication stream with copies of the affected documents."""
 
     def __init__(

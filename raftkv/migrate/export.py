@@ -19,10 +19,10 @@ from raftkv.admin.connection import Address, AdminError, Login
 from raftkv.admin.reporter import SILENT, Reporter
 from raftkv.backup.agent import run_backup
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.history import Target
-from raftkv.backup.copier import Job
-from raftkv.backup.moments import Selection
+from raftkv.backup.archive.timeline import RestoreTarget
+from raftkv.backup.archiver import Job
 from raftkv.backup.restore import StoredSlots, describe, read_slots, restored_state, visit_shards
+from raftkv.backup.selection import Selection
 from raftkv.engine.offline.owner import become_owner
 from raftkv.engine.storage.files import sync_directory
 from raftkv.server.rdb.file_writer import ExportProgress, ExportRefused, Loader, write_rdb
@@ -38,7 +38,7 @@ def export_cluster(
     with _creating(target) as path:
         archive = Archive(str(path.with_name("archive")))
         run_backup(archive, Job(seeds=nodes, login=login, is_temporary=True, reporter=reporter))
-        return _convert(Selection(archive, Target()), path, loader, None, reporter)
+        return _convert(Selection(archive, RestoreTarget()), path, loader, None, reporter)
 
 
 def export_backup(
@@ -77,18 +77,18 @@ def _convert(
     with contextlib.ExitStack() as stack, open(path, "xb") as file:
 
         def restore(number: int) -> StoredSlots:
-            moment = selection.moment_of(number)
-            reporter.message(f"reading {describe(moment)}")
-            state_paths[number] = stack.enter_context(restored_state(moment, path.parent, reporter))
+            restore_point = selection.restore_point_of(number)
+            reporter.message(f"reading {describe(restore_point)}")
+            state_paths[number] = stack.enter_context(restored_state(restore_point, path.parent, reporter))
             return read_slots(state_paths[number])
 
-        def on_part(part: bytes, progress: ExportProgress) -> None:
-            file.write(part)
+        def on_chunk(chunk: bytes, progress: ExportProgress) -> None:
+            file.write(chunk)
             reporter.progress("exporting", progress.written_count, progress.total_count, unit="keys")
 
         states = {state_paths[number]: slots for number, slots in visit_shards(selection, restore).items()}
         try:
-            return write_rdb(states, loader, on_part, pattern=pattern)
+            return write_rdb(states, loader, on_chunk, pattern=pattern)
         except ExportRefused as refusal:
             raise AdminError(str(refusal)) from None
 

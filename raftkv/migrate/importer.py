@@ -39,8 +39,8 @@ from raftkv.migrate.batches import (
     rounding_text,
     snapshot_steps,
 )
-from raftkv.migrate.documents import DocumentCopier
-from raftkv.migrate.shards import NO_SHARD, Router, Unroutable, together
+from raftkv.migrate.documents import JsonRewriter
+from raftkv.migrate.shards import NO_SHARD, Router, Unroutable, run_concurrently
 from raftkv.migrate.source import Source, SourceClient, masters_of
 from raftkv.migrate.spool import KeyReader, Receiver, Spool, SpoolInUse
 from raftkv.migrate.target import (
@@ -49,7 +49,7 @@ from raftkv.migrate.target import (
     ImportPosition,
     PositionMoved,
     RunningImport,
-    Target,
+    TargetCluster,
     earliest,
 )
 from raftkv.migrate.users import user_commands
@@ -220,13 +220,13 @@ def on_blocker(options: ImportOptions, reporter: Reporter, text: str) -> None:
 # -- copying ----------------------------------------------------------------------------------------
 
 
-class _Part:
+class _PartImporter:
     """Imports one RDB file, or one master's snapshot and replication stream."""
 
     def __init__(
         self,
         name: str,
-        target: Target,
+        target: TargetCluster,
         running: RunningImport,
         options: ImportOptions,
         limits: Limits,
@@ -262,10 +262,10 @@ class _Part:
         return self.position is not None and not self.position.snapshot
 
     @property
-    def trouble(self) -> str:
+    def connection_error(self) -> str:
         """The current error on a connection to the source, or "" if there is none."""
         clients = (self._receiver, self._key_reader)
-        return next((client.trouble for client in clients if client and client.trouble), "")
+        return next((client.connection_error for client in clients if client and client.connection_error), "")
 
     @property
     def lag_bytes(self) -> int:
@@ -285,7 +285,7 @@ class _Part:
     async def copy_file(self, path: Path) -> None:
         with path.open("rb") as file:
             reader = await _verified(file, path, self._limits, self._reporter)
-            if any(position.history != reader.fingerprint for position in self._known_positions):
+            if any(position.replication_id != reader.fingerprint for position in self._known_positions):
                 raise AdminError(f"{path} is not the file that the import started with")
             if not self.has_snapshot:
                 await self._copy_snapshot(reader)
@@ -300,12 +300,12 @@ class _Part:
             if len(set(self._positions.values())) > 1:
                 raise MustStartOver(f"{self._options.directory} is missing writes that only some shards have")
             (position,) = known
-            spool.begin_stream(position.history, position.offset)
+            spool.begin_stream(position.replication_id, position.offset)
         find_master = partial(_current_master, masters, self._name)
         copied_offset = max((position.copied_offset for position in known), default=0)
         self._receiver = Receiver(spool, masters[self._name], find_master, self._reporter, copied_offset)
         self._key_reader = KeyReader(spool, masters[self._name], find_master)
-        copier = DocumentCopier(
+        rewriter = JsonRewriter(
             self._key_reader.ask,
             self._router.table,
             self._limits,
@@ -313,11 +313,13 @@ class _Part:
             on_rounding=self._reporter.message,
         )
         with contextlib.closing(self._key_reader):
-            await together((self._receiver.run(follows=self._options.follows), self._drain(spool, copier)))
+            await run_concurrently(
+                (self._receiver.run(follows=self._options.follows), self._drain(spool, rewriter))
+            )
 
-    async def _drain(self, spool: Spool, copier: DocumentCopier) -> None:
+    async def _drain(self, spool: Spool, rewriter: JsonRewriter) -> None:
         while not spool.replication_id:
-            await spool.has_news.wait()
+            await spool.changed.wait()
         if not self.has_snapshot:
             with spool.snapshot_path.open("rb") as file:
                 reader = await _verified(file, spool.snapshot_path, self._limits, self._reporter)
@@ -326,7 +328,7 @@ class _Part:
                 await self._copy_snapshot(reader)
         spool.snapshot_path.unlink(missing_ok=True)
         if self._options.follows:
-            await self._follow(spool, copier)
+            await self._follow(spool, rewriter)
 
     async def _copy_snapshot(self, reader: RdbReader) -> None:
         """Import an RDB snapshot, preparing each batch while the cluster applies the previous one."""
@@ -359,7 +361,7 @@ class _Part:
             self._reporter.progress(task, done_bytes, reader.size_bytes, unit=BYTES, detail=detail)
         _report_modules(reader, self._reporter)
 
-    async def _follow(self, spool: Spool, copier: DocumentCopier) -> None:
+    async def _follow(self, spool: Spool, rewriter: JsonRewriter) -> None:
         last = self._last_step()
         is_alone = self._name == _WHOLE
         parser = StreamParser(
@@ -369,8 +371,8 @@ class _Part:
         has_warned = False
         while True:
             while offset == spool.end:
-                spool.has_news.clear()
-                await spool.has_news.wait()
+                spool.changed.clear()
+                await spool.changed.wait()
             data = spool.read(offset)
             offset += len(data)
             for batch in batches(parser.feed(data)):
@@ -379,7 +381,7 @@ class _Part:
                     self._reporter.message(
                         "the source runs SORT with BY and ALPHA; raftkv may order ties differently"
                     )
-                await self._apply(batch, copier)
+                await self._apply(batch, rewriter)
                 spool.drop_before(batch[-1].offset)
 
     def _last_step(self) -> Step:
@@ -387,11 +389,11 @@ class _Part:
             return Step([], 0, 0, 0, 0)
         return Step([], position.db, position.offset, position.done_count, position.keys_count)
 
-    async def _apply(self, batch: list[Step], origin: RdbReader | DocumentCopier) -> None:
+    async def _apply(self, batch: list[Step], origin: RdbReader | JsonRewriter) -> None:
         """Apply a batch of snapshot or replication steps to the cluster, bisecting it if it is rejected."""
         last = batch[-1]
-        is_stream = isinstance(origin, DocumentCopier)
-        steps = await origin.rewrite(batch) if isinstance(origin, DocumentCopier) else batch
+        is_stream = isinstance(origin, JsonRewriter)
+        steps = await origin.rewrite(batch) if isinstance(origin, JsonRewriter) else batch
         if steps is not None:
             after = self._position_after(last, origin)
             try:
@@ -410,15 +412,15 @@ class _Part:
         await self._apply(batch[: len(batch) // 2], origin)
         await self._apply(batch[len(batch) // 2 :], origin)
 
-    def _position_after(self, last: Step, origin: RdbReader | DocumentCopier) -> ImportPosition:
+    def _position_after(self, last: Step, origin: RdbReader | JsonRewriter) -> ImportPosition:
         snapshot = origin.fingerprint if isinstance(origin, RdbReader) else ""
-        history = self.spool.replication_id if self.spool else snapshot
+        replication_id = self.spool.replication_id if self.spool else snapshot
         if isinstance(origin, RdbReader) and last.offset == origin.size_bytes:  # the stream comes next
             offset = self.spool.snapshot_offset if self.spool else 0
-            return ImportPosition("", history, origin.stream_db, offset, 0, last.keys_count)
-        copied_offset = origin.copied_offset if isinstance(origin, DocumentCopier) else 0
+            return ImportPosition("", replication_id, origin.stream_db, offset, 0, last.keys_count)
+        copied_offset = origin.copied_offset if isinstance(origin, JsonRewriter) else 0
         return ImportPosition(
-            snapshot, history, last.db, last.offset, last.done_count, last.keys_count, copied_offset
+            snapshot, replication_id, last.db, last.offset, last.done_count, last.keys_count, copied_offset
         )
 
     async def _apply_shares(
@@ -441,7 +443,7 @@ class _Part:
 
 
 async def copy(
-    source: Path | Source, target: Target, options: ImportOptions, reporter: Reporter
+    source: Path | Source, target: TargetCluster, options: ImportOptions, reporter: Reporter
 ) -> Imported | None:
     """Start or resume an import into an empty cluster, and finish it unless `options.follows` is set.
 
@@ -507,7 +509,7 @@ async def _check_same(source: Path | Source, running: RunningImport, options: Im
         infos = [await _info(master, "replication") for master in await masters_of(source)]
         known = {info.get(field) for info in infos for field in ("master_replid", "master_replid2")}
         is_same = any(
-            each.history in known for parts in running.positions.values() for each in parts.values()
+            each.replication_id in known for parts in running.positions.values() for each in parts.values()
         )
     if not is_same:
         raise AdminError(
@@ -525,7 +527,11 @@ def _new_id() -> bytes:
 
 
 async def _copy_parts(
-    source: Path | Source, target: Target, running: RunningImport, options: ImportOptions, reporter: Reporter
+    source: Path | Source,
+    target: TargetCluster,
+    running: RunningImport,
+    options: ImportOptions,
+    reporter: Reporter,
 ) -> int:
     """Import the remaining data from the positions in `running`, then finish. Return the key count."""
     masters = await _settled_masters(source) if isinstance(source, Source) else {}
@@ -534,14 +540,16 @@ async def _copy_parts(
         raise MustStartOver("slots were migrated in the source")
     limits = (await target.limits())._replace(rounds_numbers=options.rounds_numbers)
     router = await target.router(running)
-    parts = [_Part(name, target, running, options, limits, router, reporter) for name in names]
+    parts = [_PartImporter(name, target, running, options, limits, router, reporter) for name in names]
     has_ended = False
     try:
         if isinstance(source, Path):
             await parts[0].copy_file(source)
         else:
             works = [part.copy_server(masters) for part in parts]
-            await together([*works, _watch(target, running, parts, reporter)] if options.follows else works)
+            await run_concurrently(
+                [*works, _watch(target, running, parts, reporter)] if options.follows else works
+            )
             if len(masters) > 1 and list(await _settled_masters(source)) != names:
                 raise MustStartOver("slots were migrated in the source")
         await _check_maxmemory(target)
@@ -556,7 +564,7 @@ async def _copy_parts(
             part.close(keeps_files=not has_ended)
 
 
-async def _still_running(target: Target, running: RunningImport) -> RunningImport:
+async def _still_running(target: TargetCluster, running: RunningImport) -> RunningImport:
     """Fetch the current state of the import `running`. Raises ImportEnded if it is no longer active."""
     now = await target.running_import()
     if now is None or now.id != running.id or now.is_ending:
@@ -564,7 +572,9 @@ async def _still_running(target: Target, running: RunningImport) -> RunningImpor
     return now
 
 
-async def _watch(target: Target, running: RunningImport, parts: list[_Part], reporter: Reporter) -> None:
+async def _watch(
+    target: TargetCluster, running: RunningImport, parts: list[_PartImporter], reporter: Reporter
+) -> None:
     """Report replication lag periodically, and raise ImportEnded when another command ends the import.
 
     The part importers detect this only when they send a batch, which never happens with an idle source.
@@ -580,7 +590,7 @@ async def _watch(target: Target, running: RunningImport, parts: list[_Part], rep
         keys_count = sum(part.position.keys_count for part in parts if part.position)
         lag_bytes = sum(part.lag_bytes for part in parts)
         details = [f"{keys_count:,} keys in the snapshot, lag {_size_text(lag_bytes)}"]
-        details += (part.trouble for part in parts if part.trouble)
+        details += (part.connection_error for part in parts if part.connection_error)
         if not has_announced:
             has_announced = True
             reporter.message(f"following: {details[0]}")
@@ -593,7 +603,7 @@ async def _watch(target: Target, running: RunningImport, parts: list[_Part], rep
                 reporter.message("replication lag keeps growing; raftkv cannot keep up with the source")
 
 
-async def copy_users(source: Source, target: Target, reporter: Reporter) -> None:
+async def copy_users(source: Source, target: TargetCluster, reporter: Reporter) -> None:
     """Copy the source's ACL users, overwriting users with the same name. Raises AdminError."""
     commands = await user_commands(source, target.user, reporter.message)
     for command in commands:
@@ -610,7 +620,7 @@ async def copy_users(source: Source, target: Target, reporter: Reporter) -> None
 
 
 async def finish(
-    source: Source | None, target: Target, reporter: Reporter, *, timeout_seconds: float
+    source: Source | None, target: TargetCluster, reporter: Reporter, *, timeout_seconds: float
 ) -> None:
     """Finish the import once `source` is idle and fully replicated, or immediately if `source` is None."""
     try:
@@ -635,7 +645,7 @@ async def finish(
     await target.end(running)
 
 
-async def _check_maxmemory(target: Target) -> None:
+async def _check_maxmemory(target: TargetCluster) -> None:
     """Raise AdminError if a shard exceeds maxmemory, since finishing would cause evictions or OOM errors."""
     for number, client in target.clients.items():
         # Unlike INFO, this waits until a follower is up to date.
@@ -649,7 +659,7 @@ async def _check_maxmemory(target: Target) -> None:
             )
 
 
-async def _reason_to_wait(source: Source, target: Target, running: RunningImport) -> str:
+async def _reason_to_wait(source: Source, target: TargetCluster, running: RunningImport) -> str:
     """Return why the import cannot finish yet, or "" if the source is idle and fully replicated.
 
     The replication offset alone cannot show that writes have stopped, since expiry and PING also advance it.
@@ -673,14 +683,14 @@ async def _reason_to_wait(source: Source, target: Target, running: RunningImport
             for name in ("rdb_changes_since_last_save", "rdb_last_save_time")
         ):
             return f"{master} is still receiving writes; stop its clients"
-        if position.history != info.get("master_replid"):
+        if position.replication_id != info.get("master_replid"):
             return f"the import is not replicating from {master}"
         if (lag_bytes := int(info["master_repl_offset"]) - position.offset) > 0:
             return f"the lag behind {master} is {_size_text(lag_bytes)}; is `raftkv import --follow` running?"
     return ""
 
 
-async def abort(target: Target) -> str:
+async def abort(target: TargetCluster) -> str:
     """Abort the import and delete its keys and functions. Return the source name. Raises AdminError."""
     if (running := await target.running_import()) is None:
         raise AdminError("no import is in progress")
@@ -697,7 +707,7 @@ async def abort(target: Target) -> str:
 
 async def check(
     source: Path | Source,
-    target: Target | None,
+    target: TargetCluster | None,
     options: ImportOptions,
     reporter: Reporter,
     on_finding: Callable[[str], None],

@@ -29,7 +29,7 @@ from raftkv.migrate.batches import blocker_text, rounding_text, size_of
 from raftkv.migrate.importer import Imported, ImportOptions, copy_users, on_blocker, read_snapshots
 from raftkv.migrate.shards import slot_owners
 from raftkv.migrate.source import Source
-from raftkv.migrate.target import Target
+from raftkv.migrate.target import TargetCluster
 from raftkv.server.core.keyspace.slots import slot_of, tag_of
 from raftkv.server.core.resp.replies import quoted
 from raftkv.server.rdb.file_reader import Command, RdbReader, Record
@@ -48,7 +48,7 @@ _RETRY_SECONDS: Final = 0.2
 #: If a shard has no leader for this long, check whether it still owns its slots.
 _LEADER_SECONDS: Final = 10
 
-#: ARGV is the --keep-existing flag (1 or 0), then `_Part.arguments` for each chunk. The reply has one outcome
+#: ARGV is the --keep-existing flag (1 or 0), then `_Chunk.arguments` for each chunk. The reply has one outcome
 #: per chunk and stops at the first error. No keys are declared, so that a batch can span slots.
 _SCRIPT: Final = """
 local keeps_existing = ARGV[1] == '1'
@@ -94,7 +94,7 @@ return outcomes
 
 
 @dataclass(slots=True)
-class _Part:
+class _Chunk:
     """One atomic step of restoring `key`: run `commands` on the key `name`, and rename it to `next_name`."""
 
     db: int
@@ -114,11 +114,11 @@ class _Part:
         return [*head, b"%d" % len(words), *words]
 
 
-def _parts_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Part]:
+def _chunks_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Chunk]:
     """Yield the chunks that rebuild a key under a new temporary name, omitting the last if unsupported."""
     prefix = b"%b{%b}:%b:" % (TEMPORARY_PREFIX, tag_of(slot_of(key)), secrets.token_hex(8).encode())
-    part = _Part(record.db, key, record.expires_ms, prefix + b"0", key, is_first=True, commands=[])
-    parts_count = 0
+    chunk = _Chunk(record.db, key, record.expires_ms, prefix + b"0", key, is_first=True, commands=[])
+    chunks_count = 0
     size_bytes = 0
     has_placeholder = False
     for name, _, *arguments in record.commands:
@@ -127,36 +127,36 @@ def _parts_of(reader: RdbReader, record: Record, key: bytes) -> Iterator[_Part]:
         if name in (b"DEL", b"PEXPIREAT"):
             continue
         if size_bytes >= _REQUEST_BYTES:
-            if part.is_first and part.commands[0][0] == b"HSET":
+            if chunk.is_first and chunk.commands[0][0] == b"HSET":
                 # A hash vanishes if all its fields so far have expired, which would look like an eviction.
-                part.commands.append([b"HSET", prefix, b""])
+                chunk.commands.append([b"HSET", prefix, b""])
                 has_placeholder = True
-            part.commands.append([b"PEXPIRE", b"%d" % TEMPORARY_TTL_MS])
-            parts_count += 1
-            part.next_name = prefix + b"%d" % parts_count
-            yield part
-            part = replace(part, name=part.next_name, next_name=key, is_first=False, commands=[])
+            chunk.commands.append([b"PEXPIRE", b"%d" % TEMPORARY_TTL_MS])
+            chunks_count += 1
+            chunk.next_name = prefix + b"%d" % chunks_count
+            yield chunk
+            chunk = replace(chunk, name=chunk.next_name, next_name=key, is_first=False, commands=[])
             size_bytes = 0
-        part.commands.append([name, *arguments])
-        size_bytes += size_of(part.commands[-1])
+        chunk.commands.append([name, *arguments])
+        size_bytes += size_of(chunk.commands[-1])
     if reader.blocker:
         return
 
     if has_placeholder:
-        part.commands.append([b"HDEL", prefix])
-    if [command[0] for command in part.commands] == [b"SET"]:
-        part.name = key
+        chunk.commands.append([b"HDEL", prefix])
+    if [command[0] for command in chunk.commands] == [b"SET"]:
+        chunk.name = key
         if record.expires_ms is not None:
-            part.commands[0] += b"PXAT", b"%d" % record.expires_ms
+            chunk.commands[0] += b"PXAT", b"%d" % record.expires_ms
     elif record.expires_ms is not None:
-        part.commands.append([b"PEXPIREAT", b"%d" % record.expires_ms])
-    elif not part.is_first:
-        part.commands.append([b"PERSIST"])
-    yield part
+        chunk.commands.append([b"PEXPIREAT", b"%d" % record.expires_ms])
+    elif not chunk.is_first:
+        chunk.commands.append([b"PERSIST"])
+    yield chunk
 
 
 async def merge(
-    source: Path | Source, target: Target, options: ImportOptions, reporter: Reporter
+    source: Path | Source, target: TargetCluster, options: ImportOptions, reporter: Reporter
 ) -> Imported:
     """Merge the keys from an RDB file or a server into a live cluster.
 
@@ -181,13 +181,13 @@ async def merge(
 class _Merger:
     """Restores RDB records into a live cluster: small keys in batches, and large keys in chunks."""
 
-    def __init__(self, target: Target, options: ImportOptions, reporter: Reporter) -> None:
+    def __init__(self, target: TargetCluster, options: ImportOptions, reporter: Reporter) -> None:
         self._target = target
         self._options = options
         self._reporter = reporter
         #: Key counts by the outcome of each key's last chunk.
         self.outcomes: Counter[bytes] = Counter()
-        self._batch: list[_Part] = []
+        self._batch: list[_Chunk] = []
         self._batch_bytes = 0
 
     async def restore_file(self, reader: RdbReader) -> None:
@@ -216,12 +216,12 @@ class _Merger:
             if attempt:
                 self._reporter.message(f"rebuilding {quoted(key)}, because its temporary key was lost")
                 record = next(reader.records(record.offset, record.db))
-            for part in _parts_of(reader, record, key):
-                if part.is_first and part.next_name == key:
-                    self._batch.append(part)
-                    self._batch_bytes += sum(map(size_of, [[key], *part.commands]))
+            for chunk in _chunks_of(reader, record, key):
+                if chunk.is_first and chunk.next_name == key:
+                    self._batch.append(chunk)
+                    self._batch_bytes += sum(map(size_of, [[key], *chunk.commands]))
                     return
-                (outcome,) = await self._send([part], reader)
+                (outcome,) = await self._send([chunk], reader)
                 if outcome != b"done":
                     break
             deque(record.commands, maxlen=0)
@@ -238,7 +238,7 @@ class _Merger:
         self._batch = []
         self._batch_bytes = 0
 
-    async def _send(self, parts: list[_Part], reader: RdbReader) -> list[bytes]:
+    async def _send(self, chunks: list[_Chunk], reader: RdbReader) -> list[bytes]:
         """Apply each chunk on the shard that serves its key. Return the outcomes, in any order."""
         detail = f"{self.outcomes[b'done']:,} keys"
         self._reporter.progress("restoring", reader.offset, reader.size_bytes, unit=BYTES, detail=detail)
@@ -248,41 +248,41 @@ class _Merger:
             owners = slot_owners(self._target.slots)
             first_shard = min(self._target.clients)
             shares = defaultdict(list)
-            for part in parts:
-                shares[first_shard if part.db else owners[slot_of(part.key)]].append(part)
-            parts = []
+            for chunk in chunks:
+                shares[first_shard if chunk.db else owners[slot_of(chunk.key)]].append(chunk)
+            chunks = []
             for number, share in shares.items():
                 replies = await self._try_on_shard(number, share)
                 if replies is None:
-                    parts += share
+                    chunks += share
                     continue
-                for part, reply in zip(share, replies, strict=True):
+                for chunk, reply in zip(share, replies, strict=True):
                     if isinstance(reply, Exception):
                         raise AdminError(
-                            f"key {quoted(part.key)} (database {part.db}) was not restored: {reply}\n"
+                            f"key {quoted(chunk.key)} (database {chunk.db}) was not restored: {reply}\n"
                             "Each key is either unchanged or restored. Fix the cause and rerun the command."
                         )
                     if reply == b"moved":
-                        parts.append(part)
+                        chunks.append(chunk)
                     else:
                         outcomes.append(reply)
-            if not parts:
+            if not chunks:
                 return outcomes
             await asyncio.sleep(_RETRY_SECONDS)
-        raise AdminError(f"no shard serves key {quoted(parts[0].key)}; see `raftkv shard list`")
+        raise AdminError(f"no shard serves key {quoted(chunks[0].key)}; see `raftkv shard list`")
 
-    async def _try_on_shard(self, number: int, parts: list[_Part]) -> list[bytes | Exception] | None:
+    async def _try_on_shard(self, number: int, chunks: list[_Chunk]) -> list[bytes | Exception] | None:
         """Run the merge script at most once on a shard. Return its reply, or None if it must be retried."""
         client = self._target.clients[number]
         try:
             await asyncio.wait_for(client.members(), _LEADER_SECONDS)
         except TimeoutError:
             return None
-        words = (word for part in parts for word in part.arguments())
+        words = (word for chunk in chunks for word in chunk.arguments())
         replies: list[bytes | Exception] | None = await client.try_on_leader(
             "EVAL", _SCRIPT, 0, int(self._options.keeps_existing), *words
         )
         if replies is None:
-            keys = ", ".join(quoted(part.key) for part in parts)
+            keys = ", ".join(quoted(chunk.key) for chunk in chunks)
             self._reporter.message(f"a reply was lost, so these keys may be restored twice: {keys}")
         return replies

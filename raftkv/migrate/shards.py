@@ -35,7 +35,7 @@ class Shard:
     nodes: tuple[Address, ...]
 
 
-async def ask_shards(cluster: ClusterClient) -> list[Shard]:
+async def fetch_shards(cluster: ClusterClient) -> list[Shard]:
     """Fetch the cluster's shards, ordered by number. Raises AdminError."""
     view = await fetch_view(cluster)
     asked = cluster.node
@@ -51,7 +51,7 @@ async def ask_shards(cluster: ClusterClient) -> list[Shard]:
     return shards
 
 
-async def together(works: Iterable[Coroutine[Any, Any, None]]) -> None:
+async def run_concurrently(works: Iterable[Coroutine[Any, Any, None]]) -> None:
     """Run coroutines concurrently. If one fails, cancel the rest and raise its exception."""
     try:
         async with asyncio.TaskGroup() as group:

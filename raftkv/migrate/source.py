@@ -22,7 +22,7 @@ from raftkv.admin.connection import (
 from raftkv.engine.config.settings import ConfigError
 
 #: Timeout for the replies to one batch of requests.
-ANSWER_SECONDS_MAX: Final = 60.0
+REPLY_SECONDS_MAX: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class SourceClient(NodeClient):
         super().__init__(source.address, login=Login(source.user, source.password))
         self.source = source
 
-    async def ask(self, *requests: bytes, seconds_max: float = ANSWER_SECONDS_MAX) -> list[Any]:
+    async def ask(self, *requests: bytes, seconds_max: float = REPLY_SECONDS_MAX) -> list[Any]:
         """Send a pipeline. PasswordRefused becomes AdminError, to avoid a prompt for raftkv's password."""
         try:
             return await super().ask(*requests, seconds_max=seconds_max)

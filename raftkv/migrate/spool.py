@@ -23,7 +23,7 @@ from raftkv.migrate.batches import BATCH_BYTES, MustStartOver
 from raftkv.migrate.source import Source, SourceClient
 
 #: Read timeout (redis repl-timeout). A master pings every 10 s by default, unless its clients are paused.
-_SILENCE_SECONDS_MAX: Final = 60.0
+_READ_SECONDS_MAX: Final = 60.0
 _RETRY_SECONDS: Final = 0.5
 _ACK_SECONDS: Final = 1.0
 #: Errors from a master that is not ready yet.
@@ -79,7 +79,7 @@ class Spool:
         self.snapshot_offset: int = origin[2] if origin else 0
         self.end: int = end if origin and end else self.snapshot_offset
         #: Set when the snapshot is complete, the stream grows, or the replication id changes.
-        self.has_news = asyncio.Event()
+        self.changed = asyncio.Event()
 
     def begin_stream(self, replication_id: str, offset: int) -> None:
         with self._database as database:
@@ -88,20 +88,20 @@ class Spool:
             database.execute("INSERT INTO origin VALUES (?, ?, ?)", (self._import_id, replication_id, offset))
         self.replication_id = replication_id
         self.snapshot_offset = self.end = offset
-        self.has_news.set()
+        self.changed.set()
 
     def rename_stream(self, replication_id: str) -> None:
         """Record the stream's new replication id after a failover."""
         with self._database as database:
             database.execute("UPDATE origin SET replication_id = ?", (replication_id,))
         self.replication_id = replication_id
-        self.has_news.set()
+        self.changed.set()
 
     def append(self, data: bytes) -> None:
         with self._database as database:
             database.execute("INSERT INTO stream VALUES (?, ?)", (self.end + len(data), data))
         self.end += len(data)
-        self.has_news.set()
+        self.changed.set()
 
     def has(self, offset: int) -> bool:
         """True if the spool contains the replication stream starting at `offset`."""
@@ -157,7 +157,7 @@ class Receiver:
         self._find_master = find_master
         self._reporter = reporter
         #: The current connection error, or "".
-        self.trouble = ""
+        self.connection_error = ""
 
     async def run(self, *, follows: bool) -> None:
         """Receive a snapshot if none was received yet. With `follows`, keep replicating until canceled.
@@ -166,7 +166,7 @@ class Receiver:
         """
         while follows or not self._spool.replication_id:
             try:
-                if self.trouble:
+                if self.connection_error:
                     await asyncio.sleep(_RETRY_SECONDS)
                     self._master = await self._find_master()
                 with contextlib.closing(SourceClient(self._master)) as client:
@@ -177,8 +177,8 @@ class Receiver:
                 finally:
                     writer.transport.abort()
             except ConnectionBroken as failure:
-                self.trouble = str(failure)
-                self._reporter.waiting(self.trouble)
+                self.connection_error = str(failure)
+                self._reporter.waiting(self.connection_error)
 
     async def _replicate(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, follows: bool
@@ -186,11 +186,11 @@ class Receiver:
         spool = self._spool
         wanted = (spool.replication_id, spool.end + 1) if spool.replication_id else ("?", -1)
         writer.write(encode_request("PSYNC", *wanted))
-        answer = await self._line(reader)
-        if answer.startswith(_RETRIED_ERRORS):
-            raise ConnectionBroken(str(self._master), f"returned {answer[1:].decode(errors='replace')}")
-        self.trouble = ""
-        match answer.decode(errors="replace").split():
+        response = await self._line(reader)
+        if response.startswith(_RETRIED_ERRORS):
+            raise ConnectionBroken(str(self._master), f"returned {response[1:].decode(errors='replace')}")
+        self.connection_error = ""
+        match response.decode(errors="replace").split():
             case ["+CONTINUE", *new_id] if spool.replication_id:
                 if new_id and new_id[0] != spool.replication_id and spool.end < self._copied_offset:
                     raise MustStartOver(f"{self._master} may have lost already imported writes in a failover")
@@ -249,12 +249,12 @@ class Receiver:
 
     async def _received(self, reading: Awaitable[bytes]) -> bytes:
         try:
-            async with asyncio.timeout(_SILENCE_SECONDS_MAX):
+            async with asyncio.timeout(_READ_SECONDS_MAX):
                 if data := await reading:
                     return data
             reason = "closed the connection"
         except TimeoutError:
-            reason = f"sent no data for {_SILENCE_SECONDS_MAX:g} s"
+            reason = f"sent no data for {_READ_SECONDS_MAX:g} s"
         except (OSError, ValueError) as failure:
             reason = f"is unreachable: {failure}"
         raise ConnectionBroken(str(self._master), reason)
@@ -272,7 +272,7 @@ class KeyReader:
         self._client = SourceClient(master)
         self._find_master = find_master
         #: The error that is causing the current requests to be retried, or "".
-        self.trouble = ""
+        self.connection_error = ""
 
     def close(self) -> None:
         self._client.close()
@@ -284,12 +284,12 @@ class KeyReader:
         """
         while True:
             try:
-                answer = await self._ask_once(requests)
+                response = await self._ask_once(requests)
             except ConnectionBroken as failure:
-                self.trouble = str(failure)
+                self.connection_error = str(failure)
             else:
-                self.trouble = ""
-                return answer
+                self.connection_error = ""
+                return response
             self._client.close()
             await asyncio.sleep(_RETRY_SECONDS)
             self._client = SourceClient(await self._find_master())
@@ -310,8 +310,8 @@ class KeyReader:
         while info["master_replid"] == spool.replication_id and offset >= known_offset:
             if spool.end >= offset:
                 return replies, offset
-            spool.has_news.clear()
-            await spool.has_news.wait()
+            spool.changed.clear()
+            await spool.changed.wait()
         raise ConnectionBroken(master, "does not have the replication stream that is being imported")
 
 

@@ -38,7 +38,7 @@ class ImportPosition(msgspec.Struct, frozen=True, omit_defaults=True):
     #: The snapshot's fingerprint while it is being imported, then "".
     snapshot: str
     #: The master's replication id, or the fingerprint of a file.
-    history: str
+    replication_id: str
     #: The fields of the last `Step`. The offset refers to the snapshot at first, then to the stream.
     db: int
     offset: int
@@ -106,7 +106,7 @@ class PositionMoved(Exception):
     """Another process advanced the import position, possibly with its last batch before it was killed."""
 
 
-class Target:
+class TargetCluster:
     """A client for all shards of the cluster that receives an import. Its methods can raise AdminError."""
 
     def __init__(self, cluster: ClusterClient) -> None:
@@ -120,7 +120,7 @@ class Target:
         return next(iter(self.clients.values()))
 
     @classmethod
-    async def connect(cls, cluster: ClusterClient) -> Target:
+    async def connect(cls, cluster: ClusterClient) -> TargetCluster:
         """Discover the cluster's shards, and check that each is reachable."""
         await cluster.discover()
         target = cls(cluster)

@@ -14,8 +14,8 @@ from raftkv.server.rdb.file_reader import Command
 from raftkv.server.server import build_table
 
 
-async def user_commands(source: Source, own_user: str, say: Callable[[str], None]) -> list[Command]:
-    """Return an ACL SETUSER command for each source user that can be copied, and `say` what is skipped.
+async def user_commands(source: Source, own_user: str, warn: Callable[[str], None]) -> list[Command]:
+    """Return an ACL SETUSER command for each source user that can be copied, and `warn` what is skipped.
 
     `default` and `own_user` are skipped, since changing them could lock out the import or expose the cluster.
     """
@@ -25,7 +25,7 @@ async def user_commands(source: Source, own_user: str, say: Callable[[str], None
         except ConnectionBroken:
             raise
         except AdminError as failure:
-            say(f"skipping all users: {failure}")
+            warn(f"skipping all users: {failure}")
             return []
     table = build_table()
     commands = []
@@ -34,17 +34,17 @@ async def user_commands(source: Source, own_user: str, say: Callable[[str], None
         user = f"user {quoted(name)}"
         if name.decode(errors="replace") in ("default", own_user):
             if name != b"default" or b"nopass" not in words:
-                say(f"skipping {user}; set its password and permissions in raftkv manually")
+                warn(f"skipping {user}; set its password and permissions in raftkv manually")
             continue
         unknown = [rule for word in words if _names_unknown_command(rule := word.strip(b"()"), table)]
         rules = [_without(word, unknown) for word in words]
         try:
             prepare_rules(rules, table)
         except CommandError as refused:
-            say(f"skipping {user}: {refused.reply.text.removeprefix('ERR ')}")
+            warn(f"skipping {user}: {refused.reply.text.removeprefix('ERR ')}")
             continue
         if unknown:
-            say(f"{user}: skipping rules for unsupported commands: {quoted(b' '.join(unknown))}")
+            warn(f"{user}: skipping rules for unsupported commands: {quoted(b' '.join(unknown))}")
         commands.append([b"ACL", b"SETUSER", name, b"reset", *filter(None, rules)])
     return commands
 

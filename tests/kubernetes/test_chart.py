@@ -237,11 +237,11 @@ def test_one_install_restores_a_deleted_namespace(new_release: Callable[[], Rele
         release.redis("SET", "deleted", "value")
         at = f"--at={wait_until_archived(release)}"
         release.redis("DEL", "deleted")
-        in_copier = ("exec", "--stdin", "deploy/raftkv-backup", "--")
-        release.kubectl(*in_copier, "tee", "/tmp/age.key", stdin=str(key).encode())
+        in_agent = ("exec", "--stdin", "deploy/raftkv-backup", "--")
+        release.kubectl(*in_agent, "tee", "/tmp/age.key", stdin=str(key).encode())
         command = f"raftkv import {url} {at} --merge --node {release.service}:7001 --dir /tmp"
         command += " --password-file /dev/stdin --key-file /tmp/age.key"
-        release.kubectl(*in_copier, *command.split(), stdin=release.secret()["requirepass"].encode())
+        release.kubectl(*in_agent, *command.split(), stdin=release.secret()["requirepass"].encode())
         assert release.redis("GET", "deleted") == "value\n"
     keys = release.redis("KEYS", "cluster:*").split()
     wait_until_archived(release)

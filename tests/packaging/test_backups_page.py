@@ -39,15 +39,15 @@ def test_deleted_keys_and_a_lost_cluster_come_back(tmp_path: Path) -> None:
     follow, verify, mistake, *bring_back, restore, restart, read = examples_of(BACKUPS_PAGE, *RUN_LANGUAGES)
     with contextlib.ExitStack() as stack:
         shell = Shell(stack.enter_context(running_cluster(tmp_path)), tmp_path, stack)
-        copier = shell.start(follow.code)
+        agent = shell.start(follow.code)
         wait_for_listed(shell, "restorable")
         shell.check(verify)
         shell.check(mistake)
         option = wait_for_listed(shell, r"--at \d+")
         for block in bring_back:
             shell.check(replace(block, code=block.code.replace(SHOWN_OPTION, option)))
-        copier.terminate()
-        assert copier.wait(SECONDS_MAX) == 0
+        agent.terminate()
+        assert agent.wait(SECONDS_MAX) == 0
     subprocess.run(
         ["bash", "-ec", restore.code], cwd=tmp_path, env=variables(), timeout=SECONDS_MAX, check=True
     )

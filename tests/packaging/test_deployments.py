@@ -141,7 +141,7 @@ def wait_for_snapshots(site: Site, archive: Path, count: int = 1) -> None:
     def has_snapshots() -> bool:
         site.check_running()
         groups = Archive(str(archive)).clusters()
-        return sum(any(history.snapshots for history in group.histories()) for group in groups) == count
+        return sum(any(timeline.snapshots for timeline in group.timelines()) for group in groups) == count
 
     wait_until(has_snapshots, f"snapshots of {count} groups", interval_seconds=0.2)
 
@@ -363,7 +363,7 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
             read_only={s["target"]: compose["secrets"][s["source"]]["file"] for s in service["secrets"]},
         )
         if name == "backup":
-            copier = nodes.pop(name)
+            agent = nodes.pop(name)
             continue
         checks[name] = replace(nodes[name], command=check)
         clients, single, sentinel, web = service["ports"]
@@ -384,9 +384,9 @@ def test_compose_file_runs_a_cluster(request: pytest.FixtureRequest, tmp_path: P
     check_sentinels(site, sentinel_ports, standalone)
     assert site.run(others[0], replace(nodes[others[0]], command=["raftkv", "status"])) == 0
     add_backup_user(site, first, ports[first])
-    probe = replace(copier, command=compose["services"]["backup"]["healthcheck"]["test"][1:])
+    probe = replace(agent, command=compose["services"]["backup"]["healthcheck"]["test"][1:])
     assert site.run("backup", probe) == 1
-    site.start("backup", copier)
+    site.start("backup", agent)
     wait_until(lambda: site.run("backup", probe) == 0, "a healthy agent", interval_seconds=0.2)
     wait_for_snapshots(site, tmp_path / "backups")
     assert [site.stop(name) for name in ("backup", *nodes)] == [0, 0, 0, 0]

@@ -59,7 +59,7 @@ _WORKLOADS: Final = {
         "file corruption stays on its node", "corruption.rounds", ("seconds", "rounds", "files", "corruption")
     ),
     "archive": Workload(
-        "point-in-time recovery is exact", "archive.scenarios", ("seconds", "shards", "moments")
+        "point-in-time recovery is exact", "archive.scenarios", ("seconds", "shards", "restores")
     ),
     "hostile": Workload("attackers only lose their own connections", "hostile.run", ("seconds",)),
     "mix": Workload(

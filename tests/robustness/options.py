@@ -35,7 +35,7 @@ class Options:
     rounds: int = 0
     files: Sequence[str] = ()
     corruption: str = ""
-    moments: int = 50
+    restores: int = 50
     disk_mb: int = 512
     storage: str = "rocksdb"
     network: str = "tcp"

@@ -21,22 +21,22 @@ from typing import Final, TypeVar
 
 from msgspec import DecodeError, Struct, msgpack
 
-from raftkv.backup.archive.errors import ArchiveBusy, ArchiveCorrupted, HistoryMismatch, NotRestorable
-from raftkv.backup.archive.history import (
-    History,
-    Period,
-    Position,
-    Segment,
-    StoredSnapshot,
-    Target,
-    histories_of,
-    newest_history,
-    reverts_in,
-)
+from raftkv.backup.archive.errors import ArchiveBusy, ArchiveCorrupted, NotRestorable, TimelineMismatch
 from raftkv.backup.archive.locks import Lock
 from raftkv.backup.archive.objects import Keys, read_object, write_object
 from raftkv.backup.archive.segments import SEGMENT_BYTES_MAX, Content, make_segments
 from raftkv.backup.archive.stores import Store
+from raftkv.backup.archive.timeline import (
+    Position,
+    RecoveryWindow,
+    RestoreTarget,
+    Segment,
+    StoredSnapshot,
+    Timeline,
+    latest_timeline,
+    reverts_in,
+    timelines_of,
+)
 from raftkv.engine.storage.errors import SnapshotCorrupted, StorageFailure, disk_failures
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.state.manifest import DIGEST_BYTES, MANIFEST_BYTES_MAX, Manifest, SnapshotFile
@@ -98,9 +98,9 @@ class ClusterArchive:
         self.now_ms = now_ms
         self._keys = keys
 
-    def histories(self) -> list[History]:
+    def timelines(self) -> list[Timeline]:
         """List the group's snapshots and segments, and return their timelines in creation order."""
-        return histories_of(self.store.names(f"{self.info.cluster_id}/histories"))
+        return timelines_of(self.store.names(f"{self.info.cluster_id}/histories"))
 
     def stored_parts(self) -> set[str]:
         """Return the names of all objects in "files/"."""
@@ -108,32 +108,32 @@ class ClusterArchive:
 
     # -- writing ----------------------------------------------------------------------------
 
-    def new_history(self, reverts_count: int = 0) -> str:
+    def new_timeline(self, reverts_count: int = 0) -> str:
         """Generate a name for a new timeline. The timeline exists once it has a snapshot or a segment."""
-        number = max((int(each.name.partition("-")[0]) for each in self.histories()), default=0)
+        number = max((int(each.name.partition("-")[0]) for each in self.timelines()), default=0)
         suffix = f"-revert{reverts_count}" if reverts_count else ""
         return f"{number + 1:08}-{secrets.token_hex(4)}{suffix}"
 
-    def end_of(self, history: History) -> Position:
+    def end_of(self, timeline: Timeline) -> Position:
         """Return the position of a timeline's last archived entry, or of its snapshot if it has no log."""
-        if history.last_segment is None:
-            return history.snapshots[-1].position
-        return self.content_of(history.last_segment).last
+        if timeline.last_segment is None:
+            return timeline.snapshots[-1].position
+        return self.content_of(timeline.last_segment).last
 
-    def add_entries(self, history: str, previous: Position, entries: Sequence[Entry]) -> Position:
+    def add_entries(self, timeline: str, previous: Position, entries: Sequence[Entry]) -> Position:
         """Archive the entries that follow `previous`, and return the position of the last one.
 
         The caller must verify that the source log contains `previous`. A failed call is safe to retry.
         Also raises CorruptEntry.
         """
-        for segment, content in make_segments(history, previous, entries, self._keys):
+        for segment, content in make_segments(timeline, previous, entries, self._keys):
             self._write(segment.name, msgpack.encode(content))
             previous = content.last
         return previous
 
     def add_snapshot(
         self,
-        history: str,
+        timeline: str,
         manifest: Manifest,
         read: ReadFile,
         *,
@@ -160,25 +160,25 @@ class ClusterArchive:
             for file in manifest.files:
                 on_bytes(done_bytes, manifest.size_bytes)
                 done_bytes += file.size_bytes
-                lacking = {}
+                to_upload = {}
                 for offset, name in _parts_of(file, tag).items():
                     keep_alive()
                     if name not in stored or self.fault_of_part(name):
-                        lacking[offset] = name
-                if not lacking:
+                        to_upload[offset] = name
+                if not to_upload:
                     continue
                 with TemporaryDirectory(prefix="raftkv-") as scratch:
                     path = Path(scratch, file.name)
                     _download(file, read_locked, path)
                     with open(path, "rb") as copy:
-                        for offset, name in lacking.items():
+                        for offset, name in to_upload.items():
                             keep_alive()
                             copy.seek(offset)
                             self._write(name, self._keys.encrypt(copy.read(PART_BYTES)))
                             new_bytes += copy.tell() - offset
             on_bytes(done_bytes, manifest.size_bytes)
             lock.renew()
-            snapshot = StoredSnapshot(history, Position.of(manifest), self.now_ms())
+            snapshot = StoredSnapshot(timeline, Position.of(manifest), self.now_ms())
             self._write(snapshot.name, msgpack.encode(_SnapshotContent(manifest.encode(), node_id, tag)))
             if not self.stored_parts().issuperset(self.parts_of(snapshot)):
                 self.store.delete([f"{self.info.cluster_id}/{snapshot.name}"])
@@ -225,9 +225,9 @@ class ClusterArchive:
         if digest.digest() != file.digest:
             raise ArchiveCorrupted(f"{self.url}/files/{file.digest.hex()}-* is corrupt: digest mismatch")
 
-    def entries(self, history: History, after: Position, last: Position) -> Iterator[Entry]:
+    def entries(self, timeline: Timeline, after: Position, last: Position) -> Iterator[Entry]:
         """Yield the entries that follow `after`, up to `last`, and check that they form one chain."""
-        segments = takewhile(lambda each: each.first_index <= last.index, history.chain(after.index))
+        segments = takewhile(lambda each: each.first_index <= last.index, timeline.chain(after.index))
         with closing(self._prefetch(segments)) as fetched:
             while after.index < last.index:
                 segment, request = next(fetched)
@@ -238,7 +238,7 @@ class ClusterArchive:
                     content.check_has(last, url)
                 for entry in content.entries(segment, self._keys, url):
                     if entry.index == after.index and not after.is_at(entry):
-                        raise HistoryMismatch(f"{url} belongs to a different timeline: {after} differs")
+                        raise TimelineMismatch(f"{url} belongs to a different timeline: {after} differs")
                     if after.index < entry.index <= last.index:
                         yield entry
                 after = content.last
@@ -258,37 +258,39 @@ class ClusterArchive:
                 pending.append((segment, pool.submit(self.content_of, segment)))
             yield from pending
 
-    def locate(self, target: Target) -> Moment:
+    def locate(self, target: RestoreTarget) -> RestorePoint:
         """Resolve `target` to a unique restore point, or raise NotRestorable. No secret key is needed.
 
         A time selects the last entry at or before it, and must fall within a recovery window.
         """
-        histories = self.histories()
-        periods = [(history, period) for history in histories for period in history.periods]
-        if not periods:
+        timelines = self.timelines()
+        windows = [(timeline, window) for timeline in timelines for window in timeline.windows]
+        if not windows:
             raise NotRestorable(f"{self.url} has no complete snapshot")
-        if target == Target():
-            newest = newest_history(histories)
-            assert newest is not None, "recovery window without a timeline"
-            target = Target(index=newest.end.index)
-            found = [(each, period) for each, period in periods if period.last == newest.end]
+        if target == RestoreTarget():
+            latest = latest_timeline(timelines)
+            assert latest is not None, "recovery window without a timeline"
+            target = RestoreTarget(index=latest.end.index)
+            found = [(each, window) for each, window in windows if window.last == latest.end]
         else:
-            found = [(each, period) for each, period in periods if period.has(target)]
+            found = [(each, window) for each, window in windows if window.has(target)]
         if not found:
-            raise NotRestorable(f"{self.url}: cannot restore to {target}: {_why_not(target, histories)}")
-        places = {self._position_in(history, period, target): (history, period) for history, period in found}
+            raise NotRestorable(f"{self.url}: cannot restore to {target}: {_why_not(target, timelines)}")
+        places = {
+            self._position_in(timeline, window, target): (timeline, window) for timeline, window in found
+        }
         if target.time_ms is not None:
             # Several windows may contain this time. Drop the candidates that are equivalent to the
             # latest one. If more than one remains, the time is ambiguous.
             best = max(places, key=lambda each: (each.time_ms, each.index))
             if best.time_ms == 0:
                 raise NotRestorable(f"{self.url}: cannot restore to {target}: it precedes the first write")
-            for position, (history, _) in list(places.items()):
+            for position, (timeline, _) in list(places.items()):
                 # A window may end between two entries with the same timestamp.
-                is_cut_short = position.time_ms == best.time_ms and history is not places[best][0]
+                is_cut_short = position.time_ms == best.time_ms and timeline is not places[best][0]
                 # Reverted volumes keep their old time until the next write, so this hides no lost write.
-                has_no_write_yet = position.time_ms == history.snapshots[0].position.time_ms
-                if is_cut_short or (has_no_write_yet and history.name > places[best][0].name):
+                has_no_write_yet = position.time_ms == timeline.snapshots[0].position.time_ms
+                if is_cut_short or (has_no_write_yet and timeline.name > places[best][0].name):
                     del places[position]
         if len(places) > 1 and not target.occurrence:
             advice = "a time" if target.index else f"an entry index, first:{target} or last:{target}"
@@ -298,37 +300,37 @@ class ClusterArchive:
             )
         ordered = sorted(places, key=lambda each: (reverts_in(places[each][0].name), each.index))
         position = ordered[0 if target.occurrence == "first" else -1]
-        history, _ = places[position]
-        snapshot = self._base_of(history, position.index)
+        timeline, _ = places[position]
+        snapshot = self._base_of(timeline, position.index)
         if snapshot.position.index == position.index and snapshot.position != position:
-            raise HistoryMismatch(f"{self.url}/{snapshot.name} belongs to a different timeline than its log")
+            raise TimelineMismatch(f"{self.url}/{snapshot.name} belongs to a different timeline than its log")
         manifest, content = self._read_snapshot(snapshot)
-        is_last = all(period.last.index <= position.index for _, period in found)
-        return Moment(self, history, position, manifest, content.key_tag, is_last)
+        is_last = all(window.last.index <= position.index for _, window in found)
+        return RestorePoint(self, timeline, position, manifest, content.key_tag, is_last)
 
-    def _base_of(self, history: History, index: int) -> StoredSnapshot:
+    def _base_of(self, timeline: Timeline, index: int) -> StoredSnapshot:
         """Return the latest complete snapshot from which the log can be replayed up to `index`.
 
         If there is none, fall back to the latest snapshot at or before `index`.
         """
-        snapshots = history.snapshots_until(index)[::-1]
+        snapshots = timeline.snapshots_until(index)[::-1]
         stored = self.stored_parts()
-        connected = takewhile(lambda each: history.reach_from(each) >= index, snapshots)
+        connected = takewhile(lambda each: timeline.reach_from(each) >= index, snapshots)
         return next((each for each in connected if not self.missing_from(each, stored)), snapshots[0])
 
-    def _position_in(self, history: History, period: Period, target: Target) -> Position:
+    def _position_in(self, timeline: Timeline, window: RecoveryWindow, target: RestoreTarget) -> Position:
         """Return the last position in a recovery window that is at or before `target`."""
 
         def fits(position: Position) -> bool:
-            is_inside = period.first.index <= position.index <= period.last.index
+            is_inside = window.first.index <= position.index <= window.last.index
             return is_inside and target.distance_to(position.point) <= 0
 
-        positions = [each.position for each in history.snapshots if fits(each.position)]
+        positions = [each.position for each in timeline.snapshots if fits(each.position)]
         if positions and positions[-1].index == target.index:
             return positions[-1]
         last = None
-        for segment in history.chain(positions[-1].index if positions else period.first.index - 1):
-            if segment.first_index > period.last.index or target.distance_to(segment.first) > 0:
+        for segment in timeline.chain(positions[-1].index if positions else window.first.index - 1):
+            if segment.first_index > window.last.index or target.distance_to(segment.first) > 0:
                 break
             last = segment
         if last is not None:
@@ -348,24 +350,24 @@ class ClusterArchive:
             return str(fault)
         return f"{self.url}/{min(missing)} is missing" if missing else None
 
-    def check_complete(self, history_name: str, last_index: int, first_index: int = 0) -> int:
+    def check_complete(self, timeline_name: str, last_index: int, first_index: int = 0) -> int:
         """Raise ArchiveCorrupted if a timeline's latest snapshot or its log up to `last_index` is incomplete.
 
         Only segments starting at `first_index` are listed. Return the `first_index` for the next check, so
         that the cost does not grow with the retention period.
         """
-        directory = f"{self.info.cluster_id}/histories/{history_name}"
+        directory = f"{self.info.cluster_id}/histories/{timeline_name}"
         names = [f"snapshots/{name}" for name in self.store.names(f"{directory}/snapshots")]
         names += (f"log/{name}" for name in self.store.names(f"{directory}/log", after=f"{first_index:016}"))
-        history = newest_history(histories_of(f"{history_name}/{name}" for name in names))
-        if history is None or not history.snapshots:
+        timeline = latest_timeline(timelines_of(f"{timeline_name}/{name}" for name in names))
+        if timeline is None or not timeline.snapshots:
             raise ArchiveCorrupted(f"{self.store.url}/{directory}: all snapshots are missing")
-        snapshot = history.snapshots[-1]
+        snapshot = timeline.snapshots[-1]
         if fault := self.missing_from(snapshot, self.stored_parts()):
             raise ArchiveCorrupted(fault)
-        if (reached := history.reach_from(snapshot)) < last_index:
+        if (reached := timeline.reach_from(snapshot)) < last_index:
             raise ArchiveCorrupted(f"{self.store.url}/{directory}/log: entry {reached + 1} is missing")
-        return next((each.first_index for each in history.chain(snapshot.position.index)), first_index)
+        return next((each.first_index for each in timeline.chain(snapshot.position.index)), first_index)
 
     def fault_of_part(self, name: str) -> str | None:
         """Read back a stored file part. Return an error message if it is corrupt or missing, else None."""
@@ -375,50 +377,50 @@ class ClusterArchive:
             return str(fault)
         return None
 
-    def check_continued(self, history: History, snapshot: StoredSnapshot) -> None:
+    def check_continued(self, timeline: Timeline, snapshot: StoredSnapshot) -> None:
         """Raise ArchiveCorrupted if the segment that follows a snapshot cannot be replayed on top of it."""
-        if segment := next(history.chain(snapshot.position.index), None):
+        if segment := next(timeline.chain(snapshot.position.index), None):
             self.content_of(segment).check_has(snapshot.position, f"{self.url}/{segment.name}")
 
     def faults(self, on_bytes: OnBytes = lambda _done, _total: None) -> Iterator[str]:
         """Read all snapshots and segments. Yield a message for each corrupt, missing or mismatched one."""
-        found = list(self._faults_in(self.histories(), on_bytes))
+        found = list(self._faults_in(self.timelines(), on_bytes))
         # Ignore snapshots that were pruned concurrently. Pruning deletes the manifest first.
-        remaining = {each for history in self.histories() for each in history.snapshots} if found else set()
+        remaining = {each for timeline in self.timelines() for each in timeline.snapshots} if found else set()
         return (text for text, affected in found if remaining.intersection(affected))
 
     def _faults_in(
-        self, histories: list[History], on_bytes: OnBytes
+        self, timelines: list[Timeline], on_bytes: OnBytes
     ) -> Iterator[tuple[str, list[StoredSnapshot]]]:
         """Yield a message for each corrupt or missing object, along with the snapshots that it affects."""
         parts: dict[str, int] = {}
         users = defaultdict(list)
-        for history in histories:
-            for snapshot in history.snapshots:
+        for timeline in timelines:
+            for snapshot in timeline.snapshots:
                 try:
                     for name, size_bytes in self.parts_of(snapshot).items():
                         parts[name] = size_bytes
                         users[name].append(snapshot)
-                    self.check_continued(history, snapshot)
+                    self.check_continued(timeline, snapshot)
                 except ArchiveCorrupted as fault:
                     yield str(fault), [snapshot]
         done_bytes = 0
         total_bytes = sum(parts.values())
-        total_bytes += sum(segment.size_bytes for history in histories for segment in history.segments())
+        total_bytes += sum(segment.size_bytes for timeline in timelines for segment in timeline.segments())
         for name, size_bytes in parts.items():
             if text := self.fault_of_part(name):
                 yield text, users[name]
             done_bytes += size_bytes
             on_bytes(done_bytes, total_bytes)
-        for history in histories:
-            index = history.snapshots[0].position.index if history.snapshots else history.end.index
+        for timeline in timelines:
+            index = timeline.snapshots[0].position.index if timeline.snapshots else timeline.end.index
             last = None
-            for segment, request in self._prefetch(history.segments()):
+            for segment, request in self._prefetch(timeline.segments()):
                 if segment.first_index > index + 1:
                     missing = f"entries {index + 1} to {segment.first_index - 1} are missing"
                     yield (
-                        f"{self.url}/histories/{history.name}/log: {missing}",
-                        history.snapshots_until(index),
+                        f"{self.url}/histories/{timeline.name}/log: {missing}",
+                        timeline.snapshots_until(index),
                     )
                 index = max(index, segment.last_index)
                 try:
@@ -428,7 +430,7 @@ class ClusterArchive:
                     if segment.last_index == index:
                         last = content.last
                 except ArchiveCorrupted as fault:
-                    yield str(fault), history.snapshots_until(segment.last_index)
+                    yield str(fault), timeline.snapshots_until(segment.last_index)
                 done_bytes += segment.size_bytes
                 on_bytes(done_bytes, total_bytes)
 
@@ -461,11 +463,11 @@ class ClusterArchive:
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class RestorePoint:
     """A restorable state: a base snapshot, plus the log entries to replay on it up to `position`."""
 
     cluster: ClusterArchive
-    history: History
+    timeline: Timeline
     position: Position
     manifest: Manifest
     key_tag: str
@@ -485,7 +487,7 @@ class Moment:
 
     def entries(self) -> Iterator[Entry]:
         """Yield the entries after the snapshot, up to `position`. Raises ArchiveError."""
-        return self.cluster.entries(self.history, Position.of(self.manifest), self.position)
+        return self.cluster.entries(self.timeline, Position.of(self.manifest), self.position)
 
 
 def _parts_of(file: SnapshotFile, key_tag: str) -> dict[int, str]:
@@ -515,9 +517,9 @@ def _download(file: SnapshotFile, read: ReadFile, path: Path) -> None:
         raise
 
 
-def _why_not(target: Target, histories: list[History]) -> str:
+def _why_not(target: RestoreTarget, timelines: list[Timeline]) -> str:
     """Return a message that explains why `target` is not restorable and gives the nearest restore points."""
-    ends = [end for history in histories for each in history.periods for end in (each.first, each.last)]
+    ends = [end for timeline in timelines for each in timeline.windows for end in (each.first, each.last)]
     ends.sort(key=lambda end: (target.distance_to(end), end.index))
     before = [end for end in ends if target.distance_to(end) < 0][-1:]
     after = [end for end in ends if target.distance_to(end) >= 0][:1]
@@ -525,7 +527,7 @@ def _why_not(target: Target, histories: list[History]) -> str:
         return f"it was pruned or predates the first backup; the earliest restore point is {after[0]}"
     if after:
         return f"it falls in a gap; the nearest restore points are {before[0]} and {after[0]}"
-    if any(target.distance_to(history.end) >= 0 for history in histories):
+    if any(target.distance_to(timeline.end) >= 0 for timeline in timelines):
         return (
             "an earlier segment or snapshot is missing or incomplete; the nearest restore point is"
             f" {before[0]}, which you can select with --at"

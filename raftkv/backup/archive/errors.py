@@ -36,7 +36,7 @@ class ObjectMissing(ArchiveCorrupted):
         super().__init__(f"{url} is missing")
 
 
-class HistoryMismatch(ArchiveCorrupted):
+class TimelineMismatch(ArchiveCorrupted):
     """Log entries belong to a different timeline than the preceding entry or snapshot."""
 
 

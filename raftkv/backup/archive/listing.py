@@ -8,7 +8,7 @@ from itertools import pairwise
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.cluster import ClusterArchive
 from raftkv.backup.archive.errors import ArchiveCorrupted, NotRestorable
-from raftkv.backup.archive.history import History, Period, Point, format_time
+from raftkv.backup.archive.timeline import Point, RecoveryWindow, Timeline, format_time
 
 
 def list_archive(archive: Archive) -> Iterator[str]:
@@ -29,46 +29,48 @@ def list_archive(archive: Archive) -> Iterator[str]:
 
 
 def _lines_of(cluster: ClusterArchive) -> Iterator[str]:
-    histories = cluster.histories()
-    if not histories:
+    timelines = cluster.timelines()
+    if not timelines:
         yield "no complete snapshot"
     reached: Point | None = None
     stored = cluster.stored_parts()
-    for history in histories:
+    for timeline in timelines:
         complete = []
-        for snapshot in history.snapshots:
+        for snapshot in timeline.snapshots:
             if fault := cluster.missing_from(snapshot, stored):
                 yield f"CORRUPT: the snapshot at {snapshot.position} cannot be restored: {fault}"
             else:
                 complete.append(snapshot)
-        periods = history.periods_from(complete)
-        for period in periods:
-            first = period.first
+        windows = timeline.windows_from(complete)
+        for window in windows:
+            first = window.first
             if reached is not None and first.index > reached.index + 1:
                 yield f"gap: entries {reached.index + 1} to {first.index - 1} cannot be restored"
             elif reached is not None and first.index > reached.index and first.time_ms < reached.time_ms:
                 yield "the clock was set back, so timestamps repeat"
             elif reached is not None and first.index <= reached.index and first.time_ms > reached.time_ms:
                 yield "the cluster was rolled back, so entry indexes repeat"
-            if reached is None or period.last.index > reached.index or period.last.time_ms > reached.time_ms:
-                reached = period.last
-            if first == period.last:
+            if reached is None or window.last.index > reached.index or window.last.time_ms > reached.time_ms:
+                reached = window.last
+            if first == window.last:
                 yield f"restorable at {first}"
             else:
-                yield f"restorable from {first} to {period.last}"
-                yield from (f"  {line}" for _, line in sorted(set(_events_of(cluster, history, period))))
-        if not periods or periods[-1].last != history.end:
-            yield f"gap: the log up to {history.end} follows a missing or incomplete segment or snapshot"
+                yield f"restorable from {first} to {window.last}"
+                yield from (f"  {line}" for _, line in sorted(set(_events_of(cluster, timeline, window))))
+        if not windows or windows[-1].last != timeline.end:
+            yield f"gap: the log up to {timeline.end} follows a missing or incomplete segment or snapshot"
 
 
-def _events_of(cluster: ClusterArchive, history: History, period: Period) -> Iterator[tuple[int, str]]:
+def _events_of(
+    cluster: ClusterArchive, timeline: Timeline, window: RecoveryWindow
+) -> Iterator[tuple[int, str]]:
     """Yield (index, output line) for each snapshot and flush in a window, possibly with duplicates."""
-    indexes = range(period.first.index, period.last.index + 1)
-    for snapshot in history.snapshots:
+    indexes = range(window.first.index, window.last.index + 1)
+    for snapshot in timeline.snapshots:
         if snapshot.position.index in indexes:
             yield snapshot.position.index, f"snapshot at {snapshot.position}"
-    for segment in history.chain(period.first.index):
-        if not segment.has_flush or segment.first_index > period.last.index:
+    for segment in timeline.chain(window.first.index):
+        if not segment.has_flush or segment.first_index > window.last.index:
             continue
         try:
             content = cluster.content_of(segment)

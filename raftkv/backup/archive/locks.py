@@ -16,8 +16,8 @@ from contextlib import suppress
 from typing import Final, Literal
 
 from raftkv.backup.archive.errors import AccessDenied, ArchiveBusy, StoreUnavailable
-from raftkv.backup.archive.history import format_time
 from raftkv.backup.archive.stores import Store
+from raftkv.backup.archive.timeline import format_time
 
 LOCK_MS: Final = 300_000
 _RENEWAL_MS: Final = 30_000

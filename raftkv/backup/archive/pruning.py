@@ -16,8 +16,8 @@ from typing import Final
 
 from raftkv.backup.archive.cluster import ClusterArchive
 from raftkv.backup.archive.errors import ArchiveBusy, ArchiveCorrupted
-from raftkv.backup.archive.history import History, StoredSnapshot, newest_history
 from raftkv.backup.archive.locks import Lock
+from raftkv.backup.archive.timeline import StoredSnapshot, Timeline, latest_timeline
 
 _PART: Final = re.compile(r"files/[0-9a-f]{32}-\w+-\d+")
 _NAMES_PER_REQUEST: Final = 500
@@ -33,44 +33,44 @@ class Pruned:
     faults: list[str] = field(default_factory=list)
 
 
-def prune(cluster: ClusterArchive, keep_ms: int, *, now_ms: int) -> Pruned:
-    """Delete objects that no restore point within the last `keep_ms` needs. Raises ArchiveError.
+def prune(cluster: ClusterArchive, retention_ms: int, *, now_ms: int) -> Pruned:
+    """Delete objects that no restore point within the last `retention_ms` needs. Raises ArchiveError.
 
     Age is measured from the latest restorable entry, or from `now_ms` if that is earlier, so that neither a
     backup outage nor a single wrong clock makes backups expire early.
     """
     pruned = Pruned()
-    histories = cluster.histories()
-    newest = newest_history([each for each in histories if each.snapshots])
-    if newest is None:
+    timelines = cluster.timelines()
+    latest = latest_timeline([each for each in timelines if each.snapshots])
+    if latest is None:
         return pruned
-    cutoff_ms = min(newest.periods[-1].last.time_ms, now_ms) - keep_ms
+    cutoff_ms = min(latest.windows[-1].last.time_ms, now_ms) - retention_ms
     ended = [
-        history
-        for history in histories
-        if history is not newest
-        and all(end.time_ms <= cutoff_ms for end in (history.end, *(each.last for each in history.periods)))
+        timeline
+        for timeline in timelines
+        if timeline is not latest
+        and all(end.time_ms <= cutoff_ms for end in (timeline.end, *(each.last for each in timeline.windows)))
     ]
     # Process the latest timeline first, to avoid verifying the base of one that is about to be deleted.
-    remaining = sorted(histories, key=lambda each: (each.end.time_ms, each.end.index, each.name))
+    remaining = sorted(timelines, key=lambda each: (each.end.time_ms, each.end.index, each.name))
     while remaining:
-        history = remaining.pop()
-        for base in reversed(_old_snapshots(history, cutoff_ms, now_ms)):
+        timeline = remaining.pop()
+        for base in reversed(_old_snapshots(timeline, cutoff_ms, now_ms)):
             index = base.position.index
-            outdated = [
+            obsolete = [
                 each for each in remaining if each in ended and each.end.time_ms <= base.position.time_ms
             ]
-            snapshots = history.snapshots[: history.snapshots.index(base)]
-            if not (outdated or snapshots or any(each.last_index < index for each in history.segments())):
+            snapshots = timeline.snapshots[: timeline.snapshots.index(base)]
+            if not (obsolete or snapshots or any(each.last_index < index for each in timeline.segments())):
                 break
-            if fault := _fault_of(cluster, history, base):
+            if fault := _fault_of(cluster, timeline, base):
                 pruned.faults.append(fault)
                 continue
-            snapshots += [snapshot for each in outdated for snapshot in each.snapshots]
+            snapshots += [snapshot for each in obsolete for snapshot in each.snapshots]
             pruned.snapshots_count += _delete(cluster, (each.name for each in snapshots))
-            segments = (each.name for each in history.segments() if each.last_index < index)
+            segments = (each.name for each in timeline.segments() if each.last_index < index)
             pruned.segments_count += _delete(cluster, segments)
-            for other in outdated:
+            for other in obsolete:
                 pruned.segments_count += _delete(cluster, (each.name for each in other.segments()))
                 remaining.remove(other)
             break
@@ -82,19 +82,19 @@ def prune(cluster: ClusterArchive, keep_ms: int, *, now_ms: int) -> Pruned:
     return pruned
 
 
-def _old_snapshots(history: History, cutoff_ms: int, now_ms: int) -> list[StoredSnapshot]:
+def _old_snapshots(timeline: Timeline, cutoff_ms: int, now_ms: int) -> list[StoredSnapshot]:
     """Return the snapshots up to `cutoff_ms`, which are the candidates for the timeline's base.
 
     A snapshot that follows a recent one is excluded, because its timestamp only makes it look old.
     """
-    past = (each for each in history.snapshots if each.position.time_ms <= now_ms)
+    past = (each for each in timeline.snapshots if each.position.time_ms <= now_ms)
     return list(takewhile(lambda each: each.position.time_ms <= cutoff_ms, past))
 
 
-def _fault_of(cluster: ClusterArchive, history: History, snapshot: StoredSnapshot) -> str | None:
+def _fault_of(cluster: ClusterArchive, timeline: Timeline, snapshot: StoredSnapshot) -> str | None:
     """Read a snapshot back, and return a message for the first corruption found. None if it is intact."""
     try:
-        cluster.check_continued(history, snapshot)
+        cluster.check_continued(timeline, snapshot)
         return next(filter(None, map(cluster.fault_of_part, cluster.parts_of(snapshot))), None)
     except ArchiveCorrupted as fault:
         return str(fault)
@@ -105,7 +105,7 @@ def _delete_unused_parts(cluster: ClusterArchive) -> int:
     seen: set[StoredSnapshot] = set()
 
     def keep_used() -> None:
-        for snapshot in {each for history in cluster.histories() for each in history.snapshots} - seen:
+        for snapshot in {each for timeline in cluster.timelines() for each in timeline.snapshots} - seen:
             unused.difference_update(cluster.parts_of(snapshot))
             seen.add(snapshot)
 

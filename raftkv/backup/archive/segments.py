@@ -8,9 +8,9 @@ from typing import Final
 
 from msgspec import DecodeError, Struct, msgpack
 
-from raftkv.backup.archive.errors import ArchiveCorrupted, HistoryMismatch
-from raftkv.backup.archive.history import Position, Segment, checksum_of
+from raftkv.backup.archive.errors import ArchiveCorrupted, TimelineMismatch
 from raftkv.backup.archive.objects import Keys
+from raftkv.backup.archive.timeline import Position, Segment, checksum_of
 from raftkv.engine.config.settings import ENTRY_BYTES_MAX
 from raftkv.engine.group.batch import decode_payload
 from raftkv.raft.codec import decode_entry, encode_entry
@@ -44,9 +44,9 @@ class Content(Struct):
         return [*found, self.last]
 
     def check_has(self, position: Position, url: str) -> None:
-        """Raise HistoryMismatch unless `position` matches `previous` or an entry in this segment."""
+        """Raise TimelineMismatch unless `position` matches `previous` or an entry in this segment."""
         if not (position.matches(self.previous) or any(map(position.matches, self.positions()))):
-            raise HistoryMismatch(
+            raise TimelineMismatch(
                 f"{url} belongs to a different timeline: it does not follow {position}, term {position.term}"
             )
 
@@ -64,22 +64,22 @@ class Content(Struct):
 
 
 def make_segments(
-    history: str, previous: Position, entries: Sequence[Entry], keys: Keys
+    timeline: str, previous: Position, entries: Sequence[Entry], keys: Keys
 ) -> Iterator[tuple[Segment, Content]]:
-    """Pack `entries`, which must follow `previous`, into segments. Raises HistoryMismatch, CorruptEntry."""
+    """Pack `entries`, which must follow `previous`, into segments. Raises TimelineMismatch, CorruptEntry."""
     content = Content(previous, previous)
     encoded: list[bytes] = []
     size_bytes = 0
     for entry in entries:
         before = content.last
         if entry.index != before.index + 1 or entry.term < before.term:
-            raise HistoryMismatch(
+            raise TimelineMismatch(
                 f"entry {entry.index} of term {entry.term} does not follow {before} of term {before.term}"
             )
         payload = decode_payload(entry.payload) if entry.kind is COMMAND else None
         time_ms = before.time_ms if payload is None else payload.time_ms
         if encoded and (time_ms < before.time_ms or size_bytes >= FULL_SEGMENT_BYTES):
-            yield _finish(history, content, encoded, keys)
+            yield _finish(timeline, content, encoded, keys)
             content = Content(before, before)
             encoded = []
             size_bytes = 0
@@ -90,16 +90,16 @@ def make_segments(
         if payload is not None and payload.changes.has_cleared:
             content.flushes.append(entry.index)
     if encoded:
-        yield _finish(history, content, encoded, keys)
+        yield _finish(timeline, content, encoded, keys)
 
 
-def _finish(history: str, content: Content, encoded: list[bytes], keys: Keys) -> tuple[Segment, Content]:
+def _finish(timeline: str, content: Content, encoded: list[bytes], keys: Keys) -> tuple[Segment, Content]:
     data = msgpack.encode(encoded)
     content.key_tag = keys.tag
     content.data = keys.encrypt(zlib.compress(data, 1))
     _, elapsed_ms = content.steps[0]
     segment = Segment(
-        history,
+        timeline,
         first_index=content.previous.index + 1,
         last_index=content.last.index,
         first_ms=content.previous.time_ms + elapsed_ms,

@@ -263,8 +263,8 @@ class Bucket:
 def _reason_of(error: Exception) -> str:
     """Format an obstore error as one line, without its debug output or the server's XML."""
     text, _, details = str(error).partition("Debug source:")
-    if answer := re.search(r"<Code>(.*?)</Code>\s*<Message>([^<\n]*)", text):
-        return f"{answer[1]}: {answer[2].rstrip('.')}"
+    if response := re.search(r"<Code>(.*?)</Code>\s*<Message>([^<\n]*)", text):
+        return f"{response[1]}: {response[2].rstrip('.')}"
     text = re.sub(r"\?\S+|, max_retries.*? - ", " ", text)  # a query may hold a token
     causes = re.findall(r'(?:message|error): "(.*)"', details)
     return ": ".join([" ".join(text.split()), *causes[-1:]])

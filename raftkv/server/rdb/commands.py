@@ -56,8 +56,8 @@ from raftkv.server.rdb.encoding import (
 )
 
 #: Descriptions of the RDB types that raftkv does not support, for the error message.
-_LACKING_OF_BOTH: Final[dict[int, str]] = {RdbType.MODULE_VALUE_BETA: "a module value"}
-_LACKING_OF_REDIS: Final = _LACKING_OF_BOTH | {RdbType.ARRAY: "an array"}
+_UNSUPPORTED_TYPES: Final[dict[int, str]] = {RdbType.MODULE_VALUE_BETA: "a module value"}
+_UNSUPPORTED_REDIS_TYPES: Final = _UNSUPPORTED_TYPES | {RdbType.ARRAY: "an array"}
 #: Collection classes by type byte.
 _CLASSES: Final[dict[int, type[Collection]]] = {
     layout.LIST: List,
@@ -323,8 +323,8 @@ def _read_type(reader: PayloadReader) -> int:
     """Read and return a payload's RDB type. Raises CommandError if raftkv does not support the type."""
     code = reader.integer(1)
     is_valkey = reader.version >= VALKEY_9
-    if lacking := (_LACKING_OF_BOTH if is_valkey else _LACKING_OF_REDIS).get(code):
-        raise _cannot_restore(lacking)
+    if unsupported := (_UNSUPPORTED_TYPES if is_valkey else _UNSUPPORTED_REDIS_TYPES).get(code):
+        raise _cannot_restore(unsupported)
     own_types = {RdbType.VALKEY_EXPIRING_HASH} if is_valkey else REDIS_EXPIRING_TYPES | STREAM_TYPES
     if code > RdbType.STREAM_7_2 and code not in own_types:
         raise _cannot_restore(f"type {code} of RDB version {reader.version}")

@@ -20,7 +20,7 @@ from raftkv.server.core.resp.replies import Error, encode
 from raftkv.server.rdb.file_writer import ExportProgress, write_rdb
 
 
-def write_answer(checkpoint: Path, form: str, out: BinaryIO) -> None:
+def write_sync_reply(checkpoint: Path, form: str, out: BinaryIO) -> None:
     """Write the SYNC reply, an RDB export of the RocksDB `checkpoint`, to `out`.
 
     `form` is "keys" or "functions". Raises StorageFailure if the checkpoint can't be read, after writing an
@@ -29,15 +29,15 @@ def write_answer(checkpoint: Path, form: str, out: BinaryIO) -> None:
     mark = secrets.token_hex(20).encode()
     has_begun = False
 
-    def on_part(part: bytes, _progress: ExportProgress) -> None:
+    def on_chunk(chunk: bytes, _progress: ExportProgress) -> None:
         nonlocal has_begun
         if not has_begun:
             out.write(b"$EOF:%b\r\n" % mark)
         has_begun = True
-        out.write(part)
+        out.write(chunk)
 
     try:
-        write_rdb({checkpoint: None}, "redis", on_part, has_keys=form == "keys")
+        write_rdb({checkpoint: None}, "redis", on_chunk, has_keys=form == "keys")
     except StorageFailure as failure:
         if not has_begun:
             out.write(encode(Error(f"ERR {failure}"), 2))
@@ -49,4 +49,4 @@ if __name__ == "__main__":
     # Exit silently if the node closes the pipe or is stopped from a terminal.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    write_answer(Path(sys.argv[1]), sys.argv[2], sys.stdout.buffer)
+    write_sync_reply(Path(sys.argv[1]), sys.argv[2], sys.stdout.buffer)

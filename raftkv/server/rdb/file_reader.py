@@ -75,7 +75,7 @@ _ADDING: Final = {
     layout.SORTED_SET: b"ZADD",
 }
 #: By opcode: how many length-encoded numbers follow it. The import skips these records.
-_LENGTHS_OF_NOTES: Final[dict[int, int]] = {Opcode.IDLE_TIME: 1, Opcode.DB_SIZES: 2, Opcode.SLOT_SIZES: 3}
+_METADATA_LENGTHS: Final[dict[int, int]] = {Opcode.IDLE_TIME: 1, Opcode.DB_SIZES: 2, Opcode.SLOT_SIZES: 3}
 #: The encoded prefix of an empty stream: no listpacks, and eight zero counters.
 _EMPTY_STREAM: Final = bytes(9)
 
@@ -222,7 +222,7 @@ class RdbReader(RdbDecoder):
                     offset = self._pos
                     expires_ms = None
                 else:
-                    self._skip_note(code)
+                    self._skip_metadata(code)
         except CommandError:
             raise self._corruption() from None
         if self.version >= _FIRST_VERSION_WITH_CHECKSUM:
@@ -232,10 +232,10 @@ class RdbReader(RdbDecoder):
                 "unexpected trailing data, possibly an append-only file; create an RDB file with SAVE"
             )
 
-    def _skip_note(self, code: int) -> None:
+    def _skip_metadata(self, code: int) -> None:
         if code == Opcode.FREQUENCY:
             self.take(1)
-        elif count := _LENGTHS_OF_NOTES.get(code):
+        elif count := _METADATA_LENGTHS.get(code):
             self._lengths(count)
         elif code == Opcode.PROPERTY:
             self._skip_string()

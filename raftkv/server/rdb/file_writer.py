@@ -40,10 +40,10 @@ from raftkv.server.scripting.stored_functions import all_libraries
 #: The server that will load the file. "both" rejects data that the servers encode differently.
 Loader = Literal["both", "redis", "valkey", "redis-before-8.8", "valkey-before-9.1"]
 
-_PART_BYTES: Final = 256 << 10
+_CHUNK_BYTES: Final = 256 << 10
 _CACHE_BYTES: Final = 8 << 20
 #: Progress is also reported each time this many non-matching keys have been skipped.
-_SKIPPED_PER_PART: Final = 10_000
+_SKIPPED_PER_REPORT: Final = 10_000
 
 
 class ExportRefused(Exception):
@@ -63,25 +63,25 @@ class ExportProgress:
 
 
 #: A callback that gets the next bytes of the RDB file, and the progress. It may raise OSError.
-OnPart = Callable[[bytes, ExportProgress], None]
+OnChunk = Callable[[bytes, ExportProgress], None]
 
 
 def write_rdb(
     states: Mapping[Path, SlotRanges | None],
     loader: Loader,
-    on_part: OnPart,
+    on_chunk: OnChunk,
     *,
     has_keys: bool = True,
     pattern: re.Pattern[bytes] | None = None,
 ) -> ExportProgress:
-    """Encode closed RocksDB states as one RDB file, and pass it to `on_part` in chunks. Return the totals.
+    """Encode closed RocksDB states as one RDB file, and pass it to `on_chunk` in chunks. Return the totals.
 
     `states` maps each shard's directory to the slots to export, or to None for the slots that the shard
     serves. `loader` is the kind of server that will load the file. The file contains the function libraries
     and, with `has_keys`, the keys. With `pattern`, only fully matching keys are written. Creates a temporary
     directory inside each state.
 
-    Raises ExportRefused (possibly after some chunks), StorageFailure, and any OSError from `on_part`.
+    Raises ExportRefused (possibly after some chunks), StorageFailure, and any OSError from `on_chunk`.
     """
     # The header depends on all shards. They are opened one at a time, to bound memory and open files.
     counts: list[layout.KeyCount] = []
@@ -102,10 +102,10 @@ def write_rdb(
     )
     checksum = bytes(8)
 
-    def emit(part: bytes) -> None:
+    def emit(chunk: bytes) -> None:
         nonlocal checksum
-        checksum = checksum_of(part, checksum)
-        on_part(part, progress)
+        checksum = checksum_of(chunk, checksum)
+        on_chunk(chunk, progress)
 
     for pos, (path, slots) in enumerate(states.items()):
         with _opened(path) as keyspace:
@@ -117,7 +117,7 @@ def write_rdb(
                 writer.write_databases(slots, pattern, has_sizes=pos == 0)
             writer.flush()
     emit(Opcode.END.to_bytes())
-    on_part(checksum, progress)
+    on_chunk(checksum, progress)
     return progress
 
 
@@ -198,7 +198,7 @@ class _ShardWriter(PayloadWriter):
             self._key = layout.key_of(row_key)
             if pattern is not None and not pattern.fullmatch(self._key):
                 self._progress.total_count -= 1
-                if self._progress.total_count % _SKIPPED_PER_PART == 0:
+                if self._progress.total_count % _SKIPPED_PER_REPORT == 0:
                     self.flush()
                 continue
             kind, expires_ms, _ = layout.unpack_value(row)
@@ -222,11 +222,11 @@ class _ShardWriter(PayloadWriter):
         return "before" in self._loader
 
     def put(self, data: bytes | bytearray) -> None:
-        if len(self.data) + len(data) < _PART_BYTES:
+        if len(self.data) + len(data) < _CHUNK_BYTES:
             self.data += data
             return
-        for first in range(0, len(data), _PART_BYTES):
-            self.data += data[first : first + _PART_BYTES]
+        for first in range(0, len(data), _CHUNK_BYTES):
+            self.data += data[first : first + _CHUNK_BYTES]
             self.flush()
 
     def flush(self) -> None:

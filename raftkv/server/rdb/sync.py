@@ -74,14 +74,14 @@ async def on_sync(exports: Exports, session: Session, _args: list[bytes]) -> Rep
         try:
             with exports.running(session.rdb_form) as pipe:
                 log.info("started RDB export for client %s", session.connection.address)
-                await _pass_on(task, pipe)
+                await _stream_export(task, pipe)
         except OSError as failure:
             return Error(f"ERR failed to start the export: {failure.strerror}")
     session.close()
     return Encoded(b"")
 
 
-async def _pass_on(task: Task, pipe: int) -> None:
+async def _stream_export(task: Task, pipe: int) -> None:
     """Stream an export from `pipe` to the client, until EOF or until the client disconnects or stalls."""
     context = task.context
     session = task.session

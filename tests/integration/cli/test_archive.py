@@ -30,7 +30,7 @@ def test_archive_works_in_a_bucket_and_explains_its_failures(
         assert sample.fill(10, 20, 30).prune(0) == Pruned(2, 1, 2)
         assert sample.restore(time_ms=355) == state(30, 35)
         huge = os.urandom(17 << 20)  # needs a multipart upload
-        sample.begin_history()
+        sample.begin_timeline()
         sample.snapshot(50, data=huge)
         sample.log(51, 51, value=huge)
         assert sample.restore() == (huge, state(50, 51, value=huge)[1])

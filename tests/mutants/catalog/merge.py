@@ -27,7 +27,7 @@ MUTANTS = [
     ),
     Mutant(
         "temporary_name_does_not_count_parts",
-        edited(merge._parts_of, "parts_count += 1", "parts_count = 1"),
+        edited(merge._chunks_of, "chunks_count += 1", "chunks_count = 1"),
         killed_by=f"{_TESTS}::test_a_part_whose_reply_is_lost_is_not_added_twice[4]",
     ),
     Mutant(
@@ -42,7 +42,7 @@ MUTANTS = [
     ),
     Mutant(
         "expired_fields_look_like_an_eviction",
-        edited(merge._parts_of, 'part.commands[0][0] == b"HSET"', "False"),
+        edited(merge._chunks_of, 'chunk.commands[0][0] == b"HSET"', "False"),
         killed_by=f"{_TESTS}::test_expired_fields_are_left_out_and_replace_nothing",
     ),
 ]

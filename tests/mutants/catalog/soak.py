@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator, Set
 from dataclasses import replace
 
 from raftkv.backup import replay
-from raftkv.backup.archive.history import Period, Position
-from raftkv.backup.copier import Copier
+from raftkv.backup.archive.timeline import Position, RecoveryWindow
+from raftkv.backup.archiver import Archiver
 from raftkv.engine.group.pending import PendingBatch, Source, WriteQueue
 from raftkv.engine.storage.log.writes import LogWrites
 from raftkv.engine.storage.state.verify import verify_table
@@ -60,7 +60,7 @@ def _rotate_one_batch(queue: WriteQueue) -> None:
 
 
 _WRITE_ORDER = "unit/engine/group/test_time_slices.py::test_the_writes_of_each_client_run_once_and_in_order"
-_REVERTED_DISK = "integration/cli/backup/test_follow.py::test_a_reverted_disk_begins_a_new_history"
+_REVERTED_DISK = "integration/cli/backup/test_follow.py::test_a_reverted_disk_begins_a_new_timeline"
 _CONSISTENCY = "robustness/consistency/test_run.py::test_deposed_leader_serves_no_stale_read"
 _MOVES = "robustness/consistency/test_shards.py::test_writes_during_a_move_reach_the_target"
 _PIPELINES = "robustness/transactions/test_run.py::test_interrupted_pipelines_keep_their_order_without_gaps"
@@ -152,7 +152,7 @@ MUTANTS = [
         ),
     ),
     *_with_soak_tests(
-        Mutant("backup_continues_any_history", returning(Position, "is_at", True), killed_by=_REVERTED_DISK),
+        Mutant("backup_continues_any_timeline", returning(Position, "is_at", True), killed_by=_REVERTED_DISK),
         archive=(f"{_RESTORES}[reverted]", _WRONG_STATE),
     ),
     Mutant(
@@ -164,7 +164,7 @@ MUTANTS = [
         Mutant(
             "archive_ends_with_an_empty_entry",
             edited(
-                Copier._copy_from,
+                Archiver._copy_from,
                 "last.kind is not COMMAND\n        while segment",
                 "False\n        while False",
             ),
@@ -175,8 +175,8 @@ MUTANTS = [
     *_with_soak_tests(
         Mutant(
             "restore_ignores_gaps",
-            replaced(Period, "has", lambda period, target: target.distance_to(period.first) <= 0),
-            killed_by="unit/backup/archive/test_archive.py::test_refusal_names_the_nearest_moments",
+            replaced(RecoveryWindow, "has", lambda window, target: target.distance_to(window.first) <= 0),
+            killed_by="unit/backup/archive/test_archive.py::test_refusal_names_the_nearest_restore_points",
         ),
         archive=(f"{_RESTORES}[gap]", _WRONG_STATE),
     ),

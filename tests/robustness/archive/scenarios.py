@@ -26,32 +26,32 @@ from tests.support.file_corruption import KINDS, corrupt_file
 
 _FAULTS = ("kill leader", "kill all nodes", "kill copier", "second copier", "kill S3", "pause S3")
 _SNAPSHOTS = "--snapshot-every=4s"
-_KEEP_SECONDS = 2
+_RETENTION_SECONDS = 2
 
 
 def faults(stage: Stage) -> None:
     """Nodes, the copier and the S3 server are killed. Every moment must be restorable."""
-    copier = stage.start_copier(_SNAPSHOTS)
-    firsts = stage.wait_until_archived(copier)
+    agent = stage.start_agent(_SNAPSHOTS)
+    firsts = stage.wait_until_archived(agent)
     deadline = time.monotonic() + stage.options.seconds
     with stage.clients.running():
         stage.wait_for_writes()
         while True:
             for fault in stage.source.sample(_FAULTS, len(_FAULTS)):
                 say(f"{time.strftime('%X')} {fault}")
-                copier = _inject(stage, fault, copier)
+                agent = _inject(stage, fault, agent)
                 stage.counts["faults"] += 1
                 stage.wait_for_writes(stage.source.randrange(10, 60))
             # Nodes keep only a tail of the log across a restart, so a copier that never catches up has gaps.
-            lasts = stage.wait_until_archived(copier)
+            lasts = stage.wait_until_archived(agent)
             if time.monotonic() >= deadline:
                 break
     stage.cluster.wait_until_whole()
-    copier.terminate()
+    agent.terminate()
     oracles = stage.stop()
     stage.counts["entries"] = sum(lasts) - sum(firsts)
     if len(oracles) == 1:
-        for _ in range(stage.options.moments):
+        for _ in range(stage.options.restores):
             at, index = oracles[0].draw(stage.source, firsts[0], lasts[0])
             stage.must_restore(at, oracles[0], index)
     else:
@@ -60,9 +60,9 @@ def faults(stage: Stage) -> None:
     stage.start_tool("backup", "verify", stage.url).finish()
 
 
-def _inject(stage: Stage, fault: str, copier: Tool) -> Tool:
+def _inject(stage: Stage, fault: str, agent: Tool) -> Tool:
     """Cause a fault, and end it. Return the copier that runs afterwards."""
-    assert copier.process.poll() is None, f"the copier has ended: {copier.log_path.read_text()}"
+    assert agent.process.poll() is None, f"the copier has ended: {agent.log_path.read_text()}"
     group = stage.source.choice(stage.groups)
     writes_count = stage.source.randrange(10, 120)
     match fault:
@@ -76,15 +76,15 @@ def _inject(stage: Stage, fault: str, copier: Tool) -> Tool:
                 node.kill()
             group.start_and_wait()
         case "kill copier":
-            copier.kill()
+            agent.kill()
             stage.wait_for_writes(writes_count)
-            return stage.start_copier(_SNAPSHOTS)
+            return stage.start_agent(_SNAPSHOTS)
         case "second copier":
-            second = stage.start_copier(_SNAPSHOTS)
+            second = stage.start_agent(_SNAPSHOTS)
             stage.wait_for_writes(2 * writes_count)
             second.kill()
         case "kill S3":
-            stage.wait_until_archived(copier)  # a copier that has never written would exit
+            stage.wait_until_archived(agent)  # a copier that has never written would exit
             stage.s3.pause()  # so that the kill meets open requests
             stage.wait_for_writes(writes_count)
             stage.s3.kill()
@@ -93,10 +93,10 @@ def _inject(stage: Stage, fault: str, copier: Tool) -> Tool:
             stage.s3.pause()
             stage.wait_for_writes(2 * writes_count)
             if stage.source.random() < 0.5:  # the server then stores an object of a dead copier
-                copier.kill()
-                copier = stage.start_copier(_SNAPSHOTS)
+                agent.kill()
+                agent = stage.start_agent(_SNAPSHOTS)
             stage.s3.resume()
-    return copier
+    return agent
 
 
 def _cut_times(stage: Stage, oracles: Sequence[Oracle], firsts: list[int], lasts: list[int]) -> list[int]:
@@ -116,7 +116,7 @@ def _cut_times(stage: Stage, oracles: Sequence[Oracle], firsts: list[int], lasts
         stage.source.randrange(first_ms, end_ms)
         if number % 2
         else stage.source.choice(steps) - stage.source.randrange(2)
-        for number in range(stage.options.moments)
+        for number in range(stage.options.restores)
     ]
 
 
@@ -189,7 +189,7 @@ def reverted(stage: Stage) -> None:
 
         stage.must_restore("latest", kept, last)
         repeated = range(kept_first, shared + 1)
-        for _ in range(stage.options.moments // 4):
+        for _ in range(stage.options.restores // 4):
             for oracle, oldest, newest in ((lost, first, lost_last), (kept, kept_first, last)):
                 at, index = oracle.draw(stage.source, oldest, newest)
                 if at.isdecimal() and index in repeated:
@@ -217,7 +217,7 @@ def gap(stage: Stage) -> None:
     for at in (str(middle), time_text(oracle.entries[middle].time_ms)):
         refusal = stage.restore(at, None)
         assert "gap" in refusal, refusal
-    for _ in range(stage.options.moments):
+    for _ in range(stage.options.restores):
         at, index = oracle.draw(stage.source, first, last)
         refusal = stage.restore(at, (oracle, index))
         assert not refusal or before <= index < after, f"lost moment {at}: {refusal}"
@@ -231,7 +231,7 @@ def corruption(stage: Stage) -> None:
         last = stage.catch_up(*options)
     (oracle,) = stage.stop()
     objects = sorted(path for path in Path(stage.url).rglob("*") if path.is_file())
-    for _ in range(stage.options.moments):
+    for _ in range(stage.options.restores):
         path = stage.source.choice(objects)
         content = path.read_bytes()
         kind = stage.source.choice([*KINDS, "replace"])
@@ -249,14 +249,14 @@ def corruption(stage: Stage) -> None:
 
 def pruning(stage: Stage) -> None:
     """Two copiers add snapshots and prune at once, and are killed. The last seconds must stay restorable."""
-    options = "--snapshot-every=1s", f"--keep={_KEEP_SECONDS}s"
+    options = "--snapshot-every=1s", f"--keep={_RETENTION_SECONDS}s"
     first = stage.catch_up()
     (oldest,) = Path(stage.url).glob("**/snapshots/*")
-    steady = stage.start_copier(*options)
+    steady = stage.start_agent(*options)
     deadline = time.monotonic() + stage.options.seconds
     with stage.clients.running():
         while time.monotonic() < deadline:
-            other = stage.start_copier(*options)
+            other = stage.start_agent(*options)
             stage.wait_for_writes(stage.source.randrange(10, 200))
             other.kill()
             stage.counts["faults"] += 1
@@ -266,8 +266,8 @@ def pruning(stage: Stage) -> None:
     (oracle,) = stage.stop()
     refusal = stage.restore(str(first), None)
     assert "pruned" in refusal, refusal
-    kept = oracle.index_at(oracle.entries[max(oracle.entries)].time_ms - _KEEP_SECONDS * 1000)
-    for _ in range(stage.options.moments):
+    kept = oracle.index_at(oracle.entries[max(oracle.entries)].time_ms - _RETENTION_SECONDS * 1000)
+    for _ in range(stage.options.restores):
         at, index = oracle.draw(stage.source, stage.source.choice((first, min(kept, last))), last)
         refusal = stage.restore(at, (oracle, index))
         assert not refusal or index < kept, f"lost moment {at}: {refusal}"

@@ -130,26 +130,26 @@ class Stage:
         self._stack.callback(tool.kill)
         return tool
 
-    def start_copier(self, *options: str) -> Tool:
+    def start_agent(self, *options: str) -> Tool:
         seeds = [f"--node={address_of(node)}" for node in self.groups[0].nodes]
         return self.start_tool("backup", self.url, "--follow", *seeds, *options)
 
-    def wait_until_archived(self, copier: Tool) -> list[int]:
+    def wait_until_archived(self, agent: Tool) -> list[int]:
         """Wait until the archive has all that is applied now. Return the archive's last entry by group."""
         goals = [max(_indexes(group, "log_applied_index")) for group in self.groups]
 
         def archived() -> list[int] | None:
-            assert copier.process.poll() is None, f"the copier has ended: {copier.log_path.read_text()}"
+            assert agent.process.poll() is None, f"the copier has ended: {agent.log_path.read_text()}"
             found = [max(_indexes(group, "log_archived_index")) for group in self.groups]
             return found if all(index >= goal for index, goal in zip(found, goals, strict=True)) else None
 
-        return self.cluster.wait_for(archived, f"the archive reaches {goals}; see {copier.log_path}")
+        return self.cluster.wait_for(archived, f"the archive reaches {goals}; see {agent.log_path}")
 
     def catch_up(self, *options: str) -> int:
         """Run a copier until the archive has the new entries of the only group. Return the last one."""
-        copier = self.start_copier(*options)
-        (index,) = self.wait_until_archived(copier)
-        copier.terminate()
+        agent = self.start_agent(*options)
+        (index,) = self.wait_until_archived(agent)
+        agent.terminate()
         return index
 
     def wait_for_writes(self, writes_count: int = 40) -> None:

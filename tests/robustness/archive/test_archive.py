@@ -12,10 +12,10 @@ pytestmark = pytest.mark.release
 
 
 @pytest.mark.parametrize("shards_count", [1, 3])
-def test_every_moment_restores_after_faults(shards_count: int, tmp_path: Path) -> None:
+def test_every_restore_point_restores_after_faults(shards_count: int, tmp_path: Path) -> None:
     """Each fault happens once."""
-    moments_count = 50 if shards_count == 1 else 5
-    soak(tmp_path, f"archive --only faults --seconds 0 --shards {shards_count} --moments {moments_count}")
+    restores_count = 50 if shards_count == 1 else 5
+    soak(tmp_path, f"archive --only faults --seconds 0 --shards {shards_count} --moments {restores_count}")
 
 
 @pytest.mark.parametrize("scenario", ["reverted", "gap", "corruption", "pruning"])

@@ -28,7 +28,7 @@ class Backup:
     def start(self) -> None:
         seeds = [f"--node={address_of(node)}" for node in self._cluster.nodes]
         options = ["--follow", "--keep=3m", "--snapshot-every=1m", *seeds, *self._tls_options]
-        self.copier = self._tool("copier", "backup", str(self._path), *options)
+        self.agent = self._tool("agent", "backup", str(self._path), *options)
 
     def size_bytes(self) -> int:
         total = 0
@@ -42,7 +42,7 @@ class Backup:
         """Wait until the archive has all entries that are applied now."""
 
         def highest(name: str) -> int:
-            assert self.copier.process.poll() is None, f"the copier has ended; see {self.copier.log_path}"
+            assert self.agent.process.poll() is None, f"the copier has ended; see {self.agent.log_path}"
             return max(int(node.fields("RAFT", "INFO").get(name) or 0) for node in self._cluster.nodes)
 
         goal = highest("log_applied_index")
@@ -50,7 +50,7 @@ class Backup:
 
     def take_gaps(self) -> list[str]:
         """Return the copier's log lines about the gaps since the last call."""
-        lines = [line for line in self.copier.log_path.read_text().splitlines() if "leaving a gap" in line]
+        lines = [line for line in self.agent.log_path.read_text().splitlines() if "leaving a gap" in line]
         new = lines[self._gaps_count :]
         self._gaps_count = len(lines)
         return new
@@ -66,7 +66,7 @@ class Backup:
         node = self._cluster.followers()[0]
         assert node.terminate() == 0, node.log_tail()
         self.wait_until_archived()
-        self.copier.terminate()
+        self.agent.terminate()
         self._tool("verify", "backup", "verify", str(self._path)).finish()
         (index, _, _), rows = stored_state(node.data_dir)
         (spare,) = Cluster(self._cluster.directory / "restored", node_count=1).nodes
@@ -74,7 +74,7 @@ class Backup:
         self._tool("restore", "restore", str(self._path), f"--at={index}", config).finish()
         _, restored = stored_state(spare.data_dir)
         assert restored == rows, f"the rows in {spare.data_dir} differ from those of node {node.node_id}"
-        snapshots_count = self.copier.log_path.read_text().count("stored snapshot")
+        snapshots_count = self.agent.log_path.read_text().count("stored snapshot")
         return (
             f"archive: {snapshots_count} snapshots, {self._gaps_count} gaps; verified;"
             f" entry {index} was restored with the same {len(rows)} rows as in the cluster"

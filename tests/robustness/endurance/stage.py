@@ -85,7 +85,7 @@ class EnduranceStage(HostsStage):
 
     async def prepare(self) -> None:
         """Start the backup."""
-        files = self._authority.issue("copier")
+        files = self._authority.issue("agent")
         identity = [f"--cert={files['tls_cert_file']}", f"--key={files['tls_key_file']}"]
         self._backup = Backup(self._cluster, [f"--cacert={self._authority.path}", *identity])
         await asyncio.to_thread(self._backup.wait_until_archived)
@@ -156,7 +156,7 @@ class EnduranceStage(HostsStage):
         for node in self._cluster.nodes:
             disk = {DISK: shutil.disk_usage(node.data_dir).used >> 20}
             self._usage.add(f"node {node.node_id}", usage_of(node.pid) | disk)
-        self._usage.add("copier", usage_of(self._backup.copier.process.pid))
+        self._usage.add("agent", usage_of(self._backup.agent.process.pid))
         self._usage.add("archive", {DISK: self._backup.size_bytes() >> 20})
 
     def _scrape(self, node: NodeProcess) -> None:

@@ -17,7 +17,7 @@ from raftkv.backup.agent import CHECK_SECONDS, ROUND_SECONDS
 from raftkv.backup.archive import stores
 from raftkv.backup.archive.archive import LEASE_MS
 from raftkv.backup.archive.errors import AccessDenied
-from raftkv.backup.archive.history import format_time
+from raftkv.backup.archive.timeline import format_time
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.test_backups import archived_index
 from tests.simulation.nodes.world import World, scenario
@@ -230,7 +230,7 @@ async def test_an_agent_that_has_never_written_exits_and_is_reported(world: Worl
 
 
 @scenario
-async def test_an_idle_period_can_be_restored(world: World) -> None:
+async def test_an_idle_window_can_be_restored(world: World) -> None:
     agent = await backed_up(world)
     await asyncio.sleep(CHECK_SECONDS)
     at = format_time(agent.node.engine.group.now_ms())

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from raftkv.backup import copier, source
+from raftkv.backup import archiver, source
 from raftkv.engine.group import log_holds
 from raftkv.engine.storage.state import snapshots
 from tests.simulation.nodes.disk import outside
@@ -103,7 +103,7 @@ async def test_a_backup_holds_the_log_while_a_large_snapshot_is_verified(
 ) -> None:
     """The times are scaled down: verifying takes longer than a hold, and than the timeout for little data."""
     monkeypatch.setattr(log_holds, "HOLD_SECONDS", 1)
-    monkeypatch.setattr(copier, "_RENEWAL_SECONDS", 0.2)
+    monkeypatch.setattr(archiver, "_RENEWAL_SECONDS", 0.2)
     monkeypatch.setattr(source, "_BEGIN_SECONDS_MAX", 1)
     monkeypatch.setattr(source, "_BEGIN_BYTES_PER_SECOND", 10)
     (node,) = await world.bootstrap("a", flush_commands_max=2)

@@ -169,12 +169,12 @@ def record(directory: Path, scratch: Path) -> None:
         assert node.terminate() == 0
         early_state = shutil.copytree(node.data_dir / "state", scratch / "state")
         cluster.start_and_wait()
-        with ExitStack() as copiers:
+        with ExitStack() as agents:
             for name, options in archives.items():
                 arguments = ["backup", str(directory / name), "--follow", "--node", f"127.0.0.1:{node.port}"]
-                copier = start_raftkv(*arguments, *options, log=scratch / f"{name}.log")
-                copiers.callback(copier.wait)
-                copiers.callback(copier.send_signal, signal.SIGTERM)
+                agent = start_raftkv(*arguments, *options, log=scratch / f"{name}.log")
+                agents.callback(agent.wait)
+                agents.callback(agent.send_signal, signal.SIGTERM)
             wait_for_objects("snapshots")
             # With a learner, the log gets memberships, and the replies to forwarded writes.
             learner = cluster.join(node, is_learner=True)

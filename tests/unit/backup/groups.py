@@ -8,8 +8,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.cluster import ClusterArchive, Moment
-from raftkv.backup.archive.history import Position, Target
+from raftkv.backup.archive.cluster import ClusterArchive, RestorePoint
+from raftkv.backup.archive.timeline import Position, RestoreTarget
 from raftkv.backup.restore import restored_state
 from raftkv.engine.storage.row_store import AppliedState
 from raftkv.engine.storage.state.snapshots import make_snapshot
@@ -29,7 +29,7 @@ class ArchivedGroup:
         self.cluster_archive = cluster_archive
         self.store = store
         self._scratch = scratch
-        self._history = cluster_archive.new_history()
+        self._timeline = cluster_archive.new_timeline()
         self.position = Position(1, 1, time_ms)
         store.write({}, [], AppliedState(1, 1, time_ms, MEMBERSHIP))
         self.replica = Replica(store)
@@ -37,7 +37,7 @@ class ArchivedGroup:
 
     def add_snapshot(self) -> None:
         snapshot = make_snapshot(self.store, self._scratch)
-        self.cluster_archive.add_snapshot(self._history, snapshot.manifest, snapshot.read, node_id=1)
+        self.cluster_archive.add_snapshot(self._timeline, snapshot.manifest, snapshot.read, node_id=1)
 
     def write(self, *requests: str, time_ms: int = 0, db: int = 0) -> None:
         """Run commands as one entry, by default 10 ms after the last one."""
@@ -49,7 +49,7 @@ class ArchivedGroup:
     def add_entry(self, kind: EntryKind, payload: bytes) -> None:
         """Archive an entry without applying it."""
         entry = Entry(term=1, index=self.position.index + 1, kind=kind, payload=payload)
-        self.position = self.cluster_archive.add_entries(self._history, self.position, [entry])
+        self.position = self.cluster_archive.add_entries(self._timeline, self.position, [entry])
 
 
 @contextmanager
@@ -58,14 +58,14 @@ def archived_group(cluster_archive: ClusterArchive, time_ms: int = 10) -> Iterat
         yield ArchivedGroup(cluster_archive, store, Path(scratch, "snapshots"), time_ms)
 
 
-def small_archive(path: Path) -> Moment:
+def small_archive(path: Path) -> RestorePoint:
     """Make an archive in which the entries 2 and 3 set the keys "a" and "b". Return its latest moment."""
     with archived_group(Archive(str(path)).register(CLUSTER_ID)) as group:
         group.write("SET a 1")
         group.write("SET b 2")
-    return group.cluster_archive.locate(Target())
+    return group.cluster_archive.locate(RestoreTarget())
 
 
-def rows_at(moment: Moment) -> list[tuple[bytes, bytes]]:
-    with restored_state(moment) as path, closing(KvStore(path, create=False)) as store:
+def rows_at(restore_point: RestorePoint) -> list[tuple[bytes, bytes]]:
+    with restored_state(restore_point) as path, closing(KvStore(path, create=False)) as store:
         return list(store.scan(b"\x01", None))

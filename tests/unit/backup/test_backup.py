@@ -15,7 +15,7 @@ from raftkv.admin.addresses import address_of
 from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
 from raftkv.backup import agent
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.copier import Job
+from raftkv.backup.archiver import Job
 from raftkv.engine.config.settings import ConfigError
 from raftkv.engine.snapshots.limits import TokenBucket
 from raftkv.engine.storage.state.snapshots import Snapshot
@@ -119,7 +119,7 @@ def snapshots_count(path: Path) -> int:
     """Return the number of snapshots in an archive, which must be intact."""
     (cluster_archive,) = Archive(str(path)).clusters()
     assert list(cluster_archive.faults()) == []
-    return sum(len(history.snapshots) for history in cluster_archive.histories())
+    return sum(len(timeline.snapshots) for timeline in cluster_archive.timelines())
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.history import Target
+from raftkv.backup.archive.timeline import RestoreTarget
 from raftkv.backup.first_start import RestoreRequest, restore_if_new
 from raftkv.engine.config.addresses import Member
 from raftkv.engine.storage.directory import read_identity
@@ -22,7 +22,9 @@ def test_a_running_cluster_is_remembered_instead_of_restored(tmp_path: Path) -> 
         Archive(str(tmp_path / "archive")).register(letter * 32)
     path = tmp_path / "new"
     port, peer_port = free_ports(2)
-    request = RestoreRequest(lambda: Archive(str(tmp_path / "archive")), Target(), cluster="", superseded=())
+    request = RestoreRequest(
+        lambda: Archive(str(tmp_path / "archive")), RestoreTarget(), cluster="", superseded=()
+    )
 
     async def run() -> None:
         async with running_node(tmp_path) as node:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.migrate.differences import NO_EXPIRY, KeyCheck, SourceState
+from raftkv.migrate.differences import NO_EXPIRY, KeyCheck, SourceInfo
 from tests.support.executor import Replica
 
 
 def difference_after_import(text: str) -> str:
     replica = Replica()
     replica.write(b"JSON.SET", b"k", b"$", text.encode())
-    check = KeyCheck(SourceState(), b"k", b"ReJSON-RL", 0, NO_EXPIRY, NO_EXPIRY).of_json()
+    check = KeyCheck(SourceInfo(), b"k", b"ReJSON-RL", 0, NO_EXPIRY, NO_EXPIRY).of_json()
     next(check)
     with pytest.raises(StopIteration) as end:
         check.send((text.encode(), replica.read(b"JSON.GET", b"k")))

@@ -11,7 +11,7 @@ import pytest
 from raftkv.admin.connection import AdminError
 from raftkv.migrate import documents
 from raftkv.migrate.batches import MustStartOver, Step, StreamParser, arguments_of
-from raftkv.migrate.documents import DocumentCopier
+from raftkv.migrate.documents import JsonRewriter
 from raftkv.server.rdb.file_reader import Command, Limits
 from raftkv.server.server import build_table
 from tests.support.driven.cluster import single_node
@@ -67,10 +67,10 @@ class Following:
     def maybe_import(self, count: int | None = None) -> bool:
         """Import so many steps, or all, with a new copier, as after a kill. False if they are too many."""
         batch = self.pending[:count]
-        copier = DocumentCopier(
+        rewriter = JsonRewriter(
             self._ask, _TABLE, self.limits, copied_offset=self._copied_offset, on_rounding=print
         )
-        if (steps := asyncio.run(copier.rewrite(batch))) is None:
+        if (steps := asyncio.run(rewriter.rewrite(batch))) is None:
             return False
         words = [b"%d" % word if isinstance(word, int) else word for word in arguments_of(steps)]
         after = self._position + b"."
@@ -78,7 +78,7 @@ class Following:
             [b"RAFT", b"IMPORT", b"APPLY", b"id", b"all", self._position, after, *words]
         ) == [b"OK"]
         self._position = after
-        self._copied_offset = copier.copied_offset
+        self._copied_offset = rewriter.copied_offset
         del self.pending[: len(batch)]
         return True
 

@@ -17,8 +17,8 @@ from raftkv.admin.cluster import ClusterClient
 from raftkv.admin.connection import Address, AdminError, Login
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.cluster import ClusterArchive
-from raftkv.backup.archive.history import Target, parse_target
-from raftkv.backup.copier import Copier, Job
+from raftkv.backup.archive.timeline import RestoreTarget, parse_target
+from raftkv.backup.archiver import Archiver, Job
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.snapshots.limits import TokenBucket
 from tests.support.cli import raftkv, start_raftkv
@@ -52,7 +52,7 @@ def directories(path: Path) -> list[ClusterArchive]:
 
 def replayed(cluster_archive: ClusterArchive) -> bytes:
     """Return the payloads that a restore of the latest state replays."""
-    return b"".join(entry.payload for entry in cluster_archive.locate(Target()).entries())
+    return b"".join(entry.payload for entry in cluster_archive.locate(RestoreTarget()).entries())
 
 
 def copy_round(node: NodeProcess, path: Path, *members: NodeProcess) -> None:
@@ -67,12 +67,12 @@ def copy_round(node: NodeProcess, path: Path, *members: NodeProcess) -> None:
 
     async def work() -> None:
         with ClusterClient(seeds, login=job.login) as client:
-            copier = Copier(job, client, cluster_archive, seeds)
-            copier.resume()
-            await copier.copy_log()
-            if copier.is_snapshot_due:
-                await copier.copy_snapshot()
-            await copier.hold_log()
+            agent = Archiver(job, client, cluster_archive, seeds)
+            agent.resume()
+            await agent.copy_log()
+            if agent.is_snapshot_due:
+                await agent.copy_snapshot()
+            await agent.hold_log()
 
     asyncio.run(work())
 
@@ -93,12 +93,12 @@ def test_the_log_is_copied_through_the_loss_of_the_only_named_node(tmp_path: Pat
             assert "\nbackup lag: " in told.stdout
             assert leader.ask("SET", "before-stop", b"x" * (5 << 20)) == b"OK"
     (cluster_archive,) = directories(path)
-    assert len(cluster_archive.histories()) == 1
+    assert len(cluster_archive.timelines()) == 1
     assert b"before-failover" in replayed(cluster_archive)
     assert b"before-stop" in replayed(cluster_archive)
 
 
-def test_the_log_is_kept_for_an_absent_copier_and_its_loss_is_a_gap(tmp_path: Path) -> None:
+def test_the_log_is_kept_for_an_absent_agent_and_its_loss_is_a_gap(tmp_path: Path) -> None:
     path = tmp_path / "archive"
     with Cluster(tmp_path / "nodes", node_count=1) as cluster:
         node = cluster.start_and_wait()
@@ -114,8 +114,8 @@ def test_the_log_is_kept_for_an_absent_copier_and_its_loss_is_a_gap(tmp_path: Pa
         assert node.ask("SET", "dropped", 1) == b"OK"
         node.ask("RAFT", "COMPACT")
         copy_round(node, path)
-        old, new = cluster_archive.histories()
-        assert new.periods[0].first.index > old.end.index + 1
+        old, new = cluster_archive.timelines()
+        assert new.windows[0].first.index > old.end.index + 1
 
 
 def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
@@ -149,17 +149,17 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
         assert not maybe_copy()
         cluster.start_and_wait()
         wait_until(maybe_copy, "the rest of the log")
-        assert len(cluster_archive.histories()) == 1
+        assert len(cluster_archive.timelines()) == 1
         assert b"only-there" in replayed(cluster_archive)
 
         leave_entry_on_killed_node()
-        monkeypatch.setattr("raftkv.backup.copier.GAP_WAIT_SECONDS", 0)
+        monkeypatch.setattr("raftkv.backup.archiver.GAP_WAIT_SECONDS", 0)
         wait_until(maybe_copy, "a new snapshot")
-        assert len(cluster_archive.histories()) == 2
+        assert len(cluster_archive.timelines()) == 2
 
 
 @pytest.mark.parametrize("writes_count", [1, 10])
-def test_a_reverted_disk_begins_a_new_history(tmp_path: Path, writes_count: int) -> None:
+def test_a_reverted_disk_begins_a_new_timeline(tmp_path: Path, writes_count: int) -> None:
     """Indexes and terms repeat. A copier that compares only those mixes the two histories."""
     path = tmp_path / "archive"
     with Cluster(tmp_path / "nodes", node_count=1) as cluster:
@@ -180,8 +180,8 @@ def test_a_reverted_disk_begins_a_new_history(tmp_path: Path, writes_count: int)
             node.kill()
             shutil.rmtree(node.data_dir)
     (cluster_archive,) = directories(path)
-    assert len(cluster_archive.histories()) == 2
-    assert cluster_archive.locate(Target()).history.name == cluster_archive.histories()[-1].name
+    assert len(cluster_archive.timelines()) == 2
+    assert cluster_archive.locate(RestoreTarget()).timeline.name == cluster_archive.timelines()[-1].name
 
 
 def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: Path) -> None:
@@ -189,9 +189,9 @@ def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: 
     path = tmp_path / "archive"
 
     def wait_until_pruned(cluster_archive: ClusterArchive) -> None:
-        oldest = cluster_archive.histories()[0].snapshots[0]
+        oldest = cluster_archive.timelines()[0].snapshots[0]
         wait_until(
-            lambda: oldest not in cluster_archive.histories()[0].snapshots, "the oldest snapshot to go"
+            lambda: oldest not in cluster_archive.timelines()[0].snapshots, "the oldest snapshot to go"
         )
 
     with Cluster(tmp_path / "nodes", node_count=1) as cluster:
@@ -203,7 +203,7 @@ def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: 
             wait_until_archived(cluster.start_and_wait())
             old, new = directories(path)
             wait_until_pruned(new)
-    assert old.histories()[0].snapshots
+    assert old.timelines()[0].snapshots
     assert [*old.faults(), *new.faults()] == []
 
 
@@ -223,8 +223,8 @@ def test_all_shards_pass_a_common_time_although_one_is_idle(tmp_path: Path) -> N
             assert first.ask("SET", "newest", 1) == b"OK"
 
             def is_restorable() -> bool:
-                common_ms = min(each.histories()[0].end.time_ms for each in (busy, idle))
-                payloads = [each.payload for each in busy.locate(Target()).entries()]
+                common_ms = min(each.timelines()[0].end.time_ms for each in (busy, idle))
+                payloads = [each.payload for each in busy.locate(RestoreTarget()).entries()]
                 return any(
                     b"newest" in each and decode_payload(each).time_ms < common_ms for each in payloads
                 )

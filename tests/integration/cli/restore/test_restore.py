@@ -13,11 +13,11 @@ from pyrage import x25519
 
 from raftkv.backup import replay
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.cluster import Moment
-from raftkv.backup.archive.errors import ArchiveError, HistoryMismatch, NotRestorable
-from raftkv.backup.archive.history import Target
-from raftkv.backup.moments import choose_moment
+from raftkv.backup.archive.cluster import RestorePoint
+from raftkv.backup.archive.errors import ArchiveError, NotRestorable, TimelineMismatch
+from raftkv.backup.archive.timeline import RestoreTarget
 from raftkv.backup.restore import restore_node
+from raftkv.backup.selection import choose_restore_point
 from raftkv.engine.group.batch import decode_payload
 from raftkv.engine.offline.findings import OnProgress
 from raftkv.engine.storage.directory import RESTORING, DataDir, read_identity
@@ -56,7 +56,7 @@ def crash() -> None:
 
 
 @pytest.fixture(scope="module")
-def moment(tmp_path_factory: pytest.TempPathFactory) -> Moment:
+def restore_point(tmp_path_factory: pytest.TempPathFactory) -> RestorePoint:
     return small_archive(tmp_path_factory.mktemp("archive"))
 
 
@@ -66,8 +66,8 @@ def group(tmp_path: Path) -> Iterator[ArchivedGroup]:
         yield group
 
 
-def restore(moment: Moment, path: Path) -> None:
-    restore_node(moment, ServerConfig(data_dir=str(path)))
+def restore(restore_point: RestorePoint, path: Path) -> None:
+    restore_node(restore_point, ServerConfig(data_dir=str(path)))
 
 
 def assert_is_restored(path: Path) -> None:
@@ -89,24 +89,24 @@ def assert_no_node_starts(path: Path) -> None:
 
 
 def test_a_restore_does_not_continue_on_a_volume_that_is_mounted_late(
-    moment: Moment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    restore_point: RestorePoint, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounts = []
 
-    def mount_and_build(moment: Moment, path: Path, on_progress: OnProgress) -> None:
+    def mount_and_build(restore_point: RestorePoint, path: Path, on_progress: OnProgress) -> None:
         mounts.append(LateMount(tmp_path / "data"))
-        replay.build_state(moment, path, on_progress)
+        replay.build_state(restore_point, path, on_progress)
 
     monkeypatch.setattr("raftkv.backup.restore.build_state", mount_and_build)
     with pytest.raises(DataDirRefused, match=MOVED):
-        restore(moment, tmp_path / "data")
+        restore(restore_point, tmp_path / "data")
     assert mounts[0].is_unchanged()
     assert_no_node_starts(mounts[0].hidden)
 
 
-def test_a_restore_needs_the_required_volume(moment: Moment, tmp_path: Path) -> None:
+def test_a_restore_needs_the_required_volume(restore_point: RestorePoint, tmp_path: Path) -> None:
     with pytest.raises(DataDirRefused, match="no volume is mounted"):
-        restore_node(moment, ServerConfig(data_dir=str(tmp_path / "data"), data_mount=str(tmp_path)))
+        restore_node(restore_point, ServerConfig(data_dir=str(tmp_path / "data"), data_mount=str(tmp_path)))
     assert not any(tmp_path.iterdir())
 
 
@@ -130,7 +130,7 @@ def test_each_entry_is_restored_exactly(
     assert any(each.deltas for each in changes)
     assert any(each.ranges for each in changes)
     for index, rows in expected.items():
-        assert rows_at(group.cluster_archive.locate(Target(index=index))) == rows
+        assert rows_at(group.cluster_archive.locate(RestoreTarget(index=index))) == rows
 
 
 def test_a_replay_outlasts_full_write_buffers(group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +138,7 @@ def test_a_replay_outlasts_full_write_buffers(group: ArchivedGroup, monkeypatch:
     monkeypatch.setattr(replay, "_BATCH_BYTES", 1)
     for number in range(60):
         group.write(f"SET {number} {'x' * 70_000}")
-    assert rows_at(group.cluster_archive.locate(Target())) == group.replica.all_rows()
+    assert rows_at(group.cluster_archive.locate(RestoreTarget())) == group.replica.all_rows()
 
 
 def test_a_snapshot_of_a_node_with_other_rows_is_noticed(group: ArchivedGroup, tmp_path: Path) -> None:
@@ -152,17 +152,17 @@ def test_a_snapshot_of_a_node_with_other_rows_is_noticed(group: ArchivedGroup, t
     assert (told.returncode, told.stdout.count("CORRUPT: ") > 0) == (1, True)
     group.store.write({row_key: row}, [], group.store.applied)
     group.write("HSET hash b 1")
-    with pytest.raises(HistoryMismatch, match="entry 3 does not apply to the snapshot at entry 2"):
-        restore(group.cluster_archive.locate(Target()), tmp_path / "data")
+    with pytest.raises(TimelineMismatch, match="entry 3 does not apply to the snapshot at entry 2"):
+        restore(group.cluster_archive.locate(RestoreTarget()), tmp_path / "data")
     assert_no_node_starts(tmp_path / "data")
 
 
 def test_nodes_agree_on_an_entry_whichever_snapshot_they_use(group: ArchivedGroup, tmp_path: Path) -> None:
     group.write("SET a 1")
-    restore(group.cluster_archive.locate(Target()), tmp_path / "replayed")
+    restore(group.cluster_archive.locate(RestoreTarget()), tmp_path / "replayed")
     group.add_snapshot()
-    restore(group.cluster_archive.locate(Target()), tmp_path / "copied")
-    restore(group.cluster_archive.locate(Target(index=1)), tmp_path / "earlier")
+    restore(group.cluster_archive.locate(RestoreTarget()), tmp_path / "copied")
+    restore(group.cluster_archive.locate(RestoreTarget(index=1)), tmp_path / "earlier")
     names = "replayed", "copied", "earlier"
     replayed, copied, earlier = filter(None, (read_identity(tmp_path / name) for name in names))
     assert replayed.restored == copied.restored != earlier.restored
@@ -226,12 +226,12 @@ def test_an_encrypted_archive_needs_its_key(tmp_path: Path) -> None:
     assert_is_restored(tmp_path / "data")
 
 
-def test_a_mount_point_is_filled_and_not_replaced(moment: Moment, tmp_path: Path) -> None:
+def test_a_mount_point_is_filled_and_not_replaced(restore_point: RestorePoint, tmp_path: Path) -> None:
     """It can't be renamed or deleted, and its parent may be read-only."""
     volume = tmp_path / "volume"
     (volume / "lost+found").mkdir(parents=True)
     before = volume.stat().st_ino, tmp_path.stat().st_mtime_ns
-    restore(moment, volume)
+    restore(restore_point, volume)
     assert (volume.stat().st_ino, tmp_path.stat().st_mtime_ns) == before
     assert (volume / "lost+found").is_dir()
     assert_is_restored(volume)
@@ -243,19 +243,19 @@ def test_a_restored_directory_is_for_releases_that_know_the_cluster_version(
 ) -> None:
     for payload in (encode_cluster_version(2), encode_cluster_version(1), b"\0\x639.9.9"):
         group.add_entry(CLUSTER_VERSION, payload)
-    restore(group.cluster_archive.locate(Target(index=3)), tmp_path / "known")
+    restore(group.cluster_archive.locate(RestoreTarget(index=3)), tmp_path / "known")
     assert read_format(tmp_path / "known") == 2
     with pytest.raises(NotRestorable, match=r"needs raftkv 9\.9\.9"):
-        restore(group.cluster_archive.locate(Target()), tmp_path / "unknown")
+        restore(group.cluster_archive.locate(RestoreTarget()), tmp_path / "unknown")
 
 
 def test_each_step_of_a_restore_outlives_a_loss_of_power_before_the_next(
-    moment: Moment, tmp_path: Path
+    restore_point: RestorePoint, tmp_path: Path
 ) -> None:
     """No node can use the directory before everything is durable."""
     with recorded(tmp_path / "new") as calls:
-        restore(moment, tmp_path / "new")
-    names = [file.name for file in moment.manifest.files]
+        restore(restore_point, tmp_path / "new")
+    names = [file.name for file in restore_point.manifest.files]
     begun = calls.index(f"fsync state/{names[0]}")
     assert [call for call, _ in groupby(calls[begun:])] == [
         *(f"fsync state/{name}" for name in names),
@@ -274,22 +274,22 @@ def test_each_step_of_a_restore_outlives_a_loss_of_power_before_the_next(
     assert "unlink RESTORING" not in calls[:begun]
 
 
-def test_directory_that_holds_anything_is_left_alone(moment: Moment, tmp_path: Path) -> None:
+def test_directory_that_holds_anything_is_left_alone(restore_point: RestorePoint, tmp_path: Path) -> None:
     """It could contain the data of a node."""
     held = tmp_path / "held"
     held.mkdir()
     (held / "notes").write_text("mine")
     with pytest.raises(DataDirRefused, match="it contains 'notes'"):
-        restore(moment, held)
+        restore(restore_point, held)
     assert [path.name for path in held.iterdir()] == ["notes"]
-    restore(moment, tmp_path / "node")
+    restore(restore_point, tmp_path / "node")
     with pytest.raises(DataDirRefused, match="needs an empty directory"):
-        restore(moment, tmp_path / "node")
+        restore(restore_point, tmp_path / "node")
 
 
 @pytest.mark.parametrize("is_under_way", [False, True])
 def test_directory_that_another_restore_has_just_finished_is_left_alone(
-    moment: Moment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_under_way: bool
+    restore_point: RestorePoint, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_under_way: bool
 ) -> None:
     """The other restore ended between the first check and the lock."""
     path = tmp_path / "data"
@@ -299,23 +299,25 @@ def test_directory_that_another_restore_has_just_finished_is_left_alone(
 
     def restore_before(*args: int) -> None:
         monkeypatch.undo()
-        restore(moment, path)
+        restore(restore_point, path)
         fcntl.flock(*args)
 
     monkeypatch.setattr(fcntl, "flock", restore_before)
     with pytest.raises(DataDirRefused, match="needs an empty directory"):
-        restore(moment, path)
+        restore(restore_point, path)
     assert_is_restored(path)
 
 
-def test_restore_that_was_cut_off_is_no_node_and_begins_anew(moment: Moment, tmp_path: Path) -> None:
+def test_restore_that_was_cut_off_is_no_node_and_begins_anew(
+    restore_point: RestorePoint, tmp_path: Path
+) -> None:
     """Interrupted at each call that changes a directory or makes something durable."""
     unfinished = 0
     for calls_before in range(200):
         path = tmp_path / str(calls_before)
         with end_after(calls_before, crash):
             try:
-                restore(moment, path)
+                restore(restore_point, path)
             except _Crash:
                 pass
             else:
@@ -324,7 +326,7 @@ def test_restore_that_was_cut_off_is_no_node_and_begins_anew(moment: Moment, tmp
             unfinished += 1
             assert_no_node_starts(path)
         if not (path / "IDENTITY").exists() or (path / RESTORING).exists():
-            restore(moment, path)
+            restore(restore_point, path)
         assert_is_restored(path)
     assert unfinished > 5
 
@@ -341,9 +343,9 @@ def test_a_damaged_archive_leaves_no_node_behind(tmp_path: Path, objects: str, i
     else:
         flip_bit(victim)
     with pytest.raises(ArchiveError, match="is missing|no complete snapshot" if is_missing else victim.name):
-        restore(choose_moment(archive, Target()), tmp_path / "data")
+        restore(choose_restore_point(archive, RestoreTarget()), tmp_path / "data")
     if (tmp_path / "data").exists():
         assert_no_node_starts(tmp_path / "data")
     victim.write_bytes(content)
-    restore(choose_moment(archive, Target()), tmp_path / "data")
+    restore(choose_restore_point(archive, RestoreTarget()), tmp_path / "data")
     assert_is_restored(tmp_path / "data")

@@ -11,9 +11,9 @@ from pyrage import x25519
 
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.errors import ArchiveCorrupted, ObjectMissing
-from raftkv.backup.archive.history import Position, Target, checksum_of
 from raftkv.backup.archive.pruning import Pruned, prune
 from raftkv.backup.archive.stores import Store
+from raftkv.backup.archive.timeline import Position, RestoreTarget, checksum_of
 from raftkv.engine.group.batch import Changes, Payload, encode_payload
 from raftkv.engine.storage.state.manifest import DIGEST_BYTES, Manifest, SnapshotFile
 from raftkv.raft.types import COMMAND, Entry
@@ -53,10 +53,10 @@ class Sample:
         self.archive = Archive(str(url), now_ms=lambda: self.now_ms, **options)
         self.cluster = self.archive.register(cluster_id)
         self.path = Path(url, cluster_id)
-        self.begin_history()
+        self.begin_timeline()
 
-    def begin_history(self, reverts_count: int = 0) -> None:
-        self.history = self.cluster.new_history(reverts_count)
+    def begin_timeline(self, reverts_count: int = 0) -> None:
+        self.timeline = self.cluster.new_timeline(reverts_count)
 
     def snapshot(self, index: int, *, shift_ms: int = 0, data: bytes = b"", **options: Any) -> int:
         """Add a snapshot of one file that all share, and one of its own. Return the bytes that were new."""
@@ -67,11 +67,11 @@ class Sample:
             return contents[name][offset : offset + length]
 
         manifest = Manifest(index, TERM, index * 10 + shift_ms, b"", files)
-        return self.cluster.add_snapshot(self.history, manifest, read, node_id=3, **options)
+        return self.cluster.add_snapshot(self.timeline, manifest, read, node_id=3, **options)
 
     def log(self, first: int, last: int, **options: Any) -> None:
         entries = [entry_at(index, **options) for index in range(first, last + 1)]
-        self.cluster.add_entries(self.history, position_at(first - 1, **options), entries)
+        self.cluster.add_entries(self.timeline, position_at(first - 1, **options), entries)
 
     def fill(self, *indexes: int) -> Sample:
         """Add a snapshot at each index, and a segment with the next ten entries."""
@@ -82,17 +82,17 @@ class Sample:
 
     def restore(self, index: int | None = None, *, time_ms: int | None = None) -> tuple[bytes, list[Entry]]:
         """Return the snapshot's own file, and the entries to replay."""
-        moment = self.cluster.locate(Target(index, time_ms))
-        shared, own = (b"".join(moment.pieces(file)) for file in moment.manifest.files)
+        restore_point = self.cluster.locate(RestoreTarget(index, time_ms))
+        shared, own = (b"".join(restore_point.pieces(file)) for file in restore_point.manifest.files)
         assert shared == b"shared"
-        return own, list(moment.entries())
+        return own, list(restore_point.entries())
 
-    def periods(self) -> list[tuple[int, int]]:
-        found = (period for history in self.cluster.histories() for period in history.periods)
-        return [(period.first.index, period.last.index) for period in found]
+    def windows(self) -> list[tuple[int, int]]:
+        found = (window for timeline in self.cluster.timelines() for window in timeline.windows)
+        return [(window.first.index, window.last.index) for window in found]
 
-    def prune(self, keep_ms: int) -> Pruned:
-        return prune(self.cluster, keep_ms, now_ms=self.now_ms)
+    def prune(self, retention_ms: int) -> Pruned:
+        return prune(self.cluster, retention_ms, now_ms=self.now_ms)
 
     def part_with(self, data: bytes) -> Path:
         return next(self.path.glob(f"files/{digest_of(data).hex()}-*"))

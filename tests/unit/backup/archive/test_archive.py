@@ -20,14 +20,14 @@ from raftkv.backup.archive.errors import (
     ArchiveCorrupted,
     ArchiveError,
     ArchiveInUse,
-    HistoryMismatch,
     NotRestorable,
+    TimelineMismatch,
     WrongKey,
 )
-from raftkv.backup.archive.history import Target, format_time, parse_target, reverts_before
 from raftkv.backup.archive.listing import list_archive
 from raftkv.backup.archive.segments import FULL_SEGMENT_BYTES
 from raftkv.backup.archive.stores import Directory
+from raftkv.backup.archive.timeline import RestoreTarget, format_time, parse_target, reverts_before
 from raftkv.engine.storage.errors import SnapshotCorrupted
 from raftkv.raft.types import EMPTY, Entry
 from tests.support.waiting import SECONDS_MAX
@@ -64,7 +64,7 @@ def test_file_of_a_killed_writer_is_removed_later(sample: Sample) -> None:
 
 
 @pytest.mark.slow
-def test_each_entry_and_time_is_found_also_in_the_segments_of_two_copiers(sample: Sample) -> None:
+def test_each_entry_and_time_is_found_also_in_the_segments_of_two_agents(sample: Sample) -> None:
     sample.snapshot(10)
     sample.snapshot(17)
     for first, last in ((11, 14), (11, 12), (13, 20), (15, 16), (17, 22), (21, 25)):
@@ -74,53 +74,53 @@ def test_each_entry_and_time_is_found_also_in_the_segments_of_two_copiers(sample
         assert sample.restore(index) == expected
         assert sample.restore(time_ms=index * 10) == sample.restore(time_ms=index * 10 + 9) == expected
     assert sample.restore() == state(17, 25)
-    assert [sample.cluster.locate(Target(index)).is_last for index in (24, 25)] == [False, True]
-    assert sample.cluster.end_of(sample.cluster.histories()[0]).is_at(entry_at(25))
+    assert [sample.cluster.locate(RestoreTarget(index)).is_last for index in (24, 25)] == [False, True]
+    assert sample.cluster.end_of(sample.cluster.timelines()[0]).is_at(entry_at(25))
     assert list(sample.cluster.faults()) == []
 
 
 def test_time_includes_all_entries_of_its_millisecond(sample: Sample) -> None:
     sample.fill(10)
     sample.cluster.add_entries(
-        sample.history, position_at(20), [entry_at(21, shift_ms=-10), Entry(3, 22, EMPTY, b"")]
+        sample.timeline, position_at(20), [entry_at(21, shift_ms=-10), Entry(3, 22, EMPTY, b"")]
     )
-    sample.begin_history()
+    sample.begin_timeline()
     sample.snapshot(20)
-    assert sample.cluster.locate(Target(time_ms=200)).position.index == 22
+    assert sample.cluster.locate(RestoreTarget(time_ms=200)).position.index == 22
 
 
-def test_identity_of_a_moment_does_not_depend_on_its_snapshot(sample: Sample) -> None:
-    before = sample.fill(10).cluster.locate(Target(15)).restored_id
+def test_identity_of_a_restore_point_does_not_depend_on_its_snapshot(sample: Sample) -> None:
+    before = sample.fill(10).cluster.locate(RestoreTarget(15)).restored_id
     sample.snapshot(15)
     assert (
-        sample.cluster.locate(Target(15)).restored_id
+        sample.cluster.locate(RestoreTarget(15)).restored_id
         == before
-        != sample.cluster.locate(Target(16)).restored_id
+        != sample.cluster.locate(RestoreTarget(16)).restored_id
     )
 
 
-def test_refusal_names_the_nearest_moments(sample: Sample) -> None:
-    sample.fill(10).begin_history()
+def test_refusal_names_the_nearest_restore_points(sample: Sample) -> None:
+    sample.fill(10).begin_timeline()
     sample.fill(30)
     for index, reason in (
         (9, "it was pruned .* the earliest restore point is entry 10 "),
         (21, "it falls in a gap; the nearest restore points are entry 20 .* and entry 30 "),
         (41, "it is past the end of the archive; the latest restore point is entry 40 "),
     ):
-        for target in (Target(index), Target(time_ms=index * 10 - 9)):
+        for target in (RestoreTarget(index), RestoreTarget(time_ms=index * 10 - 9)):
             with pytest.raises(NotRestorable, match=reason):
                 sample.cluster.locate(target)
 
 
 def test_empty_cluster_does_not_cover_the_time_before_its_first_write(sample: Sample) -> None:
     sample.snapshot(1, shift_ms=-10)
-    sample.cluster.add_entries(sample.history, position_at(1, shift_ms=-10), [entry_at(2)])
+    sample.cluster.add_entries(sample.timeline, position_at(1, shift_ms=-10), [entry_at(2)])
     with pytest.raises(NotRestorable, match="it precedes the first write"):
         sample.restore(time_ms=19)
 
 
 def test_latest_state_is_not_that_of_a_stale_node(sample: Sample) -> None:
-    sample.fill(10).begin_history()
+    sample.fill(10).begin_timeline()
     sample.snapshot(15)
     assert sample.restore() == state(10, 20)
 
@@ -128,7 +128,7 @@ def test_latest_state_is_not_that_of_a_stale_node(sample: Sample) -> None:
 def test_latest_state_is_not_a_single_backup_from_before_a_reset_of_the_clock(sample: Sample) -> None:
     sample.snapshot(10)
     entries = [entry_at(11, shift_ms=10**9), entry_at(12), entry_at(13)]
-    sample.cluster.add_entries(sample.history, position_at(10), entries)
+    sample.cluster.add_entries(sample.timeline, position_at(10), entries)
     Sample(sample.path.parent).snapshot(11, shift_ms=10**9)
     assert sample.restore() == (b"state 10", entries)
     sample.now_ms += 1
@@ -137,28 +137,28 @@ def test_latest_state_is_not_a_single_backup_from_before_a_reset_of_the_clock(sa
 
 
 def test_latest_state_is_that_of_reverted_volumes_although_the_clock_was_ahead(sample: Sample) -> None:
-    sample.fill(10).cluster.add_entries(sample.history, position_at(20), [entry_at(21, shift_ms=10**9)])
-    (old,) = sample.cluster.histories()
+    sample.fill(10).cluster.add_entries(sample.timeline, position_at(20), [entry_at(21, shift_ms=10**9)])
+    (old,) = sample.cluster.timelines()
     position = position_at(12, shift_ms=1000)
     assert reverts_before(position, old, is_current=False) == 0
     assert reverts_before(position_at(22), old, is_current=True) == 0
-    sample.begin_history(reverts_before(position, old, is_current=True))
+    sample.begin_timeline(reverts_before(position, old, is_current=True))
     sample.snapshot(12, shift_ms=1000)
     assert sample.restore() == state(12, 12)
 
 
 def test_latest_state_is_refused_if_its_snapshot_is_missing(sample: Sample) -> None:
-    sample.fill(10).begin_history()
+    sample.fill(10).begin_timeline()
     sample.log(31, 40)
     with pytest.raises(NotRestorable, match="missing or incomplete; the nearest restore point is entry 20 "):
         sample.restore()
 
 
-def test_both_histories_can_be_restored_after_all_volumes_were_reverted(sample: Sample) -> None:
-    sample.fill(10).begin_history(reverts_count=1)
+def test_both_timelines_can_be_restored_after_all_volumes_were_reverted(sample: Sample) -> None:
+    sample.fill(10).begin_timeline(reverts_count=1)
     sample.snapshot(12)
     later = state(12, 16, shift_ms=1000)
-    sample.cluster.add_entries(sample.history, position_at(12), later[1])
+    sample.cluster.add_entries(sample.timeline, position_at(12), later[1])
     assert sample.restore() == sample.restore(time_ms=1160) == later
     assert sample.restore(time_ms=150) == state(10, 15)
     with pytest.raises(NotRestorable, match=r"has entry 15 more than once.*give --at the time"):
@@ -168,8 +168,8 @@ def test_both_histories_can_be_restored_after_all_volumes_were_reverted(sample: 
 def test_time_that_occurs_twice_needs_an_entry(sample: Sample) -> None:
     sample.snapshot(10)
     entries = [entry_at(index, shift_ms=-40 if index > 15 else 0) for index in range(11, 25)]
-    sample.cluster.add_entries(sample.history, position_at(10), entries)
-    assert sample.periods() == [(10, 15), (16, 24)]
+    sample.cluster.add_entries(sample.timeline, position_at(10), entries)
+    assert sample.windows() == [(10, 15), (16, 24)]
     assert sample.restore(20) == sample.restore(time_ms=160) == (b"state 10", entries[:10])
     with pytest.raises(NotRestorable, match=r"entry 13 .* and entry 17 .*give --at the entry"):
         sample.restore(time_ms=130)
@@ -178,22 +178,22 @@ def test_time_that_occurs_twice_needs_an_entry(sample: Sample) -> None:
 def test_time_also_occurs_twice_if_the_clock_jumped_right_after_the_snapshot(sample: Sample) -> None:
     sample.snapshot(10)
     entries = [entry_at(11, shift_ms=500), entry_at(12), entry_at(13)]
-    sample.cluster.add_entries(sample.history, position_at(10), entries)
+    sample.cluster.add_entries(sample.timeline, position_at(10), entries)
     with pytest.raises(NotRestorable, match=r"entry 10 .* and entry 12 "):
         sample.restore(time_ms=125)
 
 
 def test_entries_with_a_hole_are_not_stored(sample: Sample) -> None:
-    with pytest.raises(HistoryMismatch, match="entry 13 of term 2 does not continue entry 11 "):
-        sample.cluster.add_entries(sample.history, position_at(10), [entry_at(11), entry_at(13)])
-    assert sample.cluster.histories() == []
+    with pytest.raises(TimelineMismatch, match="entry 13 of term 2 does not continue entry 11 "):
+        sample.cluster.add_entries(sample.timeline, position_at(10), [entry_at(11), entry_at(13)])
+    assert sample.cluster.timelines() == []
 
 
 @pytest.mark.slow
 def test_full_segment_ends(sample: Sample) -> None:
     sample.snapshot(10)
     sample.log(11, 13, value=bytes(FULL_SEGMENT_BYTES // 2))
-    assert [each.last_index for each in sample.cluster.histories()[0].segments()] == [12, 13]
+    assert [each.last_index for each in sample.cluster.timelines()[0].segments()] == [12, 13]
     assert sample.restore() == state(10, 13, value=bytes(FULL_SEGMENT_BYTES // 2))
 
 
@@ -228,8 +228,8 @@ def test_damaged_table_of_a_node_is_not_stored(sample: Sample, tmp_path: Path, i
         table = replace(table, digest=digest_of(path.read_bytes()))
     manifest = replace(snapshot.manifest, files=(table, *others))
     with pytest.raises(SnapshotCorrupted, match="checksum mismatch" if is_in_digest else "digest mismatch"):
-        sample.cluster.add_snapshot(sample.history, manifest, snapshot.read, node_id=1)
-    assert (sample.cluster.histories(), sample.cluster.stored_parts()) == ([], set())
+        sample.cluster.add_snapshot(sample.timeline, manifest, snapshot.read, node_id=1)
+    assert (sample.cluster.timelines(), sample.cluster.stored_parts()) == ([], set())
 
 
 def test_only_new_files_are_stored(sample: Sample) -> None:
@@ -263,8 +263,8 @@ def test_memory_does_not_depend_on_the_size_of_a_file(tmp_path: Path) -> None:
     tracemalloc.start()
     try:
         sample.snapshot(10, data=data)
-        moment = sample.cluster.locate(Target())
-        assert sum(map(len, moment.pieces(moment.manifest.files[1]))) == len(data)
+        restore_point = sample.cluster.locate(RestoreTarget())
+        assert sum(map(len, restore_point.pieces(restore_point.manifest.files[1]))) == len(data)
         assert tracemalloc.get_traced_memory()[1] < 4 * PART_BYTES
     finally:
         tracemalloc.stop()
@@ -324,21 +324,23 @@ def test_malformed_variables_get_advice(monkeypatch: pytest.MonkeyPatch, key: st
 
 
 def test_target_is_an_entry_or_a_time_with_a_zone() -> None:
-    assert parse_target("1155") == Target(1155)
+    assert parse_target("1155") == RestoreTarget(1155)
     assert (
-        parse_target("1970-01-01 01:00:01.001+01:00") == parse_target(format_time(1001)) == Target(None, 1001)
+        parse_target("1970-01-01 01:00:01.001+01:00")
+        == parse_target(format_time(1001))
+        == RestoreTarget(None, 1001)
     )
     for text in ("", "-1", "yesterday", "2027-01-31T10:41:07"):
         with pytest.raises(ValueError, match="a time with a time zone"):
             parse_target(text)
 
 
-def test_list_shows_periods_gaps_and_flushes(sample: Sample) -> None:
+def test_list_shows_windows_gaps_and_flushes(sample: Sample) -> None:
     sample.fill(10)
-    sample.cluster.add_entries(sample.history, position_at(20), [entry_at(21), entry_at(22, is_flush=True)])
-    sample.begin_history()
+    sample.cluster.add_entries(sample.timeline, position_at(20), [entry_at(21), entry_at(22, is_flush=True)])
+    sample.begin_timeline()
     sample.snapshot(30)
-    sample.begin_history()
+    sample.begin_timeline()
     sample.snapshot(25, shift_ms=500)
     sample.log(28, 29, shift_ms=500)
     sample.archive.register("01" * 16, 1)
@@ -370,10 +372,10 @@ def test_the_check_covers_only_the_latest_restore_point(sample: Sample) -> None:
     sample.snapshot(25)
     sample.object_at("log", 11).unlink()
     sample.part_with(b"state 10").unlink()
-    assert [sample.cluster.check_complete(sample.history, 30, first) for first in (0, 21)] == [21, 21]
+    assert [sample.cluster.check_complete(sample.timeline, 30, first) for first in (0, 21)] == [21, 21]
     sample.object_at("log", 21).unlink()
     with pytest.raises(ArchiveCorrupted, match="entry 26 is missing"):
-        sample.cluster.check_complete(sample.history, 30, 21)
+        sample.cluster.check_complete(sample.timeline, 30, 21)
 
 
 def test_objects_that_are_pruned_during_a_verification_are_no_damage(sample: Sample) -> None:
@@ -390,7 +392,7 @@ def test_segments_are_fetched_concurrently(sample: Sample, monkeypatch: pytest.M
     sample.snapshot(10)
     for index in range(11, 19):
         sample.log(index, index)
-    moment = sample.cluster.locate(Target())
+    restore_point = sample.cluster.locate(RestoreTarget())
     all_requested = threading.Barrier(8, timeout=SECONDS_MAX)
     get = sample.cluster.store.get
 
@@ -399,18 +401,18 @@ def test_segments_are_fetched_concurrently(sample: Sample, monkeypatch: pytest.M
         return get(name, bytes_max)
 
     monkeypatch.setattr(sample.cluster.store, "get", get_together)
-    assert list(moment.entries()) == state(10, 18)[1]
+    assert list(restore_point.entries()) == state(10, 18)[1]
 
 
 @pytest.mark.parametrize("limit", ["_PREFETCH_COUNT_MAX", "_PREFETCH_BYTES_MAX"])
 def test_fetching_ahead_is_limited(sample: Sample, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     monkeypatch.setattr(f"raftkv.backup.archive.cluster.{limit}", 1)
     sample.fill(10).log(21, 30)
-    moment = sample.cluster.locate(Target())
+    restore_point = sample.cluster.locate(RestoreTarget())
     get = sample.cluster.store.get
     names = []
     monkeypatch.setattr(sample.cluster.store, "get", lambda name, size: names.append(name) or get(name, size))
-    with closing(moment.entries()) as entries:
+    with closing(restore_point.entries()) as entries:
         next(entries)
     assert len(names) == 1
 

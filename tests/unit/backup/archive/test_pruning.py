@@ -16,7 +16,7 @@ def test_newest_old_snapshot_stays_with_all_that_follows(tmp_path: Path) -> None
     sample = Sample(tmp_path).fill(10, 20, 30, 40)
     assert sample.prune(301) == Pruned()
     assert sample.prune(150) == Pruned(snapshots_count=2, segments_count=1, parts_count=2)
-    assert sample.periods() == [(30, 50)]
+    assert sample.windows() == [(30, 50)]
     assert sample.restore(35) == state(30, 35)
     assert list(sample.cluster.faults()) == []
 
@@ -24,12 +24,12 @@ def test_newest_old_snapshot_stays_with_all_that_follows(tmp_path: Path) -> None
 def test_single_backups_go_until_the_last_one(tmp_path: Path) -> None:
     sample = Sample(tmp_path)
     for index in (10, 20, 30, 15):  # the last one is of a stale node
-        sample.begin_history()
+        sample.begin_timeline()
         sample.snapshot(index)
     sample.prune(50)
-    assert sample.periods() == [(20, 20), (30, 30)]
+    assert sample.windows() == [(20, 20), (30, 30)]
     sample.prune(0)
-    assert sample.periods() == [(30, 30)]
+    assert sample.windows() == [(30, 30)]
     assert len(list(sample.path.glob("histories/*"))) == 1
 
 
@@ -83,4 +83,4 @@ def test_lock_lasts_only_while_it_is_renewed(tmp_path: Path) -> None:
 def test_snapshots_do_not_wait_for_each_other(tmp_path: Path) -> None:
     sample = Sample(tmp_path)
     sample.snapshot(10, on_bytes=lambda _done, _total: sample.snapshot(20))
-    assert sample.periods() == [(10, 10), (20, 20)]
+    assert sample.windows() == [(10, 10), (20, 20)]

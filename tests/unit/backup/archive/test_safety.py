@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError, HistoryMismatch, NotRestorable
+from raftkv.backup.archive.errors import ArchiveBusy, ArchiveError, NotRestorable, TimelineMismatch
 from raftkv.backup.archive.locks import LOCK_MS
 from tests.unit.backup.archive.sample import Sample, state
 
@@ -27,19 +27,19 @@ def outcome_of(sample: Sample, index: int | None = None) -> object:
 
 def test_a_segment_that_follows_an_entry_with_other_rows_is_refused(sample: Sample) -> None:
     sample.fill(10).log(21, 30, value=b"other")
-    assert outcome_of(sample) is HistoryMismatch
+    assert outcome_of(sample) is TimelineMismatch
     assert "different timeline" in next(sample.cluster.faults())
 
 
 def test_a_segment_that_overlaps_entries_with_other_rows_is_refused(sample: Sample) -> None:
     sample.fill(10).log(15, 30, value=b"other")
-    assert outcome_of(sample) is HistoryMismatch
+    assert outcome_of(sample) is TimelineMismatch
 
 
-def test_a_snapshot_of_another_history_is_refused(sample: Sample) -> None:
+def test_a_snapshot_of_another_timeline_is_refused(sample: Sample) -> None:
     sample.fill(10).log(21, 30)
     sample.snapshot(20, shift_ms=1)
-    assert outcome_of(sample) is HistoryMismatch
+    assert outcome_of(sample) is TimelineMismatch
 
 
 def test_the_newest_state_is_not_restorable_if_a_segment_is_missing(sample: Sample) -> None:
@@ -56,25 +56,25 @@ def test_a_new_snapshot_replaces_a_corrupt_shared_file(sample: Sample) -> None:
 def test_pruning_does_not_rely_on_a_corrupt_snapshot(sample: Sample) -> None:
     sample.fill(10, 20, 30).part_with(b"state 30").write_bytes(b"damage")
     faults = sample.prune(0).faults
-    assert sample.periods() == [(20, 40)]
+    assert sample.windows() == [(20, 40)]
     assert len(faults) == 1
 
 
-def test_pruning_does_not_rely_on_a_snapshot_of_another_history(sample: Sample) -> None:
+def test_pruning_does_not_rely_on_a_snapshot_of_another_timeline(sample: Sample) -> None:
     sample.fill(10).snapshot(15, shift_ms=1)
     sample.prune(0)
     assert outcome_of(sample, 12) == state(10, 12)
 
 
 def test_retention_holds_if_the_clock_of_the_cluster_is_ahead(sample: Sample) -> None:
-    sample.fill(10, 20).begin_history()
+    sample.fill(10, 20).begin_timeline()
     sample.snapshot(40, shift_ms=1_000_000)
     sample.now_ms = 400
     sample.prune(250)
     assert outcome_of(sample, 15) == state(10, 15)
 
 
-def test_retention_holds_if_the_clock_of_the_copier_is_ahead(sample: Sample) -> None:
+def test_retention_holds_if_the_clock_of_the_agent_is_ahead(sample: Sample) -> None:
     sample.fill(10, 20).prune(150)
     assert outcome_of(sample, 15) == state(10, 15)
 

@@ -219,7 +219,7 @@ def test_a_reader_that_has_lost_its_entries_retains_nothing(caplog: pytest.LogCa
     assert group.retention.first_index == 161
 
 
-def test_held_entries_stay_until_the_slowest_copier_has_them_or_its_hold_expires() -> None:
+def test_held_entries_stay_until_the_slowest_agent_has_them_or_its_hold_expires() -> None:
     group = Group()
     group.retention.holds.hold(b"slow", 20)
     group.retention.holds.hold(b"fast", 31)

@@ -27,15 +27,15 @@ from raftkv.admin.connection import Address, AdminError, Login, NodeUnavailable
 from raftkv.admin.reporter import BYTES, SILENT, Reporter
 from raftkv.backup.archive.cluster import ClusterArchive
 from raftkv.backup.archive.errors import ArchiveCorrupted, ArchiveError
-from raftkv.backup.archive.history import History, Position, newest_history, reverts_before, reverts_in
 from raftkv.backup.archive.pruning import prune
+from raftkv.backup.archive.timeline import Position, Timeline, latest_timeline, reverts_before, reverts_in
 from raftkv.backup.source import (
-    ANSWER_SECONDS_MAX,
+    REPLY_SECONDS_MAX,
     Download,
     States,
-    ask_node,
-    ask_nodes,
-    ask_states,
+    call_node,
+    call_nodes,
+    fetch_states,
     leader_of,
     read_entries,
 )
@@ -76,7 +76,7 @@ class Job:
     #: The shard to back up, or None for all shards.
     shard: int | None = None
     #: The retention period, or None to retain everything.
-    keep_ms: int | None = None
+    retention_ms: int | None = None
     snapshot_interval_ms: int = 24 * 3600 * 1000
     #: Rate limiter for snapshot downloads. Unlimited by default.
     bucket: TokenBucket = field(default_factory=lambda: TokenBucket(0))
@@ -112,7 +112,7 @@ class _Chain:
     gap_at_s: float | None = None
 
 
-class Copier:
+class Archiver:
     """Archives the snapshots and log of one Raft group.
 
     Its coroutines can run concurrently, raise AdminError on failure, and are safe to retry.
@@ -170,18 +170,18 @@ class Copier:
 
     def resume(self) -> None:
         """Resume at the end of the archive's latest timeline, if any. Blocks. Raises ArchiveError."""
-        if (history := newest_history(self.cluster_archive.histories())) is None:
+        if (timeline := latest_timeline(self.cluster_archive.timelines())) is None:
             return
         try:
-            chain = _Chain(history.name, self.cluster_archive.end_of(history))
-            if history.snapshots:
-                snapshot = history.snapshots[-1]
-                chain.snapshot_ms = snapshot.made_ms
+            chain = _Chain(timeline.name, self.cluster_archive.end_of(timeline))
+            if timeline.snapshots:
+                snapshot = timeline.snapshots[-1]
+                chain.snapshot_ms = snapshot.created_ms
                 chain.snapshot_bytes = self.cluster_archive.manifest_of(snapshot).size_bytes
-                chain.log_bytes = history.log_bytes_after(snapshot.position.index)
+                chain.log_bytes = timeline.log_bytes_after(snapshot.position.index)
                 self._source_id = self.cluster_archive.node_of(snapshot)
         except ArchiveCorrupted as corruption:
-            self._end_history(str(corruption))
+            self._end_timeline(str(corruption))
             return
         log.info("%s: resuming after %s", self, chain.end)
         self.changed_ms = chain.end.time_ms
@@ -212,12 +212,12 @@ class Copier:
         seeds = self._job.seeds
         states: States = {}
         for node, state in (
-            await ask_states(self._client, [*seeds, *self.members], self._cluster_id)
+            await fetch_states(self._client, [*seeds, *self.members], self._cluster_id)
         ).items():
             if all(state.node_id != each.node_id for each in states.values()):
                 states[node] = state
-        newest = max(states.values(), key=lambda state: state.applied_index)
-        listed = [Address(host, port, seeds[0].tls) for host, port in newest.members]
+        latest = max(states.values(), key=lambda state: state.applied_index)
+        listed = [Address(host, port, seeds[0].tls) for host, port in latest.members]
         self.members = list(dict.fromkeys([*states, *listed]))
         return states
 
@@ -239,7 +239,7 @@ class Copier:
 
     async def _hold(self, *numbers: int) -> None:
         """Send RAFT BACKUP HOLD to all nodes. `numbers` are its arguments `first [time]`."""
-        await ask_nodes(self._client, self.members, "HOLD", self._cluster_id, self._hold_name, *numbers)
+        await call_nodes(self._client, self.members, "HOLD", self._cluster_id, self._hold_name, *numbers)
 
     async def copy_log(self, *, beyond_ms: int = -1) -> None:
         """Archive all applied entries. If none is later than `beyond_ms`, have the leader append one."""
@@ -291,7 +291,7 @@ class Copier:
                 chain.gap_at_s = time.monotonic() + GAP_WAIT_SECONDS
             if time.monotonic() < chain.gap_at_s:
                 raise AdminError(f"{reason}, but some nodes are lagging or unreachable")
-        self._end_history(reason)
+        self._end_timeline(reason)
 
     async def _copy_from(self, node: Address, chain: _Chain, goal: int) -> int:
         """Archive a node's log up to at least index `goal`, if available. Return the last index read.
@@ -327,7 +327,7 @@ class Copier:
                 self.changed_ms = _last_change_ms(segment) or self.changed_ms
         return last.index
 
-    def _end_history(self, reason: str) -> None:
+    def _end_timeline(self, reason: str) -> None:
         log.warning("%s: %s; the next snapshot will start a new timeline, leaving a gap", self, reason)
         self.fault = reason
         self._chain = None
@@ -336,12 +336,12 @@ class Copier:
         """Have the leader append an entry with the current time. Return the leader and the entry's index."""
         if (leader := leader_of(states)) is None:
             raise AdminError("no leader is reachable")
-        return leader, await ask_node(self._client, leader, "MARK", self._cluster_id)
+        return leader, await call_node(self._client, leader, "MARK", self._cluster_id)
 
     async def _wait_for_entry(self, node: Address, index: int) -> States:
         """Wait until a node has applied entry `index`, and return its state."""
         for _ in range(_POLLS_MAX):
-            states = await ask_states(self._client, [node], self._cluster_id)
+            states = await fetch_states(self._client, [node], self._cluster_id)
             if states[node].applied_index >= index:
                 return states
             await asyncio.sleep(_POLL_SECONDS)
@@ -353,9 +353,9 @@ class Copier:
         """Archive a new snapshot, trying each healthy node until one provides an intact copy."""
         job = self._job
         async with job.heavy_work:
-            newest = await asyncio.to_thread(lambda: newest_history(self.cluster_archive.histories()))
-            if newest and self._chain and reverts_in(newest.name) > reverts_in(self._chain.name):
-                self._end_history("another backup detected a volume rollback")
+            latest = await asyncio.to_thread(lambda: latest_timeline(self.cluster_archive.timelines()))
+            if latest and self._chain and reverts_in(latest.name) > reverts_in(self._chain.name):
+                self._end_timeline("another backup detected a volume rollback")
             states = await self._survey()
             leader = leader_of(states)
             # A fresh entry ensures that the snapshot has all acknowledged writes and ends within the log.
@@ -378,7 +378,7 @@ class Copier:
             for node in sources:
                 try:
                     await self._wait_for_entry(node, index)
-                    await self._download(node, states[node], newest, is_current=index > 0)
+                    await self._download(node, states[node], latest, is_current=index > 0)
                     return
                 except NodeUnavailable as failure:
                     if node == sources[-1]:
@@ -397,7 +397,7 @@ class Copier:
                 if making.done():
                     return making.result()
                 log.info("%s: waiting for %s to verify its snapshot", self, node)
-                await ask_node(self._client, node, "STATE", seconds_max=ANSWER_SECONDS_MAX)
+                await call_node(self._client, node, "STATE", seconds_max=REPLY_SECONDS_MAX)
                 if self._chain is None:
                     await self._hold(state.applied_index + 1)
                 else:
@@ -406,7 +406,7 @@ class Copier:
             making.cancel()
 
     async def _download(
-        self, node: Address, state: SourceState, newest: History | None, *, is_current: bool
+        self, node: Address, state: SourceState, latest: Timeline | None, *, is_current: bool
     ) -> None:
         """Download a node's snapshot into the archive. See `reverts_before` for the last two arguments."""
         job = self._job
@@ -419,9 +419,9 @@ class Copier:
             position = Position.of(manifest)
             await self.copy_log()  # a snapshot belongs to a timeline only if the archived log reaches it
             if self._chain is None:
-                count = reverts_before(position, newest, is_current=is_current)
+                count = reverts_before(position, latest, is_current=is_current)
                 self._chain = _Chain(
-                    await asyncio.to_thread(self.cluster_archive.new_history, count), position
+                    await asyncio.to_thread(self.cluster_archive.new_timeline, count), position
                 )
             chain = self._chain
             if chain.end.index < position.index:
@@ -455,12 +455,12 @@ class Copier:
 
         A failure is only logged, because the backup itself is complete. The bucket may forbid deletes.
         """
-        if self._job.keep_ms is None:
+        if self._job.retention_ms is None:
             return
         try:
             async with self._job.heavy_work:
                 pruned = await asyncio.to_thread(
-                    prune, self.cluster_archive, self._job.keep_ms, now_ms=_now_ms()
+                    prune, self.cluster_archive, self._job.retention_ms, now_ms=_now_ms()
                 )
         except ArchiveError as failure:
             log.warning("%s: failed to delete old backups: %s", self, failure)

@@ -13,21 +13,23 @@ from contextlib import suppress
 from functools import cached_property
 
 from raftkv.backup.archive.archive import Archive
-from raftkv.backup.archive.cluster import ClusterArchive, Moment
+from raftkv.backup.archive.cluster import ClusterArchive, RestorePoint
 from raftkv.backup.archive.errors import NotRestorable
-from raftkv.backup.archive.history import Target, format_time
+from raftkv.backup.archive.timeline import RestoreTarget, format_time
 from raftkv.server.core.keyspace.ownership import FIRST_SHARD
 
 
-def choose_moment(archive: Archive, target: Target, cluster: str = "", shard: int = 0) -> Moment:
+def choose_restore_point(
+    archive: Archive, target: RestoreTarget, cluster: str = "", shard: int = 0
+) -> RestorePoint:
     """Return the restore point for a node of `shard` (0 if unsharded). Raises ArchiveError."""
-    moment = Selection(archive, target, cluster).moment_of(shard or FIRST_SHARD)
-    if not shard and len(numbers := moment.cluster.info.shards) > 1:
+    restore_point = Selection(archive, target, cluster).restore_point_of(shard or FIRST_SHARD)
+    if not shard and len(numbers := restore_point.cluster.info.shards) > 1:
         raise NotRestorable(
             f"{archive.url} contains shards {', '.join(map(str, numbers))}; select one with --shard or the"
             " `shard` setting"
         )
-    return moment
+    return restore_point
 
 
 def is_new_shard(archive: Archive, shard: int) -> bool:
@@ -36,25 +38,25 @@ def is_new_shard(archive: Archive, shard: int) -> bool:
     return shard > FIRST_SHARD and bool(known) and shard not in known
 
 
-def at_of(moment: Moment) -> str:
+def at_of(restore_point: RestorePoint) -> str:
     """Return an --at value that selects a restore point within its group. Raises ArchiveError.
 
     The value is the entry index, or the timestamp if the index is ambiguous.
     """
     try:
-        moment.cluster.locate(Target(index=moment.position.index))
+        restore_point.cluster.locate(RestoreTarget(index=restore_point.position.index))
     except NotRestorable:
-        return _time_of([moment])
-    return str(moment.position.index)
+        return _time_of([restore_point])
+    return str(restore_point.position.index)
 
 
-def _time_of(moments: list[Moment]) -> str:
+def _time_of(restore_points: list[RestorePoint]) -> str:
     """Return the --at time that selects these restore points, with a "last:" or "first:" prefix if needed."""
-    time_ms = max(each.position.time_ms for each in moments)
+    time_ms = max(each.position.time_ms for each in restore_points)
     for occurrence in ("", "last", "first"):
-        target = Target(time_ms=time_ms, occurrence=occurrence)
+        target = RestoreTarget(time_ms=time_ms, occurrence=occurrence)
         with suppress(NotRestorable):
-            if all(each.cluster.locate(target).position == each.position for each in moments):
+            if all(each.cluster.locate(target).position == each.position for each in restore_points):
                 return str(target)
     return format_time(time_ms)
 
@@ -62,7 +64,7 @@ def _time_of(moments: list[Moment]) -> str:
 class Selection:
     """A cluster-wide restore point, resolved per shard. An unsharded cluster counts as shard 1."""
 
-    def __init__(self, archive: Archive, target: Target, cluster: str = "") -> None:
+    def __init__(self, archive: Archive, target: RestoreTarget, cluster: str = "") -> None:
         """Select a cluster in the archive. Raises NotRestorable if the choice is ambiguous, or ArchiveError.
 
         `cluster` is empty, or an id prefix of any group in the cluster. If shards were replaced
@@ -94,10 +96,10 @@ class Selection:
         ]
         self._all_groups = groups
 
-    def moment_of(self, shard: int) -> Moment:
+    def restore_point_of(self, shard: int) -> RestorePoint:
         """Return the restore point for one shard. Raises ArchiveError."""
         group = self._group_of(shard)
-        if self.target != Target():
+        if self.target != RestoreTarget():
             return group.locate(self.target)
         if shard not in self._latest:
             raise NotRestorable(f"the cluster in {self.url} no longer has shard {shard}; specify --at")
@@ -122,20 +124,20 @@ class Selection:
             return str(self.target.index)
         if self.target.time_ms is not None:
             return str(self.target)
-        moments = list(self._latest.values())
-        if len(moments) == 1:
-            return at_of(moments[0])
-        return _time_of(moments)
+        restore_points = list(self._latest.values())
+        if len(restore_points) == 1:
+            return at_of(restore_points[0])
+        return _time_of(restore_points)
 
     @cached_property
-    def _latest(self) -> dict[int, Moment]:
+    def _latest(self) -> dict[int, RestorePoint]:
         """The restore point of each shard at the latest time that all shards have reached."""
         archived = {each.info.number for each in self._all_groups}
         first = self._group_of(min(each.info.number for each in self.groups)).info
         # Skip removed shards, whose backups remain but no longer advance.
         numbers = sorted(archived & {first.number, *first.shards})
-        ends = {number: self._group_of(number).locate(Target()) for number in numbers}
-        common = Target(time_ms=min(end.position.time_ms for end in ends.values()), occurrence="last")
+        ends = {number: self._group_of(number).locate(RestoreTarget()) for number in numbers}
+        common = RestoreTarget(time_ms=min(end.position.time_ms for end in ends.values()), occurrence="last")
         try:
             return {
                 number: end if end.position.time_ms == common.time_ms else end.cluster.locate(common)
@@ -155,7 +157,7 @@ def _choices(groups: list[ClusterArchive]) -> str:
     for group in groups:
         info = group.info
         shard = f"shard {info.shard} of {info.first_id[:8]}, " if info.shard else ""
-        periods = [period for history in group.histories() for period in history.periods]
-        span = f"from {periods[0].first} to {periods[-1].last}" if periods else "no complete snapshot"
+        windows = [window for timeline in group.timelines() for window in timeline.windows]
+        span = f"from {windows[0].first} to {windows[-1].last}" if windows else "no complete snapshot"
         lines.append(f"\n  --cluster {info.cluster_id}  {shard}{span}")
     return "".join(lines)

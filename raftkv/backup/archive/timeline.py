@@ -32,9 +32,9 @@ from raftkv.raft.types import COMMAND, Entry
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _NUMBER: Final = r"(\d{1,19})"
-_HISTORY: Final = r"(\d{8}-[0-9a-f]{8}(?:-revert\d{1,8})?)"
-_SNAPSHOT: Final = re.compile(f"{_HISTORY}/snapshots/{'-'.join([_NUMBER] * 4)}", re.ASCII)
-_SEGMENT: Final = re.compile(f"{_HISTORY}/log/{'-'.join([_NUMBER] * 5)}(-flush)?(-reset)?", re.ASCII)
+_TIMELINE: Final = r"(\d{8}-[0-9a-f]{8}(?:-revert\d{1,8})?)"
+_SNAPSHOT: Final = re.compile(f"{_TIMELINE}/snapshots/{'-'.join([_NUMBER] * 4)}", re.ASCII)
+_SEGMENT: Final = re.compile(f"{_TIMELINE}/log/{'-'.join([_NUMBER] * 5)}(-flush)?(-reset)?", re.ASCII)
 #: The fields of a `Segment`. Packed segments sort by their first index.
 _PACKED: Final = struct.Struct(">5Q??")
 
@@ -98,7 +98,7 @@ def checksum_of(entry: Entry) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class RestoreTarget:
     """The point to restore to, as an entry index or a log time. If neither is set, the latest state."""
 
     index: int | None = None
@@ -121,19 +121,19 @@ class Target:
         return (f"{self.occurrence}:" if self.occurrence else "") + format_time(self.time_ms)
 
 
-def parse_target(text: str) -> Target:
+def parse_target(text: str) -> RestoreTarget:
     """Parse an entry index, an ISO 8601 timestamp with a time zone, or "latest". Raises ValueError.
 
     A timestamp may have the prefix "first:" or "last:".
     """
     if text == "latest":
-        return Target()
+        return RestoreTarget()
     if text.isdecimal():
-        return Target(index=int(text))
+        return RestoreTarget(index=int(text))
     occurrence, time = text.split(":", 1) if text.startswith(("first:", "last:")) else ("", text)
     try:
         time_ms = (datetime.fromisoformat(time) - _EPOCH) // timedelta(milliseconds=1)
-        return Target(time_ms=time_ms, occurrence=occurrence)
+        return RestoreTarget(time_ms=time_ms, occurrence=occurrence)
     except (ValueError, TypeError):  # TypeError if the time zone is missing
         raise ValueError(
             f"expected an entry index or a time with a time zone, such as 2027-01-31T10:41:07Z, not {text!r}"
@@ -144,22 +144,22 @@ def parse_target(text: str) -> Target:
 class StoredSnapshot:
     """The metadata of an archived snapshot, as encoded in its object name."""
 
-    history: str
+    timeline: str
     position: Position
     #: Unix time of the upload, on the agent's clock.
-    made_ms: int
+    created_ms: int
 
     @property
     def name(self) -> str:
         at = self.position
-        return f"histories/{self.history}/snapshots/{at.index:016}-{at.term}-{at.time_ms}-{self.made_ms}"
+        return f"histories/{self.timeline}/snapshots/{at.index:016}-{at.term}-{at.time_ms}-{self.created_ms}"
 
 
 @dataclass(slots=True)
 class Segment:
     """The metadata of a log segment, as encoded in its object name. Its entry times never decrease."""
 
-    history: str
+    timeline: str
     first_index: int
     last_index: int
     first_ms: int
@@ -182,30 +182,30 @@ class Segment:
     @property
     def name(self) -> str:
         return (
-            f"histories/{self.history}/log/{self.first_index:016}-{self.last_index:016}-{self.first_ms}"
+            f"histories/{self.timeline}/log/{self.first_index:016}-{self.last_index:016}-{self.first_ms}"
             f"-{self.last_ms}-{self.size_bytes}{'-flush' * self.has_flush}{'-reset' * self.is_reset}"
         )
 
 
 @dataclass(frozen=True, slots=True)
-class Period:
+class RecoveryWindow:
     """A range of log entries that are all restorable, from `first` to `last` inclusive."""
 
     first: Point
     last: Point
 
-    def has(self, target: Target) -> bool:
+    def has(self, target: RestoreTarget) -> bool:
         return target.distance_to(self.first) <= 0 <= target.distance_to(self.last)
 
 
-class History:
+class Timeline:
     """The snapshots and segments of one chain of log entries, as of one archive listing. Never empty."""
 
     def __init__(self, name: str, snapshots: list[StoredSnapshot], packed_segments: list[bytes]) -> None:
-        """Sort a timeline's parsed object names. Use `histories_of` rather than calling this directly."""
+        """Sort a timeline's parsed object names. Use `timelines_of` rather than calling this directly."""
         self.name = name
         #: Oldest first.
-        self.snapshots = sorted(snapshots, key=lambda each: (each.position.index, each.made_ms))
+        self.snapshots = sorted(snapshots, key=lambda each: (each.position.index, each.created_ms))
         # Two weeks have 240,000 segments, which take 10 MB in this form.
         self._packed = b"".join(sorted(packed_segments))
 
@@ -248,28 +248,28 @@ class History:
         return max(points, key=lambda each: each.index)
 
     @cached_property
-    def periods(self) -> list[Period]:
+    def windows(self) -> list[RecoveryWindow]:
         """The recovery windows in index order, assuming that all snapshots are complete."""
-        return self.periods_from(self.snapshots)
+        return self.windows_from(self.snapshots)
 
-    def periods_from(self, snapshots: Iterable[StoredSnapshot]) -> list[Period]:
+    def windows_from(self, snapshots: Iterable[StoredSnapshot]) -> list[RecoveryWindow]:
         """Return the recovery windows reachable from `snapshots`, which must be sorted by index."""
-        periods = []
+        windows = []
         starts = deque(each.position.point for each in snapshots)
         while starts:
             first = last = starts[0]
             for segment in self.chain(first.index):
                 if segment.is_reset and segment.first_index > last.index:
-                    periods.append(Period(first, last))
+                    windows.append(RecoveryWindow(first, last))
                     first = segment.first
                 last = segment.last
-            periods.append(Period(first, last))
+            windows.append(RecoveryWindow(first, last))
             while starts and starts[0].index <= last.index:
                 starts.popleft()
-        return periods
+        return windows
 
 
-def histories_of(names: Iterable[str]) -> list[History]:
+def timelines_of(names: Iterable[str]) -> list[Timeline]:
     """Group object names, relative to "timelines/", into timelines. Return them in creation order.
 
     Unknown names are ignored, so pruning leaves such objects alone.
@@ -278,34 +278,34 @@ def histories_of(names: Iterable[str]) -> list[History]:
     segments = defaultdict(list)
     for name in names:
         if found := _SEGMENT.fullmatch(name):
-            history, *numbers, flush, reset = found.groups()
-            segments[history].append(_PACKED.pack(*map(int, numbers), flush, reset))
+            timeline, *numbers, flush, reset = found.groups()
+            segments[timeline].append(_PACKED.pack(*map(int, numbers), flush, reset))
         elif found := _SNAPSHOT.fullmatch(name):
-            index, term, time_ms, made_ms = map(int, found.groups()[1:])
-            snapshots[found[1]].append(StoredSnapshot(found[1], Position(index, term, time_ms), made_ms))
-    return [History(name, snapshots[name], segments[name]) for name in sorted({*snapshots, *segments})]
+            index, term, time_ms, created_ms = map(int, found.groups()[1:])
+            snapshots[found[1]].append(StoredSnapshot(found[1], Position(index, term, time_ms), created_ms))
+    return [Timeline(name, snapshots[name], segments[name]) for name in sorted({*snapshots, *segments})]
 
 
-def newest_history(histories: Sequence[History]) -> History | None:
+def latest_timeline(timelines: Sequence[Timeline]) -> Timeline | None:
     """Return the timeline that contains the cluster's latest state, or None if there are no timelines.
 
     Timestamps are ignored because a clock may have been ahead. Indexes decrease only on a volume rollback.
     """
-    return max(histories, key=lambda each: (reverts_in(each.name), each.end.index, each.name), default=None)
+    return max(timelines, key=lambda each: (reverts_in(each.name), each.end.index, each.name), default=None)
 
 
-def reverts_in(history_name: str) -> int:
+def reverts_in(timeline_name: str) -> int:
     """Return the number of volume rollbacks that preceded a timeline, as encoded in its name."""
-    return int(history_name.partition("-revert")[2] or 0)
+    return int(timeline_name.partition("-revert")[2] or 0)
 
 
-def reverts_before(position: Position, newest: History | None, *, is_current: bool) -> int:
+def reverts_before(position: Position, latest: Timeline | None, *, is_current: bool) -> int:
     """Return the volume rollback count for a new timeline that starts with a snapshot at `position`.
 
-    `newest` must have been listed before the snapshot was taken. `is_current` means that the snapshot has all
+    `latest` must have been listed before the snapshot was taken. `is_current` means that the snapshot has all
     entries committed by then. Otherwise only its timestamp distinguishes a rollback from a stale node.
     """
-    if newest is None:
+    if latest is None:
         return 0
-    is_reverted = position.index < newest.end.index and (is_current or position.time_ms > newest.end.time_ms)
-    return reverts_in(newest.name) + is_reverted
+    is_reverted = position.index < latest.end.index and (is_current or position.time_ms > latest.end.time_ms)
+    return reverts_in(latest.name) + is_reverted

@@ -8,9 +8,9 @@ import pytest
 
 from raftkv.backup.archive.archive import Archive
 from raftkv.backup.archive.errors import ArchiveCorrupted, NotRestorable
-from raftkv.backup.archive.history import Target, parse_target
-from raftkv.backup.moments import Selection, at_of, choose_moment, is_new_shard
+from raftkv.backup.archive.timeline import RestoreTarget, parse_target
 from raftkv.backup.restore import StoredSlots, visit_shards
+from raftkv.backup.selection import Selection, at_of, choose_restore_point, is_new_shard
 from raftkv.server.core.keyspace.ownership import ALL_SLOTS
 from raftkv.server.core.keyspace.slots import SLOT_COUNT
 from raftkv.server.sharding.state.table import Claim, Move, Outgoing, SlotTable
@@ -33,8 +33,8 @@ def add(archive: Archive, letter: str, *times_ms: int, shard: int = 0, first: st
 def chosen(
     archive: Archive, time_ms: int | None = None, *, cluster: str = "", shard: int = 0
 ) -> tuple[str, int]:
-    moment = choose_moment(archive, Target(time_ms=time_ms), cluster, shard)
-    return moment.cluster.info.cluster_id[0], moment.position.time_ms
+    restore_point = choose_restore_point(archive, RestoreTarget(time_ms=time_ms), cluster, shard)
+    return restore_point.cluster.info.cluster_id[0], restore_point.position.time_ms
 
 
 def test_several_clusters_are_listed_and_need_a_choice(archive: Archive) -> None:
@@ -93,16 +93,18 @@ def test_each_replaced_shard_needs_a_choice(archive: Archive) -> None:
 def test_the_other_nodes_are_told_a_time_if_entries_repeat(archive: Archive) -> None:
     add(archive, "a", 10, 20)
     add(archive, "a", 30, 40)
-    assert at_of(choose_moment(archive, Target())) == "1970-01-01T00:00:00.040Z"
+    assert at_of(choose_restore_point(archive, RestoreTarget())) == "1970-01-01T00:00:00.040Z"
 
 
 @pytest.mark.slow
-def test_the_latest_moment_of_shards_is_one_that_all_current_ones_have_reached(archive: Archive) -> None:
+def test_the_latest_restore_point_of_shards_is_one_that_all_current_ones_have_reached(
+    archive: Archive,
+) -> None:
     add(archive, "a", 10, 30, 50, shard=1, first="a")
     add(archive, "b", 15, 40, shard=2, first="a")
     add(archive, "c", 15, 20, shard=3, first="a")
     assert (chosen(archive, shard=1), chosen(archive, shard=2)) == (("a", 30), ("b", 40))
-    assert Selection(archive, Target()).fixed_at() == "1970-01-01T00:00:00.040Z"
+    assert Selection(archive, RestoreTarget()).fixed_at() == "1970-01-01T00:00:00.040Z"
     with pytest.raises(NotRestorable, match="no longer has shard 3"):
         chosen(archive, shard=3)
     assert chosen(archive, 17, shard=3) == ("c", 15)
@@ -113,12 +115,12 @@ def test_shards_can_be_restored_after_a_reset_of_the_clock(archive: Archive) -> 
     add(archive, "a", 10, 9000, 30, 50, shard=1, first="a")
     add(archive, "b", 15, 40, shard=2, first="a")
     assert (chosen(archive, shard=1), chosen(archive, shard=2)) == (("a", 30), ("b", 40))
-    assert Selection(archive, Target()).fixed_at() == "last:1970-01-01T00:00:00.040Z"
+    assert Selection(archive, RestoreTarget()).fixed_at() == "last:1970-01-01T00:00:00.040Z"
     with pytest.raises(NotRestorable, match="or last:1970"):
         chosen(archive, 35, shard=1)
     for occurrence, times_ms in (("first", [10, 15]), ("last", [30, 15])):
         selection = Selection(archive, parse_target(f"{occurrence}:1970-01-01T00:00:00.035Z"))
-        assert [selection.moment_of(shard).position.time_ms for shard in (1, 2)] == times_ms
+        assert [selection.restore_point_of(shard).position.time_ms for shard in (1, 2)] == times_ms
 
 
 def test_a_shard_whose_folder_is_missing_is_not_new(archive: Archive) -> None:
@@ -153,7 +155,7 @@ def test_a_moving_slot_counts_for_its_target_once_it_has_arrived(archive: Archiv
     arrived = SlotTable(2, b"b", claims).with_claim(move, 2), moved
 
     def owners(*states: StoredSlots, index: int | None = None) -> object:
-        return visit_shards(Selection(archive, Target(index=index)), lambda number: states[number - 1])
+        return visit_shards(Selection(archive, RestoreTarget(index=index)), lambda number: states[number - 1])
 
     assert owners(released, receiving) == {1: ALL_SLOTS, 2: ()}
     assert owners(released, arrived) == owners(finished, arrived) == {1: rest, 2: moved}
