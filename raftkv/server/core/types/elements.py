@@ -57,7 +57,8 @@ def _should_open(keyspace: Keyspace, key: bytes) -> bool:
 def small_page(kind: type[Collection], keyspace: Keyspace, key: bytes) -> btree.Page | None:
     """Return the decoded elements of the collection at `key`, if they are all stored in the key's row.
 
-    Return None if the collection is larger or missing, or has expiring fields. Raises WrongType, ExpiryPending.
+    Return None if the collection is larger or missing, or has expiring fields. Raises WrongType,
+    ExpiryPending.
     """
     record = find_collection(kind, keyspace, key)
     if record is None:
