@@ -42,13 +42,14 @@ def listener(request: pytest.FixtureRequest, shared: Cluster) -> Listener:
 
 
 def test_cli_loads_counts_and_lists_keys(listener: Listener) -> None:
-    """redis-cli --pipe, --scan --pattern, --bigkeys, --memkeys, also with -i."""
+    """redis-cli --pipe, --scan --pattern, --bigkeys, --memkeys, also with -i; --hotkeys is unsupported."""
     lines = "".join(f"SET listed:{number} {'x' * number}\r\n" for number in range(1, 251))
     assert "errors: 0, replies: 250" in run("redis-cli", "-p", listener.port, "--pipe", stdin=lines)
     found = run("redis-cli", "-p", listener.port, "--scan", "--pattern", "listed:*5").split()
     assert sorted(found) == sorted(f"listed:{number}" for number in range(5, 251, 10))
     assert "strings with" in run("redis-cli", "-p", listener.port, "--bigkeys", "-i", "0.001")
     assert "strings with" in run("redis-cli", "-p", listener.port, "--memkeys", "--memkeys-samples", 3)
+    assert "--hotkeys are not supported" in complaint_of("redis-cli", "-p", listener.port, "--hotkeys")
     lines = "".join(f"DEL listed:{number}\r\n" for number in range(1, 251))
     assert "errors: 0, replies: 250" in run("redis-cli", "-p", listener.port, "--pipe", stdin=lines)
 

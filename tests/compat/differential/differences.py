@@ -91,6 +91,11 @@ def _shares_small_numbers(exchange: Exchange) -> bool:
     )
 
 
+def _has_no_lfu_policy(exchange: Exchange) -> bool:
+    suggests_lfu = (exchange.theirs.text or b"").startswith(b"ERR An LFU maxmemory policy is not selected")
+    return suggests_lfu and (exchange.ours.text or b"").startswith(b"ERR OBJECT FREQ and redis-cli --hotkeys")
+
+
 def _reads_all_of_hello(exchange: Exchange) -> bool:
     is_about_user = (exchange.theirs.text or b"").startswith(b"WRONGPASS")
     return exchange.name == "hello" and is_about_user and exchange.ours.is_error
@@ -259,6 +264,11 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         "Redis shares the values 0 to 9999 among keys, and counts no references to them",
         _shares_small_numbers,
         "SET k 5\nOBJECT REFCOUNT k",
+    ),
+    Difference(
+        "OBJECT FREQ is unsupported; Redis suggests an LFU policy, which raftkv does not have",
+        _has_no_lfu_policy,
+        "SET k 5\nOBJECT FREQ k",
     ),
     Difference(
         "at most 128 of a client's bytes come back in an error text; Redis bounds most texts, not all",

@@ -174,9 +174,10 @@ _OBJECT: Final = KeySpec(2, 2, 1, flags=("RO",))
 #: Length of the longest string that Redis stores together with its header (redis createStringObject).
 _EMBEDDED_BYTES_MAX: Final = 44
 
+#: `redis-cli --hotkeys` prints this error. The Redis wording asks for an LFU policy, which raftkv rejects.
 _NO_FREQUENCY: Final = Error(
-    "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when "
-    "switching between policies at runtime LRU and LFU data will take some time to adjust."
+    "ERR OBJECT FREQ and redis-cli --hotkeys are not supported: raftkv does not track key access frequency. "
+    "Use MONITOR to find hot keys"
 )
 
 
@@ -215,7 +216,7 @@ def on_idletime(keyspace: Keyspace, args: list[bytes]) -> Reply:
 
 
 def on_freq(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """Return the error that Redis gives without an LFU policy, or null if the key does not exist."""
+    """OBJECT FREQ: return a "not supported" error, or null if the key does not exist."""
     return None if keyspace.peek(args[2]) is None else _NO_FREQUENCY
 
 

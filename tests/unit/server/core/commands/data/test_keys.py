@@ -99,15 +99,14 @@ def test_object_of_no_key_is_null() -> None:
 
 
 def test_no_value_is_shared_and_no_access_counted() -> None:
-    """redis OBJECT REFCOUNT; OBJECT FREQ without an LFU policy."""
+    """redis OBJECT REFCOUNT; OBJECT FREQ must not suggest an LFU policy, which CONFIG SET rejects."""
     replica = Replica()
     replica.write(b"SET", b"k", b"1")
     assert replica.read(b"OBJECT", b"REFCOUNT", b"k") == 1
     reply = replica.read(b"OBJECT", b"FREQ", b"k")
     assert isinstance(reply, Error)
-    assert reply.text.startswith(
-        "ERR An LFU maxmemory policy is not selected, access frequency not tracked. "
-    )
+    assert reply.text.startswith("ERR OBJECT FREQ and redis-cli --hotkeys are not supported: ")
+    assert "LFU" not in reply.text
 
 
 def idle_s(replica: Replica, clock_ms: int) -> Reply:
