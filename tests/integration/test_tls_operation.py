@@ -137,9 +137,9 @@ def test_check_config(tmp_path: Path) -> None:
         "node2.crt: valid until X, 364 days left\nca.crt: valid until X, 3649 days left\n"
         "the configuration is valid\n",
     )
-    assert check("admin") == (2, "raftkv: admin.crt: needs the usage serverAuth (extendedKeyUsage)\n")
+    assert check("admin") == (2, "raftkv: admin.crt: must allow serverAuth (extendedKeyUsage)\n")
     run_documented(tmp_path, ("serverAuth,clientAuth", "serverAuth"))
-    assert check("node2")[1].startswith("raftkv: node2.crt: needs both usages, serverAuth and clientAuth")
+    assert check("node2")[1].startswith("raftkv: node2.crt: must allow both serverAuth and clientAuth")
     ca = Authority(tmp_path)
     ca.issue("old", not_after=datetime(2020, 1, 1, tzinfo=UTC))
     assert check("old") == (2, "raftkv: old.crt: expired on 2020-01-01 00:00 UTC\n")

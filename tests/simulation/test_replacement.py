@@ -63,7 +63,7 @@ def directories(cluster: Cluster, number: int, kind: str) -> list[Path]:
 
 
 def hit_corruption(*_: object) -> None:
-    raise LogCorrupted(7, "its row has a wrong checksum")
+    raise LogCorrupted(7, "row checksum mismatch")
 
 
 def corrupt_running_log(cluster: Cluster, number: int) -> None:
@@ -157,7 +157,7 @@ async def test_a_replica_on_an_old_copy_replaces_itself(simulation: Simulation) 
 async def test_without_auto_rejoin_a_damaged_replica_does_not_start(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation, auto_rejoin=False)
     await corrupt_log(cluster, victim)
-    assert "the log is damaged" in await refusal_at_start(cluster, victim)
+    assert "the log is corrupt" in await refusal_at_start(cluster, victim)
     await cluster.wipe(victim)
 
 

@@ -1,13 +1,13 @@
-"""Describes a long row by its difference from the row before, so that a small change takes little log.
+"""Encodes a large row as a delta against its previous version, so that a small change makes a small entry.
 
     before   | head |  kept  | dropped |   kept   |
     after    | HEAD |  kept  |  MIDDLE   |   kept   |
 
-The head is always sent: rows usually begin with a header that every write changes. A page, which is one of
-the many rows of a tree, has a shorter header than other rows.
+The head is always sent, because rows usually start with a header that every write changes. Pages (the rows
+that make up a tree) have a shorter header than other rows.
 
-A splice can't be applied twice, or to another state. That never happens, because the store writes rows and
-applied index atomically. A crash, a snapshot and a backup each leave the state after one whole entry.
+Deltas are not idempotent, and apply only to their base version. This is safe because the store writes rows
+and the applied index atomically: crashes, snapshots and backups all leave the state at an entry boundary.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ from msgspec.structs import replace
 
 from raftkv.engine.storage.row_store import Delta, RowStoreFailure
 
-#: Shorter rows are logged whole. A splice costs every node a read, which takes as long as logging so much.
+#: Smaller rows are logged in full. A delta costs each node a read, which is as slow as logging this size.
 DELTA_BYTES_MIN: Final = 512
-#: The same for pages. A change edits several tree nodes of about 450 bytes.
+#: The threshold for pages. One change edits several tree nodes of about 450 bytes each.
 DELTA_PAGE_BYTES_MIN: Final = 256
 _HEAD_BYTES: Final = 24
 _PAGE_HEAD_BYTES: Final = 3
-#: Up to this length, XOR finds a difference sooner than a binary search.
+#: Up to this length, XOR finds a difference faster than a binary search.
 _XOR_BYTES: Final = 512
-#: The row keys of one tree's pages usually differ only in so many bytes at their ends.
+#: The row keys of one tree's pages usually differ only in this many trailing bytes.
 _NUMBER_BYTES: Final = 3
 
 
 class WrongBase(RowStoreFailure):
-    """A splice does not fit the stored row. So this node's rows differ from the leader's."""
+    """A delta does not match the stored row, which means that this node's data differs from the leader's."""
 
     def __init__(self, row_key: bytes) -> None:
         super().__init__(
-            f"the row {row_key[:48].hex()} differs from the leader's, so the next entry can't be applied."
-            " This node's data is damaged: move its files away, see docs/operate/troubleshooting.md"
+            f"cannot apply the next entry: row {row_key[:48].hex()} differs from the leader's."
+            " This node's data is corrupt; move its files aside (see docs/operate/troubleshooting.md)"
         )
 
 
 def delta_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) -> Delta | None:
-    """Return the splice that turns `base` into `row`. None if it would save too little."""
+    """Return the delta that turns `base` into `row`, or None if it would save too little space."""
     shorter_bytes = min(len(base), len(row))
     head_bytes = _PAGE_HEAD_BYTES if is_page else _HEAD_BYTES
     if shorter_bytes <= head_bytes:
@@ -65,8 +65,8 @@ def delta_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) -> 
     if 2 * (len(row) - first - kept - 2 * step) > len(row):
         return None
 
-    # XOR the rest as numbers. Aligned at their starts, the highest set bit is the first difference. Aligned
-    # at their ends, the lowest set bit is the last one.
+    # XOR the remainders as integers. Left-aligned, the highest set bit is the first difference.
+    # Right-aligned, the lowest set bit is the last difference.
     old = int.from_bytes(base[first : len(base) - kept])
     new = int.from_bytes(row[first : len(row) - kept])
     at_end = old ^ new
@@ -82,19 +82,19 @@ def delta_of(row_key: bytes, base: bytes, row: bytes, is_page: bool = False) -> 
     if 2 * len(middle) > len(row):
         return None
     delta = Delta(row_key, row[:head_bytes], first, middle, len(base) - kept, crc32(row))
-    assert _joined(delta, base) == row, "the splice would stop every follower"
+    assert _joined(delta, base) == row, "invalid delta, which would stop every follower"
     return delta
 
 
 def resolve(delta: Delta, base: bytes | None) -> bytes:
-    """Return the new row. Raises WrongBase."""
+    """Apply `delta` to `base` and return the new row. Raises WrongBase if the checksum does not match."""
     if base is None or crc32(row := _joined(delta, base)) != delta.checksum:
         raise WrongBase(delta.row_key)
     return row
 
 
 def with_short_keys(deltas: Sequence[Delta]) -> list[Delta]:
-    """Return the splices as they are logged. Whole keys make an insertion into a tree a fifth longer."""
+    """Return the deltas with prefix-compressed keys. Full keys make a tree insertion's entry 20% larger."""
     logged = list(deltas[:1])
     for before, delta in pairwise(deltas):
         shared = delta.row_key[:-_NUMBER_BYTES]
@@ -106,7 +106,7 @@ def with_short_keys(deltas: Sequence[Delta]) -> list[Delta]:
 
 
 def restore_keys(deltas: Sequence[Delta]) -> None:
-    """Undo `with_short_keys`, in place."""
+    """Expand the keys that `with_short_keys` has prefix-compressed, in place."""
     for before, delta in pairwise(deltas):
         delta.row_key = before.row_key[: delta.shared_bytes] + delta.row_key
         delta.shared_bytes = 0

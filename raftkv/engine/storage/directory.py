@@ -1,31 +1,31 @@
-"""Opens, locks and checks a node's data directory, and stores the identity of the node in it.
+"""Opens, locks and validates a node's data directory, and stores the node's identity in it.
 
     LOCK        locked by the process that uses the directory; holds its process id (`handle`)
     FORMAT      which releases can use the directory (`format_file`)
     IDENTITY    JSON: the node, its cluster and the members when the cluster was bootstrapped
     log/        the Raft log (`log.store`)
-    STORAGE     only in the library: the storage of that log (`log.backends`)
+    STORAGE     library only: the storage backend of the log (`log.backends`)
     state/      the rows (`state.store`), until a snapshot is installed
     state-<n>/  the rows after the n-th snapshot was installed
     STATE       the name of the current state directory (`state.installs`)
-    MEMBERS     JSON: a copy of the state's membership and users, for use while the state is damaged
+    MEMBERS     JSON: a copy of the membership and users, for use while the state is corrupt
     incoming/   snapshots that are being received (`state.incoming`)
     RESTORING   exists while a backup is being restored into the directory (`offline.restore`)
-    snapshots/  snapshots that this process made (`state.snapshots`)
+    snapshots/  snapshots created by this process (`state.snapshots`)
     COMMITTED   JSON: an entry that is known to be committed; never synced
-    LOST        exists once the node is known to have lost what it acknowledged; says why (`raft.lost_state`)
-    REMOVED     the same, once the node is known to have been removed from its cluster
-    DIVERGED    the same, once the other nodes are known to have lost entries that this one has
-    SUSPECT, VERIFIED    a read of the log has failed (`state.corruption`)
-    RESERVE     disk space that is reserved for a start or a flush on a full disk
-    REPAIRS     JSON: when the node has lately repaired itself (`membership.repair`)
+    LOST        marker with a reason: the node lost data that it had acknowledged (`raft.lost_state`)
+    REMOVED     marker: the node was removed from its cluster
+    DIVERGED    marker: the other nodes lost entries that this node has
+    SUSPECT, VERIFIED    markers: a log read failed (`state.corruption`)
+    RESERVE     disk space reserved for starting or flushing on a full disk
+    REJOINS     JSON: the times of recent automatic member replacements (`membership.rejoin`)
     TRAFFIC     JSON: recent request rates, for the server's console; never synced
     NEXT_IDENTITY, replaced-<nonce>/, kept-<nonce>/    the new identity and the old files (`replacement`)
 
 Invariants:
-* A directory that is refused is not changed.
-* After a crash at any moment FORMAT, IDENTITY and STATE have their old or their new content.
-* IDENTITY is saved before any subdirectory is made. Data without IDENTITY means that the file was lost.
+* A rejected directory is never modified.
+* FORMAT, IDENTITY and STATE are replaced atomically: a crash leaves either the old or the new content.
+* IDENTITY is saved before any subdirectory is created, so data without IDENTITY means that the file was lost.
 """
 
 from __future__ import annotations
@@ -71,19 +71,19 @@ from raftkv.raft.types import EntryId
 
 log = logging.getLogger(__name__)
 
-#: Stands for the node id while a node joins a cluster that has not given it an id yet.
+#: The id of a joining node until the cluster assigns one.
 NO_ID = 0
-#: A library replica has its data directory in one of these subfolders, according to its kind.
+#: A library replica keeps its data in one of these subdirectories, depending on its kind.
 REPLICA_DIRECTORIES = ("replica", "byte-replica")
-#: Files that a directory without FORMAT may hold. A crash of a first start or restore leaves the first three.
-#: File systems make "lost+found" themselves.
+#: Files allowed in a directory without FORMAT. A crash during the first startup or a restore can leave the
+#: first three, and the file system creates "lost+found".
 _LEFTOVERS = frozenset({"LOCK", "FORMAT.new", "RESTORING.new", "lost+found"})
-#: Files that a directory may hold and still be restored into.
+#: Files allowed in the target directory of a restore.
 _EMPTY = _LEFTOVERS | {"FORMAT", "IDENTITY.new"}
-#: Name of the file that exists from the beginning to the end of a restore.
+#: The marker file that exists for the duration of a restore.
 RESTORING = "RESTORING"
-#: On a full disk RocksDB can neither open a database nor delete what an interrupted compaction left there. So
-#: a file reserves space: this many bytes, or an eighth of the disk if that is less.
+#: On a full disk, RocksDB can neither open a database nor clean up after an interrupted compaction. This file
+#: therefore reserves space: `_RESERVE_BYTES` or an eighth of the disk, whichever is less.
 _RESERVE = "RESERVE"
 _RESERVE_BYTES = 64 << 20
 _RESERVE_DISK_SHARE = 8
@@ -97,35 +97,35 @@ TRAFFIC = "TRAFFIC"
 _MARKERS = frozenset({_LOST, _REMOVED, _DIVERGED, SUSPECT_FILE, VERIFIED_FILE})
 #: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
 _DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
-#: These and the state directories belong to one node id. They are set aside when the node gets another.
+#: These files and the state directories belong to one node id, and are set aside when the id changes.
 _OF_ONE_ID = _DATA | _MARKERS | {"IDENTITY", _COMMITTED, _MEMBERS, TRAFFIC, "STORAGE"}
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The content of IDENTITY: the node, and what it knows about the bootstrap of its cluster."""
+    """The content of the IDENTITY file: the node's id and its cluster's bootstrap information."""
 
     #: Until there is a `cluster_id`: the id in `members`, or NO_ID if the node is not listed.
     node_id: int
     #: (node id, "host:peer port") of the initial members, by id, or of the members when this node joined.
     #: This node's own address stays the same when the node moves.
     members: tuple[tuple[int, str], ...]
-    #: Random bytes, drawn when the directory was made. They change if it is emptied and made again.
+    #: Random bytes that identify the data directory. Wiping the directory results in a new nonce.
     nonce: bytes
     #: (node id, nonce) of every initial member, by id, once this node has agreed to bootstrap the cluster
     #: with them.
     agreed: tuple[tuple[int, bytes], ...] = ()
-    #: None until the cluster is formed. Invariant: afterwards only `replace_cluster_id` changes it.
+    #: None until the cluster is bootstrapped. Invariant: after that, only `replace_cluster_id` changes it.
     cluster_id: bytes | None = None
-    #: Id of the snapshot that was restored before the cluster was formed, empty if there was none.
+    #: Id of the snapshot that was restored before the bootstrap, or empty if there was none.
     #: Invariant: never changes.
     restored: bytes = b""
-    #: The newest version that this node knows or, once the initial members have agreed, that all know.
+    #: The latest version supported by this node or, once the initial members have agreed, by all of them.
     cluster_version: int = FIRST_CLUSTER_VERSION
-    #: Id of a cluster that the node heard of while it was empty. It never agrees to a bootstrap afterwards.
+    #: Id of an existing cluster that the node discovered while empty. Once set, the node never bootstraps.
     heard_of: bytes = b""
-    #: Never saved. A node that has yet to restore its directory reports the index of the entry that it has
-    #: chosen, or 0 before that choice. `restored` then has the value that the restore will save.
+    #: Never saved. While a restore is pending: the index of the chosen restore point, or 0 until one is
+    #: chosen. `restored` then has the value that the restore will save.
     restoring: int | None = None
 
     @property
@@ -136,7 +136,7 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Salvage:
-    """The content of a data directory's small files. The field of a damaged file is None or empty."""
+    """The metadata that can still be read from a data directory. A corrupt file yields None or empty."""
 
     identity: Identity | None
     #: The encoded membership in MEMBERS.
@@ -144,7 +144,7 @@ class Salvage:
     committed: EntryId | None
     diverged: str
     is_removed: bool
-    #: The times in REPAIRS, in milliseconds since 1970.
+    #: The times in REJOINS, as Unix time in milliseconds.
     rejoins_ms: list[int]
 
 
@@ -156,9 +156,9 @@ class DataDir:
         self.handle = handle
         #: This path and the following ones are valid only while `handle` is open.
         self.path = path = handle.path
-        #: The Raft log, which is made after an identity was saved.
+        #: The Raft log, which is created only after an identity is saved.
         self.log_path = path / "log"
-        #: Snapshots that this process makes. The next `open` removes them.
+        #: Snapshots created by this process. The next `open` removes them.
         self.snapshots_path = path / SNAPSHOTS
         #: Snapshots that are being received.
         self.incoming_path = path / INCOMING
@@ -169,24 +169,24 @@ class DataDir:
             check(path)
             lock_for_writing(handle)
             if is_restore:
-                check(path)  # again: it may have changed until it was locked
+                check(path)  # again, because it may have changed before the lock was taken
                 _empty_for_restore(path)
             next_identity = read_identity(path, NEXT_IDENTITY)
             #: True from the admission under a new id until `end_replacement`.
             self.is_being_replaced = next_identity is not None
             if next_identity is not None:
                 _set_old_files_aside(path, next_identity)
-            #: The identity that was saved last, None in a new directory.
+            #: The last saved identity, or None in a new directory.
             self.identity = next_identity or _open_locked(path, node_id)
-            #: The cluster version that FORMAT names.
+            #: The cluster version recorded in FORMAT.
             self._cluster_version = read_format(path)
             self._pointer = read_pointer(path)
-            #: What `note_committed`, `mark_lost` or `mark_removed`, and `mark_diverged` have stored.
+            #: The values stored by `note_committed`, `mark_lost` or `mark_removed`, and `mark_diverged`.
             self.committed = _read_committed(path)
             self.lost = read_mark(path / _REMOVED) or read_mark(path / _LOST)
             self.diverged = read_mark(path / _DIVERGED)
-            #: What `save_members` and `save_login_rows` have stored. The members are None if the file
-            #: is missing or damaged.
+            #: The values stored by `save_members` and `save_login_rows`. `members` is None if the file
+            #: is missing or corrupt.
             self.members, self.login_rows = _read_members(path)
             clean_up(path, self._pointer)
             if (path / REJOINS).exists():  # `end_replacement` may have been killed before its sync
@@ -195,13 +195,13 @@ class DataDir:
 
     @classmethod
     def open(cls, path: Path, node_id: int | None, *, is_restore: bool = False) -> DataDir:
-        """Lock a node's directory and remove what a crash left in it. Make the directory if it doesn't exist.
+        """Lock a node's data directory, creating it if necessary, and clean up after any earlier crash.
 
-        `node_id` None accepts the directory of any node, also of one that has no id yet. For a restore, the
-        directory must be empty or hold an interrupted restore, and nodes refuse it until `end_restore`.
+        If `node_id` is None, the directory may belong to any node, or have no id yet. With `is_restore`, it
+        must be empty or hold an interrupted restore, and nodes reject it until `end_restore` is called.
 
-        Raises DataDirRefused if the directory is in use, damaged, of another node or another format, or not
-        made by raftkv; StorageFailure if it can't be read or written.
+        Raises DataDirRefused if the directory is in use, is corrupt, belongs to another node, has an
+        unsupported format or was not created by raftkv. Raises StorageFailure on I/O errors.
         """
         handle = DirectoryHandle(path)
         try:
@@ -211,40 +211,40 @@ class DataDir:
             raise
 
     def end_restore(self) -> None:
-        """Durably allow nodes to use the directory. Raises DataDirRefused, StorageFailure."""
+        """Durably mark the restore as complete, allowing startup. Raises DataDirRefused, StorageFailure."""
         self.handle.check_path()
         with disk_failures(f"restoring into the data directory {self.path}"):
             (self.path / RESTORING).unlink()
             sync_directory(self.path)
 
     def end_replacement(self) -> None:
-        """Durably put the new identity in force, once its log and state exist. Raises StorageFailure."""
+        """Durably switch to the new identity, once its log and state exist. Raises StorageFailure."""
         with disk_failures(f"saving {self.path / 'IDENTITY'}"):
             os.replace(self.path / NEXT_IDENTITY, self.path / "IDENTITY")
             sync_directory(self.path)
         self.is_being_replaced = False
 
     def has_replaced_files(self) -> bool:
-        """True if files of a former id of this node wait for `remove_replaced_files`."""
+        """True if the directory still holds deletable files from before a member replacement."""
         return bool(replaced_in(self.path))
 
     def remove_replaced_files(self) -> None:
-        """Delete the files of this node's former ids. Blocks. Raises StorageFailure."""
+        """Delete the files left over from this node's previous ids. Blocks. Raises StorageFailure."""
         with disk_failures(f"removing the files that were set aside in {self.path}"):
             remove_replaced(self.path)
 
     @property
     def state_path(self) -> Path:
-        """Path of the current state, which is made after an identity was saved."""
+        """Path of the current state directory, which is created only after an identity is saved."""
         return self.path / self._pointer.directory
 
     @property
     def installed(self) -> EntryId | None:
-        """The last entry of the snapshot that was installed last, None if none ever was."""
+        """The last entry of the most recently installed snapshot, or None if none was ever installed."""
         return self._pointer.installed
 
     def save_identity(self, identity: Identity) -> None:
-        """Make the identity durable. Raises StorageFailure; the old or the new one is then on disk."""
+        """Save the identity durably and atomically. Raises StorageFailure."""
         known = self.identity
         assert self._node_id in (None, identity.node_id), f"the directory belongs to node {self._node_id}"
         assert known is None or not (known.agreed or known.cluster_id) or known.node_id == identity.node_id, (
@@ -266,47 +266,47 @@ class DataDir:
         self.identity = identity
 
     def replace_cluster_id(self, cluster_id: bytes) -> None:
-        """Replace the cluster id: this node alone bootstraps a new cluster. Nothing else may change the id.
+        """Replace the cluster id, to force a new cluster with this node as its only member.
 
-        Durable on return. Raises StorageFailure; the old or the new identity is then on disk.
+        This is the only way to change the id. The change is durable and atomic. Raises StorageFailure.
         """
         known = self.identity
         assert known is not None, "the directory has no identity"
         assert known.cluster_id not in (None, cluster_id), "the node has no cluster to leave"
         members = tuple(pair for pair in known.members if pair[0] == known.node_id)
         self._save(replace(known, members=members, agreed=(), cluster_id=cluster_id))
-        with disk_failures(f"removing the marks in {self.path}"):
+        with disk_failures(f"removing the marker files in {self.path}"):
             remove_tree(self.path / _LOST)
             remove_tree(self.path / _REMOVED)
             remove_tree(self.path / _DIVERGED)
             sync_directory(self.path)
 
     def note_committed(self, entry_id: EntryId) -> None:
-        """Store the id of a committed entry. A loss of power may undo that. Raises StorageFailure."""
+        """Record the id of a committed entry, without an fsync. Raises StorageFailure."""
         path = f"{self.path}/{_COMMITTED}"  # this runs 100 times per second, and `Path` is slow
         with disk_failures(f"saving {path}"):
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
-                # In place, which needs no free space. The content never gets shorter.
+                # Overwrite in place, which needs no free space. The content never gets shorter.
                 os.pwrite(descriptor, encode_fields({"term": entry_id.term, "index": entry_id.index}), 0)
             finally:
                 os.close(descriptor)
 
     def save_members(self, applied: AppliedState) -> None:
-        """Durably copy the membership of the state, if it has changed. Raises StorageFailure.
+        """Durably copy the applied membership to MEMBERS if it has changed. Raises StorageFailure.
 
-        Call this before entries are dropped from the log. Then the copy and the log together always give the
-        current membership.
+        Call this before compacting the log, so that the current membership can always be derived from the
+        copy and the log.
         """
         if self.members is None or self.members.membership != applied.membership:
             self._write_members(applied, self.login_rows)
 
     def save_login_rows(self, rows: dict[bytes, bytes]) -> None:
-        """Durably copy the rows that say who may log in, if they have changed. Raises StorageFailure.
+        """Durably copy the authentication rows to MEMBERS if they have changed. Raises StorageFailure.
 
-        They share a file with the members, so that a damaged node can't start without them.
+        They share a file with the membership, so that a corrupt node cannot start without them.
         """
-        assert self.members is not None, "the start has not saved the members"
+        assert self.members is not None, "the members were not saved at startup"
         if rows != self.login_rows:
             self._write_members(self.members, rows)
 
@@ -323,27 +323,28 @@ class DataDir:
         self.login_rows = login_rows
 
     def remove_corrupt_tables(self) -> None:
-        """Delete the tables of a damaged state, and keep its mark. Blocks. Raises StorageFailure."""
-        with disk_failures(f"removing the damaged state in {self.path}"):
+        """Delete the SST files of a corrupt state, but keep its marker. Blocks. Raises StorageFailure."""
+        with disk_failures(f"removing the corrupt state in {self.path}"):
             for table in self.state_path.glob("*.sst"):
                 table.unlink()
 
     def mark_lost(self, reason: str) -> None:
-        """Durably note that the node must never vote again. Raises StorageFailure."""
+        """Durably record that the node lost Raft state and must never vote again. Raises StorageFailure."""
         write_mark(self.path / _LOST, reason)
 
     def mark_removed(self, reason: str) -> None:
-        """Durably note that the node's id is no longer a member. Raises StorageFailure."""
+        """Durably record that the node was removed from its cluster. Raises StorageFailure."""
         write_mark(self.path / _REMOVED, reason)
 
     def mark_diverged(self, reason: str) -> None:
-        """Durably note that the node must not start again in its cluster. Raises StorageFailure."""
+        """Durably record that the node diverged from its peers and must not start. Raises StorageFailure."""
         save_divergence(self.path, reason)
 
     def prepare_cluster_version(self, payload: bytes | None) -> None:
-        """Raise the version in FORMAT before an entry or row with it is stored, to keep out older releases.
+        """Increase the cluster version in FORMAT to the encoded one in `payload`, to lock out older releases.
 
-        Raises UnknownClusterVersion if this release does not know the cluster version, StorageFailure.
+        Call this before storing an entry or row with that version. Raises UnknownClusterVersion if this
+        release does not support it, and StorageFailure.
         """
         cluster_version = decode_cluster_version(payload)
         if cluster_version <= self._cluster_version:
@@ -366,16 +367,16 @@ class DataDir:
     def remove_old_states(self) -> None:
         """Delete the states that were replaced. They must be closed. Blocks, so it runs on a thread.
 
-        The next `open` deletes what a crash leaves. Raises StorageFailure.
+        If a crash interrupts this, the next `open` finishes the deletion. Raises StorageFailure.
         """
         with disk_failures(f"removing the old state in {self.path}"):
             remove_old_states(self.path, self._pointer)
 
     def reserve_space(self, free_bytes_min: int) -> None:
-        """Fill up the reserve of disk space, if more than `free_bytes_min` stays free. Blocks.
+        """Grow the RESERVE file to its full size, if at least `free_bytes_min` stays free. Blocks.
 
-        A start on a full disk releases the space. If it can't be reserved, for example because of a quota, a
-        later call tries again. Raises StorageFailure.
+        The space is released when the node starts on a full disk. If it cannot be reserved, for example
+        because of a quota, a later call tries again. Raises StorageFailure.
         """
         with disk_failures(f"reserving disk space in {self.path}"):
             file = self.path / _RESERVE
@@ -388,11 +389,11 @@ class DataDir:
                 with open(file, "ab") as reserve:
                     allocate(reserve.fileno(), size_bytes)
             except OSError as error:
-                log.warning("can't reserve disk space in %s: %s", real_paths(self.path), real_paths(error))
+                log.warning("cannot reserve disk space in %s: %s", real_paths(self.path), real_paths(error))
                 file.unlink(missing_ok=True)
 
     def draw_on_reserve(self, needed_bytes: int) -> None:
-        """Shrink the reserve until `needed_bytes` are free, if it is large enough. Raises StorageFailure."""
+        """Shrink RESERVE, if it is large enough, until `needed_bytes` are free. Raises StorageFailure."""
         with disk_failures(f"releasing disk space in {self.path}"):
             file = self.path / _RESERVE
             lacking_bytes = needed_bytes - shutil.disk_usage(self.path).free
@@ -405,9 +406,9 @@ class DataDir:
 
 
 def read_salvage(path: Path) -> Salvage:
-    """Read those small files of a data directory that are intact. Raises StorageFailure.
+    """Read whichever metadata files of a data directory are intact. Raises StorageFailure.
 
-    One unreadable file counts as corrupt. With more, the whole disk is failing, so ReadFailed is raised.
+    A single unreadable file is treated as corrupt. More than one indicates a failing disk: raises ReadFailed.
     """
     failures: list[ReadFailed] = []
 
@@ -436,26 +437,26 @@ def read_salvage(path: Path) -> Salvage:
 
 
 def save_divergence(path: Path, reason: str) -> None:
-    """Durably note in a locked directory that its node must not start again. Raises StorageFailure."""
+    """Write the DIVERGED marker, which prevents startup, to a locked directory. Raises StorageFailure."""
     write_mark(path / _DIVERGED, reason)
 
 
 def save_next_identity(path: Path, identity: Identity, rejoins_ms: list[int]) -> None:
     """Durably give a locked directory a new identity. The next `DataDir.open` sets its old files aside.
 
-    `rejoins_ms` is stored for `Salvage.rejoins_ms`. Raises StorageFailure.
+    `rejoins_ms` holds the Unix times of recent member replacements. Raises StorageFailure.
     """
     with disk_failures(f"saving {path / NEXT_IDENTITY}"):
         replace_file(path / REJOINS, encode_fields({"times_ms": rejoins_ms}))
         replace_file(path / NEXT_IDENTITY, _encode_identity(identity))
         try:
             read_format(path)
-        except (DataDirRefused, ReadFailed):  # only now, because the old files may be of another format
+        except (DataDirRefused, ReadFailed):  # not earlier, because the old files may have another format
             write_format(path, FIRST_CLUSTER_VERSION)
 
 
 def _set_old_files_aside(path: Path, identity: Identity) -> None:
-    """Move the files of the node's former id out of the way of its new `identity`. Raises OSError."""
+    """Move the files of the node's previous id aside, to make way for `identity`. Raises OSError."""
 
     def is_of_same_cluster(directory: Path) -> bool:
         former = read_salvage(directory).identity
@@ -466,7 +467,7 @@ def _set_old_files_aside(path: Path, identity: Identity) -> None:
 
 
 def _read_committed(path: Path) -> EntryId | None:
-    """Return the entry in COMMITTED. None if the file is missing, or a crash has torn it. Raises OSError."""
+    """Return the entry id in COMMITTED, or None if the file is missing or torn. Raises OSError."""
     try:
         content = read_file(path / _COMMITTED)
         return decode_fields(content, lambda fields: EntryId(int(fields["term"]), int(fields["index"])))
@@ -475,7 +476,7 @@ def _read_committed(path: Path) -> EntryId | None:
 
 
 def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes] | None]:
-    """Return the members and the rows in MEMBERS, each None if it is missing or unusable. Raises OSError."""
+    """Return the membership and authentication rows in MEMBERS, each None if unavailable. Raises OSError."""
     try:
         fields: dict[str, Any] = decode_fields(read_file(path / _MEMBERS), dict)
     except (FileNotFoundError, ValueError):
@@ -486,7 +487,7 @@ def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes] |
 
 
 def _keep_others_out(path: Path) -> None:
-    """Remove the permissions of all users but the owner. Raises OSError."""
+    """Make the directory accessible only to its owner. Raises OSError."""
     mode = stat.S_IMODE(path.stat().st_mode)
     if not mode & 0o077:
         return
@@ -496,14 +497,14 @@ def _keep_others_out(path: Path) -> None:
     except PermissionError:
         log.warning("%s is accessible to other users (mode %o): run chmod 700 as its owner", shown, mode)
     else:
-        log.warning("%s was accessible to other users (mode %o): its mode is %o now", shown, mode, MODE)
+        log.warning("%s was accessible to other users (mode %o): changed its mode to %o", shown, mode, MODE)
 
 
 def check_format_is_known(path: Path) -> None:
-    """Refuse a directory that is not raftkv's, or of another format. Raises OSError, DataDirRefused."""
+    """Raise DataDirRefused unless the directory is empty or has a supported raftkv format. Raises OSError."""
     refuse_development_format(path)
     if (path / RESTORING).exists():
-        raise DataDirRefused(path, "an interrupted restore is incomplete: run the restore again, or empty it")
+        raise DataDirRefused(path, "found an interrupted restore; run it again, or empty the directory")
     has_data = (path / "IDENTITY").exists() and (path / "log").exists()
     if has_data or (path / "FORMAT").exists():
         read_format(path)
@@ -512,7 +513,7 @@ def check_format_is_known(path: Path) -> None:
     if foreign:
         raise DataDirRefused(
             path,
-            f"it contains {foreign[0]!r} but no FORMAT file, so it is not raftkv's; use an empty directory",
+            f"not a raftkv data directory (contains {foreign[0]!r} but no FORMAT file); use an empty one",
         )
 
 
@@ -522,14 +523,14 @@ def may_be_restored_into(path: Path) -> bool:
 
 
 def _check_may_be_restored_into(path: Path) -> None:
-    """Refuse a directory unless it is empty or holds an interrupted restore."""
+    """Raise DataDirRefused unless the directory is empty or holds an interrupted restore."""
     if not may_be_restored_into(path):
         held = min(set(os.listdir(path)) - _EMPTY)
-        raise DataDirRefused(path, f"it contains {held!r}; a restore needs an empty directory")
+        raise DataDirRefused(path, f"contains {held!r}; a restore needs an empty directory")
 
 
 def _empty_for_restore(path: Path) -> None:
-    """Remove what an interrupted restore left. Nodes refuse the directory from now on. Raises OSError."""
+    """Write the RESTORING marker and remove the files of any interrupted restore. Raises OSError."""
     replace_file(path / RESTORING, b"")
     for name in os.listdir(path):
         if name not in ("LOCK", RESTORING, "lost+found"):
@@ -541,14 +542,14 @@ def lock_for_writing(handle: DirectoryHandle) -> None:
     descriptor = handle.lock()
     reserve = handle.path / _RESERVE
     if reserve.exists() and shutil.disk_usage(handle.path).free < reserve.stat().st_size:
-        log.warning("the disk is full: deleting %s, so that the node can start", real_paths(reserve))
+        log.warning("the disk is full: deleting %s so that the node can start", real_paths(reserve))
         reserve.unlink()
     os.ftruncate(descriptor, 0)
     os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
 
 
 def _open_locked(path: Path, node_id: int | None) -> Identity | None:
-    """Write FORMAT if it is missing, and return the identity, None if the directory is new."""
+    """Write FORMAT if it is missing. Return the stored identity, or None if the directory is new."""
     if not (path / "FORMAT").exists():
         write_format(path, FIRST_CLUSTER_VERSION)
     identity = read_identity(path)
@@ -557,22 +558,22 @@ def _open_locked(path: Path, node_id: int | None) -> Identity | None:
         if data:
             raise DataDirRefused(
                 path,
-                f"it contains {min(data)} but no IDENTITY file; put that file back",
+                f"contains {min(data)} but no IDENTITY file; restore that file",
                 is_data_loss=True,
             )
         return None
     if node_id not in (None, identity.node_id):
-        raise DataDirRefused(path, f"it belongs to node {identity.node_id}, not to node {node_id}")
+        raise DataDirRefused(path, f"belongs to node {identity.node_id}, not to node {node_id}")
     return identity
 
 
 def read_identity(path: Path, name: str = "IDENTITY") -> Identity | None:
-    """Return the identity in a directory, None if it has none. Raises DataDirRefused, OSError."""
+    """Return the identity stored in a data directory, or None. Raises DataDirRefused, OSError."""
     file = path / name
     try:
         return decode_fields(read_file(file), _identity_of) if file_exists(file) else None
     except ValueError as error:
-        raise DataDirRefused(path, f"its {name} file is damaged: {error}", is_data_loss=True) from error
+        raise DataDirRefused(path, f"{name} file is corrupt: {error}", is_data_loss=True) from error
 
 
 def _encode_identity(identity: Identity) -> bytes:

@@ -1,4 +1,4 @@
-"""Exceptions of the storage layer. Each one says what was tried and what went wrong."""
+"""Storage layer exceptions. Each message names the failed operation and the cause."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from raftkv.engine.storage.row_store import RowStoreFailure
 from raftkv.engine.system import real_paths
 
 _STALL_TEXT = "Result incomplete: Write stall"
-#: The reason in the marker of a state that the node gave up itself; see `SnapshotManager._free_up_space`.
-DROPPED_TEXT: Final = "the node dropped its outdated data to make room for a snapshot"
+#: The marker text of a state that the node dropped on purpose; see `SnapshotManager._free_up_space`.
+DROPPED_TEXT: Final = "the node dropped its stale data to free up space for a snapshot"
 
 
 class StorageFailure(RowStoreFailure):
-    """A disk or a database failed. What reached the disk is unknown, so the node stops without a retry."""
+    """A disk or database operation failed. Its effect is unknown, so the node stops instead of retrying."""
 
     def __init__(self, action: str, cause: BaseException | str) -> None:
         super().__init__(real_paths(f"{action} failed: {cause}"))
@@ -32,29 +32,29 @@ class ReadFailed(StorageFailure):
 
 
 class LogCorrupted(StorageFailure):
-    """Log entries that this node may have acknowledged are damaged or missing. The node must not vote."""
+    """Log entries that this node may have acknowledged are corrupt or missing. The node must not vote."""
 
     def __init__(self, index: int | None, detail: str) -> None:
-        """`index`: the first entry known to be damaged or missing, None if that is not known."""
+        """`index` is the first entry known to be corrupt or missing, or None if unknown."""
         detail = real_paths(detail)
         where = "" if index is None else f" at entry {index}"
         super().__init__(
-            "reading the Raft log", f"the log is damaged{where}: {detail}. The node must not vote with it"
+            "reading the Raft log", f"the log is corrupt{where}: {detail}. The node must not vote with it"
         )
-        #: The damage and its place, without the advice.
+        #: The problem and its location, without the advice.
         self.summary = detail if index is None else f"entry {index}: {detail}"
         self.index = index
         self.detail = detail
 
 
 class RestartNeeded(Exception):
-    """The node must start again. Its data directory has a mark that tells the start what to repair."""
+    """The node must restart. A marker file in its data directory selects the recovery to run at startup."""
 
 
 class StateCorrupted(StorageFailure, RestartNeeded):
     """The state is corrupt or unreadable, and is marked as such. The log and the votes are not affected.
 
-    The exception may interrupt any work. So the node starts again, and then heals; see `healing`.
+    Because this exception can interrupt any operation, the node restarts before it resyncs; see `resync`.
     """
 
     def __init__(self, reason: str) -> None:
@@ -62,16 +62,16 @@ class StateCorrupted(StorageFailure, RestartNeeded):
         self.reason = real_paths(reason)
 
     def __str__(self) -> str:
-        return f"the state is damaged: {self.reason}"
+        return f"the state is corrupt: {self.reason}"
 
 
 class WriteStalled(Exception):
-    """The database refuses writes until it has flushed. Nothing was written, so the call can be repeated."""
+    """The database rejects writes until it has flushed. Nothing was written, so the call can be retried."""
 
 
 @contextmanager
 def disk_failures(action: str) -> Iterator[None]:
-    """Raise exceptions of the block as `failure_of` translates them."""
+    """Convert OS and RocksDB errors in the block to a StorageFailure for `action`, or to WriteStalled."""
     try:
         yield
     except Exception as error:
@@ -80,7 +80,7 @@ def disk_failures(action: str) -> Iterator[None]:
 
 @contextmanager
 def reading(what: Path | str) -> Iterator[None]:
-    """Raise an I/O error of the block as ReadFailed. The block must not write."""
+    """Convert EIO in the block to ReadFailed. The block must not write."""
     try:
         yield
     except OSError as error:
@@ -90,9 +90,9 @@ def reading(what: Path | str) -> Iterator[None]:
 
 
 def failure_of(action: str, error: Exception) -> StorageFailure | WriteStalled:
-    """Translate an OSError or an error of RocksDB. Raise any other exception unchanged.
+    """Return the storage exception for an OSError or a RocksDB error. Re-raise any other exception.
 
-    For frequent calls, since a `with disk_failures` takes longer than a `try`.
+    Hot paths call this directly, because `with disk_failures` is slower than `try`.
     """
     # rocksdict raises bare `Exception`s, so only the text distinguishes a full write buffer from a broken
     # disk. It raises other types for a caller's mistake.
@@ -105,7 +105,7 @@ class DataDirRefused(Exception):
     """This node must not use the data directory. The directory was not changed."""
 
     def __init__(self, path: Path, reason: str, *, is_data_loss: bool = False) -> None:
-        """`is_data_loss`: the directory has lost data or files that only a backup or a copy can bring back."""
+        """`is_data_loss` means that data or files are lost, and only a backup or a copy can restore them."""
         super().__init__(real_paths(f"data directory {path}: {reason}"))
         self.path = Path(real_paths(path))
         self.reason = real_paths(reason)
@@ -117,9 +117,9 @@ class DataDirInUse(DataDirRefused):
 
 
 class SnapshotErrorCode(IntEnum):
-    """Why the transfer of a snapshot has failed, as far as the sender can do something about it."""
+    """The cause of a failed snapshot transfer, for the causes that the sender can act on."""
 
-    #: No further meaning. Unknown codes of later releases are read as this one.
+    #: Any other cause. Unknown codes from later releases map to this value.
     OTHER = 0
     NO_SPACE = 1
     CORRUPT = 2
@@ -130,37 +130,37 @@ class SnapshotErrorCode(IntEnum):
 
 
 class SnapshotRefused(Exception):
-    """A snapshot can't be used: the disk has no room for it, it is damaged, or it is not needed."""
+    """A snapshot was rejected because it does not fit on the disk, is corrupt, or is not needed."""
 
     code = SnapshotErrorCode.OTHER
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"the snapshot can't be used: {real_paths(reason)}")
+        super().__init__(f"cannot use the snapshot: {real_paths(reason)}")
         self.reason = real_paths(reason)
 
 
 class SnapshotCorrupted(SnapshotRefused):
-    """The files of a snapshot are damaged, probably at the sender already."""
+    """The files of a snapshot are corrupt, probably on the sender too."""
 
     code = SnapshotErrorCode.CORRUPT
 
     def __init__(self, detail: str) -> None:
-        super().__init__(f"it is damaged: {detail}")
+        super().__init__(f"data is corrupt: {detail}")
 
 
 class NoSpaceForSnapshot(SnapshotRefused):
-    """The disk has `lacking_bytes` too few for a snapshot."""
+    """A snapshot does not fit on the disk. `lacking_bytes` is the additional space that it needs."""
 
     code = SnapshotErrorCode.NO_SPACE
 
     def __init__(self, *, missing_bytes: int, reserved_bytes: int, free_bytes: int) -> None:
         super().__init__(
-            f"there is no room for it: it needs {missing_bytes} more bytes and {reserved_bytes} must stay"
+            f"not enough disk space: {missing_bytes} more bytes are needed and {reserved_bytes} must stay"
             f" free, but only {free_bytes} are free"
         )
         self.lacking_bytes = missing_bytes + reserved_bytes - free_bytes
 
 
 def is_corruption(corruption: str | None) -> bool:
-    """True if this reason for running without a state deserves an alert. A dropped state does not."""
+    """True if a state's marker text reports real corruption, rather than a deliberately dropped state."""
     return bool(corruption) and corruption != DROPPED_TEXT

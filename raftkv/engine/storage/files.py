@@ -50,25 +50,25 @@ def replace_file(path: Path, content: bytes) -> None:
 
 
 def make_directory(path: Path, mode: int = 0o777) -> None:
-    """Make a directory with this mode, and its missing parents, durably. Raises OSError."""
+    """Durably create a directory with the given mode, and any missing parents. Raises OSError."""
     if not path.parent.is_dir():
         make_directory(path.parent)
-    path.mkdir(mode, exist_ok=True)  # another node may be making the same parents
+    path.mkdir(mode, exist_ok=True)  # another node may be creating the same parents
     sync_directory(path.parent)
 
 
 def encode_fields(fields: dict[str, object]) -> bytes:
-    """Encode the content of a small file: JSON with a checksum of the other fields."""
+    """Encode the fields of a metadata file as JSON, with an added checksum field."""
     content = msgspec.json.encode({**fields, "checksum": _checksum(fields)})
     return msgspec.json.format(content, indent=1) + b"\n"  # `json` would indent in Python, ten times slower
 
 
 def decode_fields(content: bytes, decode: Callable[[dict[str, Any]], _Fields]) -> _Fields:
-    """Check what `encode_fields` returned, and pass the fields to `decode`. Raises ValueError."""
+    """Parse a JSON metadata file, verify its checksum and return `decode(fields)`. Raises ValueError."""
     try:
         fields = json.loads(content)
         if fields.pop("checksum") != _checksum(fields):
-            raise ValueError("its checksum is wrong")
+            raise ValueError("checksum mismatch")
         return decode(fields)
     except (KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise ValueError(str(error) or type(error).__name__) from error
@@ -79,7 +79,7 @@ def _checksum(fields: dict[str, object]) -> str:
 
 
 def sync_file(path: Path) -> None:
-    """Sync the content of a file. Its name is durable after `sync_directory`. Raises OSError."""
+    """Fsync a file. Its directory entry is durable only after `sync_directory`. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -88,7 +88,7 @@ def sync_file(path: Path) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Sync the list of names in a directory. Raises OSError."""
+    """Fsync a directory, which makes its entries durable. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

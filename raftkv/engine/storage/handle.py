@@ -1,8 +1,8 @@
-"""Binds a process to the directory that it has opened and locked, whatever happens to the path later.
+"""Pins a process to the directory that it opened and locked, regardless of what later happens to the path.
 
-A mount, a rename or a changed symbolic link can make the path of a running node lead to another directory.
-RocksDB works with paths, so it would overwrite and delete the tables there. Therefore the directory is opened
-once, and all files are reached through that descriptor, as /proc/self/fd/N/NAME. Never resolve such a path,
+A mount, a rename or a changed symlink can make a running node's path point to another directory. RocksDB
+works with paths, so it would overwrite and delete the SST files there. The directory is therefore opened
+once, and all files are accessed through that descriptor, as /proc/self/fd/N/NAME. Never resolve such a path,
 take the parent of its root, or use it after `close`. `real_paths` translates it for messages.
 
 macOS has no such paths, so `check_path` is the only protection there.
@@ -19,12 +19,12 @@ from raftkv.engine.storage.errors import DataDirInUse, DataDirRefused, disk_fail
 from raftkv.engine.storage.files import make_directory
 from raftkv.engine.system import IS_LINUX, has_open_files_below
 
-#: Only the owner may enter: the data is as secret as the clients' passwords.
+#: Owner-only access, because the data is as sensitive as the client passwords.
 MODE: Final = 0o700
 
 
 class DirectoryHandle:
-    """An open directory, and the lock on its file LOCK."""
+    """An open directory and the lock on its LOCK file."""
 
     def __init__(self, path: Path) -> None:
         """Open the directory, and create it if it is missing. Raises DataDirRefused, StorageFailure."""
@@ -32,7 +32,7 @@ class DirectoryHandle:
             if not path.exists():
                 make_directory(path, MODE)
             if not path.is_dir():
-                raise DataDirRefused(path, "it is not a directory")
+                raise DataDirRefused(path, "not a directory")
             self._configured_path = path.absolute()
             #: A child process that inherits it can use `path` too.
             self.descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -41,7 +41,7 @@ class DirectoryHandle:
         self._lock: int | None = None
 
     def lock(self, *, is_shared: bool = False) -> int:
-        """Lock the directory, unless this handle has a lock already. Return the descriptor of LOCK.
+        """Lock the directory, unless this handle already holds a lock. Return the descriptor of LOCK.
 
         A shared lock does not create that file. Raises DataDirRefused if the directory is in use, OSError.
         """
@@ -53,7 +53,7 @@ class DirectoryHandle:
             except BlockingIOError:
                 holder = os.pread(lock, 20, 0).decode(errors="replace").strip() or "unknown"
                 advice = "; stop the node first" if is_shared else ""
-                raise DataDirInUse(self.path, f"it is in use by process {holder}{advice}") from None
+                raise DataDirInUse(self.path, f"in use by process {holder}{advice}") from None
             finally:
                 os.close(lock)
         return self._lock
@@ -65,14 +65,14 @@ class DirectoryHandle:
             self._lock = None
 
     def check_path(self) -> None:
-        """Raise DataDirRefused if the configured path no longer leads to this directory and its lock."""
+        """Raise DataDirRefused if the configured path no longer points to this directory and its lock."""
         path = self._configured_path
         if _is_replaced(path, self.descriptor) or (self._lock and _is_replaced(path / "LOCK", self._lock)):
             raise DataDirRefused(
                 path,
-                "the path no longer leads to the directory that this process locked: a volume was mounted or"
+                "the path no longer points to the directory that this process locked: a volume was mounted or"
                 " unmounted, or the directory or its LOCK file was moved or deleted. Make sure that the right"
-                " directory is at this path, and start again",
+                " directory is at this path, then restart",
             )
 
     def close(self) -> None:
@@ -81,7 +81,7 @@ class DirectoryHandle:
         self.unlock()
         if was_locked and has_open_files_below(self.path):
             # A database outlives its `close` while an iterator exists, for example in a traceback. It deletes
-            # files when it is freed, so the descriptor's number must never stand for another directory.
+            # files when it is freed, so the descriptor number must never be reused for another directory.
             with open(os.devnull, "rb") as nothing:
                 os.dup2(nothing.fileno(), self.descriptor, inheritable=False)
         else:
@@ -91,7 +91,7 @@ class DirectoryHandle:
 def check_volume(data_dir: str, data_mount: str) -> None:
     """Raise DataDirRefused if `data_mount` is set, and is not a mount point that contains `data_dir`.
 
-    This needs no marker on the volume, so a node with a new or wiped volume still replaces itself.
+    This needs no marker on the volume, so automatic member replacement still works on a new or wiped one.
     """
     if not data_mount:
         return
@@ -100,11 +100,11 @@ def check_volume(data_dir: str, data_mount: str) -> None:
     if not os.path.ismount(mount):
         raise DataDirRefused(path, f"no volume is mounted at {data_mount}; mount it, or change data_mount")
     if not path.resolve().is_relative_to(mount):
-        raise DataDirRefused(path, f"it is not on the volume at {data_mount}; move it, or change data_mount")
+        raise DataDirRefused(path, f"not on the volume at {data_mount}; move it, or change data_mount")
 
 
 def _is_replaced(path: Path, descriptor: int) -> bool:
-    """True if `path` is missing, or is not the open file. Other errors may be transient, so prove nothing."""
+    """True if `path` is missing or is not the open file. False on other errors, which may be transient."""
     try:
         return not os.path.samestat(path.stat(), os.fstat(descriptor))
     except OSError as error:

@@ -1,13 +1,13 @@
-"""Loads rows on threads while the disk is slow, so that the event loop does not wait for it.
+"""Prefetches rows on threads while the disk is slow, so that disk reads do not block the event loop.
 
-The threads only bring rows into RocksDB's block cache. The command runs afterwards, and reads its rows like
-any other command. No value passes from a thread to the loop, so none can be stale, whatever was written,
-flushed or replaced meanwhile. A row that was not loaded, or was evicted again, only makes the loop wait.
+The threads only warm RocksDB's block cache. The command runs afterward and reads its rows as usual. No value
+is passed from a thread to the loop, so concurrent writes, flushes and snapshot installs cannot cause stale
+reads. A row that was not prefetched, or was evicted again, only blocks the loop for one read.
 
-RocksDB can't tell if a block is in the kernel's page cache. If it is, a read takes 10 us, much less than the
-way through a thread. So the loop times its own reads, and uses the threads only after several have been
-slow. From then on it reads one missing row itself now and then, and goes on while these samples are slow on
-average. The threads can't measure that, because their times include the wait for the GIL.
+RocksDB cannot tell whether a block is in the kernel's page cache. If it is, a read takes 10 us, much less
+than a round trip through a thread. The loop therefore times its own reads, and enables prefetching only after
+several slow ones. It then occasionally reads an uncached row itself, and keeps prefetching while these
+samples are slow on average. The threads cannot take the samples, because their timings include GIL waits.
 """
 
 from __future__ import annotations
@@ -24,36 +24,36 @@ from raftkv.engine.config.settings import RuntimeSettings
 from raftkv.engine.storage.row_store import RowStore
 from raftkv.engine.storage.threads import Loop, Worker
 
-#: A read that takes longer has probably waited for the disk. For shorter waits, threads gain nothing.
+#: A slower read probably waited for the disk. For shorter waits, threads gain nothing.
 _SLOW_READ_NS: Final = 200_000
-#: A slow read adds this to a score, and a fast one takes 1 off. So the score rises if more than one read in
-#: 32 is slow. Reads that are only slow because the process was preempted are rarer.
+#: A slow read adds this to a score and a fast read subtracts 1, so the score grows if more than one read in
+#: 32 is slow. Reads that are slow only because the process was preempted are rarer than that.
 _SLOW_READ_SCORE: Final = 32
 _SLOW_DISK_SCORE: Final = 8 * _SLOW_READ_SCORE
-#: The pause after a sample is this many times as long as the sample. So sampling takes 2 % of the time.
+#: The pause after a sample, as a multiple of its duration. Sampling thus takes 2% of the time.
 _SAMPLE_PAUSE_FACTOR: Final = 50
-#: A longer sample counts as this long, because the process may have been preempted.
+#: Samples are capped at this duration, because the process may have been preempted.
 _SAMPLE_NS_MAX: Final = 4_000_000
-#: The share of the newest sample in their moving average.
+#: The weight of the latest sample in the moving average.
 _SAMPLE_WEIGHT: Final = 1 / 16
-#: The threads are used until this long after the last sample.
+#: Prefetching stays enabled for this long after the last sample.
 _ACTIVE_NS: Final = 5_000_000_000
-#: After samples have found the disk fast on average, slow reads are ignored for this long.
+#: Once the samples show that the disk is fast on average, slow reads are ignored for this long.
 _INACTIVE_NS: Final = 1_000_000_000
 
 _THREADS_COUNT: Final = 8
-#: Rows that a thread loads in one job, if enough are waiting. Each job takes the GIL from the loop twice.
+#: Maximum rows per job. Rows are batched because each job takes the GIL from the loop twice.
 _JOB_ROWS_MAX: Final = 8
-#: A step of a prefetch ends with this many missing rows, or after this time.
+#: A prefetch step ends after finding this many uncached rows, or after this time.
 _STEP_ROWS_MAX: Final = 64
 _STEP_NS: Final = 2_000_000
-#: Limits the searches of one prefetch, and the rows that wait for all threads. The loop reads further rows
-#: itself. Loading them early would evict others from the block cache before they are used.
+#: Limits the searches per prefetch, and the total number of queued rows. The loop reads any further rows
+#: itself, because prefetching them would evict other rows from the block cache before they are used.
 ROWS_MAX: Final = 4096
-#: A prefetch ends after this share of `request_timeout_ms`.
+#: A prefetch times out after this fraction of `request_timeout_ms`.
 _WAIT_SHARE: Final = 0.25
 
-#: Yields the key of each row that has to be loaded, and continues after that has been done.
+#: Yields the key of each row to load, and is resumed once that row is loaded.
 Search = Iterator[bytes]
 
 
@@ -62,7 +62,7 @@ class _Prefetch:
     searches: deque[Search]
     #: None once it has been called.
     on_done: Callable[[], None] | None
-    #: Number of the rows of its current step that are not loaded yet.
+    #: Number of rows in the current step that are not loaded yet.
     unloaded_count: int = 0
 
     def end(self) -> None:
@@ -73,7 +73,7 @@ class _Prefetch:
 
 
 class Loader:
-    """A `RowReader` that notices a slow disk, and the threads that load rows from it."""
+    """A `RowReader` that detects a slow disk and then prefetches rows on threads."""
 
     def __init__(
         self, store: RowStore, settings: RuntimeSettings, loop: Loop, now_ns: Callable[[], int]
@@ -87,13 +87,13 @@ class Loader:
         self._inactive_until_ns = 0
         self._sample_at_ns = 0
         self._average_ns = 0.0
-        #: Rows that wait for a thread, each with its prefetch. The count includes those of running jobs.
+        #: Rows waiting for a thread, each with its prefetch. The count includes the rows of running jobs.
         self._queue: deque[tuple[bytes, _Prefetch]] = deque()
         self._unloaded_count = 0
         #: Threads are started when they are first needed.
         self._idle_workers: list[Worker] = []
         self._jobs_count = 0
-        #: Number of rows that the threads have loaded since the start.
+        #: Number of rows prefetched since startup.
         self.loaded_count = 0
 
     def get(self, row_key: bytes) -> bytes | None:
@@ -116,23 +116,23 @@ class Loader:
             self._average_ns = 2.0 * _SLOW_READ_NS
 
     def scan(self, first: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """See `RowReader`."""
+        """Iterate over the rows in [first, end) as of this call, without prefetching."""
         return self._store.scan(first, end)
 
     def view(self) -> Callable[[bytes], bytes | None]:
-        """See `RowReader`."""
+        """Return a function that looks up rows as of this call."""
         return self._store.view()
 
     @property
     def is_active(self) -> bool:
-        """True if reads have waited for the disk lately, so that rows should be prefetched."""
+        """True if recent disk reads were slow, so rows should be prefetched."""
         return self._active_until_ns > 0 and self._now_ns() < self._active_until_ns
 
     def maybe_prefetch(self, searches: Iterable[Search], on_done: Callable[[], None]) -> bool:
-        """Load the rows that the searches yield, and then call `on_done`, in a later turn.
+        """Load the rows that `searches` yield, then call `on_done` in a later event loop iteration.
 
-        Return False, and never call it, if there is nothing to wait for. The wait ends long before a request
-        would time out. The loop then waits for the disk itself, so the watchdog notices one that hangs.
+        Return False, without calling `on_done`, if there is nothing to wait for. A prefetch times out well
+        before the request does. The loop then reads from the disk itself, so the watchdog detects a hang.
         """
         prefetch = _Prefetch(deque(islice(searches, ROWS_MAX)), on_done)
         if not self._maybe_step(prefetch):
@@ -141,7 +141,7 @@ class Loader:
         return True
 
     def _maybe_step(self, prefetch: _Prefetch) -> bool:
-        """Find the next missing rows, and pass them to the threads. Return False if the prefetch is over."""
+        """Find the next uncached rows and queue them for the threads. Return False if the prefetch ended."""
         if self._unloaded_count >= ROWS_MAX:
             return False
         searches = prefetch.searches
@@ -169,7 +169,7 @@ class Loader:
             prefetch.end()
 
     def _sample(self, row_key: bytes) -> None:
-        """Load a row on the loop, and stay active only if such reads are slow on average."""
+        """Time a read on the event loop, and keep prefetching only if such reads are slow on average."""
         began_ns = self._now_ns()
         self._store.get(row_key)
         now_ns = self._now_ns()
@@ -184,13 +184,13 @@ class Loader:
 
     def _enqueue(self, prefetch: _Prefetch, row_keys: Collection[bytes]) -> None:
         if not self._queue:
-            self._loop.call_soon(self._start_jobs)  # other prefetches of this turn share the jobs
+            self._loop.call_soon(self._start_jobs)  # all prefetches of this iteration share the jobs
         self._queue += [(row_key, prefetch) for row_key in row_keys]
         self._unloaded_count += len(row_keys)
         prefetch.unloaded_count = len(row_keys)
 
     def _start_jobs(self) -> None:
-        """Give queued rows to the idle threads. A failed read stops the node, as it does on the loop."""
+        """Assign queued rows to idle threads. A failed read stops the node, as it does on the event loop."""
         queue = self._queue
         share = min(_JOB_ROWS_MAX, ceil(self._unloaded_count / _THREADS_COUNT))
         while queue and self._jobs_count < _THREADS_COUNT:

@@ -1,17 +1,17 @@
-"""Sets a node's files aside, after its cluster has admitted it under a new id (`membership.repair`).
+"""Sets a node's files aside after it is readmitted to its cluster under a new id (`membership.rejoin`).
 
-The data directory may be a mount point, which can't be renamed. So the files move one by one, into a
-subdirectory. Files that raftkv has not made stay in place. Each step is listed with what the next start
-does after a crash in that step:
+The data directory may be a mount point, which cannot be renamed, so the files are moved into a subdirectory
+one by one. Files that raftkv did not create stay in place. The right column shows what the next startup
+does after a crash in each step:
 
-    1. save the new identity as NEXT_IDENTITY            without the file, the node asks for another id
+    1. save the new identity as NEXT_IDENTITY            requests another id if the file is missing
     2. move the files into replaced.new/                 moves the remaining files
     3. rename that directory to replaced-<nonce>/        repeats the step, or finds the directory
     4. create an empty log and state                     creates what is missing
-    5. rename NEXT_IDENTITY to IDENTITY                  repeats the step, or is an ordinary start
-    6. delete replaced-<nonce>/ once the node votes      deletes the remaining files
+    5. rename NEXT_IDENTITY to IDENTITY                  repeats the step, or starts normally
+    6. delete replaced-<nonce>/ after promotion          deletes the remaining files
 
-Each step is durable before the next one begins. The node uses its new id only after step 5. So the old id
+Each step is durable before the next one starts. The node uses its new id only after step 5, so the old id
 never runs with an empty log, and the new id never runs with old files.
 
 If the old IDENTITY is unreadable, the files may belong to another cluster. Step 3 then uses the name
@@ -33,10 +33,10 @@ _NONCE_DIGITS: Final = 8
 
 
 def set_aside(path: Path, nonce: bytes, names: list[str], may_delete: Callable[[Path], bool]) -> None:
-    """Move the files `names` of a locked data directory aside (steps 2 and 3), unless that was done already.
+    """Move the files `names` of a locked data directory into a subdirectory (steps 2 and 3). Idempotent.
 
-    `nonce` is that of the new identity. `may_delete` gets the directory with the old files, and returns
-    False if they must be kept. Raises OSError.
+    `nonce` comes from the new identity. `may_delete` is called with that subdirectory, and returns
+    False if the old files must be kept. Raises OSError.
     """
     suffix = nonce.hex()[:_NONCE_DIGITS]
     replaced = path / f"replaced-{suffix}"
@@ -54,11 +54,11 @@ def set_aside(path: Path, nonce: bytes, names: list[str], may_delete: Callable[[
 
 
 def replaced_in(path: Path) -> list[Path]:
-    """Return the directories with old files that a node may delete from its data directory."""
+    """Return the `replaced-<nonce>/` subdirectories of a data directory, which may be deleted."""
     return sorted(path.glob("replaced-" + "[0-9a-f]" * _NONCE_DIGITS))
 
 
 def remove_replaced(path: Path) -> None:
-    """Delete the directories that `replaced_in` returns (step 6). Blocks. Raises OSError."""
+    """Delete the `replaced-<nonce>/` subdirectories of a data directory (step 6). Blocks. Raises OSError."""
     for directory in replaced_in(path):
         remove_tree(directory)

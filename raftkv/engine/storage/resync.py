@@ -1,20 +1,20 @@
-"""Opens a node's state at the start. If the state is damaged, opens a placeholder without data instead.
+"""Opens a node's state at startup, or an empty placeholder if the state is corrupt.
 
-This is how a node heals:
+A corrupt node resyncs as follows:
 
-1. A read fails, or a majority agrees on another digest. The state is marked (`state.corruption`).
-2. The node starts again, because the failed read may have interrupted any work.
-3. It finds the mark, and runs on the placeholder. The damaged files are left as they are. The log is intact,
-   so the node votes and stores entries as before. But it applies no entries, and so serves nothing.
-4. It asks the leader for a snapshot (`snapshots.manager`). Only a leader with a sound state gives one.
-5. The snapshot replaces the placeholder and the damaged files. The entries after the snapshot stay, because
-   this node may have acknowledged them (`raft.snapshot`).
+1. A read fails, or a majority agrees on a different digest. The state is marked (`state.corruption`).
+2. The node restarts, because the failed read may have interrupted any operation.
+3. It finds the marker and runs on the placeholder, leaving the corrupt files untouched. The log is intact,
+   so the node still votes and stores entries, but it neither applies them nor serves data.
+4. It requests a snapshot from the leader (`snapshots.manager`), which sends one only if its state is intact.
+5. The snapshot replaces the placeholder and the corrupt files. The entries after the snapshot are kept,
+   because this node may have acknowledged them (`raft.snapshot`).
 
-After a failed read, the node also verifies the files meanwhile, and resumes if they are intact
-(`health.verification`). The log is not compacted while the placeholder runs, so it still continues them.
+After a failed read, the node also verifies the files in the background, and resumes with them if they are
+intact (`health.verification`). This works because the log is not compacted while the placeholder is in use.
 
-In step 3 the node needs two parts of the state: the membership, and the users, to check logins. So the
-file MEMBERS has a copy of both.
+In step 3 the node still needs the membership, and the users for authentication, so the MEMBERS file holds a
+copy of both.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ def open_state(
 ) -> KvStore:
     """Return the node's state, or a placeholder whose `corruption` says what is wrong with the state.
 
-    `open_store` gets a directory, and True if the store is to be created.
-    Raises StorageFailure, and DataDirRefused if the state is damaged and the members are unknown.
+    `open_store` is called with a directory and whether to create the store.
+    Raises StorageFailure, and DataDirRefused if the state is corrupt and the membership is unknown.
     """
     path = data_dir.state_path
     boundary = group_log.boundary
@@ -52,14 +52,14 @@ def open_state(
     durable_index = durable_index_of(boundary, installed)
     # After an interrupted install, MEMBERS may still describe the previous state.
     applied = None if installed and needs_reset(group_log, installed) else data_dir.members
-    if applied is None and read_mark(path / SUSPECT_FILE):  # no placeholder can vote meanwhile
+    if applied is None and read_mark(path / SUSPECT_FILE):  # a placeholder could not vote, so verify now
         for table in [] if is_new else verify_table_list(path, durable_index):
             verify_table(table, scratch=data_dir.path)
         mark_verified(path)
     try:
         if not (reason := read_corruption(path)):
-            # Read-only first. If RocksDB's list of tables has lost its end, opening the state for writing
-            # would delete the tables that the list no longer names.
+            # Open read-only first. If RocksDB's MANIFEST is truncated, opening the state for writing
+            # would delete the SST files that it no longer lists.
             if not is_new and (path / "CURRENT").exists():
                 with CorruptionRecorder(path).watching("opening the state"):
                     verify_table_list(path, durable_index)
@@ -68,7 +68,7 @@ def open_state(
         reason = corruption.reason
 
     if applied is None:
-        refusal = f"its state is damaged ({reason}), and it has no valid MEMBERS file"
+        refusal = f"the state is corrupt ({reason}), and there is no valid MEMBERS file"
         raise DataDirRefused(data_dir.path, refusal, is_data_loss=True)
     if applied.index < boundary.index:
         applied = AppliedState(boundary.index, boundary.term, membership=applied.membership)

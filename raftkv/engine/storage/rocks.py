@@ -1,4 +1,4 @@
-"""Opens RocksDB with the options that both databases share."""
+"""RocksDB options and helpers shared by the log database and the state database."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ _BLOCK_BYTES = 16 << 10
 #: Format of the table files. A newer rocksdict may write a newer format by default, which earlier releases of
 #: raftkv can't read. Raise this only with a cluster version that all nodes have reached.
 _TABLE_FORMAT_VERSION = 6
-#: What a row takes in a table besides its key and value: lengths, sequence number and filter.
+#: Per-row overhead in an SST file: lengths, sequence number and filter.
 _ROW_OVERHEAD_BYTES = 16
-#: What a flush or a compaction writes besides the rows: indexes, and the list of tables.
+#: Allowance for the metadata that a flush or compaction writes: indexes and the MANIFEST.
 SLACK_BYTES = 1 << 20
 _CORRUPTION_TEXT = "Corruption: "
-_NO_DATABASE_TEXT = "there is no database at "
+_NO_DATABASE_TEXT = "no database at "
 _NO_FILE_TEXT = "IO error: No such file or directory"
 #: RocksDB's errors for a file that can't be read, or opened for reading.
 _READ_ERROR = re.compile(r"While (pread|reading|open[a-z ]* read(ing)?)\b.*Input/output error")
-#: Prefix of the temporary directories that `opened_to_read` makes. A killed process leaves one behind.
+#: Prefix of the temporary directories that `opened_to_read` creates. A killed process leaves one behind.
 VIEW_PREFIX = "0."
 _WRITTEN_BY_READERS = frozenset({"LOCK", "LOG", "rocksdict-config.json"})
 
@@ -85,9 +85,9 @@ def shared_options(
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     # Split indexes and filters into partitions. The cache consists of many small shards, and the filter of a
-    # table of a million keys fits into none of them, so each look-up read the whole filter from the file
-    # again. Writes to 1.5 million random keys, 16 at a time, three nodes on two cores: 20,000 a second
-    # instead of 6,400, and the loop late by 50 ms instead of 330.
+    # million-key table fits into none of them, so each lookup would reread the whole filter from the file.
+    # With writes to 1.5 million random keys (16 at a time, three nodes on two cores), this increased
+    # throughput from 6,400 to 20,000 per second, and cut event loop lag from 330 ms to 50 ms.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
     options.set_block_based_table_factory(table)
@@ -114,12 +114,12 @@ def opened_to_read(
 ) -> Iterator[Rdict]:
     """Open a closed database for reading, without changing any of its files.
 
-    RocksDB gets a temporary directory of links to the files. It is made in `scratch`, with a name that begins
-    with VIEW_PREFIX, or in the system's temporary directory if `scratch` is None. A node passes `scratch`,
-    because it can't rely on space elsewhere. Of each file named in `cut`, RocksDB sees only so many bytes.
+    RocksDB opens a temporary directory of symlinks to the files. It is named with VIEW_PREFIX and created in
+    `scratch`, or in the system's temporary directory if that is None. Nodes pass `scratch` because they
+    cannot rely on space elsewhere. Files listed in `cut` appear truncated to the given lengths.
 
-    The block must drop all iterators and other objects of the database before it ends. Errors of rocksdict,
-    and OSErrors outside the block, are raised as StorageFailure. The block's other exceptions pass unchanged.
+    The block must release all iterators and other database objects before it exits. rocksdict errors, and
+    OSErrors outside the block, are raised as StorageFailure. Other exceptions propagate unchanged.
     """
     is_open = False
     try:
@@ -148,7 +148,7 @@ def opened_to_read(
 def rows_between(
     database: Rdict, first: bytes = b"", end: bytes | None = None, *, is_reversed: bool = False
 ) -> Generator[tuple[bytes, bytes], None, None]:
-    """Yield the rows of [first, end) in key order. Raises rocksdict's exceptions if they can't be read."""
+    """Yield the rows in [first, end) in key order. Read errors are raised as rocksdict exceptions."""
     bounds = ReadOptions()
     if end is not None:
         bounds.set_iterate_upper_bound(end)
@@ -167,9 +167,9 @@ def rows_between(
 
 
 def rows_fit(database: Rdict, available_bytes: int) -> bool:
-    """True if the rows that are not deleted take less than `available_bytes`. Raises rocksdict's exceptions.
+    """True if the live rows take less than `available_bytes`. Raises rocksdict exceptions.
 
-    A compaction writes no more than these rows, however large the files are that it reads.
+    Their size bounds the output of a compaction, however large its input files are.
     """
     for key, value in rows_between(database):
         available_bytes -= len(key) + len(value) + _ROW_OVERHEAD_BYTES
@@ -179,12 +179,12 @@ def rows_fit(database: Rdict, available_bytes: int) -> bool:
 
 
 def table_names(database: Rdict) -> list[str]:
-    """Return the file names of the tables that the database uses. Raises rocksdict's exceptions."""
+    """Return the names of the database's live SST files. Raises rocksdict exceptions."""
     return [table["name"].lstrip("/") for table in database.live_files()]
 
 
 def is_read_error(failure: Exception) -> bool:
-    """True if a read failed with an I/O error. The files may be intact all the same."""
+    """True if a read failed with an I/O error. The files may still be intact."""
     return isinstance(failure, ReadFailed) or _READ_ERROR.search(str(failure)) is not None
 
 
@@ -196,7 +196,7 @@ def is_data_lost(failure: Exception) -> bool:
 
 
 def is_data_loss(failure: DataDirRefused | StorageFailure) -> bool:
-    """True if a node can't start because files of its data directory are damaged or missing."""
+    """True if a startup failure was caused by corrupt or missing files in the data directory."""
     return failure.is_data_loss if isinstance(failure, DataDirRefused) else is_data_lost(failure)
 
 

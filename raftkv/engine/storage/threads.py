@@ -1,20 +1,20 @@
-"""Threads for disk work, so that the event loop never waits for the disk.
+"""Threads for disk I/O, so that the event loop never waits for the disk.
 
-`Worker` runs blocking jobs: digests, chunks of snapshots, the removal of old files, loads of rows. Jobs run
-in the order of their submission. After one has failed, no other runs.
+`Worker` runs blocking jobs, such as computing digests, transferring snapshot chunks, removing old files and
+prefetching rows. Jobs run in submission order, and none runs after a failure.
 
-`SyncWriter` syncs the log and flushes the state. It groups requests: while one sync runs, all new requests
-are collected and served by the next one. Callbacks run on the thread.
+`SyncWriter` syncs the log and flushes the state. It uses group commit: all requests that arrive during a sync
+are served by the next one. Callbacks run on the thread.
 
 Invariants:
-* A ticket is reported only after a sync that began after it was requested.
+* A ticket is reported only after a sync that started after it was requested.
 * After a failure nothing is synced again: the kernel may have dropped the pages that it could not write, and
   a second fsync would report success.
 
 `SyncWriter` receives requests through a SimpleQueue, and the process sets `sys.setswitchinterval` to 0.1 ms.
-The alternatives were measured on 2 cores with a sync of 0.36 ms and an event loop that computes without a
-pause in turns of 1 ms. Columns: time from the request until the loop gets the report, by switch interval;
-time that the request itself takes on the loop. Medians in us:
+The alternatives were measured on 2 cores, with a 0.36 ms sync and a CPU-bound event loop with 1 ms
+iterations. The columns show the latency from the request to its completion on the loop, by switch interval,
+and the cost of the request itself on the loop. Medians in us:
 
     switch interval     5 ms     0.5 ms   0.1 ms   0.02 ms  | request
     Condition           3087     2075     1037     1027     | 12-25
@@ -23,7 +23,7 @@ time that the request itself takes on the loop. Medians in us:
     eventfd             2045     1023     1024     1024     | 16-18
 
 The thread waits for the GIL twice, before and after the sync, each time for up to the switch interval. At 0.1
-ms both waits fit into one turn of the loop. (eventfd releases the GIL while it writes, which saves the first
+ms both waits fit into one loop iteration. (eventfd releases the GIL while it writes, which saves the first
 wait but makes each request more expensive.)
 """
 
@@ -39,12 +39,12 @@ from raftkv.engine.storage.errors import StorageFailure
 
 #: The value for `sys.setswitchinterval` in a process with a SyncWriter; see the module's docstring.
 SWITCH_INTERVAL_SECONDS = 0.0001
-#: Longest wait for the last log line of a process.
+#: Timeout for writing the last log line before the process exits.
 _LAST_LINE_SECONDS = 2.0
 
 
 class SyncWriter:
-    """A thread that runs `sync` on request. Each sync covers all tickets up to the newest one."""
+    """A thread that runs `sync` on request. Requests are numbered by tickets, and batched into one sync."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class SyncWriter:
         self._wakes: SimpleQueue[None] = SimpleQueue()
         self._is_closing = False
         self._failure: StorageFailure | None = None
-        # A daemon thread, so that a process that stops after a failure does not wait for a disk that hangs.
+        # A daemon thread, so that a hung disk cannot keep a failed process from exiting.
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -82,7 +82,7 @@ class SyncWriter:
             self._wakes.put(None)
 
     def close(self) -> None:
-        """Finish all requests, then end the thread. Nothing may be requested afterwards."""
+        """Finish all pending requests, then stop the thread. No further requests are allowed."""
         self._is_closing = True
         self._wakes.put(None)
         self._thread.join()
@@ -95,9 +95,9 @@ class SyncWriter:
             try:
                 if ticket > synced_ticket:
                     self._sync()
-                    # Inside the `try`: after a lost report its receiver would wait forever.
+                    # Inside the `try`, because a lost notification would leave the requester waiting forever.
                     self._on_synced(ticket)
-            except BaseException as error:  # noqa: BLE001 - reported, whatever it is: nobody else sees it
+            except BaseException as error:  # noqa: BLE001 - reported here, or it would be lost
                 self._failure = error if isinstance(error, StorageFailure) else StorageFailure("sync", error)
                 self._on_failure(self._failure)
                 return
@@ -111,7 +111,7 @@ _Failure = TypeVar("_Failure", bound=Exception)
 
 
 class Worker:
-    """A thread for slow jobs."""
+    """A thread that runs blocking jobs in order, and passes their results to the event loop."""
 
     def __init__(
         self,
@@ -126,7 +126,7 @@ class Worker:
         """
         self._on_failure = on_failure
         self._call_soon_threadsafe = call_soon_threadsafe
-        #: None ends the thread.
+        #: None stops the thread.
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         # A daemon thread, for the same reason as in SyncWriter.
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -143,7 +143,7 @@ class Worker:
         self._jobs.put(run)
 
     def close(self) -> None:
-        """Finish all submitted jobs, then end the thread. Nothing may be submitted afterwards."""
+        """Finish all submitted jobs, then stop the thread. No further jobs may be submitted."""
         self._jobs.put(None)
         self._thread.join()
 
@@ -151,13 +151,13 @@ class Worker:
         while (job := self._jobs.get()) is not None:
             try:
                 job()
-            except BaseException as error:  # noqa: BLE001 - reported, whatever it is: nobody else sees it
+            except BaseException as error:  # noqa: BLE001 - reported here, or it would be lost
                 self._on_failure(error)
                 return
 
 
 def catching(job: Callable[[], _Result], *failures: type[_Failure]) -> Callable[[], _Result | _Failure]:
-    """Return a job that returns these exceptions instead of raising them, which would end the thread."""
+    """Wrap `job` so that it returns the given exceptions. Raising them would stop the worker thread."""
 
     def run() -> _Result | _Failure:
         try:
@@ -183,13 +183,13 @@ def log_before_exit(write: Callable[..., None], *args: object, **options: object
 
 
 class Loop(Protocol):
-    """A node's event loop and its threads. An exception in a callback or on a thread ends the process."""
+    """A node's event loop and its threads. An exception in a callback or on a thread is fatal."""
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Run a callback before the loop waits again."""
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> object:
-        """Run a callback after this time."""
+        """Run a callback on the event loop after `seconds`."""
 
     def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
         """Run a callback on the event loop. Thread-safe."""
@@ -197,7 +197,7 @@ class Loop(Protocol):
     def start_writer(
         self, name: str, sync: Callable[[], None], on_synced: Callable[[int], None]
     ) -> SyncWriter:
-        """Start a thread for `sync`. `on_synced` is called on the event loop."""
+        """Start a thread that runs `sync` on request. `on_synced` is called on the event loop."""
 
     def start_worker(self, name: str) -> Worker:
-        """Start a thread with this name for slow jobs. Their results are passed to the event loop."""
+        """Start a named thread for blocking jobs. Their results are passed to the event loop."""

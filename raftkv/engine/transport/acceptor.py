@@ -1,7 +1,7 @@
-"""Accepts the connections of one port, plain or with TLS, and hands each to a new protocol.
+"""Accepts plaintext or TLS connections on one port, and hands each to a new asyncio protocol.
 
-Each connection gets the TLS context of that moment, so certificates can change while the port stays open.
-Connections are "opening" from the accept until their protocol has them. These are limited in number and time.
+Each connection uses the current TLS context, so certificates can be rotated while the port stays open. A
+connection is "opening" until it is handed to its protocol. Opening connections are capped and time out.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.engine.transport.tls import TLS_FIRST_BYTE, TlsLayer
 
 log = logging.getLogger(__name__)
 
-#: Per turn of the event loop. A step of a handshake takes 1 or 2 ms, and must not delay heartbeats.
+#: Limits per event loop iteration. A handshake step takes 1 to 2 ms, and must not delay heartbeats.
 _ACCEPTS_PER_ITERATION: Final = 16
 _HANDSHAKES_PER_ITERATION: Final = 4
 #: The pause after a failed accept (such as EMFILE), and the pause while `opening_max` is reached.
@@ -36,21 +36,21 @@ _LOG_INTERVAL_MS: Final = 5000
 
 @dataclass(frozen=True, slots=True)
 class AcceptLimits:
-    """Limits on the connections of one port that are not handed to their protocol yet."""
+    """Limits on a port's connections that have not been handed to their protocol yet."""
 
     #: Connections that the kernel queues until they are accepted.
     backlog: int = 128
     opening_max: int = 64
-    #: Time for the TLS handshake.
+    #: The TLS handshake timeout.
     timeout_s: float = 5.0
-    #: At `opening_max`, a connection that is older than this is closed to make room. Otherwise new ones wait.
+    #: At `opening_max`, a connection older than this is closed to admit a new one. Otherwise new ones wait.
     grace_s: float = 1.0
 
 
 async def bind_port(
     resolver: Resolver, host: str, port: int, settings: str = "bind and port", *, users: str = "clients"
 ) -> BoundPort:
-    """Reserve a port without listening yet, so that a node whose port is in use stops early.
+    """Bind a port without listening yet, so that the node fails early if the port is in use.
 
     Raises an OSError that names the address, the `settings` that it comes from, and the port's `users`.
     """
@@ -66,7 +66,7 @@ async def bind_port(
     except OSError as error:
         if bound is not None:
             bound.close()
-        reason = f"can't listen on {join_address(host, port)} for {users}: {failure_text(error)}"
+        reason = f"cannot listen on {join_address(host, port)} for {users}: {failure_text(error)}"
         raise OSError(
             error.errno or errno.EADDRNOTAVAIL, f"{reason}; check the settings {settings}"
         ) from None
@@ -87,7 +87,7 @@ class BoundPort:
         *,
         is_temporary: bool = False,
     ) -> Acceptor:
-        """Return an acceptor. Closing it releases the port, unless it `is_temporary`. Raises OSError."""
+        """Start listening. Closing the acceptor releases the port, unless `is_temporary`. Raises OSError."""
         bound = self.socket.dup() if is_temporary else self.socket
         return Acceptor(bound, make_protocol, current_context, limits)
 
@@ -97,7 +97,7 @@ class BoundPort:
 
 
 class Acceptor:
-    """Listens on a bound socket from its construction until `close`."""
+    """Accepts connections on a bound socket, from construction until `close`."""
 
     def __init__(
         self,
@@ -108,9 +108,9 @@ class Acceptor:
         *,
         takes_plain_too: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`current_context` returns None for plain connections. Raises OSError.
+        """Start listening. `current_context` returns the TLS context, or None for plaintext. Raises OSError.
 
-        While `takes_plain_too` is true, the first byte from the other side decides whether TLS is used.
+        While `takes_plain_too` returns True, TLS is detected from the client's first byte.
         """
         self.port: int = bound.getsockname()[1]
         self._bound = bound
@@ -122,7 +122,7 @@ class Acceptor:
         self._limited_log = RateLimitedLog(
             log, interval_ms=_LOG_INTERVAL_MS, clock_ns=lambda: int(loop.time() * 1e9)
         )
-        #: socket -> its host, and when it was accepted. Oldest first.
+        #: socket -> (remote host, accept time), oldest first.
         self._opening: dict[socket.socket, tuple[str, float]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._time_slices = asyncio.Semaphore(_HANDSHAKES_PER_ITERATION)
@@ -132,7 +132,7 @@ class Acceptor:
         self._resume()
 
     async def close(self) -> None:
-        """Close the port and the opening connections. Those that have a protocol stay open."""
+        """Close the port and abort pending handshakes. Established connections stay open."""
         if self._paused is not None:
             self._paused.cancel()
         if self._bound.fileno() >= 0:
@@ -150,7 +150,7 @@ class Acceptor:
         self._paused = self._loop.call_later(seconds, self._resume)
 
     def _accept(self) -> None:
-        # Make room for one connection only: a readable socket does not tell how many are waiting.
+        # Evict only one connection, because a readable socket does not show how many are waiting.
         if len(self._opening) >= self._limits.opening_max and not self._maybe_make_space():
             self._pause(_FULL_PAUSE_S)
             return
@@ -160,7 +160,7 @@ class Acceptor:
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as error:
-                self._log_problem(f"can't accept connections: {failure_text(error)}")
+                self._log_problem(f"cannot accept connections: {failure_text(error)}")
                 self._pause(_FAILURE_PAUSE_S)
                 return
             self._opening[sock] = address[0], self._loop.time()
@@ -169,7 +169,10 @@ class Acceptor:
             task.add_done_callback(self._tasks.discard)
 
     def _maybe_make_space(self) -> bool:
-        """Close the oldest connection of the busiest host: a flood from one host mustn't lock others out."""
+        """Close the busiest host's oldest opening connection, unless it is too new. Return True if closed.
+
+        Choosing the busiest host keeps a flood from one host from locking out the others.
+        """
         busiest = Counter(host for host, _ in self._opening.values()).most_common(1)[0][0]
         oldest = next(sock for sock, (host, _) in self._opening.items() if host == busiest)
         if self._loop.time() - self._opening[oldest][1] < self._limits.grace_s:
@@ -179,9 +182,9 @@ class Acceptor:
         return True
 
     def _drop(self, sock: socket.socket) -> None:
-        """End an opening connection. Its task sees the end of the stream, and closes the socket."""
+        """Shut down an opening connection. Its task then reads EOF and closes the socket."""
         del self._opening[sock]
-        with contextlib.suppress(OSError):  # the other side has ended it already
+        with contextlib.suppress(OSError):  # the client has already closed it
             sock.shutdown(socket.SHUT_RDWR)
 
     async def _open(self, sock: socket.socket, host: str) -> None:
@@ -191,7 +194,7 @@ class Acceptor:
             layer = await self._handshake(sock)
         except (OSError, EOFError) as error:
             sock.close()
-            # Load balancers check a port by connecting and closing. That is worth no log line.
+            # Do not log load balancer health checks, which only connect and close.
             if self._opening.pop(sock, None) and isinstance(error, OSError):
                 self._log_problem(f"TLS handshake failed: {failure_text(error)}", host)
             return
@@ -204,7 +207,7 @@ class Acceptor:
         )
 
     async def _handshake(self, sock: socket.socket) -> TlsLayer | None:
-        """Return None for a plain connection. Raises OSError, or EOFError if it ends without a byte."""
+        """Run the TLS handshake, or return None for plaintext. Raises OSError, or EOFError without data."""
         context = self._current_context()
         if context is None:
             return None

@@ -1,4 +1,4 @@
-"""Reads files with secrets and certificates, checks that they fit together, and makes TLS contexts."""
+"""Reads and validates secret and certificate files, and creates TLS contexts from them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftkv.engine.config.settings import ConfigError, EngineConfig
 from raftkv.engine.transport.sockets import failure_text
 
-#: Several times the size of a system's bundle of CAs.
+#: Several times the size of a system CA bundle.
 _FILE_BYTES_MAX: Final = 1 << 20
 _PEM_CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----[\w\s+/=]+-----END CERTIFICATE-----")
 _VERSIONS: Final = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3}
@@ -25,7 +25,7 @@ _WRONG_USAGE: Final = 26
 
 
 def read_file(path: str, *, is_secret: bool) -> bytes:
-    """Return a small file's content. A secret must not be readable by all users. Raises ConfigError."""
+    """Return a small file's content. A secret must not be world-readable. Raises ConfigError."""
     try:
         # Without O_NONBLOCK, opening a named pipe would block the event loop.
         with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
@@ -33,30 +33,30 @@ def read_file(path: str, *, is_secret: bool) -> bytes:
             if not stat.S_ISREG(mode):
                 raise ConfigError("is not a regular file", source=path)
             if is_secret and mode & stat.S_IROTH:
-                raise ConfigError("can be read by all users of this machine; run chmod o-r", source=path)
+                raise ConfigError("is world-readable; run chmod o-r", source=path)
             data = file.read(_FILE_BYTES_MAX + 1)
     except OSError as failure:
-        raise ConfigError(f"can't be read: {failure.strerror}", source=path) from None
+        raise ConfigError(f"cannot be read: {failure.strerror}", source=path) from None
     if len(data) > _FILE_BYTES_MAX:
         raise ConfigError(f"is larger than {_FILE_BYTES_MAX} bytes", source=path)
     return data
 
 
 def read_secret_text(path: str) -> str:
-    """Return the text of a file with secrets. Raises ConfigError."""
+    """Return the text of a secret file, which must not be world-readable. Raises ConfigError."""
     try:
         return read_file(path, is_secret=True).decode()
     except UnicodeDecodeError:
-        raise ConfigError("is not a text file in UTF-8", source=path) from None
+        raise ConfigError("is not a UTF-8 text file", source=path) from None
 
 
 def read_passwords(path: str) -> tuple[str, ...]:
-    """Return the lines of a file that are not blank, or nothing if `path` is empty. Raises ConfigError."""
+    """Return the non-blank lines of a password file, or () if `path` is empty. Raises ConfigError."""
     if not path:
         return ()
     first, *others = (line.removesuffix("\r") for line in read_secret_text(path).split("\n"))
     if not first:
-        raise ConfigError("has no password in its first line", source=path)
+        raise ConfigError("has no password on its first line", source=path)
     return first, *filter(str.strip, others)
 
 
@@ -66,15 +66,15 @@ def read_password(path: str) -> str:
 
 
 class NodeContext(ssl.SSLContext):
-    """A TLS context that knows its own certificate."""
+    """A TLS context that exposes its own certificate."""
 
-    #: In DER format, as the other side receives it. Only set for the server's side.
+    #: In DER format, as the peer receives it. Only set in server contexts.
     certificate = b""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerTls:
-    """The contexts for connections between nodes."""
+    """The mTLS contexts for connections between nodes."""
 
     listener: NodeContext
     dialer: NodeContext
@@ -84,7 +84,7 @@ class PeerTls:
 
 @dataclass(frozen=True, slots=True)
 class Validity:
-    """The dates of one certificate in seconds of the Unix epoch, and its names in DER format."""
+    """A certificate's validity period in Unix seconds, and its issuer and subject in DER format."""
 
     start_s: int
     expiry_s: int
@@ -94,16 +94,16 @@ class Validity:
 
 @dataclass(slots=True)
 class Certificates:
-    """The TLS contexts of a node. Each is None if the settings do not ask for it."""
+    """The TLS contexts of a node. Each is None unless it is enabled in the settings."""
 
     #: For `tls_port`, `tls_standalone_port` and `tls_sentinel_port`.
     clients: NodeContext | None = None
-    #: For `http_tls`. It uses `tls_cert_file` too, but never asks the client for a certificate.
+    #: For `http_tls`. It also uses `tls_cert_file`, but never requests a client certificate.
     anonymous: NodeContext | None = None
     peers: PeerTls | None = None
     #: file -> its certificates.
     files: dict[str, list[Validity]] = field(default_factory=dict)
-    #: The files with this node's own certificates. The other keys of `files` are files with CAs.
+    #: This node's own certificate files. The other keys of `files` are CA files.
     own_paths: tuple[str, ...] = ()
 
     @property
@@ -113,13 +113,13 @@ class Certificates:
 
 
 def common_name(certificate: Mapping[str, Any]) -> str:
-    """Return the common name of a certificate from `getpeercert`. "" unless it has exactly one."""
+    """Return the common name of a certificate from `getpeercert`, or "" unless it has exactly one."""
     names = [value for part in certificate.get("subject", ()) for key, value in part if key == "commonName"]
     return str(names[0]) if len(names) == 1 else ""
 
 
 def load_certificates(config: EngineConfig) -> Certificates:
-    """Read and check the files that the settings name. Raises ConfigError.
+    """Load and validate the configured certificates and keys. Raises ConfigError.
 
     Dates are not checked here: a node must be able to start with an expired certificate, or a wrong clock.
     """
@@ -128,9 +128,9 @@ def load_certificates(config: EngineConfig) -> Certificates:
     own = config.tls_cert_file, config.tls_key_file
     if config.tls_cert_file:
         loaded.anonymous = loader.context(ssl.PROTOCOL_TLS_SERVER, *own)
-        # The node may not have the CA that its clients trust. So the test client trusts the certificate.
+        # The node may not have the CA that its clients trust, so the test client trusts the certificate.
         client = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, config.tls_cert_file)
-        _test_handshake(loaded.anonymous, client, config.tls_cert_file, "the usage serverAuth")
+        _test_handshake(loaded.anonymous, client, config.tls_cert_file, "serverAuth")
     if client_auth := config.tls_client_auth:
         ca_path = "" if client_auth == "no" else config.tls_ca_cert_file
         loaded.clients = loader.context(ssl.PROTOCOL_TLS_SERVER, *own, ca_path)
@@ -141,7 +141,7 @@ def load_certificates(config: EngineConfig) -> Certificates:
         ca_path = config.tls_cluster_ca_cert_file or config.tls_ca_cert_file
         listener = loader.context(ssl.PROTOCOL_TLS_SERVER, *own, ca_path)
         dialer = loader.context(ssl.PROTOCOL_TLS_CLIENT, *own, ca_path)
-        _test_handshake(listener, dialer, own[0], "both usages, serverAuth and clientAuth", ca_path)
+        _test_handshake(listener, dialer, own[0], "both serverAuth and clientAuth", ca_path)
         loaded.peers = PeerTls(listener, dialer, is_required=config.tls_cluster == "yes")
     loaded.files = loader.files
     loaded.own_paths = (config.tls_cert_file, own[0])
@@ -155,34 +155,34 @@ class _ContextLoader:
         self.files: dict[str, list[Validity]] = {}
 
     def context(self, side: int, cert_path: str, key_path: str, ca_path: str = "") -> NodeContext:
-        """Return a context with this certificate. With `ca_path`, it verifies the other side."""
+        """Return a TLS context with this certificate. With `ca_path`, it verifies the peer's certificate."""
         config = self._config
         context = NodeContext(side)
         versions = config.tls_protocols.split()
         context.minimum_version = _VERSIONS[versions[0]]
         context.maximum_version = _VERSIONS[versions[-1]]
-        # Sessions are never resumed: every connection shows its certificate again.
+        # Sessions are never resumed, so every connection presents its certificate.
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
         if side == ssl.PROTOCOL_TLS_SERVER:
             context.num_tickets = 0
-        # Nodes recognize each other by cluster_secret, whose proofs cover the certificate, and not by name.
+        # Nodes authenticate each other by cluster_secret, whose proofs cover the certificate, not by name.
         context.check_hostname = False
         if config.tls_ciphers:
             try:
                 context.set_ciphers(config.tls_ciphers)
             except ssl.SSLError:
-                raise ConfigError("names no cipher that OpenSSL has", key="tls_ciphers") from None
+                raise ConfigError("matches no cipher supported by OpenSSL", key="tls_ciphers") from None
         self._read_certificates(cert_path)
         read_file(key_path, is_secret=True)
         try:
-            # With a callback, OpenSSL never asks on the terminal.
+            # The callback keeps OpenSSL from prompting on the terminal.
             context.load_cert_chain(cert_path, key_path, password=lambda: self._password)
         except (OSError, ValueError) as failure:
             reason = "is not a private key in PEM format, or tls_key_password_file does not have its password"
             if getattr(failure, "reason", None) in ("KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
-                reason = f"is not the key of {cert_path}"
+                reason = f"does not match the certificate {cert_path}"
             elif getattr(failure, "reason", None):
-                reason = f"can't be used with {cert_path}: {failure_text(failure)}"
+                reason = f"cannot be used with {cert_path}: {failure_text(failure)}"
             raise ConfigError(reason, source=key_path) from None
         if ca_path:
             context.verify_mode = ssl.CERT_REQUIRED
@@ -190,11 +190,11 @@ class _ContextLoader:
             try:
                 context.load_verify_locations(cadata=b"".join(self._read_certificates(ca_path)))
             except ssl.SSLError:
-                raise ConfigError("has a damaged certificate", source=ca_path) from None
+                raise ConfigError("contains a malformed certificate", source=ca_path) from None
         return context
 
     def _read_certificates(self, path: str) -> list[bytes]:
-        """Return the certificates of a file in DER format, and note their dates."""
+        """Return the certificates of a PEM file in DER format, and record their validity periods."""
         texts = _PEM_CERTIFICATE.findall(read_file(path, is_secret=False))
         if not texts:
             raise ConfigError("has no certificate in PEM format", source=path)
@@ -202,14 +202,14 @@ class _ContextLoader:
             certificates = [ssl.PEM_cert_to_DER_cert(text.decode()) for text in texts]
             self.files[path] = list(map(_validity_of, certificates))
         except (ValueError, IndexError):
-            raise ConfigError("has a damaged certificate", source=path) from None
+            raise ConfigError("contains a malformed certificate", source=path) from None
         return certificates
 
 
 def _test_handshake(
     server: NodeContext, client: NodeContext, path: str, usages: str, ca_path: str = ""
 ) -> None:
-    """Do a handshake in memory, and set `server.certificate`. Raises ConfigError about the file `path`."""
+    """Test the contexts with an in-memory handshake, and set `server.certificate`. Raises ConfigError."""
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     for context in (server, client):
@@ -221,9 +221,9 @@ def _test_handshake(
         except ssl.SSLWantReadError:
             continue
         except ssl.SSLError as failure:
-            reason = f"can't be used: {failure_text(failure)}"
+            reason = f"cannot be used: {failure_text(failure)}"
             if getattr(failure, "verify_code", None) == _WRONG_USAGE:
-                reason = f"needs {usages} (extendedKeyUsage)"
+                reason = f"must allow {usages} (extendedKeyUsage)"
             elif ca_path and isinstance(failure, ssl.SSLCertVerificationError):
                 reason = f"is not signed by a CA in {ca_path}: {failure.verify_message}"
             raise ConfigError(reason, source=path) from None
@@ -256,7 +256,7 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
         tag = der[pos]
         length = der[pos + 1]
         pos += 2
-        if length & 0x80:  # the number of bytes of the length
+        if length & 0x80:  # long form: the size of the length field
             end = pos + length - 0x80
             length = int.from_bytes(der[pos:end])
             pos = end

@@ -1,17 +1,18 @@
 """Rejects a second process with a member's identity, such as one that runs on a cloned disk.
 
-A peer's id belongs to the process that this node last reached by dialing it. Another run id means a restart
-or a duplicate. Open connections don't tell which, because a power loss leaves them half-open. Neither does
-silence, because followers send each other nothing. So this node pings the owner, and refuses the new process
-until the owner's connections end or a ping times out. The watchdog answers pings for a busy owner.
+A peer's id is owned by the process that this node last reached by dialing it. A different run id means either
+a restart or a duplicate. Open connections do not show which, because a power loss leaves them half-open, and
+neither does inactivity, because followers send each other nothing. This node therefore pings the owner, and
+rejects the new process until the owner's connections close or a ping times out. If the owner is busy, its
+watchdog responds to the pings.
 
 A peer that has just restarted, or is partitioned from the owner, would accept the duplicate, and the two
-could form a second quorum. So a rejected process also isolates itself from all peers. It only sends probes,
-until every peer that has rejected it reports that the id is vacant.
+could form a second quorum (split brain). A rejected process therefore also isolates itself from all peers. It
+sends only probes until every peer that rejected it reports that the id is vacant.
 
-Such a peer may never return. Its silence alone proves nothing, because it may be in a partition with the
-owner. So its rejection expires only if a peer that has a leader finds the id vacant. That peer's side of a
-partition has a quorum without the owner.
+Such a peer may never return. Being unreachable proves nothing, because it may be in a partition with the
+owner. Its rejection therefore expires only if a peer that has a leader finds the id vacant, since that peer's
+side of the partition has a quorum without the owner.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from raftkv.engine.transport.network import Context
 from raftkv.engine.transport.sockets import PeerTimer
 from raftkv.raft.membership import MEMBERS_MAX
 
-#: Why an isolated process refuses its peers.
+#: The reason that an isolated process gives when it refuses a connection.
 ISOLATED: Final = "this process was rejected as a duplicate"
 #: A process isolates itself only this soon after its first connection, so one peer can't disable a member.
 _PROBATION_SECONDS: Final = 10
@@ -42,15 +43,18 @@ class DuplicateDetector:
     def __init__(
         self, context: Context, ping: Callable[[int], bool], keep_only: Callable[[int, bytes], None]
     ) -> None:
-        """`ping` returns False if a peer is gone. `keep_only` disconnects all its run ids except one."""
+        """`ping(node_id)` pings a peer, or returns False if it is not connected.
+
+        `keep_only(node_id, run_id)` disconnects all of the peer's other processes.
+        """
         self._context = context
         self._ping = ping
         self._keep_only = keep_only
         #: node id -> run id.
         self._owners: dict[int, bytes] = {}
-        #: node id -> the run id that has caused the unanswered ping, and the timeout.
+        #: node id -> (the run id that triggered the outstanding ping, the ping timeout).
         self._pings: dict[int, tuple[bytes, PeerTimer]] = {}
-        #: Run ids of the latest processes that are proven to have run at the same time as an owner.
+        #: Run ids of the most recent processes that were seen running concurrently with an owner.
         self._duplicates: deque[bytes] = deque(maxlen=MEMBERS_MAX)
         self._probation_end_s = math.inf
         #: node id -> when that peer last rejected this process, which is isolated while there are any.
@@ -58,11 +62,14 @@ class DuplicateDetector:
 
     @property
     def isolation(self) -> PeerRefusal | None:
-        """Why this process refuses all peers. None if it does not."""
+        """The refusal to send to all peers while this process is isolated as a duplicate, otherwise None."""
         return PeerRefusal(ISOLATED) if self.rejected_by else None
 
     def check(self, process: Endpoint, host: str) -> PeerRefusal | None:
-        """Return why this node must not talk to a peer's process at `host`, or None. May ping the owner."""
+        """Return a refusal if `process` may be a duplicate or this process is isolated, otherwise None.
+
+        If a different process owns the node id, this pings it to check that it is still running.
+        """
         node_id = process.node_id
         if self.rejected_by:
             return self.isolation
@@ -76,13 +83,13 @@ class DuplicateDetector:
             timer = PeerTimer(timeout_s, lambda: self._release(node_id, process.run_id))
             self._pings[node_id] = process.run_id, timer
         if process.run_id not in self._duplicates:
-            return PeerRefusal(f"checking whether the previous process of node {node_id} still answers")
+            return PeerRefusal(f"checking whether the previous process of node {node_id} is still running")
         reason = f"node {node_id} is already running"
         self._report(f"rejected a duplicate process at {host}: {reason}")
         return PeerRefusal(reason, RefusalCode.DUPLICATE)
 
     def on_reached(self, process: Endpoint) -> None:
-        """Make a process that this node has dialed, and that has passed `check`, the owner of its id."""
+        """Record a process as the owner of its node id, after this node dialed it and `check` passed."""
         now_s = asyncio.get_running_loop().time()
         self._probation_end_s = min(self._probation_end_s, now_s + _PROBATION_SECONDS)
         if process.node_id not in self._owners:
@@ -90,14 +97,14 @@ class DuplicateDetector:
             self._keep_only(process.node_id, process.run_id)
 
     def on_pong(self, node_id: int) -> None:
-        """Handle the owner's answer to a ping, which proves that both processes are running."""
+        """Handle a ping response from an id's owner, which proves that the other process is a duplicate."""
         if node_id in self._pings:
             run_id, timer = self._pings.pop(node_id)
             timer.cancel()
             self._duplicates.append(run_id)
 
     def on_refusal(self, node_id: int, refusal: PeerRefusal) -> None:
-        """Begin or end the isolation of this process, if a peer's refusal calls for that."""
+        """Isolate this process if a peer reports it as a duplicate, or lift that once its id is vacant."""
         now_s = asyncio.get_running_loop().time()
         if refusal.code is RefusalCode.VACANT_WITH_LEADER:
             since_s = now_s - _EXPIRY_SECONDS
@@ -105,7 +112,7 @@ class DuplicateDetector:
         if refusal.code in (RefusalCode.VACANT, RefusalCode.VACANT_WITH_LEADER):
             self.rejected_by.pop(node_id, None)
         elif refusal.code is RefusalCode.DUPLICATE:
-            self._report(f"node {node_id} has rejected this process as a duplicate: {refusal.reason}")
+            self._report(f"node {node_id} rejected this process as a duplicate: {refusal.reason}")
             if now_s < self._probation_end_s:
                 self._probation_end_s = math.inf
                 self.rejected_by[node_id] = now_s

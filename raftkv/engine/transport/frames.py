@@ -14,10 +14,10 @@ preamble never changes between releases. The handshake negotiates the protocol v
                  +------------+---------+-----------+-----------------+
                    of the body  + MORE    of the first 5 bytes and the body
 
-A body larger than `chunk_bytes` is sent in pieces. Each piece is a frame with the same kind, and all but the
-last have the MORE bit set in their kind. Pieces of different bodies are never interleaved.
+A body larger than `chunk_bytes` is sent in chunks. Each chunk is a frame of the same kind, and all but the
+last have the MORE bit set in their kind. Chunks of different bodies are never interleaved.
 
-Invariant: a piece's length is checked before waiting for its bytes, a body's before storing them.
+Invariant: a chunk's length is checked before waiting for its bytes, and a body's length before buffering it.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _MAGIC: Final = b"raftkv"
 _PREAMBLE: Final = struct.Struct(">6sH")
 PREAMBLE: Final = _PREAMBLE.pack(_MAGIC, _HANDSHAKE_VERSION)
 
-#: Maximum size of a piece, whatever `chunk_bytes` the sender is configured with.
+#: Maximum size of a chunk, regardless of the sender's `chunk_bytes`.
 CHUNK_BYTES_MAX: Final = 256 << 10
 
 # Frame kinds. Plain integers, because every frame is compared with them.
@@ -50,10 +50,10 @@ RESPONSE: Final = 7
 #: Has no body. A listener may send it after its WELCOME, and the dialer sends it back.
 PING: Final = 8
 _KINDS: Final = frozenset((HELLO, WELCOME, REFUSAL, REQUEST, MESSAGE, CHALLENGE, RESPONSE, PING))
-#: Set in the kind if more pieces of this body follow.
+#: Set in the kind if more chunks of this body follow.
 MORE: Final = 0x80
 
-#: The header without the checksum, which covers these fields and the body. Then the complete header.
+#: `_LEAD` is the header without the checksum, which covers these fields and the body.
 _LEAD: Final = struct.Struct(">IB")
 _HEADER: Final = struct.Struct(">IBI")
 HEADER_BYTES: Final = _HEADER.size
@@ -63,7 +63,7 @@ Buffer = bytes | bytearray | memoryview
 
 @dataclass(slots=True)
 class Frame:
-    """A complete body, reassembled if it came in pieces."""
+    """A received frame, with its body reassembled if it arrived in chunks."""
 
     kind: int
     #: Shares memory with the receive buffer: copy it to keep it.
@@ -71,47 +71,47 @@ class Frame:
 
 
 def frame_header(kind: int, body: Buffer) -> bytes:
-    """Return the header for a body, or for one piece of it."""
+    """Return the frame header (length, kind and checksum) for a body or one of its chunks."""
     length = len(body)
     return _HEADER.pack(length, kind, crc32(body, crc32(_LEAD.pack(length, kind))))
 
 
 def encode_frame(kind: int, body: bytes) -> bytes:
-    """Return a frame with a body that fits in one piece."""
-    assert len(body) <= CHUNK_BYTES_MAX, f"a body of {len(body)} bytes needs several pieces"
+    """Encode a frame whose body fits in one chunk."""
+    assert len(body) <= CHUNK_BYTES_MAX, f"a body of {len(body)} bytes needs several chunks"
     return frame_header(kind, body) + body
 
 
 class FrameReader:
     """Converts one direction of a connection's byte stream to frames.
 
-    A byte is copied when its frame arrives in several reads, and again when its body has several pieces.
+    Bytes are copied if a frame spans several reads, and again if a body spans several chunks.
     """
 
     def __init__(self, *, frame_bytes_max: int) -> None:
-        #: Maximum size of a body, all pieces together. The owner raises it once it knows the peer.
+        #: Maximum size of a reassembled body. The owner increases it once the peer is authenticated.
         self.frame_bytes_max = frame_bytes_max
         #: An incomplete preamble or frame.
         self._held = bytearray()
         #: Parsing continues once `_held` has at least this many bytes.
         self._wanted = len(PREAMBLE)
         self.has_preamble = False
-        #: The received pieces of an incomplete body. Empty between bodies.
+        #: The received chunks of an incomplete body. Empty between bodies.
         self._chunks = bytearray()
         self._chunks_kind = 0
-        #: Number of complete pieces received.
+        #: Number of complete chunks received.
         self.chunks_count = 0
 
     @property
     def held_bytes(self) -> int:
-        """Bytes stored until more arrive."""
+        """The number of bytes buffered for an incomplete frame."""
         return len(self._held) + len(self._chunks)
 
     def feed(self, data: Buffer) -> Iterator[Frame]:
         """Yield the frames that `data` completes. Exhaust the iterator before the next call.
 
         Raises ProtocolError at the first invalid byte, after yielding the frames before it. The connection
-        can't be used any more then.
+        is unusable after that.
         """
         if self._held:
             self._held += data
@@ -127,9 +127,7 @@ class FrameReader:
             if kind & ~MORE not in _KINDS:
                 raise ProtocolError(f"unknown frame kind {kind & ~MORE}")
             if length > CHUNK_BYTES_MAX:
-                raise ProtocolError(
-                    f"frame piece of {length} bytes, more than the maximum of {CHUNK_BYTES_MAX}"
-                )
+                raise ProtocolError(f"frame chunk of {length} bytes exceeds the maximum of {CHUNK_BYTES_MAX}")
             first = pos + HEADER_BYTES
             end = first + length
             if end > size:
@@ -137,7 +135,7 @@ class FrameReader:
                 break
             body = view[first:end]
             if crc32(body, crc32(_LEAD.pack(length, kind))) != checksum:
-                raise ProtocolError("wrong checksum")
+                raise ProtocolError("checksum mismatch")
             pos = end
             self.chunks_count += 1
             if len(self._chunks) + length > self.frame_bytes_max:
@@ -152,9 +150,9 @@ class FrameReader:
             self._held += view[pos:]
 
     def feed_one(self, data: bytes) -> tuple[Frame | None, bytes]:
-        """Read up to the end of the next frame. Return it, if it is complete, and the unread bytes.
+        """Parse at most one frame. Return the frame (None if incomplete) and the unread bytes.
 
-        For the handshake, which other things than frames may follow. Raises ProtocolError.
+        Used for the handshake, which may be followed by unframed data. Raises ProtocolError.
         """
         end = 0
         while end < len(data):
@@ -173,17 +171,17 @@ class FrameReader:
             return 0
         version = _PREAMBLE.unpack_from(view)[1]
         if version != _HANDSHAKE_VERSION:
-            text = f"the peer uses handshake version {version}, this node {_HANDSHAKE_VERSION}"
+            text = f"the peer uses handshake version {version}, but this node uses {_HANDSHAKE_VERSION}"
             if version < _HANDSHAKE_VERSION:
-                text += ": it is a development build from before raftkv 0.1.0, and can't be in this cluster"
+                text += ": a development build from before raftkv 0.1.0 cannot join this cluster"
             raise ProtocolError(text)
         self.has_preamble = True
         return len(PREAMBLE)
 
     def _on_chunk(self, kind: int, body: memoryview) -> Frame | None:
-        """Store a piece of a large body. Return the frame if it was the last piece."""
+        """Buffer a chunk of a large body. Return the complete frame if this was the last chunk."""
         if self._chunks and kind & ~MORE != self._chunks_kind:
-            raise ProtocolError("a frame begins before the previous one is complete")
+            raise ProtocolError("new frame received before the previous one is complete")
         self._chunks += body
         self._chunks_kind = kind & ~MORE
         if kind & MORE:

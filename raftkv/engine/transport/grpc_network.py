@@ -1,12 +1,12 @@
 """Carries each connection as one bidirectional gRPC stream, as `raft.proto` describes.
 
-All calls into gRPC run on one event loop that has a thread of its own and never closes. gRPC finishes its
+All calls into gRPC run on one event loop that has a dedicated thread and never closes. gRPC finishes its
 operations after their channel was closed, and offers no way to wait for that. On the application's loop, they
 would raise errors once that loop is closed.
 
-Each handover between the two loops takes several turns of the application's loop, which may be slow. So a
-handover carries all bytes that have accumulated, in both directions. With one message per handover, a busy
-replica would fall further behind with each heartbeat.
+Each handoff between the two loops takes several iterations of the application's loop, which may be slow, so a
+handoff carries all accumulated bytes, in both directions. With one message per handoff, a busy replica would
+fall further behind with each heartbeat.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ except ModuleNotFoundError as missing:
     raise ModuleNotFoundError(f"gRPC needs {missing.name}: pip install 'raftkv[grpc]'") from missing
 
 _SERVICE: Final = "raftkv.v1.Raft"
-#: The listener's first metadata. A call that fails gets none.
+#: The initial metadata key that the listener sends. A failed call does not receive it.
 _ACCEPTED: Final = "raftkv-accepted"
 #: gRPC has one size limit for members and unauthenticated peers, so it must be low.
 _BATCH_BYTES_MAX: Final = CHUNK_BYTES_MAX
-#: What gRPC raises for a stream that has ended.
+#: The exceptions that gRPC raises for a closed stream.
 _RPC_ERRORS: Final = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", _BATCH_BYTES_MAX + 64),  # with protobuf's header
-    # Detect a peer that vanished within seconds, as `sockets.tune` does for TCP.
+    # Detect a dead peer within seconds, as `sockets.tune` does for TCP.
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 4000),
     ("grpc.http2.ping_timeout_ms", 4000),
@@ -74,7 +74,7 @@ _Result = TypeVar("_Result")
 
 @functools.cache
 def _grpc_loop() -> asyncio.AbstractEventLoop:
-    """Return the loop for gRPC. Like gRPC's own completion queue, it exists once in a process."""
+    """Return the event loop for gRPC. There is one per process, like gRPC's own completion queue."""
     loop = asyncio.SelectorEventLoop()
     threading.Thread(target=loop.run_forever, name="raftkv-grpc", daemon=True).start()
     return loop
@@ -83,7 +83,7 @@ def _grpc_loop() -> asyncio.AbstractEventLoop:
 async def _run_on(
     loop: asyncio.AbstractEventLoop, work: Callable[..., Awaitable[_Result]], *args: object
 ) -> _Result:
-    """Call and await `work` on another loop. Cancelling this cancels it."""
+    """Call and await `work` on another event loop. Cancellation propagates to it."""
 
     async def run() -> _Result:
         return await work(*args)
@@ -92,7 +92,7 @@ async def _run_on(
 
 
 class GrpcNetwork:
-    """gRPC without TLS. All members and callers of a cluster must use it."""
+    """A `Network` over gRPC, without TLS. If used, all members and RPC clients of the cluster must use it."""
 
     supports_tls = False
 
@@ -103,8 +103,8 @@ class GrpcNetwork:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
-        """Start a gRPC server, and give each stream to a new protocol; see `Network`. Raises OSError."""
-        # gRPC doesn't say why it can't listen, so try it first.
+        """Start a gRPC server that hands each stream to a new protocol; see `Network`. Raises OSError."""
+        # gRPC does not report why it cannot listen, so try binding the port first.
         bound = await bind_port(self.resolver, *address, "address and listen", users="other nodes")
         with bound.socket:
             target = join_address(bound.socket.getsockname()[0], address[1])
@@ -115,7 +115,7 @@ class GrpcNetwork:
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, _: ssl.SSLContext | None
     ) -> None:
-        """Open a stream on a channel of its own, and give it to `protocol`; see `Network`. Raises OSError."""
+        """Open a stream on a new channel and attach `protocol` to it; see `Network`. Raises OSError."""
         try:
             check_addresses(address)
         except ProtocolError as error:
@@ -138,14 +138,14 @@ class GrpcNetwork:
 
 
 async def _new_channel(address: Address, ip: str) -> grpc.aio.Channel:
-    """Each attempt has its own channel: `Link` decides when to retry, and streams can't block each other."""
+    """Create a channel for one attempt, so `Link` controls retries and streams cannot block each other."""
     scheme = "ipv6" if ":" in ip else "ipv4"
     options = (*_DIALER_OPTIONS, ("grpc.default_authority", join_address(*address)))  # proxies route by it
     return grpc.aio.insecure_channel(f"{scheme}:{quote(join_address(ip, address[1]))}", options)
 
 
 async def _open_stream(channel: grpc.aio.Channel) -> Any:
-    """Return a stream that the listener has accepted. Raises OSError."""
+    """Open a stream and wait until the listener accepts it. Raises OSError."""
     rpc: Any = channel.stream_stream(f"/{_SERVICE}/Connect")()
     if _ACCEPTED in await rpc.initial_metadata():
         return rpc
@@ -177,7 +177,7 @@ class _GrpcPort:
         try:
             self.port = self._server.add_insecure_port(target)
         except RuntimeError as error:
-            raise OSError(f"can't listen on {target} for other nodes") from error
+            raise OSError(f"cannot listen on {target} for other nodes") from error
         await self._server.start()
 
     async def close(self) -> None:
@@ -205,13 +205,13 @@ class _ReadAhead:
 
     def __init__(self, rpc: Any) -> None:
         self._rpc = rpc
-        #: Reading pauses at _BATCH_BYTES_MAX, so that gRPC's flow control slows the sender down.
+        #: Reading pauses at _BATCH_BYTES_MAX, so that gRPC's flow control applies backpressure.
         self._buffer = bytearray()
         self._changed = asyncio.Condition()
         self._has_ended = False
 
     async def fill(self) -> OSError | None:
-        """Read until the stream ends. Return the error, or None if the other side has closed it."""
+        """Read into the buffer until the stream ends. Return the error, or None if the peer closed it."""
         try:
             while isinstance(batch := await self._rpc.read(), bytes):
                 async with self._changed:
@@ -254,7 +254,7 @@ class _Pump:
         self.stream.start()
 
     async def run(self, *, is_dialer: bool) -> None:
-        """Return when the connection has ended."""
+        """Move data in both directions until the connection closes."""
         tasks = asyncio.create_task(self._read()), asyncio.create_task(self._write(is_dialer))
         for task in tasks:
             task.add_done_callback(self._on_task_done)
@@ -289,7 +289,7 @@ class _Pump:
             filling.cancel()
 
     async def _write(self, is_dialer: bool) -> None:
-        # A write fails once the other side has ended the stream. `_read` still gets what that side has sent.
+        # Writes fail once the peer has closed the stream. `_read` still receives the peer's remaining data.
         with contextlib.suppress(*_RPC_ERRORS):
             while (data := self.stream.take(_BATCH_BYTES_MAX)) or not self.stream.is_closing():
                 if data:

@@ -1,30 +1,30 @@
-"""The handshake of peer connections: its messages, authentication, and who is accepted. No I/O.
+"""The peer handshake: its messages, authentication, and the rules for accepting a peer. No I/O.
 
     dialer                                       listener
     preamble                              ->
                                           <-     preamble, CHALLENGE
-    HELLO, or QUESTION                    ->
-                                          <-     WELCOME, or ANSWER, or REFUSAL and the end
+    HELLO, or REQUEST                     ->
+                                          <-     WELCOME, or RESPONSE, or REFUSAL and close
     messages, after a WELCOME             ->
 
 These formats are frozen: nodes of all later releases must be able to complete a handshake. Every body is a
 msgpack array of the fields of the class with the same name. A release can add fields at the end, which older
-nodes ignore. The protocol after the handshake may change: both sides use the highest version that both know.
+nodes ignore. The protocol after the handshake may change: both sides use their highest common version.
 
 The frames after the CHALLENGE contain a `SignedMessage`, with proofs that the sender knows a
 `cluster_secret`:
 
     proof      HMAC-SHA256(secret, SHA-256(side, length of CHALLENGE u32, CHALLENGE, D, T, kind u8, payload))
 
-    side       "dial" or "answer", so that a proof can't be sent back to its author
-    CHALLENGE  its body, which has 32 random bytes of the listener, so that no proof can be replayed
-    D          32 random bytes of the dialer, for the same reason
-    T          zeros; with TLS, the SHA-256 of the listener's certificate, so that no handshake can be relayed
-    kind       of the frame
-    payload    the fields
+    side       "dial" or "answer", to prevent reflection attacks
+    CHALLENGE  its body, which includes 32 random bytes from the listener, to prevent replay attacks
+    D          32 random bytes from the dialer, for the same reason
+    T          zeros; with TLS, the SHA-256 of the listener's certificate, to prevent relay attacks
+    kind       the frame kind
+    payload    the encoded fields
 
 A node without `cluster_secret` sends a proof of zeros and accepts such proofs. A dialer without a valid proof
-learns nothing about the cluster, and an answer without one is ignored.
+learns nothing about the cluster, and a response without one is ignored.
 """
 
 from __future__ import annotations
@@ -59,22 +59,22 @@ REASON_CHARS_MAX: Final = 300
 #: Longer than any host name (253 characters) and any address.
 HOST_BYTES_MAX: Final = 255
 
-#: The kinds of questions. An empty node asks the listed nodes whether they have a cluster
+#: Request kinds. An empty node checks whether the listed nodes already have a cluster
 #: (`membership.bootstrap`).
 BOOTSTRAP: Final = 1
-#: A node asks to join, or is invited (`membership.admission`). A member reports its address (`moves`).
+#: A join request or an invitation (`membership.admission`), and a member's address update (`moves`).
 ADMISSION: Final = 2
 INVITE: Final = 3
 MOVED: Final = 4
 #: The leader compares the data of all replicas (`health.corruption_check`).
 DIGEST: Final = 5
-#: A node collects the status of all nodes, to show that of the cluster.
+#: A node collects the status of all nodes to report the cluster status.
 REPORT: Final = 6
-#: A member asks the leader whether it may stop (`membership.drain`).
+#: A member requests a drain permit from the leader (`membership.drain`).
 DRAIN: Final = 7
-#: Which data directory is at this address? The answer is its nonce (`membership.admission`).
+#: Returns the nonce of the data directory at this address (`membership.admission`).
 DIRECTORY: Final = 8
-#: After the answer, the connection belongs to the application (`rpc`).
+#: After the response, the connection is handed to the application (`rpc`).
 CALL: Final = 64
 REQUEST_KIND_MAX: Final = 255
 
@@ -91,11 +91,11 @@ _Release = Annotated[str, Meta(pattern=r"\A[0-9A-Za-z.+_-]{0,40}\Z")]
 
 
 class Channel(IntEnum):
-    """What a connection carries. With separate channels, large transfers don't delay heartbeats."""
+    """A connection's traffic type. Separate channels keep large transfers from delaying heartbeats."""
 
     URGENT = 1
     BULK = 2
-    #: Frames of snapshot transfers. They mustn't delay entries either.
+    #: Snapshot transfers, which must not delay entries either.
     SNAPSHOT = 3
     #: Published messages.
     PUBSUB = 4
@@ -111,7 +111,7 @@ PUBSUB = Channel.PUBSUB
 
 
 class Refused(Exception):
-    """The connection can't be used. `refusal` is set if the other node itself refused it."""
+    """The peer handshake failed. `refusal` is set if the other node explicitly refused the connection."""
 
     def __init__(self, reason: str, refusal: PeerRefusal | None = None) -> None:
         super().__init__(reason)
@@ -119,17 +119,17 @@ class Refused(Exception):
 
 
 class RefusalCode(IntEnum):
-    """The machine-readable part of a refusal."""
+    """The machine-readable reason for refusing a peer connection."""
 
-    #: No further meaning. Unknown codes of later releases are read as this one.
+    #: Any other reason. Unknown codes from later releases map to this value.
     OTHER = 0
-    #: The node that asks has reached its own process. Only sent in reply to a QUESTION.
+    #: The node connected to its own process. Only sent in reply to a REQUEST.
     ITSELF = 3
-    #: Another process with the dialer's id is answering (`duplicates`).
+    #: Another process with the dialer's id is running (`duplicates`).
     DUPLICATE = 4
-    #: No other process with the dialer's id is answering. Only sent in reply to a probe.
+    #: No other process with the dialer's id is responding. Only sent in reply to a probe.
     VACANT = 5
-    #: The same, from a node that has a leader.
+    #: Like VACANT, from a node that has a leader.
     VACANT_WITH_LEADER = 6
     #: The application does not accept calls, or not yet (`rpc`).
     NO_CALLERS = 7
@@ -140,7 +140,7 @@ class RefusalCode(IntEnum):
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True):
-    """The listener's first frame."""
+    """The listener's first frame: random bytes for authentication, and its range of protocol versions."""
 
     random: _Random
     versions: tuple[_U16, _U16]
@@ -151,17 +151,17 @@ class Endpoint(msgspec.Struct, frozen=True, array_like=True):
 
     node_id: _U32
     cluster_id: _ClusterId
-    #: Random for every start of the process, to recognize that a peer was restarted.
+    #: Chosen randomly at each startup, so that peers can detect a restart.
     run_id: _RunId
-    #: The newest cluster version that the node can apply.
+    #: The latest cluster version that the node can apply.
     cluster_version: _U16 = 1
-    #: The version of the program, such as "0.1.0".
+    #: The raftkv version, such as "0.1.0".
     release: _Release = ""
     #: Encoded as a map, so that a release can add ports.
     ports: ClientPorts = NO_PORTS
-    #: The bytes of memory that the node may use. 0 if it does not say.
+    #: The memory that the node may use, in bytes. 0 if not reported.
     memory: Annotated[int, Meta(ge=0)] = 0
-    #: The node's availability zone. "" if it does not say.
+    #: The node's availability zone. "" if not reported.
     zone: Annotated[str, Meta(pattern=ZONE_PATTERN)] = ""
 
 
@@ -169,43 +169,43 @@ Origin = tuple[tuple[_U32, Address], ...]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """A member connects to another one."""
+    """The handshake message with which a member opens a channel to another member."""
 
     channel: Channel
     sender: Endpoint
     #: The node that the dialer expects at this address.
     to: _U32
-    #: Where the dialer listens for peers. None if it doesn't say.
+    #: The dialer's peer address. None if not reported.
     address: Address | None = None
     versions: tuple[_U16, _U16] = VERSIONS
-    #: True if the dialer uses plain text only because its attempt with TLS was answered in plain text.
+    #: True if the dialer fell back to plaintext because its TLS attempt got a plaintext response.
     has_tried_tls: bool = False
     #: See `Resolver.recent_moves`.
     moves: tuple[HostMove, ...] = ()
-    #: The address that was dialed. An outdated name can lead to a node with another one.
+    #: The address that was dialed. A stale DNS record can point to a node with a different address.
     dialed: Address | None = None
-    #: True if the dialer was rejected as a duplicate, and only asks whether it still is one.
+    #: True if the dialer was rejected as a duplicate, and is only checking whether it still is one.
     is_probe: bool = False
     #: The members' ids and peer addresses at the dialer's admission. They reveal clones (`membership.peers`).
     origin: Origin = ()
 
 
 class PeerRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A question from a node that needn't be a member. The answer is bytes."""
+    """A one-off request on the peer port. The sender need not be a member, and the response is raw bytes."""
 
     kind: Annotated[int, Meta(ge=0, le=REQUEST_KIND_MAX)]
     body: bytes
-    #: The `run_id` of the node that asks.
+    #: The sender's `run_id`.
     run_id: _RunId
     versions: tuple[_U16, _U16] = VERSIONS
     #: As in `Hello`.
     has_tried_tls: bool = False
-    #: None unless a member of a cluster asks.
+    #: None unless the sender is a cluster member.
     sender: Endpoint | None = None
 
 
 class PeerRefusal(msgspec.Struct, frozen=True, array_like=True):
-    """Why a listener refuses a connection: a text for the log, and a code for the program."""
+    """Why a listener refused a connection, as a log message and a machine-readable code."""
 
     reason: str
     code: RefusalCode = RefusalCode.OTHER
@@ -224,11 +224,11 @@ def decode_struct(kind: type[_Struct], payload: Buffer) -> _Struct: ...
 @overload
 def decode_struct(kind: UnionType, payload: Buffer) -> Any: ...
 def decode_struct(kind: Any, payload: Buffer) -> Any:
-    """Decode msgpack as the class `kind`, such as `PeerRequest`, or a union of classes. Raises ProtocolError."""
+    """Decode a msgpack payload as `kind`, a struct class or a union of them. Raises ProtocolError."""
     try:
         return msgspec.msgpack.decode(payload, type=kind)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
-        class_name = "Answer" if isinstance(kind, UnionType) else kind.__name__
+        class_name = "Response" if isinstance(kind, UnionType) else kind.__name__
         name = re.sub(r"\B(?=[A-Z])", " ", class_name).lower()
         raise ProtocolError(f"invalid {name}: {error}") from None
 
@@ -239,7 +239,7 @@ def new_challenge() -> bytes:
 
 
 def decode_hello(payload: Buffer) -> Hello:
-    """Decode a HELLO. Raises ProtocolError."""
+    """Decode a HELLO payload, and validate its address and ports. Raises ProtocolError."""
     hello = decode_struct(Hello, payload)
     if hello.address is not None:
         check_addresses(hello.address)
@@ -249,7 +249,7 @@ def decode_hello(payload: Buffer) -> Hello:
 
 
 def check_addresses(*addresses: Address) -> None:
-    """Raise ProtocolError for an invalid address. Addresses are resolved, and written to logs and files."""
+    """Raise ProtocolError unless every address is safe to resolve and to write to logs and files."""
     for host, port in addresses:
         is_host = host.isprintable() and " " not in host and 0 < len(host.encode()) <= HOST_BYTES_MAX
         if not is_host or not 0 < port <= 0xFFFF:
@@ -257,13 +257,13 @@ def check_addresses(*addresses: Address) -> None:
 
 
 def decode_refusal(payload: Buffer) -> PeerRefusal:
-    """Decode a REFUSAL, and make its reason short and printable for logs. Raises ProtocolError."""
+    """Decode a REFUSAL payload, and sanitize its reason for logging. Raises ProtocolError."""
     refusal = decode_struct(PeerRefusal, payload)
     return PeerRefusal(printable_reason(refusal.reason), refusal.code)
 
 
 def printable_reason(reason: str) -> str:
-    """Make a reason from another node short and printable for logs."""
+    """Sanitize text from another node for logging: truncate it and replace unprintable characters."""
     return "".join(char if char.isprintable() else "?" for char in reason[:REASON_CHARS_MAX])
 
 
@@ -276,14 +276,14 @@ def common_version(theirs: tuple[int, int]) -> int:
     if version < max(VERSIONS[0], theirs[0]):
         raise ProtocolError(
             f"the peer supports versions {theirs[0]} to {theirs[1]} of the peer protocol,"
-            f" this node {VERSIONS[0]} to {VERSIONS[1]}"
+            f" but this node supports {VERSIONS[0]} to {VERSIONS[1]}"
         )
     return version
 
 
 # -- proofs ---------------------------------------------------------------------------------
 
-#: Stands for the absence of a cluster_secret.
+#: Represents the absence of a cluster_secret.
 NO_SECRET: Final = b""
 SECRETS_MAX: Final = 4
 _NO_PROOF: Final = bytes(32)
@@ -294,11 +294,11 @@ _LISTENER: Final = b"answer"
 
 
 class SignedMessage(msgspec.Struct, frozen=True, array_like=True):
-    """The fields of a frame with the sender's proofs."""
+    """A handshake payload, with HMAC proofs that the sender has the cluster secret."""
 
-    #: The fields of a HELLO, QUESTION, WELCOME or REFUSAL; the bytes of an ANSWER.
+    #: The encoded fields of a HELLO, REQUEST, WELCOME or REFUSAL, or the raw bytes of a RESPONSE.
     payload: bytes
-    #: The dialer sends a proof for each of its secrets, the listener one for the secret that both know.
+    #: The dialer sends a proof for each of its secrets. The listener sends one, for the shared secret.
     proofs: Annotated[list[bytes], Meta(max_length=SECRETS_MAX)]
     #: D in the module's docstring. Only set by the dialer.
     random: bytes = b""
@@ -306,7 +306,7 @@ class SignedMessage(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True)
 class Keyring:
-    """What a node currently uses to authenticate its peers."""
+    """The secrets and TLS contexts that a node currently uses to authenticate its peers."""
 
     #: The accepted cluster_secrets, the preferred one first.
     secrets: tuple[bytes, ...] = (NO_SECRET,)
@@ -315,13 +315,13 @@ class Keyring:
 
 
 class Authenticator:
-    """One side of a handshake: signs its own messages, and verifies those of the other side."""
+    """One side of a handshake, which signs outgoing messages and verifies incoming ones."""
 
     def __init__(
         self, keyring: Keyring, challenge: bytes, *, is_dialer: bool, certificate: bytes = b""
     ) -> None:
         """`challenge` is the body of the CHALLENGE. `certificate` is the listener's, if TLS is used."""
-        #: The secret that the other side has proved to know. None if it has proved nothing.
+        #: The secret with which the peer authenticated, or None if it has not.
         self.secret: bytes | None = None
         self._keyring = keyring
         self._challenge = struct.pack(">I", len(challenge)) + challenge
@@ -330,7 +330,7 @@ class Authenticator:
         self._binding = sha256(certificate).digest() if certificate else _NO_TLS
 
     def write(self, kind: int, payload: bytes) -> bytes:
-        """Return a complete frame of this kind, with `payload` and this side's proofs."""
+        """Sign `payload` and return it as a complete frame of the given kind."""
         if self._is_dialer:
             side = _DIALER
             secrets = self._keyring.secrets
@@ -343,14 +343,14 @@ class Authenticator:
         return encode_frame(kind, encode_struct(signed))
 
     def read(self, kind: int, body: Buffer) -> bytes | None:
-        """Return the payload of a frame's body, or None if it proves none of this node's secrets.
+        """Verify a frame body and return its payload, or None if it is not signed with an accepted secret.
 
         Sets `secret` on success. Raises ProtocolError if the body is malformed.
         """
         signed = decode_struct(SignedMessage, body)
         if not self._is_dialer:
             if len(signed.random) != _RANDOM_BYTES:
-                raise ProtocolError(f"handshake with {len(signed.random)} random bytes")
+                raise ProtocolError(f"invalid handshake with {len(signed.random)} random bytes")
             self._random = signed.random
         # Hash the fields once, not for each secret: an unauthenticated sender can make them long.
         digest = self._digest(_LISTENER if self._is_dialer else _DIALER, kind, signed.payload)
@@ -374,30 +374,30 @@ def _proof(secret: bytes, digest: bytes) -> bytes:
 
 
 def reason_to_refuse(hello: Hello, own: Endpoint, check_peer: CheckPeer) -> PeerRefusal | None:
-    """Return why the listener `own` refuses this dialer, None if it accepts it.
+    """Return the reason for the listener `own` to refuse a HELLO, or None to accept it.
 
-    `check_peer` is called last: its answer, for example that the node was removed, only makes sense for a
+    `check_peer` is called last: its result, for example that the node was removed, only makes sense for a
     dialer of this cluster that has reached the right node.
     """
     sender = hello.sender
     if sender.run_id == own.run_id:
-        reason = f"the node has connected to itself; unless it replaces node {hello.to}, check that address"
+        reason = f"the node connected to itself; check the address of node {hello.to} unless it was replaced"
     elif sender.cluster_id != own.cluster_id:
-        # Don't reveal this cluster's id: without cluster_secret, anybody can get this answer.
-        reason = f"node {own.node_id} belongs to another cluster than {sender.cluster_id.hex()}"
+        # Don't reveal this cluster's id: without cluster_secret, anyone can get this response.
+        reason = f"cluster id mismatch: node {own.node_id} is not in cluster {sender.cluster_id.hex()}"
     elif hello.to != own.node_id:
-        reason = f"this is node {own.node_id}, not node {hello.to}: a replacement, or a wrong address"
+        reason = f"this is node {own.node_id}, not node {hello.to} (replaced node or wrong address)"
     elif sender.node_id == own.node_id:
-        reason = f"another node with the id {own.node_id} is running"
+        reason = f"another node with id {own.node_id} is running"
     else:
         return check_peer(hello)
     return PeerRefusal(reason)
 
 
 def reason_to_disconnect(listener: Endpoint, hello: Hello) -> str | None:
-    """Return why the dialer rejects the listener that accepted it, None if it is the right one."""
+    """Return a reason to disconnect if `listener` is not the node that `hello` was meant for, else None."""
     if listener.cluster_id != hello.sender.cluster_id:
-        return f"the listener belongs to cluster {listener.cluster_id.hex()}"
+        return f"the peer belongs to cluster {listener.cluster_id.hex()}"
     if listener.node_id != hello.to:
-        return f"the listener is node {listener.node_id}"
+        return f"the peer at this address is node {listener.node_id}"
     return None

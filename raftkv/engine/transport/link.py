@@ -1,7 +1,7 @@
 """Keeps a connection to one peer open for one channel, and sends messages on it.
 
-The peer uses connections of its own for what it sends. A message is dropped if there is no connection or the
-queue is full. That is safe: Raft repeats messages that still matter.
+The peer sends its messages on separate connections. A message is dropped if there is no connection or the
+queue is full, which is safe because Raft retransmits messages that still matter.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from raftkv.raft.types import ProtocolError
 
 
 class OutgoingConnection(asyncio.Protocol):
-    """One outgoing connection: does the handshake, then sends messages."""
+    """An outgoing peer connection, which performs the handshake and then sends messages."""
 
     def __init__(self, request: Hello | PeerRequest, context: Context) -> None:
         channel = request.channel if isinstance(request, Hello) else URGENT
@@ -65,14 +65,14 @@ class OutgoingConnection(asyncio.Protocol):
             frame_bytes_max=limits.frame_bytes_max if channel is URGENT else limits.frame_bytes_from(channel),
         )
         loop = asyncio.get_running_loop()
-        #: The listener's authenticated answer, or the reason why there is none.
+        #: Resolves to the listener's authenticated response, or fails with Refused.
         self.answer: asyncio.Future[bytes] = loop.create_future()
-        #: Set to the reason when the connection has ended.
+        #: Resolves to the reason when the connection closes.
         self.ended: asyncio.Future[str] = loop.create_future()
         self.is_tls = False
         #: The IP address that was dialed last.
         self.ip = ""
-        #: True if the kernel has given the connection up, because nothing reached the peer.
+        #: True if the kernel dropped the connection because the peer was unreachable.
         self.has_timed_out = False
         self._kind = HELLO if isinstance(request, Hello) else REQUEST
         self._request = request
@@ -85,26 +85,26 @@ class OutgoingConnection(asyncio.Protocol):
         self._reader = FrameReader(frame_bytes_max=limits.handshake_bytes_max)
         self._transport: asyncio.Transport | None = None
         self._is_paused = False
-        #: The listener's, if TLS is used.
+        #: The listener's certificate, if TLS is used.
         self._certificate = b""
 
     @property
     def is_authenticated(self) -> bool:
-        """True if the secret that both sides have proved to know is still accepted."""
+        """True if the connection was authenticated with a secret that is still accepted."""
         return self._authenticator is not None and self._authenticator.secret in self._keyring.secrets
 
     @property
     def is_tls_outdated(self) -> bool:
-        """True if `tls_cluster` has changed, so that a new connection might be of another kind."""
+        """True if this connection's use of TLS no longer matches the `tls_cluster` setting."""
         tls = self._keyring.tls
         if tls is None:
             return self.is_tls
         return not self.is_tls and (tls.is_required or not self._request.has_tried_tls)
 
     async def handshake(self, address: Address, ip: str = "") -> bytes:
-        """Connect, do the handshake and return the answer. Raises OSError (also TimeoutError) or Refused.
+        """Connect, authenticate and return the response. Raises OSError (including TimeoutError) or Refused.
 
-        Without `ip`, the host is looked up. The timeout begins afterwards, anew for each of its addresses.
+        Without `ip`, the host is resolved first. The timeout excludes the lookup and applies per IP address.
         """
         host = address[0]
         resolver = self._network.resolver
@@ -123,10 +123,10 @@ class OutgoingConnection(asyncio.Protocol):
                     raise
 
     async def _connect(self, address: Address) -> None:
-        """Connect, with TLS if this node has it.
+        """Connect, using TLS if it is enabled on this node.
 
-        With "allow", a listener that answers in plain text is dialed again without TLS. An attacker could
-        fake that answer. So the handshake reports the attempt, and a listener with TLS refuses the dialer.
+        With `tls_cluster` set to "allow", a listener that responds in plaintext is redialed without TLS. To
+        prevent downgrade attacks, the handshake reports the fallback, and a listener with TLS refuses it.
         """
         tls = self._keyring.tls
         if tls is not None:
@@ -142,7 +142,7 @@ class OutgoingConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Set the socket's options and send the preamble. The listener's challenge comes next."""
-        self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             self.is_tls = True
             self._certificate = tls.getpeercert(binary_form=True)
@@ -154,7 +154,7 @@ class OutgoingConnection(asyncio.Protocol):
         transport.write(PREAMBLE)
 
     def data_received(self, data: bytes) -> None:
-        """Process the listener's part of the handshake. Invalid data ends the connection."""
+        """Process the listener's part of the handshake. Invalid data closes the connection."""
         try:
             for frame in self._reader.feed(data):
                 self._on_frame(frame.kind, frame.body)
@@ -162,33 +162,33 @@ class OutgoingConnection(asyncio.Protocol):
             self.end(str(error))
 
     def pause_writing(self) -> None:
-        """Keep further messages in the send queue: the connection's buffer is full."""
+        """Hold further messages in the send queue, because the write buffer is full."""
         self._is_paused = True
 
     def resume_writing(self) -> None:
-        """Go on writing the send queue."""
+        """Resume writing from the send queue."""
         self._is_paused = False
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Pass the reason to `ended`, and to `answer` if the handshake was not complete."""
+        """Resolve `ended` with the reason for the disconnect, and fail the handshake if it is pending."""
         self._transport = None  # aborting it in here would make asyncio call this again
         self.has_timed_out = isinstance(exc, OSError) and not isinstance(exc, ConnectionError)
         self.end(failure_text(exc) if isinstance(exc, OSError) else "closed by the peer")
 
     def flush(self) -> None:
-        """Write as much of the queue as the connection takes."""
+        """Write queued messages until the queue is empty or the write buffer is full."""
         while self.send_queue.queued_bytes and not self._is_paused and self._transport is not None:
             self._transport.write(self.send_queue.take())
 
     async def finish(self) -> None:
-        """Close the connection after the kernel has taken the written data, or after a timeout."""
+        """Close the connection gracefully, waiting up to a timeout for the write buffer to drain."""
         if self._transport is not None:
             self._transport.close()
             await asyncio.wait([self.ended], timeout=self._limits.closing_timeout_ms / 1000)
 
     def end(self, reason: str, refusal: PeerRefusal | None = None) -> None:
-        """Close the connection at once, without writing the send queue. May be called twice.
+        """Close the connection immediately, discarding the send queue. Idempotent.
 
         `reason` becomes the result of `ended`. An unfinished handshake raises Refused with it and `refusal`.
         """
@@ -207,14 +207,14 @@ class OutgoingConnection(asyncio.Protocol):
             return
         if self.answer.done():
             if kind != PING:
-                raise ProtocolError("the listener sent a frame after its answer")
-            # Never write between the pieces of a body. The other channels answer too.
+                raise ProtocolError("unexpected frame after the handshake response")
+            # Never write between the chunks of a body. The other channels also respond to the ping.
             if not (self._is_paused or self.send_queue.queued_bytes or self._transport.is_closing()):
                 self._transport.write(encode_frame(PING, b""))
             return
         if self._authenticator is None:
             if kind != CHALLENGE:
-                raise ProtocolError(f"frame kind {kind} instead of a challenge")
+                raise ProtocolError(f"received frame kind {kind} instead of a challenge")
             common_version(decode_struct(Challenge, body).versions)
             self._authenticator = Authenticator(
                 self._keyring, bytes(body), is_dialer=True, certificate=self._certificate
@@ -231,11 +231,11 @@ class OutgoingConnection(asyncio.Protocol):
         elif kind == (WELCOME if self._kind == HELLO else RESPONSE):
             self.answer.set_result(payload)
         else:
-            raise ProtocolError(f"frame kind {kind} instead of an answer")
+            raise ProtocolError(f"received frame kind {kind} instead of a response")
 
 
 class Link:
-    """Keeps one connection to one peer open, dialing again whenever it ends."""
+    """Maintains one connection to one peer, reconnecting whenever it is lost."""
 
     def __init__(
         self,
@@ -248,15 +248,15 @@ class Link:
         urgent: Link | None = None,
         duplicates: DuplicateDetector | None = None,
     ) -> None:
-        """Connect, and reconnect until `close` is called. `on_refusal` gets the peer's reasons.
+        """Connect, and keep reconnecting until `close`. `on_refusal` is called each time the peer refuses.
 
         With `ip`, that address is dialed, and the host is never looked up.
 
         `urgent` is the link of the urgent channel to the same peer. After an attempt has timed out, the next
-        one waits until that link is up. A peer that is short of CPU would otherwise share its time among the
+        one waits until that link is up. A CPU-starved peer would otherwise split its time among the
         TLS handshakes of all channels of all nodes, and finish none of them in time.
         """
-        #: Number of connections that failed, were refused or ended.
+        #: Number of connections that failed, were refused or were lost.
         self.conn_errors = 0
         #: Number of connections that the peer accepted.
         self.conn_oks = 0
@@ -266,7 +266,7 @@ class Link:
         self.dropped = 0
         #: Why there is no connection. Empty while there is one.
         self.last_error = "not connected yet"
-        #: How the peer introduced itself. None without a connection.
+        #: The peer's identity from the handshake. None without a connection.
         self.listener: Endpoint | None = None
         self._hello = hello
         self._address = address
@@ -275,7 +275,7 @@ class Link:
         self._on_refusal = on_refusal
         #: The same for all channels, so that `RateLimitedLog` merges their log lines.
         self._name = f"link to node {hello.to} at {join_address(*address)}"
-        #: The connection, once the peer has accepted it. None after it has ended.
+        #: The connection, once the peer has accepted it. None after it closes.
         self.connection: OutgoingConnection | None = None
         self._wake = asyncio.Event()
         self._urgent = urgent
@@ -284,13 +284,13 @@ class Link:
         #: Set while there is a `connection`.
         self._connected = asyncio.Event()
         self._has_attempt_timed_out = False
-        #: Set by `close`, so that the end of the connection isn't logged as an error.
+        #: Set by `close`, so that the disconnect is not logged as an error.
         self._is_closing = False
         self._task = asyncio.get_running_loop().create_task(self._run(), name=self._name)
 
     @property
     def is_up(self) -> bool:
-        """True if the peer has accepted the connection and it hasn't ended."""
+        """True if the peer accepted the connection and it is still open."""
         return self.connection is not None and not self.connection.ended.done()
 
     @property
@@ -300,7 +300,7 @@ class Link:
 
     @property
     def is_plain(self) -> bool:
-        """True if there is a connection, and it has no TLS."""
+        """True if the link is connected without TLS."""
         return self.connection is not None and not self.connection.is_tls
 
     @property
@@ -332,24 +332,24 @@ class Link:
         """Count a message that was not queued. Log the reason, unless there is no connection."""
         self.dropped += 1
         if self.connection is not None:
-            text = f"dropping messages, because {self.queued_bytes} bytes are queued"
+            text = f"dropping messages because the send queue is full ({self.queued_bytes} bytes)"
             if self.connection.send_queue.is_too_large(message):
                 text = f"dropped a message of {len(message)} bytes, which is larger than frame_bytes_max"
             self._context.limited_log.warn(f"drop {self._hello.to}", f"{self._name}: {text}")
 
     def maybe_send(self, message: bytes) -> bool:
-        """Queue an encoded message for the next `flush`. Return False without a connection or enough room."""
+        """Queue an encoded message for the next `flush`. Return False if disconnected or it does not fit."""
         return self.connection is not None and self.connection.send_queue.add(message)
 
     def flush(self) -> None:
-        """Write as much of the send queue as the connection takes. The rest follows when it has room."""
+        """Write queued messages until the write buffer is full. The rest is sent as the buffer drains."""
         if self.connection is not None:
             self.connection.flush()
 
     def on_peer_hello(self, run_id: bytes) -> None:
         """Dial the peer now if there is no connection: it has just connected to this node, so it is up.
 
-        A new `run_id` shows that the peer was restarted. An existing connection is dead then.
+        A new `run_id` means that the peer restarted, so any existing connection is dead and is replaced.
         """
         if self.connection is None or self.listener is None:
             self._wake.set()
@@ -358,7 +358,7 @@ class Link:
             self.connection.end("the peer was restarted")
 
     def redial(self, reason: str) -> None:
-        """End the connection, if there is one, and open a new one."""
+        """Close the current connection, if any, and reconnect."""
         if self.connection is not None:
             self.connection.end(reason)
 
@@ -368,9 +368,7 @@ class Link:
         if connection is not None and (not connection.is_authenticated or connection.is_tls_outdated):
             self._wake.set()
             connection.end(
-                "tls_cluster was changed"
-                if connection.is_authenticated
-                else "its cluster_secret was replaced"
+                "tls_cluster was changed" if connection.is_authenticated else "cluster_secret was rotated"
             )
 
     async def _run(self) -> None:
@@ -386,7 +384,7 @@ class Link:
             delay_ms = limits.backoff_min_ms if is_awake else min(2 * delay_ms, limits.backoff_max_ms)
 
     async def _stay_connected(self) -> bool:
-        """Connect, and return when the connection has ended. Return False if the peer didn't accept it."""
+        """Connect and wait until the connection closes. Return False if it was never established."""
         resolver = self._context.network.resolver
         duplicates = self._duplicates
         moves = () if resolver is None else resolver.recent_moves()

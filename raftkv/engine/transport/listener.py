@@ -1,12 +1,12 @@
-"""Accepts connections from peers, authenticates them, and passes on their messages.
+"""Accepts connections from peers, authenticates them, and delivers their messages.
 
 A connection carries messages only from its dialer to this node. It starts unidentified. The dialer then sends
-a HELLO, which is accepted or refused, or a QUESTION, which needs no membership. Unidentified connections are
-limited in number, time and bytes, and have one attempt to prove that they know `cluster_secret`. Invalid data
-closes the connection and writes a log line, and has no other effect.
+a HELLO, which is accepted or refused, or a REQUEST, which needs no membership. Unidentified connections are
+limited in number, time and bytes, and have one attempt to authenticate with `cluster_secret`. Invalid data
+is logged and closes the connection, but has no other effect.
 
-The question CALL is an exception: after its answer, the connection stays open and belongs to a protocol of
-the application.
+A CALL request from an RPC client (a "caller") is an exception: after the response, the connection stays open
+and is handed to an application protocol.
 
 Invariant: there is one connection per peer and channel. A new one replaces the old one, because a peer only
 dials again after giving up its old connection. All come from the same process or its watchdog; see
@@ -62,13 +62,13 @@ from raftkv.engine.transport.tls import TLS_FIRST_BYTE
 from raftkv.raft.codec import decode
 from raftkv.raft.types import Message, ProtocolError
 
-#: A question -> its answer. May raise ProtocolError.
+#: Maps a request body to its response. May raise ProtocolError.
 RequestHandler = Callable[[bytes], bytes]
 
 
 @dataclass(slots=True)
 class Callbacks:
-    """What a transport calls once it has started."""
+    """The callbacks through which a started transport authorizes peers and delivers their messages."""
 
     check_peer: CheckPeer
     #: (sender, messages). May raise ProtocolError, which closes the sender's connection.
@@ -80,12 +80,12 @@ class Callbacks:
     #: (node id, address): an accepted node listens at an address that `peers` doesn't have. May call
     #: `set_peers`.
     on_peer_address: Callable[[int, Address], None]
-    #: Returns True if this node leads, or follows a leader.
+    #: Returns True if this node is the leader or follows one.
     has_leader: Callable[[], bool] = lambda: False
 
 
 class Listener:
-    """Owns the open port and all accepted connections."""
+    """Owns the peer port and all incoming connections."""
 
     def __init__(
         self,
@@ -94,32 +94,32 @@ class Listener:
         on_hello: Callable[[Hello, str], None],
         keep_only: Callable[[int, bytes], None],
     ) -> None:
-        """`on_hello` is called after a peer was accepted, with the IP address that it comes from."""
+        """`on_hello` is called with the HELLO and the source IP address of each accepted peer."""
         self.context = context
         self.limits = context.limits
         self.duplicates = DuplicateDetector(context, self._maybe_ping, keep_only)
-        #: Answers by kind of question. Other kinds are refused.
+        #: Handlers by request kind. Other kinds are rejected.
         self.answers: dict[int, RequestHandler] = {}
-        #: This node. None until the cluster is formed: hellos are refused before that.
+        #: This node's identity. None until it is part of a cluster; hellos are refused until then.
         self.own: Endpoint | None = None
         self.callbacks: Callbacks | None = None
-        #: Gets the hellos that are refused because `own` is None.
+        #: Called for each hello that is refused because `own` is None.
         self.on_early_hello: Callable[[Hello], None] = lambda _hello: None
-        #: None while callers are refused.
+        #: None while RPC clients are not accepted.
         self.make_caller_protocol: MakeProtocol | None = None
         self._on_hello = on_hello
         self._run_id = run_id
         #: Unidentified connections with their timeouts, oldest first.
         self._half_open: dict[IncomingConnection, PeerTimer] = {}
         self._identified: dict[tuple[int, Channel], IncomingConnection] = {}
-        #: Connections of callers, oldest first.
+        #: RPC client connections, oldest first.
         self._callers: dict[IncomingConnection, PeerRequest] = {}
         self._port: OpenPort | None = None
 
     @property
     def started(self) -> Callbacks:
-        """The callbacks, once there are some. No peer is accepted before that."""
-        assert self.callbacks is not None, "a peer was accepted before the start"
+        """The callbacks of the started transport. No peer is accepted before they are set."""
+        assert self.callbacks is not None, "a peer was accepted before the transport started"
         return self.callbacks
 
     async def listen(self, host: str, port: int) -> int:
@@ -138,11 +138,11 @@ class Listener:
 
     @property
     def plain_count(self) -> int:
-        """Number of connections from accepted peers that have no TLS."""
+        """Number of incoming peer connections without TLS."""
         return sum(not connection.is_tls for connection in self._identified.values())
 
     def incomplete_bytes(self, node_id: int, channel: Channel) -> int:
-        """Return the received size of a peer's incomplete frame. 0 if there is none."""
+        """Return the bytes received so far of a peer's incomplete frame, or 0 if there is none."""
         connection = self._identified.get((node_id, channel))
         return 0 if connection is None else connection.incomplete_bytes
 
@@ -165,9 +165,9 @@ class Listener:
                 connection.end()
 
     def on_accepted(self, connection: IncomingConnection) -> None:
-        """Register a new connection and start its timeout."""
+        """Register a new connection and start its handshake timeout."""
         if len(self._half_open) >= self.limits.half_open_max:
-            # Close the oldest one of the busiest host: a flood from one host mustn't lock the others out.
+            # Close the busiest host's oldest connection, so a flood from one host cannot lock out others.
             busiest = Counter(each.host for each in self._half_open).most_common(1)[0][0]
             oldest = next(each for each in self._half_open if each.host == busiest)
             self.reject(oldest, "too many unidentified connections")
@@ -175,7 +175,7 @@ class Listener:
         self._half_open[connection] = PeerTimer(timeout_s, lambda: self._on_silence(connection))
 
     def on_ended(self, connection: IncomingConnection) -> None:
-        """Forget a connection that has ended, and cancel its timeout. May be called twice."""
+        """Unregister a closed connection and cancel its handshake timeout. Idempotent."""
         timer = self._half_open.pop(connection, None)
         if timer is not None:
             timer.cancel()
@@ -185,11 +185,11 @@ class Listener:
             del self._identified[hello.sender.node_id, hello.channel]
 
     def on_hello(self, connection: IncomingConnection, hello: Hello) -> bytes | PeerRefusal:
-        """Accept a peer and return the fields of the WELCOME, or why it is refused. Raises ProtocolError."""
+        """Handle a HELLO. Return the WELCOME payload if accepted, or a refusal. Raises ProtocolError."""
         common_version(hello.versions)
         if self.own is None:
             self.on_early_hello(hello)
-            return PeerRefusal("this node has not joined or formed a cluster yet")
+            return PeerRefusal("this node has not joined or bootstrapped a cluster yet")
         refusal = (
             self._tls_refusal(connection, hello)
             or reason_to_refuse(hello, self.own, self.started.check_peer)
@@ -197,7 +197,7 @@ class Listener:
         )
         if refusal is None and hello.is_probe:
             refusal = PeerRefusal(
-                "the dialer was rejected as a duplicate earlier; restart it if the original has stopped",
+                "the process was rejected as a duplicate earlier; restart it if the original has stopped",
                 RefusalCode.VACANT_WITH_LEADER if self.started.has_leader() else RefusalCode.VACANT,
             )
         if refusal is not None:
@@ -214,32 +214,30 @@ class Listener:
         return encode_struct(self.own)
 
     def on_request(self, connection: IncomingConnection, request: PeerRequest) -> bytes | PeerRefusal:
-        """Return the answer to a question, or why it is refused. Raises ProtocolError."""
+        """Dispatch a request to its handler. Return the response or a refusal. Raises ProtocolError."""
         common_version(request.versions)
         if (refusal := self._tls_refusal(connection, request)) is not None:
             self.log_problem(connection, f"refused: {refusal.reason}")
             return refusal
         if request.run_id == self._run_id:
-            return PeerRefusal("the node asked itself", RefusalCode.ITSELF)
+            return PeerRefusal("the node sent a request to itself", RefusalCode.ITSELF)
         sender = request.sender
         is_same_cluster = sender and self.own and sender.cluster_id == self.own.cluster_id
         if sender and is_same_cluster and (refusal := self.duplicates.check(sender, connection.host)):
             return refusal
         if request.kind == CALL:
             return self._on_call(connection, request)
-        answer = self.answers.get(request.kind)
-        if answer is None:
-            return PeerRefusal(
-                f"this node can't answer questions about its cluster yet (question kind {request.kind})"
-            )
-        return answer(request.body)
+        handler = self.answers.get(request.kind)
+        if handler is None:
+            return PeerRefusal(f"this node is not ready for cluster requests (request kind {request.kind})")
+        return handler(request.body)
 
     def _on_call(self, connection: IncomingConnection, request: PeerRequest) -> bytes | PeerRefusal:
         if self.make_caller_protocol is None:
-            return PeerRefusal("this node does not accept callers", RefusalCode.NO_CALLERS)
+            return PeerRefusal("this node does not accept RPC clients", RefusalCode.NO_CALLERS)
         if len(self._callers) >= self.limits.callers_max:
-            self.log_problem(connection, "refused: too many callers")
-            return PeerRefusal(f"this node has its maximum of {self.limits.callers_max} callers")
+            self.log_problem(connection, "refused: too many RPC clients")
+            return PeerRefusal(f"this node has reached its maximum of {self.limits.callers_max} RPC clients")
         connection.application = self.make_caller_protocol()
         self._half_open.pop(connection).cancel()
         self._callers[connection] = request
@@ -248,20 +246,18 @@ class Listener:
     def _tls_refusal(
         self, connection: IncomingConnection, request: Hello | PeerRequest
     ) -> PeerRefusal | None:
-        """Return why a connection is refused for its use of TLS, None if it is not."""
+        """Return a refusal if the connection's use of TLS violates `tls_cluster`, otherwise None."""
         tls = self.context.keyring.tls
         if tls is None:
             return PeerRefusal("tls_cluster is off") if connection.is_tls else None
         if request.has_tried_tls:
-            return PeerRefusal(
-                "its attempt with TLS did not reach the listener: something on the way strips TLS"
-            )
+            return PeerRefusal("TLS downgrade detected: something between the nodes strips TLS")
         return PeerRefusal("tls_cluster requires TLS") if tls.is_required and not connection.is_tls else None
 
     def close_unauthorized(self) -> None:
         """Close connections whose node, secret or use of TLS is no longer accepted."""
         for connection in list(self._identified.values()):
-            assert connection.hello is not None, "an identified connection has a HELLO"
+            assert connection.hello is not None, "an identified connection must have a HELLO"
             refusal = self.duplicates.isolation or self.started.check_peer(connection.hello)
             if refusal is not None:  # the node gets the reason if it dials again
                 self.reject(connection, refusal.reason)
@@ -272,7 +268,7 @@ class Listener:
 
     def _close_if_outdated(self, connection: IncomingConnection, request: Hello | PeerRequest) -> None:
         if not connection.is_authenticated:
-            self.reject(connection, "its cluster_secret was replaced")
+            self.reject(connection, "cluster_secret was rotated")
         elif self._tls_refusal(connection, request):
             self.reject(connection, "tls_cluster was changed")
 
@@ -285,7 +281,7 @@ class Listener:
         if connection.is_answered:
             connection.end()
         else:
-            self.reject(connection, "the peer did not identify itself in time")
+            self.reject(connection, "timed out waiting for the handshake")
 
     def log_problem(self, connection: IncomingConnection, what: str) -> None:
         """Log a rate-limited warning: the connection's origin, followed by `what`."""
@@ -296,16 +292,16 @@ class Listener:
 
 
 class IncomingConnection(asyncio.Protocol):
-    """One incoming connection: does the handshake, then receives messages."""
+    """An incoming peer connection, which performs the handshake and then receives messages."""
 
     def __init__(self, listener: Listener) -> None:
         #: Set once the dialer is accepted.
         self.hello: Hello | None = None
-        #: Set once the dialer is accepted as a caller. It gets all further events.
+        #: Set once the dialer is accepted as an RPC client. Receives all further events.
         self.application: asyncio.Protocol | None = None
         self.address = "an unknown address"
         self.host = ""
-        #: A question was answered, so a silent connection is no error.
+        #: True once a response was sent, after which an idle connection is not an error.
         self.is_answered = False
         self._listener = listener
         self._challenge = new_challenge()
@@ -313,24 +309,24 @@ class IncomingConnection(asyncio.Protocol):
         self._authenticator = Authenticator(listener.context.keyring, self._challenge, is_dialer=False)
         self._reader = FrameReader(frame_bytes_max=listener.limits.handshake_bytes_max)
         self._transport: asyncio.Transport | None = None
-        #: For how long the reader has waited for the rest of the piece that follows `_chunks_count` others.
+        #: How long the reader has waited for the rest of the current chunk, identified by `_chunks_count`.
         self._held_s = 0.0
         self._received_s = 0.0
         self._chunks_count = 0
 
     @property
     def is_authenticated(self) -> bool:
-        """True if the secret that both sides have proved to know is still accepted."""
+        """True if the connection was authenticated with a secret that is still accepted."""
         return self._authenticator.secret in self._listener.context.keyring.secrets
 
     @property
     def incomplete_bytes(self) -> int:
-        """The received size of an incomplete frame."""
+        """The number of bytes received so far of an incomplete frame."""
         return self._reader.held_bytes
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send the preamble and the challenge, and start the timeout of the handshake."""
-        self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        """Send the preamble and the challenge, and start the handshake timeout."""
+        self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
         self.address = end_address(transport, "peername") or self.address
         self.host = self.address.rpartition(":")[0]
         if (context := transport.get_extra_info("sslcontext")) is not None:
@@ -344,7 +340,7 @@ class IncomingConnection(asyncio.Protocol):
         self._listener.on_accepted(self)
 
     def data_received(self, data: bytes) -> None:
-        """Process the handshake, then messages or a caller's bytes. A ProtocolError closes the connection."""
+        """Process the handshake, then peer messages or RPC data. A ProtocolError closes the connection."""
         try:
             if self.hello is not None:
                 self._receive(self.hello, data)
@@ -357,24 +353,24 @@ class IncomingConnection(asyncio.Protocol):
                 self._listener.reject(self, str(error))
 
     def pause_writing(self) -> None:
-        """Tell a caller's protocol to stop writing. Peers are only sent the handshake and pings."""
+        """Pause the application protocol's writes, if any. Peers are only sent the handshake and pings."""
         if self.application is not None:
             self.application.pause_writing()
 
     def resume_writing(self) -> None:
-        """Tell a caller's protocol that it may write again."""
+        """Resume the application protocol's writes, if this is an RPC connection."""
         if self.application is not None:
             self.application.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Unregister the connection, and tell a caller's protocol."""
+        """Unregister the connection, and notify the application protocol, if any."""
         self._transport = None
         self._listener.on_ended(self)
         if self.application is not None:
             self.application.connection_lost(exc)
 
     def end(self) -> None:
-        """Close the connection at once."""
+        """Close the connection immediately."""
         transport = self._transport
         self._transport = None
         if transport is not None:
@@ -382,13 +378,13 @@ class IncomingConnection(asyncio.Protocol):
             self._listener.on_ended(self)
 
     def ping(self) -> None:
-        """Ask the dialer for a sign of life. If its machine has rebooted, that resets the connection."""
+        """Send a PING to check that the dialer is alive. If its host rebooted, this resets the connection."""
         transport = self._transport
         if transport is not None and not transport.is_closing() and not transport.get_write_buffer_size():
             transport.write(encode_frame(PING, b""))
 
     def _receive(self, hello: Hello, data: bytes) -> None:
-        """Pass on a peer's frames. Raft messages are decoded, and passed on with one callback."""
+        """Deliver a peer's frames to the callbacks. Raft messages are decoded and delivered as one batch."""
         callbacks = self._listener.started
         sender = hello.sender.node_id
         channel = hello.channel
@@ -397,13 +393,13 @@ class IncomingConnection(asyncio.Protocol):
             for frame in self._reader.feed(data):
                 if frame.kind != MESSAGE:
                     if frame.kind != PING or frame.body:
-                        raise ProtocolError(f"frame kind {frame.kind} instead of a message")
+                        raise ProtocolError(f"received frame kind {frame.kind} instead of a message")
                     self._listener.duplicates.on_pong(sender)
                 elif channel is not SNAPSHOT and channel is not PUBSUB:
                     message = decode(frame.body)
                     if message.sender != sender or message.to != hello.to:
                         raise ProtocolError(
-                            f"message from node {message.sender} to node {message.to}"
+                            f"unexpected message from node {message.sender} to node {message.to}"
                             f" on the link from node {sender} to node {hello.to}"
                         )
                     messages.append(message)
@@ -417,7 +413,7 @@ class IncomingConnection(asyncio.Protocol):
             self._check_progress()
 
     def _check_progress(self) -> None:
-        """Raise ProtocolError if a piece takes too long to arrive: its length must be wrong."""
+        """Raise ProtocolError if a chunk takes too long to arrive, which indicates a corrupt length field."""
         reader = self._reader
         before_s = self._received_s
         self._received_s = asyncio.get_running_loop().time()
@@ -433,18 +429,18 @@ class IncomingConnection(asyncio.Protocol):
     def _receive_handshake(self, data: bytes) -> None:
         is_first_data = not (self._reader.held_bytes or self._reader.has_preamble)
         if is_first_data and data.startswith(TLS_FIRST_BYTE):
-            raise ProtocolError("it tries TLS, but tls_cluster is off on this node")
+            raise ProtocolError("the peer uses TLS, but tls_cluster is off on this node")
         while self.hello is None and self.application is None:
             frame, data = self._reader.feed_one(data)
             if frame is None or self._transport is None:
                 return
             if frame.kind not in (HELLO, REQUEST):
-                raise ProtocolError(f"frame kind {frame.kind} instead of a hello")
+                raise ProtocolError(f"received frame kind {frame.kind} instead of a hello")
             if self.is_answered:
-                raise ProtocolError("a second question on one connection")
+                raise ProtocolError("only one request per connection is allowed")
             payload = self._authenticator.read(frame.kind, frame.body)
             if payload is None:
-                self._listener.log_problem(self, "refused: it has a different cluster_secret")
+                self._listener.log_problem(self, "refused: the peer has a different cluster_secret")
                 self._answer(REFUSAL, PeerRefusal("wrong cluster_secret"))
             elif frame.kind == REQUEST:
                 answer = self._listener.on_request(self, decode_struct(PeerRequest, payload))
@@ -460,7 +456,7 @@ class IncomingConnection(asyncio.Protocol):
             self.data_received(data)
 
     def _answer(self, kind: int, answer: bytes | PeerRefusal) -> None:
-        """Send an answer, or the reason of a refusal. Close the connection once the reason is sent."""
+        """Send a signed response of the given kind, or send a refusal and close the connection."""
         transport = self._transport
         if transport is None:
             return  # a callback has changed the peers and closed this connection

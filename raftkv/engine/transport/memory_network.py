@@ -1,6 +1,6 @@
 """A network inside one event loop, for tests and simulations. It can delay, stall and break connections.
 
-It uses only the loop's callbacks and clock. On a loop with virtual time, equal seeds give equal runs.
+It uses only the loop's callbacks and clock, so on a loop with virtual time, a seed fully determines the run.
 """
 
 from __future__ import annotations
@@ -19,13 +19,16 @@ from raftkv.engine.transport.handshake import Address
 from raftkv.engine.transport.network import Context, MakeProtocol, Network, OpenPort
 from raftkv.engine.transport.streams import BufferedStream
 
-#: Bytes on their way in one direction. Further ones stay in the writer's buffer.
+#: Maximum bytes in flight in one direction. The rest stays in the writer's buffer.
 _WINDOW_BYTES: Final = 256 << 10
 _FIRST_FREE_PORT: Final = 32768
 
 
 class MemoryNetwork:
-    """Shared by all replicas on one event loop. For faults, each uses its own view: `network.host(name)`."""
+    """An in-memory network shared by all replicas on one event loop.
+
+    To inject faults between replicas, give each its own view: `network.host(name)`.
+    """
 
     supports_tls = False
     resolver = None
@@ -40,26 +43,26 @@ class MemoryNetwork:
         self._ends: dict[_End, None] = {}
 
     def host(self, name: str) -> Network:
-        """Return the network as the host with this name uses it. `cut` and `reset` take these names."""
+        """Return the named host's view of the network. `cut` and `reset` take these names."""
         return _Host(self, name)
 
     def cut(self, one: str, other: str) -> None:
-        """Stall all data and new connections between two hosts until `heal`. Neither side is told."""
+        """Partition two hosts: silently stall all data and new connections between them until `heal`."""
         self._cuts.add(frozenset((one, other)))
 
     def heal(self, *hosts: str) -> None:
-        """Remove the cut between two hosts, all cuts of one host, or all cuts. Stalled data arrives."""
+        """Heal the partition between two hosts, all of one host's, or all. Stalled data then arrives."""
         self._cuts = {cut for cut in self._cuts if not cut.issuperset(hosts)}
         for end in self._ends:
             end.schedule()
 
     def reset(self, *hosts: str) -> None:
-        """Break the connections between two hosts, those of one host, or all. Data on its way is lost."""
+        """Reset the connections between two hosts, all of one host's, or all. Data in flight is lost."""
         for end in [end for end in self._ends if end.hosts.issuperset(hosts)]:
             end.stream.end(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
-        """Listen as the host that `address` names; see `Network`. Raises OSError if the port is in use."""
+        """Listen as the host in `address`; see `Network`. Raises OSError if the port is in use."""
         return await self.host(address[0]).listen(address, make_protocol, context)
 
     async def connect(
@@ -81,7 +84,7 @@ class _Host:
         host = self.name if address[0] in ("", "0.0.0.0", "::") else address[0]
         port = address[1] or next(n for n in itertools.count(_FIRST_FREE_PORT) if (host, n) not in ports)
         if (host, port) in ports:
-            reason = f"can't listen on {join_address(host, port)} for other nodes: Address already in use"
+            reason = f"cannot listen on {join_address(host, port)} for other nodes: Address already in use"
             raise OSError(errno.EADDRINUSE, reason)
         ports[host, port] = _MemoryPort(self, host, port, make_protocol, asyncio.get_running_loop())
         return ports[host, port]
@@ -119,7 +122,7 @@ class _MemoryPort:
 
 
 class _End:
-    """One end of a connection, with the data that is on its way to it."""
+    """One end of a connection, with the data in flight to it."""
 
     other: _End
 
@@ -130,14 +133,14 @@ class _End:
         self.stream = BufferedStream(protocol, peer, self._on_change)
         self._network = network
         self._loop = asyncio.get_running_loop()
-        #: (time of arrival, data), in the order of sending. Empty data is the end of the stream.
+        #: (arrival time, data), in send order. Empty data marks the end of the stream.
         self._incoming: deque[tuple[float, bytes]] = deque()
         self._incoming_bytes = 0
         self._is_scheduled = False
         network._ends[self] = None
 
     def schedule(self) -> None:
-        """Arrange the next delivery. There is only one at a time, so that delays can't reorder data."""
+        """Schedule the next delivery. Only one is pending at a time, so that delays cannot reorder data."""
         if self._incoming and not self._is_scheduled:
             self._is_scheduled = True
             if (wait_s := self._incoming[0][0] - self._loop.time()) > 0:
@@ -170,7 +173,7 @@ class _End:
         stream = self.stream
         if self.hosts in self._network._cuts or not (stream.is_reading() or stream.is_closing()):
             return
-        # Writes that have arrived by now are read at once, as from a socket.
+        # Coalesce all writes that have arrived by now into one read, as a socket does.
         chunks = [self._incoming.popleft()[1]]
         while self._incoming and self._incoming[0][0] <= self._loop.time():
             chunks.append(self._incoming.popleft()[1])

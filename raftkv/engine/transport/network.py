@@ -24,26 +24,26 @@ MakeProtocol = Callable[[], asyncio.Protocol]
 
 
 class OpenPort(Protocol):
-    """An address on which a network listens."""
+    """A listening port, as returned by `Network.listen`."""
 
     port: int
 
     async def close(self) -> None:
-        """Stop listening. Accepted connections may end or stay. May be called twice."""
+        """Stop listening. Accepted connections may or may not be closed. Idempotent."""
 
 
 class Network(Protocol):
-    """Connects asyncio protocols. A stream delivers its data in order, as `bytes`, or ends."""
+    """Connects asyncio protocols with byte streams. A stream delivers `bytes` in order until it closes."""
 
     #: If False, `connect` never gets a TLS context, and `listen` can ignore the keyring.
     supports_tls: bool
 
     @property
     def resolver(self) -> Resolver | None:
-        """Looks up host names. None if the network's hosts are not DNS names."""
+        """The DNS resolver, or None if the network's hosts are not DNS names."""
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context, /) -> OpenPort:
-        """Give each incoming connection to a new protocol. Port 0 means any free port. Raises OSError."""
+        """Listen, and hand each connection to a new protocol. Port 0 means any free port. Raises OSError."""
 
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None, /
@@ -56,7 +56,7 @@ class Network(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What all connections of a node share."""
+    """The network, limits, logger and credentials shared by all of a node's peer connections."""
 
     network: Network
     limits: TransportLimits
@@ -65,9 +65,9 @@ class Context:
     keyring: Keyring = field(default_factory=Keyring)
 
     def set_secrets(self, secrets: tuple[bytes, ...], tls: PeerTls | None) -> None:
-        """Fill the keyring. Raises ValueError if the network can't use it."""
+        """Set the accepted secrets and the TLS contexts. Raises ValueError if they are unsupported."""
         if not 0 < len(secrets) <= SECRETS_MAX:
-            raise ValueError(f"{len(secrets)} secrets were given; 1 to {SECRETS_MAX} are possible")
+            raise ValueError(f"expected 1 to {SECRETS_MAX} secrets, got {len(secrets)}")
         if tls is not None and not self.network.supports_tls:
             raise ValueError(f"{type(self.network).__name__} does not support tls_cluster; use TCP for TLS")
         self.keyring.secrets = secrets
@@ -75,7 +75,7 @@ class Context:
 
 
 class TcpNetwork:
-    """TCP, plain or with TLS. Protocols get the event loop's own transports."""
+    """A `Network` over TCP, with optional TLS. Protocols use the event loop's native transports."""
 
     supports_tls = True
 
@@ -85,7 +85,7 @@ class TcpNetwork:
         self._address_settings = address_settings
 
     async def listen(self, address: Address, make_protocol: MakeProtocol, context: Context) -> OpenPort:
-        """Listen with an `Acceptor`, which uses the keyring's TLS; see `Network`. Raises OSError."""
+        """Listen on a TCP port, with the keyring's current TLS settings; see `Network`. Raises OSError."""
         keyring = context.keyring
         limits = context.limits
         timeout_s = limits.handshake_timeout_ms / 1000
@@ -101,7 +101,7 @@ class TcpNetwork:
     async def connect(
         self, address: Address, ip: str, protocol: asyncio.Protocol, tls: ssl.SSLContext | None
     ) -> None:
-        """Connect to `ip`, with the host's name for TLS; see `Network`. Raises OSError, also ssl.SSLError."""
+        """Connect to `ip`, sending the host name for SNI; see `Network`. Raises OSError or ssl.SSLError."""
         host, port = address
         await asyncio.get_running_loop().create_connection(
             lambda: protocol, ip, port, ssl=tls, server_hostname=None if tls is None else host

@@ -10,7 +10,7 @@ _KEYS_MAX: Final = 256
 
 
 class RateLimitedLog:
-    """Writes up to `lines_max` log lines per key and interval. Remembers at most `_KEYS_MAX` keys."""
+    """Writes up to `lines_max` log lines per key and interval. Tracks at most `_KEYS_MAX` keys."""
 
     def __init__(
         self, log: logging.Logger, *, interval_ms: int, clock_ns: Callable[[], int], lines_max: int = 1
@@ -23,7 +23,7 @@ class RateLimitedLog:
         self._lines: dict[str, tuple[int, int]] = {}
 
     def admit(self, key: str) -> int | None:
-        """Count a line. Return None if it must be omitted, or else how many were omitted before it."""
+        """Count a log line. Return None to suppress it, or else the number of lines suppressed before it."""
         now_ns = self._clock_ns()
         end_ns, count = self._lines.pop(key, (now_ns, 0))
         if now_ns < end_ns:
@@ -37,7 +37,7 @@ class RateLimitedLog:
     def warn(
         self, key: str, text: str, level: int = logging.WARNING, *, extra: Mapping[str, object] | None = None
     ) -> None:
-        """Log `text` at WARNING, or at another level."""
+        """Log `text` at `level`, unless the rate limit for `key` is exceeded."""
         if (omitted := self.admit(key)) is not None:
             remark = f" ({omitted} similar lines omitted)" if omitted else ""
             self._log.log(level, "%s%s", text, remark, extra=extra)

@@ -1,12 +1,12 @@
-"""Looks up host names, so that a slow or failing name server does as little harm as possible.
+"""Resolves host names while limiting the impact of a slow or failing DNS server.
 
-A look-up can't be cancelled, and may take half a minute. So each has a daemon thread of its own. The thread
-pools of asyncio and libuv do not fit: a few hanging look-ups fill them, and the process waits for them when
-it exits. Callers look a name up first, and only then start the timeout for connecting.
+A lookup cannot be canceled and may take half a minute, so each runs on its own daemon thread. The thread
+pools of asyncio and libuv are unsuitable: a few hung lookups exhaust them, and the process waits for them on
+exit. Callers resolve a name first, and only then start the connect timeout.
 
-A host that has moved, such as a replaced pod, keeps its old address in DNS caches for a while. Its
-connections reveal the move: they used to come from the address that the name still has, and now come from
-another one. Behind a proxy they never came from the name's address, so the proxy is not taken for the host.
+When a host moves, such as a replaced pod, DNS caches keep its old address for a while. Its connections reveal
+the move: they used to come from the address that the name still resolves to, and now come from another one.
+Behind a proxy they never came from the resolved address, so the proxy is not mistaken for the host.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ from raftkv.engine.transport.rate_limited_log import RateLimitedLog
 
 log = logging.getLogger(__name__)
 
-#: A look-up that takes longer is slow. It is logged, and the last known addresses are used meanwhile.
+#: A slower lookup is logged, and the last known addresses are used in the meantime.
 SLOW_LOOKUP_MS: Final = 500
-#: Beyond this, the name that was unused for longest is forgotten.
+#: Beyond this, the least recently used name is evicted.
 NAMES_MAX: Final = 256
 _LOG_INTERVAL_MS: Final = 5000
 #: For this long after a move, caches are expected to have the old address.
 _CACHED_SECONDS: Final = 300
-#: The number of addresses that are remembered of a host, and the number of moves that peers are told of.
+#: The number of addresses kept per host, and the number of moves reported to peers.
 _HISTORY_MAX: Final = 4
 _MOVES_MAX: Final = 16
 
-#: A host name, and the addresses from which that host has connected, the newest first.
+#: A host name and the addresses that the host has connected from, most recent first.
 HostMove = tuple[str, tuple[str, ...]]
 
 
 class _Lookup(threading.Thread):
-    """One call of the system's resolver."""
+    """A thread that runs one `getaddrinfo` call."""
 
     def __init__(self, host: str) -> None:
         super().__init__(name=f"raftkv-lookup {host}", daemon=True)
@@ -61,19 +61,19 @@ class _Lookup(threading.Thread):
 
 @dataclass(slots=True)
 class _Name:
-    """What is known about one host name."""
+    """The lookup results and observed addresses of one host name."""
 
-    #: The newest look-up, which may still run.
+    #: The latest lookup, which may still be running.
     lookup: _Lookup | None = None
-    #: The result of the newest look-up that has succeeded before `lookup` began.
+    #: The result of the last successful lookup before `lookup` started.
     found: tuple[str, ...] = ()
-    #: The addresses from which the host has connected, the newest first.
+    #: The addresses that the host has connected from, most recent first.
     suggested: tuple[str, ...] = ()
     #: When this node last saw that address change, by `time.monotonic`.
     moved_s: float = float("-inf")
 
     def look_up(self, host: str) -> _Lookup:
-        """Return the running look-up, or start one."""
+        """Return the running lookup, or start one."""
         if self.lookup is not None and self.lookup.outcome.done():
             if isinstance(outcome := self.lookup.outcome.result(), tuple):
                 self.found = outcome
@@ -88,16 +88,16 @@ class _Name:
         return tuple(dict.fromkeys(self.corrected(self.found) + self.suggested[:1]))
 
     def corrected(self, found: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the result of a look-up. If it is outdated, put the host's new address first."""
+        """Return the addresses `found` by a lookup, preceded by the host's new address if they are stale."""
         is_outdated = any(ip in found for ip in self.suggested[1:]) and self.suggested[0] not in found
         return (self.suggested[0], *found) if is_outdated else found
 
 
 class Resolver:
-    """Runs at most one look-up per name at a time, and remembers the results.
+    """A DNS resolver that runs at most one lookup per name at a time, and caches the results.
 
-    A remembered address is only a fallback. Every call asks the name server, so a host that has moved is
-    found at the next attempt to connect, or after the look-up if that is slow.
+    Cached addresses are only a fallback. Every call queries DNS, so a host that has moved is found on the
+    next connection attempt, or once a slow lookup completes.
     """
 
     def __init__(self) -> None:
@@ -112,8 +112,8 @@ class Resolver:
     async def resolve(self, host: str) -> tuple[str, ...]:
         """Return the IP addresses of a host, at least one, in the order in which to try them.
 
-        If the look-up is slow or fails, return the last known addresses. Without any, wait for as long as
-        it takes, and raise OSError if it fails. Raises ValueError if `host` can't be a name.
+        If the lookup is slow or fails, return the last known addresses. If there are none, wait for the
+        lookup, and raise OSError if it fails. Raises ValueError if `host` is not a valid name.
         """
         if _is_ip_address(host):
             return (host,)
@@ -125,7 +125,7 @@ class Resolver:
                 await asyncio.wait([finished], timeout=SLOW_LOOKUP_MS / 1000)
                 if lookup.outcome.done():
                     break
-                self._warn(host, f"looking up {host} takes more than {SLOW_LOOKUP_MS} ms", name.last_known)
+                self._warn(host, f"looking up {host} took more than {SLOW_LOOKUP_MS} ms", name.last_known)
                 if name.last_known:
                     return name.last_known
         finally:
@@ -142,7 +142,7 @@ class Resolver:
         return name.last_known
 
     def suggest(self, host: str, ip: str) -> None:
-        """Note that `host` has connected from this address. Unless the host has moved, it is a fallback.
+        """Record that `host` connected from `ip`. Unless the host has moved, `ip` is only a fallback.
 
         This lets a node that starts without a name server dial the peers that have dialed it. Behind a
         proxy the address is wrong, which the handshake detects.
@@ -155,15 +155,15 @@ class Resolver:
         name.suggested = tuple(dict.fromkeys((ip, *name.suggested)))[:_HISTORY_MAX]
 
     def recent_moves(self) -> tuple[HostMove, ...]:
-        """Return the moves that this node has seen, and that caches may not know yet. The newest is last."""
+        """Return the observed address changes that DNS caches may not reflect yet, oldest first."""
         since_s = time.monotonic() - _CACHED_SECONDS
         moved = sorted((name.moved_s, host) for host, name in self._names.items() if name.moved_s > since_s)
         return tuple((host, self._names[host].suggested) for _, host in moved[-_MOVES_MAX:])
 
     def adopt_moves(self, moves: tuple[HostMove, ...]) -> None:
-        """Learn from the `recent_moves` of a peer, unless this node knows an address that the peer does not.
+        """Adopt a peer's `recent_moves`, except where this node has seen an address that the peer has not.
 
-        Two nodes that have moved one after the other could not find each other without a third one.
+        Without a third node relaying them, two nodes that moved in succession could not find each other.
         """
         for host, ips in moves[:_MOVES_MAX]:
             name = self._name(host)

@@ -1,7 +1,7 @@
-"""Connects a program that is no member to a node, for a protocol of the application.
+"""Connects a non-member program to a node's peer port, to run an application protocol.
 
-The caller opens with a question of the kind CALL, so it needs the cluster's secret and TLS. After the
-answer, the connection carries the application's bytes without frames. The node's side is in `listener`.
+The caller opens with a CALL request, so it needs the cluster's secret and TLS settings. After the response,
+the connection carries unframed application data. The server side is in `listener`.
 A protocol that needs messages can use `with_length` and `MessageSplitter`.
 """
 
@@ -26,21 +26,21 @@ _LENGTH_BYTES: Final = 4
 
 
 def with_length(body: bytes) -> bytes:
-    """Return a message as it is sent: its length in 4 bytes, big-endian, and then its body."""
+    """Return `body` prefixed with its length as a 4-byte big-endian integer."""
     return len(body).to_bytes(_LENGTH_BYTES) + body
 
 
 class MessageSplitter:
-    """Splits a stream into the messages that `with_length` has made."""
+    """Splits a byte stream into length-prefixed messages, as encoded by `with_length`."""
 
     def __init__(self, bytes_max: int) -> None:
-        """`bytes_max` limits each message, including its length."""
+        """`bytes_max` limits the size of each message, including its length prefix."""
         self._bytes_max = bytes_max
         self._buffer = bytearray()
 
     @property
     def has_bytes(self) -> bool:
-        """True if some received bytes have not been taken yet."""
+        """True if the buffer holds received bytes that `take` has not returned yet."""
         return bool(self._buffer)
 
     def feed(self, data: bytes) -> None:
@@ -72,7 +72,7 @@ async def call(
     tls: PeerTls | None = None,
     network: Network | None = None,
 ) -> None:
-    """Connect to a node that accepts callers, and return after `protocol.connection_made`.
+    """Open an authenticated RPC connection to a node, and return after `protocol.connection_made`.
 
     Raises OSError (including TimeoutError) or Refused, and ValueError if the network has no TLS.
     """
@@ -83,7 +83,7 @@ async def call(
 
 
 async def call_within(context: Context, address: Address, protocol: asyncio.Protocol) -> None:
-    """Like `call`, with the network and the secrets of a node."""
+    """Open an RPC connection like `call`, using the network and secrets in a node's `context`."""
     calling = _Calling(protocol, context)
     try:
         await calling.handshake(address)
@@ -94,7 +94,7 @@ async def call_within(context: Context, address: Address, protocol: asyncio.Prot
 
 
 class _Calling(OutgoingConnection):
-    """Does the handshake, then passes every event on to the application's protocol."""
+    """An RPC client connection: performs the handshake, then forwards events to the application protocol."""
 
     def __init__(self, protocol: asyncio.Protocol, context: Context) -> None:
         super().__init__(PeerRequest(CALL, b"", bytes(RUN_ID_BYTES)), context)

@@ -1,7 +1,7 @@
-"""Reads the secrets by which the nodes of a cluster authenticate each other, from a file or the environment.
+"""Reads the secrets that cluster nodes use to authenticate each other, from a file or the environment.
 
-Secrets are never sent. To change one without downtime, first give each node the new and the old secret, then
-the new one alone.
+Secrets are never transmitted. To rotate one without downtime, first give every node both the new and the old
+secret, then only the new one.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from raftkv.engine.config.values import FROM_ENVIRONMENT, SECRET_VARIABLE
 from raftkv.engine.transport.certificates import read_secret_text
 from raftkv.engine.transport.handshake import NO_SECRET, SECRETS_MAX
 
-#: Secrets must be long, because a program that a node connects to can test guesses as long as it likes.
+#: Secrets must be long, because any program that a node connects to can brute-force them offline.
 SECRET_CHARS_MIN: Final = 16
-#: Listed instead of a secret, it admits peers without one, while a cluster is being switched.
+#: Listing this as a secret admits peers without one, while a running cluster is being switched over.
 _NONE: Final = "none"
 
 
@@ -34,7 +34,7 @@ def read_secrets(config: EngineConfig) -> tuple[bytes, ...]:
 
 
 def _secrets_in(text: str, *, source: str) -> tuple[bytes, ...]:
-    """Parse secrets that are separated by white space."""
+    """Parse and validate whitespace-separated secrets. Raises ConfigError."""
     words = list(dict.fromkeys(text.split()))
     if all(word == _NONE for word in words):
         raise ConfigError("contains no secret; create one with `raftkv secret`", source=source)

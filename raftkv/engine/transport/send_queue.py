@@ -1,7 +1,7 @@
 """Queues messages for one connection and packs them into frames. No I/O.
 
-Messages are sent in order, each as one frame. A message above `chunk_bytes` is sent in pieces. Each piece is
-made only when the connection has room for it, so a large entry is never copied and checksummed all at once.
+Messages are sent in order, one frame each. A message larger than `chunk_bytes` is split into chunks, which
+are built only when the connection is writable, so a large entry is never copied and checksummed all at once.
 
 Invariant: queued_bytes <= queue_bytes_max, or the queue has a single message.
 """
@@ -14,7 +14,7 @@ from raftkv.engine.transport.frames import CHUNK_BYTES_MAX, MESSAGE, MORE, Buffe
 
 
 class SendQueue:
-    """A bounded queue of encoded messages that returns frames."""
+    """A bounded queue that takes encoded messages and returns them as frames."""
 
     def __init__(self, *, queue_bytes_max: int, chunk_bytes: int, frame_bytes_max: int) -> None:
         assert 0 < chunk_bytes <= CHUNK_BYTES_MAX, f"chunk_bytes {chunk_bytes} is out of range"
@@ -46,7 +46,7 @@ class SendQueue:
         return True
 
     def take(self) -> bytes:
-        """Return the next frames, less than two `chunk_bytes` plus headers. Empty if the queue is empty."""
+        """Dequeue the next frames, less than twice `chunk_bytes` plus headers. Empty if nothing is queued."""
         queue = self._queue
         chunk_bytes = self._chunk_bytes
         parts: list[Buffer] = []

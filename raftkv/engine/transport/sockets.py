@@ -1,4 +1,4 @@
-"""Socket options and timeouts for peer and client connections, and texts for their addresses and errors."""
+"""Socket options, timeouts, and address and error formatting for peer and client connections."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _KEEPALIVE_INTERVAL_S: Final = 1
 _KEEPALIVE_COUNT: Final = 3
 #: The maximum that Linux accepts.
 _KEEPALIVE_S_MAX: Final = 32767
-#: A client without a login is closed if it has left more than this unread when its next reply is due.
+#: An unauthenticated client is disconnected if it has more unread data than this when its next reply is due.
 ANONYMOUS_UNREAD_BYTES_MAX: Final = 16 << 10
 _TIMER_STEPS_COUNT: Final = 10
 #: Maximum number of bytes that are still read from a socket after a reset.
@@ -27,7 +27,7 @@ _REMAINING_BYTES_MAX: Final = 1 << 20
 
 
 def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
-    """Send small frames without delay, and detect a peer that vanished within seconds."""
+    """Set TCP_NODELAY, keepalive and TCP_USER_TIMEOUT, so that a dead peer is detected within seconds."""
     _keep_alive(
         transport,
         TCP_NODELAY=1,
@@ -38,9 +38,9 @@ def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
 
 
 def probe_when_silent(transport: asyncio.BaseTransport, *, after_s: int) -> None:
-    """Let TCP keepalive detect a client that vanished. Probes begin after `after_s` seconds of silence.
+    """Enable TCP keepalive to detect a dead client. Probing starts after `after_s` idle seconds.
 
-    Three probes are sent, each a third of that time apart. Source of these figures: redis tcp-keepalive.
+    Three probes are sent, a third of that time apart, as with Redis's tcp-keepalive.
     """
     after_s = min(after_s, _KEEPALIVE_S_MAX)
     _keep_alive(transport, TCP_KEEPIDLE=after_s, TCP_KEEPINTVL=max(1, after_s // 3))
@@ -60,7 +60,7 @@ def acknowledged_bytes(transport: asyncio.BaseTransport) -> int:
 
 
 def unsent_bytes_of(transport: asyncio.WriteTransport) -> int:
-    """Return the written bytes that have not left yet. The kernel alone takes megabytes of them."""
+    """Return the number of bytes written but not yet sent, including those in the kernel's send buffer."""
     if transport.is_closing():
         return 0  # its socket may be closed already
     return transport.get_write_buffer_size() + _tcp_info(transport, NOTSENT_BYTES)
@@ -87,7 +87,7 @@ def limit_reads(transport: asyncio.BaseTransport, bytes_max: Callable[[], int], 
 
 
 class _LimitedReader(asyncio.BufferedProtocol):
-    """Stands between a socket's transport and its protocol, and chooses the size of each read."""
+    """Sits between a socket's transport and its protocol, and limits the size of each read."""
 
     def __init__(self, protocol: asyncio.Protocol, bytes_max: Callable[[], int], buffer: memoryview) -> None:
         self._protocol = protocol
@@ -133,7 +133,7 @@ def addresses_checked(host: str, port: int) -> Iterator[None]:
 
 
 def end_address(transport: asyncio.BaseTransport, end: str) -> str:
-    """Return the address of one end ("peername", "sockname") of a connection, "" if it is closed."""
+    """Return "host:port" for one end ("peername" or "sockname") of a connection, or "" if it is closed."""
     address = transport.get_extra_info(end)
     return join_address(*address[:2]) if isinstance(address, tuple) and len(address) >= 2 else ""
 
@@ -145,14 +145,14 @@ def is_not_tls(error: Exception) -> bool:
 
 
 def failure_text(error: Exception) -> str:
-    """Return the system's text for a connection error, since the texts of the event loops differ."""
+    """Return a short message for a connection error, which is the same on asyncio and uvloop."""
     if isinstance(error, TimeoutError):
         return "timed out"
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"invalid certificate: {error.verify_message}"
     if is_not_tls(error):
-        return "the other side does not use TLS"
-    if isinstance(error, ssl.SSLError):  # its errno is not one of the system
+        return "the peer does not use TLS"
+    if isinstance(error, ssl.SSLError):  # its errno is not a system error code
         return (getattr(error, "reason", None) or str(error)).lower().replace("_", " ")
     if isinstance(error, OSError) and error.errno is not None and error.errno in errno.errorcode:
         return os.strerror(error.errno)
@@ -160,9 +160,9 @@ def failure_text(error: Exception) -> str:
 
 
 class PeerTimer:
-    """A timeout for the other side of a connection, which does not count this node's own long work.
+    """A timeout for a peer's response that does not count stalls of the local event loop.
 
-    It calls back after `seconds`. It waits in steps, so a long turn of the event loop uses up only one.
+    It calls `callback` after `seconds`. The wait is split into steps, so a stall uses up only one step.
     """
 
     def __init__(self, seconds: float, callback: Callable[[], object]) -> None:
@@ -171,7 +171,7 @@ class PeerTimer:
         self._wait(_TIMER_STEPS_COUNT)
 
     def cancel(self) -> None:
-        """Stop the timer. Does nothing if it has called back already."""
+        """Stop the timer. Does nothing if it has already fired."""
         self._handle.cancel()
 
     def _wait(self, steps_count: int) -> None:
@@ -184,7 +184,7 @@ class PeerTimer:
 
 @contextlib.asynccontextmanager
 async def peer_timeout(seconds: float) -> AsyncIterator[None]:
-    """Like `asyncio.timeout`, with a `PeerTimer`. Raises TimeoutError."""
+    """Like `asyncio.timeout`, but without counting stalls of the local event loop. Raises TimeoutError."""
     async with asyncio.timeout(None) as timeout:
         timer = PeerTimer(seconds, lambda: timeout.reschedule(0))
         try:

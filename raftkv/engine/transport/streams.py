@@ -1,4 +1,4 @@
-"""The asyncio transport for networks that have no socket of their own: buffering, flow control, closing."""
+"""An asyncio transport with buffering and flow control, for networks that do not expose a socket."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class BufferedStream(asyncio.Transport):
     """
 
     def __init__(self, protocol: asyncio.Protocol, peer: Address, wake: Callable[[], None]) -> None:
-        """`wake` tells the network that the protocol has written, closed or resumed reading, or has ended."""
+        """`wake` notifies the network when the protocol writes, closes or resumes reading, and on `end`."""
         super().__init__({"peername": peer})
         self.has_ended = False
         self._protocol = protocol
@@ -31,11 +31,11 @@ class BufferedStream(asyncio.Transport):
     # -- called by the network --------------------------------------------------------------
 
     def start(self) -> None:
-        """Give the stream to its protocol."""
+        """Attach the stream to its protocol by calling `connection_made`."""
         self._call(self._protocol.connection_made, self)
 
     def take(self, bytes_max: int) -> bytes:
-        """Remove and return the oldest written bytes. Empty if there are none."""
+        """Remove and return up to `bytes_max` bytes from the front of the write buffer."""
         data = bytes(self._unsent[:bytes_max])
         del self._unsent[:bytes_max]
         if self._is_writing_paused:
@@ -43,12 +43,12 @@ class BufferedStream(asyncio.Transport):
         return data
 
     def receive(self, data: bytes) -> None:
-        """Pass on bytes from the other side. They are dropped if the stream is closing."""
+        """Deliver received bytes to the protocol. They are dropped if the stream is closing."""
         if not self._is_closing:
             self._call(self._protocol.data_received, data)
 
     def end(self, error: Exception | None = None) -> None:
-        """Drop the unsent bytes, and tell the protocol that the connection is lost."""
+        """Discard the unsent bytes, and notify the protocol that the connection is lost."""
         if not self.has_ended:
             self.has_ended = self._is_closing = True
             self._unsent.clear()
@@ -63,14 +63,14 @@ class BufferedStream(asyncio.Transport):
     def _call(self, callback: Callable[[Any], None], argument: object) -> None:
         try:
             callback(argument)
-        except Exception as error:  # noqa: BLE001 - as in asyncio, a protocol's bug ends its connection only
+        except Exception as error:  # noqa: BLE001 - as in asyncio, a protocol bug closes only its connection
             self._loop.call_exception_handler({"message": f"{callback} failed", "exception": error})
             self.end(error)
 
     # -- called by the protocol -------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Buffer bytes for `take`, unless the stream is closing. Pause the protocol above the high limit."""
+        """Buffer bytes for sending, unless closing. Pause the protocol above the high-water mark."""
         if self._is_closing:
             return
         self._unsent += data
@@ -85,15 +85,15 @@ class BufferedStream(asyncio.Transport):
         self._wake()
 
     def abort(self) -> None:
-        """End the stream at once, and drop the buffered bytes."""
+        """Close the stream immediately, discarding the buffered bytes."""
         self.end()
 
     def is_closing(self) -> bool:
-        """True after `close`, `abort` or `end`."""
+        """True if the stream is closing or closed."""
         return self._is_closing
 
     def can_write_eof(self) -> bool:
-        """Return False: a stream can't be half closed."""
+        """Return False, because half-close is not supported."""
         return False
 
     def is_reading(self) -> bool:
@@ -101,11 +101,11 @@ class BufferedStream(asyncio.Transport):
         return self._is_reading and not self._is_closing
 
     def pause_reading(self) -> None:
-        """Ask the network to hold back received bytes until `resume_reading`."""
+        """Stop delivering received bytes until `resume_reading`."""
         self._is_reading = False
 
     def resume_reading(self) -> None:
-        """Let the network deliver bytes again."""
+        """Resume delivering received bytes."""
         self._is_reading = True
         self._wake()
 

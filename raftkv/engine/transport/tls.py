@@ -1,11 +1,11 @@
-"""Encrypts an accepted connection: does the TLS handshake, then stands between the socket and its protocol.
+"""Server-side TLS: performs the handshake, then sits between an accepted socket and its protocol.
 
-The event loops have a TLS transport of their own, which does not fit a server with limits. It closes a
-half-closed connection before the replies are written, leaves the bytes queued at the socket out of
-`get_write_buffer_size`, and does not tell a client why its certificate was refused.
+The TLS transports of asyncio and uvloop do not suit a server that enforces limits. They close a half-closed
+connection before the replies are written, omit the bytes queued at the socket from `get_write_buffer_size`,
+and do not tell a client why its certificate was rejected.
 
-Anybody can finish a handshake on a port that needs no certificate. The application's limits only see plain
-text, so this layer limits what the records themselves cost. For that, OpenSSL gets one record at a time.
+Anyone can complete a handshake on a port that requires no client certificate. The application's limits apply
+only to plaintext, so this layer bounds the cost of the records themselves by feeding OpenSSL one at a time.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from typing import Any, Final, cast
 
 from raftkv.engine.transport.sockets import read_remaining
 
-#: Maximum plain text in one TLS record (RFC 8446 §5.1).
+#: Maximum plaintext in one TLS record (RFC 8446 §5.1).
 _RECORD_BYTES: Final = 16 << 10
 #: A record begins with its type (1 byte), a version (2) and the length of the rest (2).
 _HEADER_BYTES: Final = 5
 #: Alerts and application data. Any other type would begin a renegotiation: TLS 1.3 hides the real type.
 _RECORD_TYPES: Final = (21, 23)
-#: Per read from the socket, which can hold 11000 records. Further ones wait for the next turn of the loop.
+#: Records decrypted per socket read, which can hold 11,000. The rest waits for the next loop iteration.
 _RECORDS_PER_ITERATION: Final = 128
-#: After a reset there is no next turn, so further records are dropped.
+#: After a reset there is no next iteration, so further records are dropped.
 _RECORDS_AFTER_RESET: Final = 2048
-#: Per read: records without plain text, such as key updates. One more closes the connection.
+#: Maximum records without plaintext, such as key updates, per read. Exceeding it closes the connection.
 _EMPTY_RECORDS_MAX: Final = 8
-#: OpenSSL's answers to key updates wait for the next write. More than this closes the connection.
+#: OpenSSL's responses to key updates wait for the next write. More than this closes the connection.
 _ANSWER_BYTES_MAX: Final = 4 << 10
 #: The first byte of every TLS connection: a handshake record.
 TLS_FIRST_BYTE: Final = b"\x16"
 
 
 class TlsLayer(asyncio.Protocol, asyncio.Transport):
-    """The protocol of the socket's transport, and the transport of the application's protocol."""
+    """Encrypts a connection. Acts as the socket's protocol and as the application's transport."""
 
     #: Both are set after the handshake, by `serving` and `connection_made`.
     _protocol: asyncio.Protocol
@@ -50,15 +50,15 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._has_input_ended = False
-        #: Received bytes that OpenSSL has not seen. They begin with a record.
+        #: Received bytes not yet passed to OpenSSL, starting at a record boundary.
         self._unread = b""
-        #: The two reasons not to read from the socket: the application's wish, and a pending `_catch_up`.
+        #: Reading stops while the application has paused it, or while a `_catch_up` is pending.
         self._is_paused = self._is_behind = False
 
     async def handshake(
         self, sock: socket.socket, wait_for_time_slice: Callable[[], Awaitable[None]]
     ) -> None:
-        """Do the handshake. Each computation first awaits `wait_for_time_slice`. Raises OSError."""
+        """Perform the TLS handshake, awaiting `wait_for_time_slice` before each step. Raises OSError."""
         loop = asyncio.get_running_loop()
         while data := await loop.sock_recv(sock, _RECORD_BYTES):
             await wait_for_time_slice()
@@ -74,11 +74,11 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
             else:
                 last_flight = self._outgoing.read()
                 self._unread = self._incoming.read()
-                # With TLS 1.2, more messages can hide in the last record. Handle them in this turn.
+                # With TLS 1.2, the last record can contain more messages. Handle them in this time slice.
                 with contextlib.suppress(ssl.SSLWantReadError):
                     self._tls.read(1)
                 if self._outgoing.pending:
-                    raise ConnectionAbortedError("the other side asks for a renegotiation")
+                    raise ConnectionAbortedError("TLS renegotiation is not supported")
                 await loop.sock_sendall(sock, last_flight)
                 return
         raise ConnectionResetError("closed by the peer")
@@ -91,18 +91,18 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     # -- called by the socket's transport ---------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Start the application's protocol, and give it the data that came with the end of the handshake."""
-        self._raw = cast(asyncio.Transport, transport)  # uvloop's is no subclass
+        """Start the application protocol, and deliver any data that arrived with the end of the handshake."""
+        self._raw = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
         self._protocol.connection_made(self)
-        # The data that came with the end of the handshake. No turns, because uvloop can't pause reading yet.
+        # Decrypt all of it in one pass, because uvloop cannot pause reading yet.
         self.data_received(b"", records_max=len(self._unread))
 
     def data_received(
         self, data: bytes, records_max: int = _RECORDS_PER_ITERATION, is_reset: bool = False
     ) -> None:
-        """Decrypt the complete records, and pass their plain text to the application in one call.
+        """Decrypt the complete records, and pass their plaintext to the application in one call.
 
-        After `records_max` records with plain text, reading pauses until the next turn of the loop. A forged
+        After `records_max` non-empty records, reading pauses until the next loop iteration. A forged
         record, a renegotiation or too many empty records abort the connection.
         """
         if self._has_input_ended or (self._raw.is_closing() and not is_reset):
@@ -135,7 +135,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                 self._raw.abort()
                 return
             except ssl.SSLError:
-                self._raw.abort()  # forged or damaged bytes
+                self._raw.abort()  # forged or corrupt bytes
                 return
             if not chunk:
                 has_ended = True
@@ -166,20 +166,20 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         return True
 
     def pause_writing(self) -> None:
-        """Tell the application that the socket's buffer is full."""
+        """Notify the application that the write buffer is full."""
         self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        """Tell the application that the socket's buffer has room again."""
+        """Notify the application that the write buffer has drained."""
         self._protocol.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Pass on the input that arrived before a reset, tell the application, and drop its protocol."""
+        """Deliver any input that arrived before a reset, then notify and release the application protocol."""
         try:
             if isinstance(exc, OSError):
                 self.data_received(read_remaining(self._raw), _RECORDS_AFTER_RESET, is_reset=True)
         finally:
-            # The protocol refers to this layer. Without the cycle, both are freed at once.
+            # Break the reference cycle with the protocol, so that both are freed immediately.
             protocol = self._protocol
             self._protocol = asyncio.Protocol()
             protocol.connection_lost(exc)
@@ -203,10 +203,10 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                 records.append(self._outgoing.read())
             self._raw.write(b"".join(records))
         except ssl.SSLError:
-            self._raw.abort()  # the other side has stopped in the middle of a key update
+            self._raw.abort()  # the peer stopped in the middle of a key update
 
     def close(self) -> None:
-        """Send close_notify after the written data, and close without waiting for that of the other side."""
+        """Send close_notify after the buffered data, and close without waiting for the peer's."""
         self._has_input_ended = True
         if not self._raw.is_closing():
             with contextlib.suppress(ssl.SSLError):  # raised unless the other side has sent its own
@@ -215,7 +215,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
             self._raw.close()
 
     def abort(self) -> None:
-        """Close at once, without close_notify. Buffered bytes are lost."""
+        """Close immediately, without close_notify. Buffered bytes are lost."""
         self._has_input_ended = True
         self._raw.abort()
 
@@ -228,7 +228,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         return self._protocol
 
     def can_write_eof(self) -> bool:
-        """Return False: this layer can't close only its own direction."""
+        """Return False, because half-closing the write side is not supported."""
         return False
 
     def is_reading(self) -> bool:
@@ -241,27 +241,27 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self._raw.pause_reading()
 
     def resume_reading(self) -> None:
-        """Read from the socket again, as soon as the records that were put off are decrypted."""
+        """Resume reading from the socket, once any deferred records are decrypted."""
         self._is_paused = False
         if not self._is_behind:
             self._raw.resume_reading()
 
     def get_write_buffer_size(self) -> int:
-        """Return the number of encrypted bytes that the kernel has not taken yet."""
+        """Return the number of encrypted bytes not yet passed to the kernel."""
         return self._raw.get_write_buffer_size()
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        """Return the socket's (low, high) limits, in encrypted bytes."""
+        """Return the socket's (low, high) write buffer watermarks, in encrypted bytes."""
         return self._raw.get_write_buffer_limits()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Set the socket's limits, in encrypted bytes. This layer has no write buffer of its own."""
+        """Set the socket's write buffer watermarks, in encrypted bytes. This layer does not buffer writes."""
         self._raw.set_write_buffer_limits(high=high, low=low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return "sslcontext", "ssl_object" and "peercert" as asyncio does, and "raw_transport".
 
-        That transport, which has the socket, answers all other names.
+        All other names are delegated to the raw transport, which owns the socket.
         """
         if name == "raw_transport":
             return self._raw

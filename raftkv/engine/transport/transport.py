@@ -1,7 +1,7 @@
 """Sends messages to the other nodes of a cluster and receives theirs.
 
 For each peer there are four outgoing connections: one each for URGENT, BULK, SNAPSHOT and PUBSUB.
-The peer opens four more for what it sends, and a server's watchdog one for BUSY. The owner of a `Transport`
+The peer opens four more for its messages, and a server's watchdog one for BUSY. The owner of a `Transport`
 decides which nodes are peers and may connect, and can change that at any time. Sending never blocks: messages
 that can't be sent are dropped and counted.
 """
@@ -57,12 +57,12 @@ _OWN_CHANNELS = tuple(channel for channel in Channel if channel is not BUSY)
 
 @dataclass(slots=True)
 class PeerLinkStatus:
-    """State of the two links to one peer that carry messages."""
+    """The combined status of the two links that carry Raft messages to one peer."""
 
-    #: Why it is not connected. Empty while it is.
+    #: Why the peer is disconnected. Empty while it is connected.
     last_error: str
     is_connected: bool = False
-    #: Number of connections that failed, were refused or ended.
+    #: Number of connections that failed, were refused or were lost.
     conn_errors: int = 0
     #: Number of connections that the peer accepted.
     conn_oks: int = 0
@@ -74,18 +74,18 @@ class PeerLinkStatus:
 
 @dataclass(frozen=True, slots=True)
 class BusyTarget:
-    """What the watchdog needs to dial a peer."""
+    """The details that the watchdog needs to connect to a peer."""
 
     hello: Hello
     address: Address
-    #: The address at which this node has reached the peer. So the watchdog needs no name server.
+    #: The IP address at which this node reached the peer, so that the watchdog does not depend on DNS.
     ip: str
-    #: The peer's. When it changes, the watchdog's connection is dead.
+    #: The peer's run id. When it changes, the watchdog's connection is dead.
     run_id: bytes
 
 
 class Peer:
-    """The links to one peer, one for each channel. A new one is made if the address of the peer changes."""
+    """The links to one peer, one per channel. The object is replaced when the peer's address changes."""
 
     def __init__(self, address: Address, links: list[Link]) -> None:
         """`links`: one for each channel, in the order of `_OWN_CHANNELS`."""
@@ -97,7 +97,7 @@ class Peer:
         self.urgent.on_timed_out = self._redial
 
     def _redial(self) -> None:
-        """Replace the other connections too. After a partition, they would wait long for TCP's next try."""
+        """Reconnect the other links after the urgent one times out, to avoid TCP's retransmission backoff."""
         for link in (self.bulk, self.snapshot, self.pubsub):
             link.redial("timed out")
 
@@ -109,9 +109,9 @@ class Peer:
 class Transport:
     """Exchanges messages with peers.
 
-    Call `listen`, then `start` once the cluster's id is known. Before `start`, only questions are asked and
-    answered. Callbacks run on the event loop and must not raise, except for the ProtocolErrors that their
-    types mention.
+    Call `listen`, then `start` once the cluster id is known. Before `start`, only one-off requests can be
+    sent and handled. Callbacks run on the event loop and must not raise, except for ProtocolError where
+    documented.
     """
 
     def __init__(
@@ -129,10 +129,10 @@ class Transport:
         zone: str = "",
         network: Network | None = None,
     ) -> None:
-        """`peers` must not include this node. `start` reads it, until `set_peers` replaces it.
+        """Create a transport for the initial `peers`, which must not include this node.
 
-        `cluster_version` is the newest cluster version that this node can apply, and `client_ports` are
-        its optional ports for clients. Peers are told both, its bytes of `memory` and its `zone`.
+        `cluster_version` is the latest cluster version that this node can apply, and `client_ports` are its
+        optional client ports. Both are announced to peers, along with `memory` (in bytes) and `zone`.
         The default `network` is TCP.
         """
         self.node_id = node_id
@@ -143,7 +143,7 @@ class Transport:
         self._cluster_version = cluster_version
         self._memory = memory
         self._zone = zone
-        #: node id -> its optional ports for clients, as of its last HELLO. Includes this node.
+        #: node id -> its optional client ports, as of its last HELLO. Includes this node.
         self.client_ports = {node_id: client_ports}
         self._run_id = random.randbytes(RUN_ID_BYTES)
         limited_log = RateLimitedLog(log, interval_ms=limits.log_interval_ms, clock_ns=clock_ns)
@@ -154,7 +154,7 @@ class Transport:
         self._origin: Origin = ()
         #: The connections to `_peers`, by node id. Empty before `start`.
         self._linked: dict[int, Peer] = {}
-        #: Tasks that close the links of former peers, and those that wait for an answer.
+        #: Tasks that close the links of former peers, and tasks that wait for a response.
         self._closing: set[asyncio.Task[None]] = set()
         self._asking: set[asyncio.Task[None]] = set()
 
@@ -163,11 +163,11 @@ class Transport:
         self.port = await self._listener.listen(*self._bind)
 
     def register_handler(self, kind: int, on_request: RequestHandler) -> None:
-        """Set the function that answers questions of this kind, such as `handshake.BOOTSTRAP`."""
+        """Set the handler for requests of the given kind, such as `handshake.BOOTSTRAP`."""
         self._listener.answers[kind] = on_request
 
     def report_early_hellos(self, on_hello: Callable[[Hello], None]) -> None:
-        """Set the function that is told of members that dial this node before `start`. They are refused."""
+        """Set a callback for members that dial this node before `start`. Their connections are refused."""
         self._listener.on_early_hello = on_hello
 
     def assign_id(self, node_id: int) -> None:
@@ -176,7 +176,7 @@ class Transport:
         self.node_id = node_id
 
     def accept_callers(self, make_protocol: MakeProtocol) -> None:
-        """Give each connection from `rpc.call` to a new protocol. Works before `start`.
+        """Accept RPC clients (`rpc.call`), handing each connection to a new protocol. Works before `start`.
 
         The protocol's `data_received` may raise ProtocolError, which closes the connection. There is no
         `eof_received`: a connection ends when either side closes it.
@@ -184,7 +184,7 @@ class Transport:
         self._listener.make_caller_protocol = make_protocol
 
     async def call(self, address: Address, protocol: asyncio.Protocol) -> None:
-        """Like `rpc.call`, with this node's secrets. The other node may belong to another cluster."""
+        """Open an RPC connection with this node's secrets. The other node may belong to another cluster."""
         await call_within(self._context, address, protocol)
 
     def start(
@@ -192,8 +192,8 @@ class Transport:
     ) -> None:
         """Connect to the peers and accept their connections. Call this once, after `listen`.
 
-        Only nodes with the same `cluster_id` are accepted. The peers are told to dial this node at
-        `announced`. See `Hello` for `origin`.
+        Only nodes with the same `cluster_id` are accepted. `announced` is the address that this node
+        advertises to its peers. See `Hello` for `origin`.
         """
         assert self._listener.own is None, "the transport was started twice"
         self._listener.own = Endpoint(
@@ -215,7 +215,7 @@ class Transport:
         """Replace the peers, which must not include this node.
 
         Links to removed or moved peers are closed once their queue is flushed. Connections from nodes that
-        are no longer accepted are closed at once.
+        are no longer accepted are closed immediately.
         """
         assert self.node_id not in peers, "the list of peers contains this node"
         self._peers = dict(peers)
@@ -244,10 +244,10 @@ class Transport:
         self._listener.close_unauthorized()
 
     def set_secrets(self, secrets: tuple[bytes, ...], tls: PeerTls | None = None) -> None:
-        """Accept peers that know one of these secrets. NO_SECRET accepts peers without a secret.
+        """Set the secrets that peers may authenticate with. NO_SECRET accepts peers without a secret.
 
-        Connections that were authenticated with another secret, or do not fit `tls`, are closed and opened
-        again. New certificates only apply to new connections. Raises ValueError if the network has no TLS.
+        Connections that used another secret, or do not match `tls`, are closed and reopened. New certificates
+        apply only to new connections. Raises ValueError if the network does not support TLS.
         """
         self._context.set_secrets(secrets, tls)
         self._listener.close_unauthorized()
@@ -257,7 +257,7 @@ class Transport:
 
     @property
     def secret_use(self) -> str:
-        """Use of cluster_secret: "required", "optional" (peers may lack it), or "none" (none is set)."""
+        """Whether peers need a cluster_secret: "required", "optional", or "none" if no secret is set."""
         secrets = self._context.keyring.secrets
         if NO_SECRET not in secrets:
             return "required"
@@ -265,7 +265,7 @@ class Transport:
 
     @property
     def plain_count(self) -> int:
-        """Number of connections to and from peers that have no TLS."""
+        """Number of incoming and outgoing peer connections without TLS."""
         dialed_count = sum(link.is_plain for peer in self._linked.values() for link in peer.links)
         return dialed_count + self._listener.plain_count
 
@@ -277,7 +277,7 @@ class Transport:
     def send(self, messages: list[Message]) -> None:
         """Send each message to the node in its `to`, with one write per connection. Never blocks or raises.
 
-        A message is dropped if that node is no peer, its channel is not connected, or the queue is full.
+        A message is dropped if that node is not a peer, its channel is not connected, or the queue is full.
         Order is kept only within a channel, so a heartbeat can overtake entries.
         """
         used: list[OutgoingConnection] = []
@@ -296,10 +296,10 @@ class Transport:
             connection.flush()
 
     def send_snapshot(self, to: int, body: bytes) -> bool:
-        """Queue one frame of a snapshot transfer, and write as much as the connection takes.
+        """Queue one frame of a snapshot transfer, and write as much as the write buffer allows.
 
         Return False if the peer isn't connected or its queue is full: try again later. A frame that was
-        queued is lost if the connection ends.
+        queued is lost if the connection closes.
         """
         assert body, "empty snapshot message"
         peer = self._linked.get(to)
@@ -314,7 +314,7 @@ class Transport:
         return self._peers.keys()
 
     def send_pubsub(self, to: int, body: bytes) -> bool:
-        """Send a pub/sub frame. Return False if it is dropped: the peer is away, or its queue is full."""
+        """Send a pub/sub frame. Return False if the peer is disconnected or its queue is full."""
         peer = self._linked.get(to)
         if peer is None or not peer.pubsub.send(body):
             return False
@@ -322,7 +322,7 @@ class Transport:
         return True
 
     def peer_endpoints(self) -> dict[int, Endpoint]:
-        """Return how each peer introduced itself, with its cluster version and release, by node id.
+        """Return each peer's handshake details, such as its cluster version and release, by node id.
 
         Only includes peers whose urgent channel is connected.
         """
@@ -333,7 +333,7 @@ class Transport:
         }
 
     def busy_targets(self) -> frozenset[BusyTarget]:
-        """Return the peers that the watchdog should be connected to: those that this node is connected to."""
+        """Return the currently connected peers, which the watchdog should connect to as well."""
         own = self._listener.own
         assert own is not None, "the transport has not started"
         return frozenset(
@@ -343,7 +343,7 @@ class Transport:
         )
 
     def incomplete_bytes(self, node_id: int) -> int:
-        """Return how much has arrived of the entries or writes that a node is sending. 0 between messages."""
+        """Return the bytes received so far of a node's in-flight bulk message, or 0 between messages."""
         return self._listener.incomplete_bytes(node_id, Channel.BULK)
 
     def is_connected(self, node_id: int) -> bool:
@@ -351,13 +351,13 @@ class Transport:
         return self.status(node_id).is_connected
 
     def running_address(self, node_id: int) -> Address | None:
-        """Return the address that this node or a peer announces. None unless it is connected both ways."""
+        """Return the announced address of this node or a peer. None unless connected both ways."""
         if node_id == self.node_id:
             return self._announced
         return self._listener.announced_by(node_id) if self.is_connected(node_id) else None
 
     def moved_peers(self) -> list[int]:
-        """Return the peers whose host name has lately got another IP address. The newest move is last."""
+        """Return the ids of the peers whose IP address changed recently, oldest change first."""
         resolver = self._context.network.resolver
         moves = () if resolver is None else resolver.recent_moves()
         return [
@@ -365,10 +365,10 @@ class Transport:
         ]
 
     def status(self, node_id: int) -> PeerLinkStatus:
-        """Return the state of the connections to a node. It needn't be a peer."""
+        """Return the status of the connections to a node, which need not be a peer."""
         peer = self._linked.get(node_id)
         if peer is None:
-            return PeerLinkStatus("not started" if node_id in self._peers else "no peer")
+            return PeerLinkStatus("not started" if node_id in self._peers else "not a peer")
         urgent = peer.urgent
         bulk = peer.bulk
         return PeerLinkStatus(
@@ -381,7 +381,7 @@ class Transport:
         )
 
     async def request_from(self, address: Address, body: bytes, *, kind: int = BOOTSTRAP) -> bytes:
-        """Ask the node at an address, on a separate connection, and return its answer. Works before `start`.
+        """Send a request to `address` on a new connection, and return the response. Works before `start`.
 
         Raises OSError (including TimeoutError) or Refused.
         """
@@ -392,12 +392,12 @@ class Transport:
         try:
             return await connection.handshake(address)
         finally:
-            connection.end("the question was answered")
+            connection.end("the request is complete")
 
     def send_request(
         self, address: Address, kind: int, body: bytes, on_answer: Callable[[bytes | str], None]
     ) -> None:
-        """Ask in the background. `on_answer` gets the answer, or a text that says why it failed."""
+        """Send a request in the background. `on_answer` receives the response bytes or an error string."""
 
         async def converse() -> None:
             try:
@@ -424,7 +424,7 @@ class Transport:
             self._keep_only(sender.node_id, sender.run_id)
 
     def _keep_only(self, node_id: int, run_id: bytes) -> None:
-        """Disconnect a peer's processes that have another run id, and dial it now where links are down."""
+        """Disconnect a peer's processes other than `run_id`, and immediately redial any link that is down."""
         self._listener.keep_only(node_id, run_id)
         for link in self._linked[node_id].links if node_id in self._linked else ():
             link.on_peer_hello(run_id)

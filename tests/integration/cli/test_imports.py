@@ -59,7 +59,7 @@ CASES = {
     "shard repair": (_NO_NODE, _SERVER),
     "up --set prot=1": ("prot", _OPTIONAL),
     # rich would delay the restart of a node.
-    "serve --cluster-secret-file missing": ("missing: can't be read", {*_OPTIONAL, "rich"}),
+    "serve --cluster-secret-file missing": ("missing: cannot be read", {*_OPTIONAL, "rich"}),
     "check-config": ("the configuration is valid", _OPTIONAL),
     "backup archive": (_NO_NODE, _OPTIONAL),
     "backup list missing": ("missing", _OPTIONAL),

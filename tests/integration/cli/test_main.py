@@ -137,13 +137,13 @@ def test_secret_prints_another_one_each_time(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "mode", "reason"),
     [
-        (None, 0, "can't be read: No such file or directory"),
+        (None, 0, "cannot be read: No such file or directory"),
         ("", 0o600, "contains no secret; create one with `raftkv secret`"),
         ("none", 0o600, "contains no secret; create one with `raftkv secret`"),
         ("0123456789abcde", 0o600, "secret 1 has 15 characters; at least 16 are needed"),
         ("0123456789abcdef\nshort", 0o600, "secret 2 has 5 characters; at least 16 are needed"),
         (" ".join(str(number) * 16 for number in range(5)), 0o600, "has 5 secrets; at most 4 are allowed"),
-        ("0123456789abcdef", 0o644, "can be read by all users of this machine; run chmod o-r"),
+        ("0123456789abcdef", 0o644, "is world-readable; run chmod o-r"),
     ],
 )
 def test_a_secret_that_can_not_be_taken_is_refused(

@@ -126,10 +126,10 @@ def test_the_word_wins_over_the_environment(tmp_path: Path) -> None:
 def test_a_file_without_a_password_is_refused(tmp_path: Path) -> None:
     """The error has the file and the reason."""
     path = tmp_path / "password"
-    with pytest.raises(ConfigError, match="can't be read: No such file or directory"):
+    with pytest.raises(ConfigError, match="cannot be read: No such file or directory"):
         given_password(password=None, path=path, environ={})
     path.write_text("\n")
-    with pytest.raises(ConfigError, match="has no password in its first line"):
+    with pytest.raises(ConfigError, match="has no password on its first line"):
         given_password(password=None, path=path, environ={})
     with pytest.raises(ConfigError, match="cannot be used with --password"):
         given_password(password="x", path=path, environ={})

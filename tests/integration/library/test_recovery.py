@@ -131,7 +131,7 @@ def test_offline_tools_accept_an_intact_directory(tmp_path: Path, make: Make, st
         output = io.StringIO()
         if storage is custom:
             for tool in (partial(run_log, output=output), partial(run_recover, is_confirmed=True)):
-                with pytest.raises(DataDirRefused, match="call the replica's `force_new_cluster`"):
+                with pytest.raises(DataDirRefused, match="call `force_new_cluster` from the application"):
                     tool(path)
         else:
             assert run_log(path, output, has_rows=True) == 0

@@ -233,7 +233,7 @@ def test_a_lost_pointer_is_refused_and_nothing_deleted(node: Path, leader: Path)
     live(node, leader)
     (node / "STATE").unlink()
     before = sorted(str(path) for path in node.rglob("*"))
-    with pytest.raises(DataDirRefused, match="it contains state-1/, which is newer than state/"):
+    with pytest.raises(DataDirRefused, match="contains state-1/, which is newer than state/"):
         DataDir.open(node, 1)
     assert sorted(str(path) for path in node.rglob("*")) == before
 
@@ -297,7 +297,7 @@ def test_a_damaged_pointer_is_refused_or_unchanged(
     else:
         assert found == pointer
         return
-    assert "STATE file is damaged" in reason
+    assert "STATE file is corrupt" in reason
 
 
 @pytest.mark.parametrize(
@@ -315,7 +315,7 @@ def test_a_damaged_pointer_is_refused_or_unchanged(
 )
 def test_a_pointer_of_another_shape_is_refused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "STATE").write_bytes(content)
-    with pytest.raises(DataDirRefused, match="STATE file is damaged"):
+    with pytest.raises(DataDirRefused, match="STATE file is corrupt"):
         read_pointer(tmp_path)
 
 

@@ -30,6 +30,6 @@ def test_sqlite_leaves_a_mounted_volume_alone(request: pytest.FixtureRequest, tm
             shutil.copy(handle.path / name, tmp_path / name)
         before = fingerprint(tmp_path)
         log.close()
-        with pytest.raises(StorageFailure, match="is in another directory now"):
+        with pytest.raises(StorageFailure, match="now points to another directory"):
             SqliteLog(handle.path / "log/db", create=False)
     assert fingerprint(tmp_path) == before

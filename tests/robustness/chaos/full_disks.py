@@ -45,7 +45,7 @@ class Bench:
         """Set the first keys, with this much data. Repeat what is refused until the nodes have made room."""
         numbers, step = range(data_mb * _KEYS_PER_MB), 4 * _KEYS_PER_MB
         for first in numbers[::step]:
-            self.cluster.wait_for(partial(self.ballast.write, numbers[first : first + step]), "free_space")
+            self.cluster.wait_for(partial(self.ballast.write, numbers[first : first + step]), "free space")
 
     def fill(self) -> None:
         """Write until the nodes refuse, even after they have given back the space of their logs."""

@@ -98,7 +98,7 @@ def test_cluster_is_bootstrapped_and_restarted_with_slow_lookups(cluster: Cluste
             node.kill()
         cluster.start()
         assert increment_at_each(cluster) == [4, 5, 6]
-    line = "[name_lookup]: looking up host2.test takes more than 500 ms; no address is known yet"
+    line = "[name_lookup]: looking up host2.test took more than 500 ms; no address is known yet"
     assert line in cluster.node(1).log_text()
 
 

@@ -142,7 +142,7 @@ def impostors(arena: Arena, source: random.Random) -> None:
         wrong = [
             (
                 replace(hello, sender=replace(sender, cluster_id=os.urandom(16))),
-                b"belongs to another cluster",
+                b"cluster id mismatch",
             ),
             (replace(hello, sender=replace(sender, node_id=0)), b"node 0 is not a member"),
             (replace(hello, sender=replace(sender, node_id=hello.to)), b"is running"),

@@ -219,7 +219,7 @@ async def test_an_old_volume_joins_no_new_cluster_at_the_same_addresses(world: W
     start_on(node, volume)
     await asyncio.sleep(QUIET_SECONDS)
     assert (node.identity, node.failures) == (identity, [])
-    assert world.logged(text="belongs to another cluster", on=node)
+    assert world.logged(text="cluster id mismatch", on=node)
 
 
 @scenario

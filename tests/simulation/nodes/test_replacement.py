@@ -231,7 +231,7 @@ async def test_the_survivor_of_a_lost_majority_continues_alone(world: World) -> 
     await world.write(survivor)
 
     lost.start()
-    await world.event(text="belongs to another cluster")
+    await world.event(text="cluster id mismatch")
     await world.write(survivor)
     lost.wipe()
     lost.start()

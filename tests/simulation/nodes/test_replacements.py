@@ -124,9 +124,7 @@ async def start_rejected_copy(world: World, original: Machine, peers: list[Machi
     copy = world.clone(original, "x", announce_host=original.name)
     world.network.names[original.name] = copy.ip
     copy.start()
-    await world.until(
-        lambda: all(world.logged(text=f"node {each.id} has rejected", on=copy) for each in peers)
-    )
+    await world.until(lambda: all(world.logged(text=f"node {each.id} rejected", on=copy) for each in peers))
     return copy
 
 

@@ -17,7 +17,7 @@ OF_THREE = ServerConfig(
     members=tuple(Member(node_id, "127.0.0.1", 7000 + node_id) for node_id in (1, 2, 3)),
     data_dir="/data/2",
 )
-CORRUPTION = LogCorrupted(7, "its row is missing")
+CORRUPTION = LogCorrupted(7, "row is missing")
 
 
 def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
@@ -39,8 +39,8 @@ def test_damaged_log_of_a_single_node_is_restored() -> None:
     "failure",
     [
         StorageFailure("opening the state at /x", Exception("Corruption: block checksum mismatch")),
-        StorageFailure("opening the Raft log", "there is no database at /data/2/log"),
-        DataDirRefused(Path("/data/2"), "its IDENTITY file is damaged", is_data_loss=True),
+        StorageFailure("opening the Raft log", "no database at /data/2/log"),
+        DataDirRefused(Path("/data/2"), "IDENTITY file is corrupt", is_data_loss=True),
     ],
 )
 def test_all_that_was_durable_once_counts(failure: StorageFailure | DataDirRefused) -> None:
@@ -52,7 +52,7 @@ def test_all_that_was_durable_once_counts(failure: StorageFailure | DataDirRefus
     "failure",
     [
         StorageFailure("writing the state", OSError(28, "No space left on device")),
-        DataDirRefused(Path("/data/2"), "it is in use by process 5"),
+        DataDirRefused(Path("/data/2"), "in use by process 5"),
     ],
 )
 def test_what_passes_costs_no_directory(failure: StorageFailure | DataDirRefused) -> None:

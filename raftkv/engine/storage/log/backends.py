@@ -1,7 +1,7 @@
-"""Opens the Raft log of a library replica in the storage that its program has chosen.
+"""Opens the Raft log of a library replica in the storage backend that the application selected.
 
-The file STORAGE in the data directory records that choice, because the offline tools do not have the
-program's settings. A node of the server always uses RocksDB, and has no such file.
+The STORAGE file in the data directory records the backend, because the offline tools do not have the
+application's settings. Server nodes always use RocksDB and have no such file.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from raftkv.engine.storage.log.protocols import AnyLogStore
 from raftkv.engine.storage.log.sqlite import SqliteLog
 from raftkv.engine.storage.log.store import LogStore
 
-#: Gets the directory for a log, and True if the log is to be created.
+#: Opens a log, given its directory and whether to create it.
 OpenLog = Callable[[Path, bool], LogStorage]
-#: The name of a built-in storage, or the program's own.
+#: The name of a built-in backend, or a function that opens a custom one.
 Storage = str | OpenLog
 
-#: The built-in storages besides "rocksdb".
+#: The built-in backends other than "rocksdb".
 PLUGGABLE: Final[dict[str, OpenLog]] = {
     "sqlite": lambda path, is_new: SqliteLog(path / "log.sqlite3", create=is_new),
     "memory": lambda _path, _is_new: MemoryLog(),
@@ -31,7 +31,7 @@ _STORAGE_FILE: Final = "STORAGE"
 
 
 def open_log(storage: Storage, path: Path, is_new: bool) -> AnyLogStore:
-    """Open a replica's log at `path`, or create it and record the storage. Raises StorageFailure."""
+    """Open a replica's log at `path`, or create it and record its backend. Raises StorageFailure."""
     if is_new:
         name = storage if isinstance(storage, str) else "custom"
         with disk_failures(f"saving {path.parent / _STORAGE_FILE}"):
@@ -48,15 +48,15 @@ def is_replica(path: Path) -> bool:
 
 
 def storage_of(path: Path) -> str:
-    """Return the storage of a data directory's log: "rocksdb" or "sqlite".
+    """Return the storage backend of a data directory's log: "rocksdb" or "sqlite".
 
-    Raises DataDirRefused if only the replica's program can open the log, OSError and ReadFailed.
+    Raises DataDirRefused if only the application can open the log. Also raises OSError and ReadFailed.
     """
     name = read_file(path / _STORAGE_FILE).decode(errors="replace").strip() if is_replica(path) else "rocksdb"
     if name not in ("rocksdb", "sqlite"):
         raise DataDirRefused(
             path,
-            f"its log is in the storage {name!r}, which only its program can read; after a loss of quorum,"
-            " call the replica's `force_new_cluster` there",
+            f"the log uses storage {name!r}, which only the application can read; to recover from quorum"
+            " loss, call `force_new_cluster` from the application",
         )
     return name

@@ -1,12 +1,12 @@
 """Stores the Raft log and the hard state in the database that `LogStore` has opened.
 
-The oldest entries are dropped by compaction (Raft §7). The log remembers the last one dropped, the boundary:
+Compaction drops the oldest entries (Raft §7). The id of the last dropped entry is kept as the boundary:
 
     dropped ... boundary | first_index ... last_index        first_index == boundary.index + 1, always;
                                                              empty: last_index == boundary.index
 
 Invariants:
-* The indexes of the entries have no gap, and their terms never fall (Raft §5.3, log matching).
+* Entry indexes are contiguous, and terms never decrease (Raft §5.3, log matching).
 * Entries are dropped and the boundary is moved in one batch.
 """
 
@@ -38,7 +38,7 @@ from raftkv.engine.storage.rocks import rows_between
 from raftkv.raft.codec import ENTRY_HEADER_BYTES
 from raftkv.raft.types import Compacted, Entry, EntryId, HardState
 
-#: How many of the newest entries, and how many of their bytes, are read and checked at start.
+#: Limits on the number and total size of the latest entries that are verified at startup.
 VERIFIED_ENTRIES_MAX = 10_000
 VERIFIED_BYTES_MAX = 64 << 20
 #: More rows than this are deleted by one range tombstone, which slows every later read a little.
@@ -49,19 +49,19 @@ class GroupLog:
     """The group's log and hard state. Implements the Raft core's `LogReader`."""
 
     def __init__(self, writes: LogWrites) -> None:
-        """Find both ends of the log and check the newest entries. Raises LogCorrupted, StorageFailure."""
+        """Find both ends of the log and verify the latest entries. Raises LogCorrupted, StorageFailure."""
         self._database = writes.database
         #: Total size of the entries that were written since the log was opened.
         self.appended_bytes = 0
-        #: The space of dropped entries below this index was given back. Written only by `reclaim`'s thread.
+        #: Disk space has been reclaimed below this index. Written only by the thread that runs `reclaim`.
         self._reclaimed_index = 0
         self._writes = writes
         with log_failures("reading the Raft log"):
-            #: The hard state that was written last.
+            #: The most recently written hard state.
             self.hard_state = hard_state_of(self._database.get(HARD_STATE_KEY))
             #: The last entry that was dropped; (0, 0) if none ever was.
             self.boundary = boundary_of(self._database.get(BOUNDARY_KEY))
-            #: The oldest and the newest entry. In an empty log, the one after the boundary and the boundary.
+            #: The oldest and the latest entry. In an empty log, `boundary.index + 1` and `boundary.index`.
             self.first_index = self.boundary.index + 1
             self.last_index = self._find_last_index()
             self._verify_newest()
@@ -70,11 +70,11 @@ class GroupLog:
         if first_term is not None and first_term < self.boundary.term:
             raise LogCorrupted(
                 self.first_index,
-                f"its term {first_term} is below the last dropped entry's, {self.boundary.term}",
+                f"term {first_term} is below the last compacted entry's term {self.boundary.term}",
             )
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry or of the boundary, without reading the disk. Raises Compacted."""
+        """Return the term at `index`, which may be the last compacted entry. No I/O. Raises Compacted."""
         assert index <= self.last_index, f"term of entry {index} beyond the last one, {self.last_index}"
         if index >= self.first_index:
             return self._runs.term_at(index)
@@ -85,7 +85,7 @@ class GroupLog:
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Write the hard state, if given, and `entries`, in one batch.
 
-        The entries replace everything from the first one's index on. They are durable after the next `sync`.
+        Existing entries from `entries[0].index` on are replaced. The write is durable after the next `sync`.
         Blocks while RocksDB has three full write buffers to flush. Raises StorageFailure; every later call
         then fails too, because a failed write is never retried.
         """
@@ -107,14 +107,14 @@ class GroupLog:
             self.last_index = entries[-1].index
 
     def sync(self) -> None:
-        """Make everything durable that was written; see `LogStore.sync`."""
+        """Make all earlier writes durable; see `LogStore.sync`."""
         self._writes.sync()
 
     def compact(self, to_index: int) -> None:
-        """Drop the entries up to `to_index`. Does nothing if they were dropped already.
+        """Drop the entries up to and including `to_index`. Does nothing if they are already dropped.
 
-        Their effect must be durable in the state, since they can't be read again, not even after a loss of
-        power. `reclaim` gives back their space. Raises StorageFailure, as `append` does.
+        They must be applied and flushed to the state, because they cannot be replayed after a power loss.
+        `reclaim` frees their disk space. Raises StorageFailure, like `append`.
         """
         assert to_index <= self.last_index, f"compaction to {to_index}, the last entry is {self.last_index}"
         if to_index < self.first_index:
@@ -131,19 +131,19 @@ class GroupLog:
         return self.first_index != self._reclaimed_index
 
     def reclaim(self) -> None:
-        """Give back the disk space of the dropped entries; see `LogStore.reclaim`."""
+        """Free the disk space of the dropped entries; see `LogStore.reclaim`."""
         first_index = self.first_index
         with self._writes.recording_corruption("compacting the Raft log"):
             self._database.compact_range(ENTRIES_FIRST, entry_key(first_index))
         self._reclaimed_index = first_index
 
     def reset(self, boundary: EntryId) -> None:
-        """Drop all entries and begin after `boundary`, for a state that was installed and is durable.
+        """Drop all entries and restart the log after `boundary`, once a snapshot is durably installed.
 
-        The hard state stays. Raises StorageFailure, as `append` does.
+        The hard state is kept. Raises StorageFailure, like `append`.
         """
         assert boundary.index >= self.boundary.index, (
-            f"reset to {boundary.index} below what was dropped, {self.boundary.index}"
+            f"reset to {boundary.index} below the compacted index {self.boundary.index}"
         )
         self._drop(boundary, end=self.last_index + 1)
         self.last_index = boundary.index
@@ -159,7 +159,7 @@ class GroupLog:
         self.first_index = boundary.index + 1
 
     def read(self, first: int, end: int, bytes_max: int) -> list[Entry]:
-        """Return the entries of [first, end), cut off at `bytes_max` payload bytes, but at least one.
+        """Return the entries in [first, end), up to `bytes_max` payload bytes but at least one entry.
 
         Raises Compacted, LogCorrupted and StorageFailure.
         """
@@ -185,7 +185,7 @@ class GroupLog:
         )
         term = self.term_at(first - 1)
         for index, entry in enumerate(entries, first):
-            assert entry.index == index, f"entry {entry.index} at the place of entry {index}"
+            assert entry.index == index, f"got entry {entry.index}, expected entry {index}"
             assert entry.term >= term, f"entry {index} of term {entry.term} after term {term}"
             term = entry.term
 
@@ -206,16 +206,16 @@ class GroupLog:
         found = index_of(oldest[0])
         if found < self.first_index:
             raise LogCorrupted(
-                found, f"its row exists, although all up to {self.boundary.index} were dropped"
+                found, f"row exists although the log was compacted up to {self.boundary.index}"
             )
         if found > self.first_index:
-            raise LogCorrupted(self.first_index, "its row is missing")
+            raise LogCorrupted(self.first_index, "row is missing")
         if newest is None:
-            raise LogCorrupted(found, "the last entry can't be found")
+            raise LogCorrupted(found, "cannot find the last entry")
         return index_of(newest[0])
 
     def _verify_newest(self) -> None:
-        """Read the newest entries. Check that none is missing or damaged and that terms never fall."""
+        """Check that none of the latest entries is missing or corrupt, and that terms never decrease."""
         first = max(self.first_index, self.last_index + 1 - VERIFIED_ENTRIES_MAX)
         term = 0
         size = 0
@@ -223,7 +223,7 @@ class GroupLog:
             for index in range(self.last_index, first - 1, -1):
                 entry = _next_entry(index, rows)
                 if term and entry.term > term:
-                    raise LogCorrupted(index, f"its term {entry.term} is above the next entry's, {term}")
+                    raise LogCorrupted(index, f"term {entry.term} is above the next entry's term {term}")
                 term = entry.term
                 size += len(entry.payload)
                 if size > VERIFIED_BYTES_MAX:
@@ -237,7 +237,7 @@ class GroupLog:
 def _next_entry(index: int, rows: Iterator[tuple[bytes, bytes]]) -> Entry:
     for key, row in rows:
         return entry_of(index, key, row)
-    raise LogCorrupted(index, "its row is missing")
+    raise LogCorrupted(index, "row is missing")
 
 
 class TermRuns:
@@ -246,7 +246,7 @@ class TermRuns:
     __slots__ = ("_starts", "_terms")
 
     def __init__(self, first: int, end: int, term_of: Callable[[int], int]) -> None:
-        """Find the beginning of each term in [first, end) by bisection: even long logs have few terms."""
+        """Find where each term starts in [first, end) by bisection, since even long logs have few terms."""
         self._starts: list[int] = []
         self._terms: list[int] = []
         while first < end:
@@ -258,11 +258,11 @@ class TermRuns:
             first += bisect_right(range(first, end), term, key=term_of)
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry, which must be in the range."""
+        """Return the term of the entry at `index`, which must be in the tracked range."""
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def replace_from(self, entries: Sequence[Entry]) -> None:
-        """Replace everything from the first of these entries on. There must be at least one."""
+        """Record the terms of `entries` (at least one), replacing all from `entries[0].index` on."""
         while self._starts and self._starts[-1] >= entries[0].index:
             del self._starts[-1], self._terms[-1]
         for entry in entries:

@@ -1,17 +1,17 @@
-"""Tells a log that has lost synced writes from one that a crash has cut off.
+"""Distinguishes a Raft log that lost synced writes from a log whose unsynced tail was lost in a crash.
 
-RocksDB opens without an error if a write-ahead log or the list of tables has lost its end, or if a
-write-ahead log is missing. So the log counts its *operations*: each put and each deletion since it was made.
-Unlike an index, that count also covers votes, and never falls when entries are replaced or dropped.
-RocksDB's sequence number can't serve, because the list of tables remembers it even for lost writes.
+RocksDB opens without an error if a write-ahead log (WAL) or the MANIFEST is truncated, or if a WAL is
+missing. The Raft log therefore counts its *operations*: every put and delete since it was created. Unlike an
+index, this count also covers votes, and never decreases when entries are replaced or dropped. RocksDB's
+sequence number is no substitute, because the MANIFEST retains it even for lost writes.
 
-* Each batch stores the count in a row. So the recovered row says where the log ends.
-* After a sync, the file SYNCED gets the count that the sync has covered. A log that ends earlier is damaged.
-* The count in the tables, plus the operations that RocksDB replays, must give the recovered count. Otherwise
-  there is a gap, and the log ends before it. A loss of power can leave a gap too, among unsynced writes.
+* Each batch stores the count in a row, so the recovered row shows where the log ends.
+* After an fsync, the count that it covered is written to the SYNCED file. A log that ends earlier is corrupt.
+* The count in the SST files plus the operations that RocksDB replays must equal the recovered count.
+  Otherwise there is a gap, and the log ends before it. A power loss can also leave a gap, in unsynced writes.
 
-SYNCED may lag, but is never ahead of the disk, so a loss of power is not taken for damage. It is made durably
-with the log, and then overwritten in place. That relies on the disk to write one sector atomically.
+SYNCED may lag but is never ahead of the disk, so a power loss is not mistaken for corruption. It is created
+durably with the log and then overwritten in place, which relies on atomic sector writes.
 
 None of this reads old entries. Their checksums are verified when they are sent, applied or compacted.
 """
@@ -33,27 +33,27 @@ from raftkv.engine.storage.log.rows import COUNT_KEY, count_of
 from raftkv.engine.storage.rocks import is_data_lost, opened_to_read
 from raftkv.engine.storage.state.verify import verify_table
 
-#: Holds the count that a sync has covered, as `rows.count_row` encodes it.
+#: Holds the number of synced operations, encoded by `rows.count_row`.
 SYNCED_FILE: Final = "SYNCED"
-#: A write-ahead log consists of blocks of this size. After a gap, RocksDB resumes only where a block begins.
+#: A write-ahead log consists of blocks of this size. After a gap, RocksDB resumes only at a block boundary.
 _WAL_BLOCK_BYTES: Final = 32 << 10
 
 
 def check_integrity(
     path: Path, options: Options, scratch: Path | None = None, table_bytes: int = sys.maxsize
 ) -> dict[str, int]:
-    """Check that a closed log has all synced writes, and that its tables can be read. Changes nothing.
+    """Check that a closed log has all synced writes and that its SST files are readable. Read-only.
 
-    Only about `table_bytes` of the newest tables are read. The others must exist and have the right size.
-    If unsynced writes have a gap, return the length to which each write-ahead log must be cut, by its name.
-    `scratch`: see `opened_to_read`. Raises LogCorrupted, StorageFailure.
+    Only about `table_bytes` of the latest SST files are read; the rest must exist and have the right size.
+    If the unsynced writes have a gap, return the length to truncate each write-ahead log to, by file name.
+    For `scratch`, see `opened_to_read`. Raises LogCorrupted, StorageFailure.
     """
     with disk_failures(f"reading the Raft log at {path}"):
-        # Not `glob`, which finds nothing, instead of failing, in a directory that can't be read.
+        # Avoid `glob`, which silently finds nothing in an unreadable directory.
         names = os.listdir(path) if path.exists() else []
         wals = sorted((name for name in names if name.endswith(".log")), key=lambda name: (len(name), name))
         if not wals:
-            raise LogCorrupted(None, f"there is no write-ahead log at {path}")
+            raise LogCorrupted(None, f"no write-ahead log at {path}")
         wal_sizes = {name: (path / name).stat().st_size for name in wals}
         synced_count = read_synced_count(path)
     try:
@@ -61,31 +61,29 @@ def check_integrity(
     except (LogCorrupted, ReadFailed):
         raise
     except StorageFailure as failure:
-        # RocksDB reports some damaged fields as unsupported or invalid, not as corrupt.
+        # RocksDB reports some corrupt fields as unsupported or invalid, rather than as corruption.
         is_io_error = isinstance(failure.cause, OSError) or str(failure.cause).startswith("IO error")
         if is_io_error and not is_data_lost(failure):
             raise
-        raise LogCorrupted(None, f"it can't be read: {failure.cause}") from failure
+        raise LogCorrupted(None, f"read failed: {failure.cause}") from failure
     if count < synced_count:
         raise LogCorrupted(None, f"{path} was synced up to write {synced_count}, but ends at {count}")
     return cut
 
 
 def read_synced_count(path: Path) -> int:
-    """Return the count in the file SYNCED of the log at `path`. Raises LogCorrupted, OSError."""
+    """Return the number of synced operations recorded for the log at `path`. Raises LogCorrupted, OSError."""
     file = path / SYNCED_FILE
     try:
         return count_of(read_file(file))
     except (FileNotFoundError, LogCorrupted) as error:
-        raise LogCorrupted(
-            None, f"{file}, which says how far it was synced, is missing or invalid"
-        ) from error
+        raise LogCorrupted(None, f"sync marker {file} is missing or invalid") from error
 
 
 def _recoverable(
     path: Path, options: Options, scratch: Path | None, wal_sizes: dict[str, int], table_bytes: int
 ) -> tuple[int, dict[str, int]]:
-    """Return the number of operations before the first gap or the end, and the cut that removes the gap."""
+    """Return the number of operations before the first gap, if any, and the WAL lengths that cut it off."""
     wals = list(wal_sizes)
     with opened_to_read(
         path, options, what="the Raft log", scratch=scratch, cut=dict.fromkeys(wals, 0)
@@ -94,7 +92,7 @@ def _recoverable(
         _verify_tables(path, tables, scratch, table_bytes)
 
     def count_after(cut: dict[str, int]) -> int | None:
-        """Return the count that RocksDB recovers after this cut. None if there is a gap."""
+        """Return the count that RocksDB recovers from WALs truncated to `cut`, or None if there is a gap."""
         with opened_to_read(path, options, what="the Raft log", scratch=scratch, cut=cut) as database:
             count = count_of(database.get(COUNT_KEY))
             replayed_count = database.property_int_value("rocksdb.num-entries-active-mem-table")
@@ -115,7 +113,7 @@ def _recoverable(
 
 
 def _verify_tables(path: Path, database: Rdict, scratch: Path | None, left_bytes: int) -> None:
-    """Check the sizes of all tables, and read the newest `left_bytes`. Raises StorageFailure."""
+    """Check the sizes of all SST files, and verify the latest `left_bytes`. Raises StorageFailure."""
     for table in sorted(database.live_files(), key=itemgetter("end_key"), reverse=True):
         file = path / table["name"].lstrip("/")
         if left_bytes > 0:

@@ -4,8 +4,8 @@
 
     dropped ... boundary | first_index ... (read from the storage) | tail_first ... last_index (in memory)
 
-The storage may still have dropped entries, and replaced ones from `tail_first` on. The next write deletes
-them, and they are never read. So a read never touches an entry that a running write changes.
+The storage may still hold dropped entries, and replaced entries from `tail_first` on. They are never read,
+and the next write deletes them, so a read never touches an entry that a concurrent write is changing.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from raftkv.raft.types import Compacted, Entry, EntryId, HardState
 
 @dataclass(frozen=True, slots=True)
 class StoredLog:
-    """What a storage has, apart from the entries. The defaults describe a new log."""
+    """The persistent metadata of a Raft log. The defaults describe a new log."""
 
     hard_state: HardState = field(default_factory=HardState)
     #: The last entry that was dropped.
     boundary: EntryId = field(default_factory=lambda: EntryId(0, 0))
-    #: The newest entry; the boundary's index if there is none.
+    #: The index of the last entry, or `boundary.index` if the log is empty.
     last_index: int = 0
-    #: About how much space the log takes. Decides how much of it is kept for followers that lag.
+    #: The approximate size of the log. Determines how much of it is retained for lagging followers.
     size_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class LogChange:
-    """One transaction.
+    """A change to the log, which a `LogStorage` must apply as one transaction.
 
     Delete the entries up to and including `boundary.index`, and those from `replace_from` on. Then add
-    `entries`, which begin at `replace_from`. Store `hard_state`, `boundary` and `last_index` for `load`.
+    `entries`, which start at `replace_from`. Store `hard_state`, `boundary` and `last_index` for `load`.
     """
 
     hard_state: HardState
@@ -50,7 +50,7 @@ class LogChange:
 
     @property
     def last_index(self) -> int:
-        """The index of the newest entry after the change; the boundary's if none is left."""
+        """The index of the last entry after the change, or `boundary.index` if the log is then empty."""
         return self.replace_from + len(self.entries) - 1
 
 
@@ -61,10 +61,10 @@ class LogStorage(Protocol):
     """
 
     def load(self) -> StoredLog:
-        """Return what the last write left. Called once, before any other method."""
+        """Return the log metadata stored by the last write. Called once, before any other method."""
 
     def write(self, change: LogChange) -> int:
-        """Make the change, all or nothing, and durably. Return the new `StoredLog.size_bytes`."""
+        """Apply the change atomically and durably. Return the new `StoredLog.size_bytes`."""
 
     def read(self, first: int, end: int) -> Generator[Entry, None, None]:
         """Yield the entries [first, end) in order. Fetch them lazily: the caller often stops early."""
@@ -74,19 +74,19 @@ class LogStorage(Protocol):
 
 
 class BufferedLog:
-    """A `LogStorage` as the engine needs it: both an `AnyLogStore` and its `AnyGroupLog`.
+    """Adapts a `LogStorage` to the engine's `AnyLogStore` and `AnyGroupLog` interfaces, by buffering writes.
 
-    Only `sync` and `reclaim` may be called on other threads than the owner's.
+    Only `sync` and `reclaim` may be called from other threads.
     """
 
     def __init__(self, storage: LogStorage) -> None:
-        """Load the log and check its newest entries. Closes the storage if that raises StorageFailure."""
+        """Load the log and verify its latest entries. Closes the storage if that raises StorageFailure."""
         self._storage = storage
         #: Held during a whole write, so that writes reach the storage in order. Taken before `_lock`.
         self._write_lock = threading.Lock()
-        #: Guards the tail and everything else that `sync` copies. Never held during a call of the storage.
+        #: Guards the tail and everything else that `sync` copies. Never held while calling the storage.
         self._lock = threading.Lock()
-        #: Why no more writes are accepted. A retry of a failed write might report success falsely.
+        #: Once set, all writes are rejected, because retrying a failed write might falsely report success.
         self._failure: StorageFailure | None = None
         self._is_closed = False
         self._changes_count = self._written_changes_count = self.appended_bytes = 0
@@ -97,10 +97,10 @@ class BufferedLog:
             self.boundary = stored.boundary
             self._stored_boundary = stored.boundary
             self._stored_bytes = stored.size_bytes
-            #: The entries that are not known to be in the storage, and the index at which they begin.
+            #: The entries that may not be in the storage yet, and the index at which they start.
             self._tail: list[Entry] = []
             self._tail_first = stored.last_index + 1
-            #: The entries below this index were not replaced since the last write began.
+            #: No entry below this index has been replaced since the last write started.
             self._unchanged_end = self._tail_first
             self.first_index = stored.boundary.index + 1
             self.last_index = stored.last_index
@@ -118,7 +118,7 @@ class BufferedLog:
         return self
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry or of the boundary, without reading the storage. Raises Compacted."""
+        """Return the term at `index`, which may be the last compacted entry. No I/O. Raises Compacted."""
         assert index <= self.last_index, f"term of entry {index} beyond the last one, {self.last_index}"
         if index >= self.first_index:
             return self._runs.term_at(index)
@@ -127,7 +127,7 @@ class BufferedLog:
         raise Compacted(self.first_index)
 
     def read(self, first: int, end: int, bytes_max: int) -> list[Entry]:
-        """Return the entries of [first, end), cut off at `bytes_max` payload bytes, but at least one.
+        """Return the entries in [first, end), up to `bytes_max` payload bytes but at least one entry.
 
         Raises Compacted, LogCorrupted and StorageFailure.
         """
@@ -145,14 +145,14 @@ class BufferedLog:
         return entries
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Buffer the hard state, if given, and `entries`, which replace all from the first one's index on."""
+        """Buffer the hard state, if given, and `entries`, replacing the log from `entries[0].index` on."""
         with self._changing():
             if entries:
                 first = entries[0].index
                 assert self.first_index <= first <= self.last_index + 1, f"entry {first} does not fit the log"
                 term = self.term_at(first - 1)
                 for index, entry in enumerate(entries, first):
-                    assert entry.index == index, f"entry {entry.index} at the place of entry {index}"
+                    assert entry.index == index, f"got entry {entry.index}, expected entry {index}"
                     assert entry.term >= term, f"entry {index} of term {entry.term} after term {term}"
                     term = entry.term
                 self._cut_from(first)
@@ -164,7 +164,7 @@ class BufferedLog:
                 self.hard_state = hard_state
 
     def compact(self, to_index: int) -> None:
-        """Drop the entries up to `to_index`, if any are left. Their effect must be durable in the state."""
+        """Drop any remaining entries up to `to_index`. They must be applied and flushed to the state."""
         if to_index < self.first_index:
             return
         with self._changing():
@@ -175,7 +175,7 @@ class BufferedLog:
                 self._runs.clear()
 
     def reset(self, boundary: EntryId) -> None:
-        """Drop all entries and begin after `boundary`, for a state that was installed and is durable."""
+        """Drop all entries and restart the log after `boundary`, once a snapshot is durably installed."""
         assert boundary.index >= self.boundary.index, f"reset to {boundary} below {self.boundary}"
         with self._changing():
             self._cut_from(boundary.index + 1)
@@ -184,7 +184,7 @@ class BufferedLog:
             self._runs.clear()
 
     def sync(self) -> None:
-        """Make all earlier changes durable. Blocks, also for a write that another thread has begun.
+        """Make all earlier changes durable. Blocks, and also waits for another thread's write in progress.
 
         Raises StorageFailure. After that, every sync and every change raises the same failure.
         """
@@ -192,10 +192,10 @@ class BufferedLog:
             self._write()
 
     def mark_synced(self) -> None:
-        """Do nothing: it is up to the storage to notice that it has lost a write."""
+        """Do nothing, because the storage backend is responsible for detecting lost writes."""
 
     def sync_mark(self) -> None:
-        """Do nothing, like `mark_synced`."""
+        """Do nothing, because this log has no sync marker to make durable."""
 
     def reclaim(self, _is_low: bool = False) -> None:
         """Delete dropped entries from the storage, even if nothing else is written. Raises StorageFailure."""
@@ -217,7 +217,7 @@ class BufferedLog:
                     self._write()
             finally:
                 self._is_closed = True
-                self._failure = self._failure or StorageFailure("writing the Raft log", "it is closed")
+                self._failure = self._failure or StorageFailure("writing the Raft log", "the log is closed")
                 with _storage_failures("closing the Raft log"):
                     self._storage.close()
 
@@ -276,22 +276,22 @@ class BufferedLog:
                 for index in range(first, stored_end):
                     entry = next(stored, None)
                     if entry is None or entry.index != index:
-                        raise LogCorrupted(index, "its row is missing")
-                    # A database's driver may return a memoryview, which compiled code would refuse.
+                        raise LogCorrupted(index, "row is missing")
+                    # A database driver may return a memoryview, which compiled code would reject.
                     yield Entry(entry.term, index, entry.kind, bytes(entry.payload))
         yield from buffered
 
     def _verify_newest(self) -> None:
-        """Read the newest entries. Check that none is missing and that terms never fall."""
+        """Check that none of the latest entries is missing, and that terms never decrease."""
         if self.last_index < self.boundary.index:
-            raise LogCorrupted(None, f"it ends at {self.last_index}, before it begins at {self.first_index}")
+            raise LogCorrupted(None, f"last index {self.last_index} is below first index {self.first_index}")
         end = self.last_index + 1
         term = self.boundary.term
         newest = self._entries(max(self.first_index, end - VERIFIED_ENTRIES_MAX), end)
         with _storage_failures("reading the Raft log"), closing(newest):
             for entry in newest:
                 if entry.term < term:
-                    raise LogCorrupted(entry.index, f"its term {entry.term} is below an earlier one, {term}")
+                    raise LogCorrupted(entry.index, f"term {entry.term} is below the preceding term {term}")
                 term = entry.term
 
 
@@ -302,7 +302,7 @@ def entry_bytes(entry: Entry) -> int:
 
 @contextmanager
 def _storage_failures(action: str) -> Iterator[None]:
-    """Raise every exception as a StorageFailure: each database has exceptions of its own."""
+    """Convert any exception to StorageFailure, because each database has its own exception types."""
     try:
         yield
     except StorageFailure:
@@ -312,18 +312,18 @@ def _storage_failures(action: str) -> Iterator[None]:
 
 
 class MemoryLog:
-    """A `LogStorage` in memory. It keeps its content after `close`, so that a replica can restart on it."""
+    """An in-memory `LogStorage`. Its content survives `close`, so that a replica can restart from it."""
 
     def __init__(self) -> None:
         self._stored = StoredLog()
         self._entries: dict[int, Entry] = {}
 
     def load(self) -> StoredLog:
-        """Return what the last write left, also if that was before a `close`."""
+        """Return the log metadata stored by the last write, even after `close`."""
         return self._stored
 
     def write(self, change: LogChange) -> int:
-        """Make the change, and return the bytes that the entries would take when encoded."""
+        """Apply the change, and return the encoded size of all stored entries in bytes."""
         size_bytes = self._stored.size_bytes
         end = self._stored.last_index + 1
         dropped = range(self._stored.boundary.index + 1, min(change.boundary.index + 1, end))
@@ -336,9 +336,9 @@ class MemoryLog:
         return size_bytes
 
     def read(self, first: int, end: int) -> Generator[Entry, None, None]:
-        """Yield the entries [first, end) in order. Raises KeyError at one that is missing."""
+        """Yield the entries [first, end) in order. Raises KeyError if an entry is missing."""
         for index in range(first, end):
             yield self._entries[index]
 
     def close(self) -> None:
-        """Do nothing: the content stays."""
+        """Do nothing, so that the log can be reopened."""

@@ -1,4 +1,4 @@
-"""What the engine uses of a Raft log. `LogStore` with `GroupLog` implements it, and so does `BufferedLog`."""
+"""The engine's interface to a Raft log, implemented by `LogStore` with `GroupLog`, and by `BufferedLog`."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from raftkv.raft.types import EntryId, HardState, LogReader
 
 
 class AnyGroupLog(LogReader, DurableLog, Protocol):
-    """The group's log and hard state. See `GroupLog` for the members."""
+    """A Raft group's log and hard state. `GroupLog` documents the attributes."""
 
     hard_state: HardState
     boundary: EntryId
     appended_bytes: int
 
     def compact(self, to_index: int) -> None:
-        """Drop the entries up to `to_index`, whose effect must be durable in the state (Raft §7).
+        """Drop the entries up to `to_index`, which must be applied and flushed to the state (Raft §7).
 
         Raises StorageFailure.
         """
 
 
 class AnyLogStore(Protocol):
-    """The open log database. See `LogStore` for the members."""
+    """The open database that holds a Raft log. See `LogStore` for details."""
 
     def log(self) -> AnyGroupLog:
         """Return the log, always the same object. Raises LogCorrupted, StorageFailure."""
@@ -32,16 +32,16 @@ class AnyLogStore(Protocol):
         """Make all earlier writes durable. Blocks; may run on a thread. Raises StorageFailure."""
 
     def mark_synced(self) -> None:
-        """Record how far the log was synced, so that a later start notices a loss. Raises StorageFailure."""
+        """Record how far the log is synced, so that startup can detect lost writes. Raises StorageFailure."""
 
     def sync_mark(self) -> None:
-        """Make the record of `mark_synced` durable. Blocks; may run on a thread. Raises StorageFailure."""
+        """Fsync the position saved by `mark_synced`. Blocks; may run on a thread. Raises StorageFailure."""
 
     def reclaim(self, is_low: bool = False, /) -> None:
-        """Give back the disk space of dropped entries. Blocks; may run on a thread. Raises StorageFailure."""
+        """Free the disk space of dropped entries. Blocks; may run on a thread. Raises StorageFailure."""
 
     def size_bytes(self) -> int:
-        """Return about how much space the log takes. Raises StorageFailure."""
+        """Return the approximate size of the log on disk. Raises StorageFailure."""
 
     def close(self) -> None:
         """Sync, unless a write has failed, and close the database. Raises StorageFailure."""

@@ -2,9 +2,9 @@
 
     key                 row
     0x00                crc32 4 | current_term 8 | voted_for 8
-    0x01 | index 8      crc32 4 | entry, as raft.codec has it
+    0x01 | index 8      crc32 4 | entry, encoded by raft.codec
     0x02                crc32 4 | term 8 | index 8 of the boundary, the last entry that was dropped
-    0x03                crc32 4 | count of operations 8; see `integrity`
+    0x03                crc32 4 | operation count 8; see `integrity`
 
 RocksDB has checksums for its blocks and its write-ahead log. The row's own checksum also covers the time that
 the row spends in memory.
@@ -35,38 +35,38 @@ def entry_key(index: int) -> bytes:
 
 
 def index_of(key: bytes) -> int:
-    """Return the log index in a key that `entry_key` made."""
+    """Return the log index encoded in an entry's key."""
     return int.from_bytes(key[1:], "big")
 
 
 def entry_row(entry: Entry) -> bytes:
-    """Encode an entry with its checksum, as `entry_of` reads it."""
+    """Encode an entry as a row with a checksum. The inverse of `entry_of`."""
     return _with_checksum(encode_entry(entry))
 
 
 def entry_of(index: int, key: bytes, row: bytes | None) -> Entry:
-    """Decode the row of the entry at `index`. Raises LogCorrupted, also if `row` is None."""
+    """Decode the row of the entry at `index`. Raises LogCorrupted if the row is invalid or None."""
     if row is None or index_of(key) != index:
-        raise LogCorrupted(index, "its row is missing")
+        raise LogCorrupted(index, "row is missing")
     body = _checked(row)
     if body is None:
-        raise LogCorrupted(index, "its row has a wrong checksum")
+        raise LogCorrupted(index, "row checksum mismatch")
     try:
         entry = decode_entry(body)
     except ProtocolError as error:
-        raise LogCorrupted(index, f"its row is invalid: {error}") from error
+        raise LogCorrupted(index, f"row is invalid: {error}") from error
     if entry.index != index:
-        raise LogCorrupted(index, f"its row contains entry {entry.index}")
+        raise LogCorrupted(index, f"row contains entry {entry.index}")
     return entry
 
 
 def hard_state_row(hard_state: HardState) -> bytes:
-    """Encode the term and the vote with their checksum, as `hard_state_of` reads them."""
+    """Encode the term and vote as a row with a checksum. The inverse of `hard_state_of`."""
     return _with_checksum(_PAIR.pack(hard_state.current_term, hard_state.voted_for))
 
 
 def hard_state_of(row: bytes | None) -> HardState:
-    """Decode the row of the hard state, None if nothing was ever written. Raises LogCorrupted."""
+    """Decode the hard state row. A missing row yields the initial hard state. Raises LogCorrupted."""
     return HardState() if row is None else HardState(*_pair_of(row, "current_term and voted_for"))
 
 
@@ -76,29 +76,29 @@ def boundary_row(boundary: EntryId) -> bytes:
 
 
 def boundary_of(row: bytes | None) -> EntryId:
-    """Decode the row of the boundary, None if no entry was ever dropped. Raises LogCorrupted."""
-    return EntryId(0, 0) if row is None else EntryId(*_pair_of(row, "the last entry that was dropped"))
+    """Decode the id of the last compacted entry. A missing row yields (0, 0). Raises LogCorrupted."""
+    return EntryId(0, 0) if row is None else EntryId(*_pair_of(row, "the last compacted entry"))
 
 
 def count_row(count: int) -> bytes:
-    """Encode a number of operations with its checksum."""
+    """Encode the log's operation count as a row with a checksum."""
     return _with_checksum(count.to_bytes(8, "big"))
 
 
 def count_of(row: bytes | None) -> int:
-    """Return the count in a row from `count_row`, or 0 if there is no row yet. Raises LogCorrupted."""
+    """Decode the log's operation count. A missing row yields 0. Raises LogCorrupted."""
     if row is None:
         return 0
     body = _checked(row)
     if body is None or len(body) != 8:
-        raise LogCorrupted(None, "the row that counts its writes is damaged")
+        raise LogCorrupted(None, "invalid row for the write count")
     return int.from_bytes(body, "big")
 
 
 def _pair_of(row: bytes, what: str) -> tuple[int, int]:
     body = _checked(row)
     if body is None or len(body) != _PAIR.size:
-        raise LogCorrupted(None, f"the row of {what} is damaged")
+        raise LogCorrupted(None, f"invalid row for {what}")
     first, second = _PAIR.unpack(body)
     return first, second
 
@@ -108,6 +108,6 @@ def _with_checksum(body: bytes) -> bytes:
 
 
 def _checked(row: bytes) -> memoryview | None:
-    """Return the content after the checksum, None if the checksum is wrong."""
+    """Return the row without its checksum, or None if the checksum does not match."""
     body = memoryview(row)[_CHECKSUM.size :]
     return body if row[: _CHECKSUM.size] == _CHECKSUM.pack(zlib.crc32(body)) else None

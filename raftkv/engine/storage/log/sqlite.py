@@ -1,12 +1,12 @@
 """Keeps the Raft log in an SQLite database. Every row has a checksum, since SQLite's pages have none.
 
-SQLite takes a damaged or missing write-ahead log for a crash, and silently goes back to an earlier commit. So
-the writes are counted, in the database and, after each commit, in the file `<path>-synced`. That file is not
-synced. It can lag after a loss of power, but it is ahead only if the database has lost a synced write.
-If it is missing, the write-ahead log may have gone with it.
+SQLite treats a corrupt or missing write-ahead log as a crash, and silently reverts to an earlier commit. To
+detect this, writes are counted in the database and, after each commit, in the file `<path>-synced`. That file
+is not fsynced. It can lag after a power loss, but is ahead only if the database lost a synced write.
+If it is missing, the write-ahead log may have been lost along with it.
 
 SQLite resolves symbolic links, which defeats `storage.handle`. It uses the resolved path only to open its
-files, and to delete the write-ahead log at the end. Both steps check that path first.
+files, and to delete the write-ahead log on close. Both steps check that path first.
 """
 
 from __future__ import annotations
@@ -36,38 +36,38 @@ from raftkv.engine.storage.log.rows import (
 )
 from raftkv.raft.types import Entry, EntryId, HardState
 
-#: SQLITE_ERROR stands for a missing table or column, since the statements are fixed.
+#: SQLITE_ERROR indicates a missing table or column, since the statements are fixed.
 _CORRUPTION_CODES = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 #: SQLite reports EIO during a statement as SQLITE_CORRUPT, so that code does not prove corruption.
 _READ_ERRORS = ("SQLITE_CORRUPT", "SQLITE_IOERR_CORRUPTFS", "SQLITE_IOERR_READ")
 
 
 class SqliteLog:
-    """A `LogStorage` in the file `path`, and in files beside it whose names begin with the same name."""
+    """A `LogStorage` backed by the SQLite database at `path`, with auxiliary files named `<path>-*`."""
 
     def __init__(self, path: Path, *, create: bool) -> None:
-        """Open the database. If it doesn't exist, make it if `create` is set.
+        """Open the database, creating it if it is missing and `create` is set.
 
-        Raises LogCorrupted if it is damaged or has lost synced writes, StorageFailure.
+        Raises LogCorrupted if it is corrupt or has lost synced writes, and StorageFailure on other errors.
         """
         self._path = path
         with self._failures("opening"), ExitStack() as stack:
             if create:
                 make_directory(path.parent)
             elif not file_exists(path) or not path.stat().st_size:
-                raise StorageFailure("opening the Raft log", f"there is no database at {path}")
+                raise StorageFailure("opening the Raft log", f"no database at {path}")
             elif not file_exists(Path(f"{path}-synced")):
-                raise LogCorrupted(None, f"{path}-synced, which says how far it was synced, is missing")
+                raise LogCorrupted(None, f"sync marker {path}-synced is missing")
             self._resolved = path.parent.resolve() / path.name
             if not create:
                 self._check_synced_writes()
             self._writer = stack.enter_context(closing(self._connect("rwc")))
             self._writer.execute("PRAGMA synchronous = FULL")
             self._writer.execute("PRAGMA fullfsync = ON")  # macOS
-            self._writer.execute("PRAGMA secure_delete = OFF")  # else dropped entries are written once more
+            self._writer.execute("PRAGMA secure_delete = OFF")  # avoids overwriting dropped entries
             if create and not self._writer.execute("SELECT 1 FROM sqlite_master").fetchall():
                 self._create()
-            # With a connection of their own, reads don't wait for the fsync of a write.
+            # Reads use a separate connection, so that they do not wait for a write's fsync.
             self._reader = stack.enter_context(closing(self._connect("ro")))
             self._mark = os.open(f"{path}-synced", os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
             stack.callback(os.close, self._mark)
@@ -84,12 +84,12 @@ class SqliteLog:
             self._opened = stack.pop_all()
 
     def load(self) -> StoredLog:
-        """Return what the last write left. Raises LogCorrupted, StorageFailure."""
+        """Return the log metadata stored by the last write. Raises LogCorrupted, StorageFailure."""
         with self._failures("reading"):
             return self._read_summary(self._reader)[1]
 
     def write(self, change: LogChange) -> int:
-        """Make the change in one durable transaction, and return the size of the database in bytes.
+        """Apply the change in one durable transaction, and return the database size in bytes.
 
         Raises LogCorrupted, StorageFailure.
         """
@@ -110,14 +110,14 @@ class SqliteLog:
             return _size_bytes(self._writer)
 
     def read(self, first: int, end: int) -> Generator[Entry, None, None]:
-        """Yield the entries of [first, end) that exist, in order. Raises LogCorrupted, StorageFailure."""
+        """Yield the stored entries in [first, end), in order. Raises LogCorrupted, StorageFailure."""
         query = "SELECT id, CAST(content AS BLOB) FROM entries WHERE id >= ? AND id < ? ORDER BY id"
         with self._failures("reading"), closing(self._reader.execute(query, (first, end))) as rows:
             for index, row in rows:
                 yield entry_of(index, entry_key(index), row)
 
     def close(self) -> None:
-        """Close the database and the file with the count of writes. Raises StorageFailure."""
+        """Close the database and the write count file. Raises StorageFailure."""
         with self._failures("closing"):
             if self._is_moved():
                 self._writer.close()  # the last connection deletes files, unless it is read-only
@@ -129,7 +129,7 @@ class SqliteLog:
 
     def _connect(self, mode: str) -> sqlite3.Connection:
         if self._is_moved():
-            raise StorageFailure("opening the Raft log", f"{self._resolved} is in another directory now")
+            raise StorageFailure("opening the Raft log", f"{self._resolved} now points to another directory")
         uri = f"{self._resolved.as_uri()}?mode={mode}"
         return sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
 
@@ -137,7 +137,7 @@ class SqliteLog:
         run = self._writer.execute
         run("PRAGMA auto_vacuum = FULL")
         if run("PRAGMA journal_mode = WAL").fetchall() != [("wal",)]:
-            raise StorageFailure("opening the Raft log", f"SQLite can't use its WAL mode at {self._path}")
+            raise StorageFailure("opening the Raft log", f"cannot enable SQLite's WAL mode at {self._path}")
         run("BEGIN IMMEDIATE")
         run("CREATE TABLE entries (id INTEGER PRIMARY KEY, content BLOB NOT NULL)")
         run("CREATE TABLE summary (content BLOB NOT NULL)")
@@ -147,7 +147,7 @@ class SqliteLog:
         run("COMMIT")
 
     def _read_summary(self, reader: sqlite3.Connection) -> tuple[int, StoredLog]:
-        """Return the number of writes, and what the last one left."""
+        """Return the write count and the log metadata from the summary table."""
 
         def decode(fields: dict[str, Any]) -> tuple[int, StoredLog]:
             hard_state = HardState(*fields["hard_state"])
@@ -160,12 +160,12 @@ class SqliteLog:
             [(row,)] = rows
             return decode_fields(row, decode)
         except ValueError as error:
-            raise LogCorrupted(None, f"the summary in {self._path} is damaged: {error}") from error
+            raise LogCorrupted(None, f"invalid summary in {self._path}: {error}") from error
 
     def _check_synced_writes(self) -> None:
-        """Raise LogCorrupted if any is missing. Read-only: a writer deletes the WAL when it closes."""
+        """Raise LogCorrupted if a synced write is lost. Read-only, as a writer deletes the WAL on close."""
         path = self._path
-        # SQLITE_CANTOPEN does not tell an I/O error from wrong permissions, so try the files first.
+        # SQLITE_CANTOPEN covers both I/O errors and wrong permissions, so try to open the files first.
         for file in (path, f"{path}-wal", f"{path}-shm"):
             with suppress(FileNotFoundError), reading(file):
                 os.close(os.open(file, os.O_RDONLY))
@@ -173,7 +173,7 @@ class SqliteLog:
             count, _ = self._read_summary(reader)
         try:
             synced = decode_fields(read_file(Path(f"{path}-synced")), lambda fields: int(fields["writes"]))
-        except ValueError:  # torn by a loss of power
+        except ValueError:  # torn by a power loss
             return
         if count < synced:
             raise LogCorrupted(None, f"{path} was synced up to write {synced}, but ends at {count}")

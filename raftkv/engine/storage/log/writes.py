@@ -1,4 +1,4 @@
-"""Writes and syncs the Raft log's database. After the first failure it refuses all further writes."""
+"""Writes and syncs the Raft log's database. After the first failure, all further writes are rejected."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftkv.engine.storage.rocks import is_data_lost
 class LogWrites:
     """Writes to the log's database until the first failure, and keeps the records that `integrity` checks.
 
-    A failed write or fsync leaves an unknown state on the disk, and a retry might report success falsely.
+    A failed write or fsync leaves the disk in an unknown state, and a retry might falsely report success.
     """
 
     def __init__(self, database: Rdict, path: Path) -> None:
@@ -26,11 +26,11 @@ class LogWrites:
         self._path = path
         self._synced_path = str(path / SYNCED_FILE)
         self._options = WriteOptions()
-        #: The first failure, of any thread.
+        #: The first failure on any thread.
         self.failure: StorageFailure | None = None
-        #: Number of operations in the database. Rises only after their batch was written.
+        #: Number of operations in the database. Increases only after their batch is written.
         self._written_count = count_of(database.get(COUNT_KEY))
-        #: How many of them a sync of this process has covered. Set by the thread that syncs.
+        #: The operation count covered by this process's last sync. Set by the syncing thread.
         self._synced_count = 0
         #: The count that was last written to SYNCED, and the last one that is durable there.
         self._marked_count = 0
@@ -48,7 +48,7 @@ class LogWrites:
         self._written_count = count
 
     def sync(self) -> None:
-        """Make everything durable that was written before the call. Blocks, but releases the GIL.
+        """Make all earlier writes durable. Blocks, but releases the GIL.
 
         Raises StorageFailure. After any failed sync or write, every call raises that first failure.
         """
@@ -61,7 +61,7 @@ class LogWrites:
         self._synced_count = count
 
     def mark_synced(self) -> None:
-        """Write to SYNCED how far the log was synced. Called at each tick. Raises StorageFailure."""
+        """Record in the SYNCED file how far the log is synced. Called on each tick. Raises StorageFailure."""
         self._raise_failure()
         count = self._synced_count
         if count <= self._marked_count:
@@ -77,7 +77,7 @@ class LogWrites:
         self._marked_count = count
 
     def sync_mark(self) -> None:
-        """Make SYNCED durable, if it has changed. Blocks, but releases the GIL. Raises StorageFailure."""
+        """Fsync the SYNCED file if it has changed. Blocks, but releases the GIL. Raises StorageFailure."""
         count = self._marked_count
         if count == self._durably_marked_count:
             return
@@ -90,12 +90,12 @@ class LogWrites:
         self._durably_marked_count = count
 
     def _open_synced_file(self) -> int:
-        """Return a new descriptor, so that the next mark restores the file if it was deleted."""
+        """Open the SYNCED file. The descriptor is not cached, so that a deleted file is recreated."""
         return os.open(self._synced_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
     @contextmanager
     def recording_corruption(self, action: str) -> Iterator[None]:
-        """Like `log_failures`. After LogCorrupted the log refuses all writes."""
+        """Convert errors in the block like `log_failures`, and reject all later writes after LogCorrupted."""
         try:
             with log_failures(action):
                 yield
@@ -108,10 +108,10 @@ class LogWrites:
             raise self.failure
 
     def _failed(self, action: str, error: Exception) -> StorageFailure:
-        """Return the first failure, which is this one if there was none before."""
+        """Record `error` unless an earlier failure is recorded, and return the recorded failure."""
         failure = failure_of(action, error)
-        assert isinstance(failure, StorageFailure), f"{action}: a write stalled, although stalled writes wait"
-        if is_data_lost(failure):  # RocksDB reports here what a compaction has found
+        assert isinstance(failure, StorageFailure), f"{action}: a stalled write failed instead of blocking"
+        if is_data_lost(failure):  # RocksDB reports corruption found by a compaction here
             failure = LogCorrupted(None, str(error))
         self.failure = self.failure or failure
         return self.failure
@@ -119,7 +119,7 @@ class LogWrites:
 
 @contextmanager
 def log_failures(action: str) -> Iterator[None]:
-    """Translate exceptions as `disk_failures` does, but to LogCorrupted if files are damaged or missing."""
+    """Convert disk errors in the block to StorageFailure, or to LogCorrupted for corrupt or missing files."""
     try:
         with disk_failures(action):
             yield

@@ -1,8 +1,8 @@
-"""Remembers across restarts that files can't be trusted, in marker files that give the reason.
+"""Records suspected or confirmed corruption in marker files, which hold the reason and survive restarts.
 
-    SUSPECT     A read has failed. The files are used again once they are verified (`health.verification`).
-    VERIFIED    The former SUSPECT, for a minute after that. Another failure in that time is a relapse.
-    DAMAGED     The files can't show what is wrong: the digest differs, or the state was dropped.
+    SUSPECT     A read failed. The files are used again once they are verified (`health.verification`).
+    VERIFIED    Replaces SUSPECT for a minute after verification, to detect a recurring failure.
+    CORRUPT     A problem that verification cannot detect: the digest differs, or the state was dropped.
 
 A state's markers are inside its directory, so the atomic step that installs a snapshot also removes them.
 The log's markers are in the data directory, because a library can store its log elsewhere.
@@ -49,24 +49,24 @@ def read_corruption(state_path: Path) -> str:
 
 
 def mark_verified(path: Path) -> None:
-    """Clear the marker SUSPECT. If a crash undoes that, the files are verified again."""
+    """Rename the SUSPECT marker to VERIFIED. If a crash undoes this, the files are verified again."""
     with disk_failures(f"removing {path / SUSPECT_FILE}"):
         (path / SUSPECT_FILE).replace(path / VERIFIED_FILE)
     log.info("the files in %s are readable and intact", real_paths(path), extra={"event": "verified"})
 
 
 class CorruptionRecorder:
-    """Sees every failure of one state, and marks the state if data may be lost. Thread-safe."""
+    """Inspects all errors of one state store, and writes a marker if data may be lost. Thread-safe."""
 
     def __init__(self, state_path: Path) -> None:
         self._state_path = state_path
         self._lock = threading.Lock()
-        #: The first damage that was found. The next tick raises it, because a thread may only have logged it.
+        #: The first corruption found. The next tick raises it, because a thread may only have logged it.
         self.found: StateCorrupted | None = None
 
     def mark(self, reason: str, name: str = CORRUPT_FILE) -> StateCorrupted:
         """Durably write the marker `name`, and return the exception to raise. Raises StorageFailure."""
-        with self._lock, disk_failures(f"recording damage ({reason})"):
+        with self._lock, disk_failures(f"recording corruption ({reason})"):
             if self.found is None or name == CORRUPT_FILE:
                 make_directory(self._state_path)
                 write_mark(self._state_path / name, reason)
@@ -74,13 +74,13 @@ class CorruptionRecorder:
             return self.found
 
     def on_error(self, action: str, error: Exception) -> Exception:
-        """Return the exception to raise for an error: StateCorrupted, or else what `failure_of` returns."""
+        """Return the exception to raise. On data loss, mark the state and return StateCorrupted."""
         failure = error if isinstance(error, StorageFailure) else failure_of(action, error)
         return self.mark(str(failure), SUSPECT_FILE) if is_data_lost(failure) else failure
 
     @contextmanager
     def watching(self, action: str) -> Iterator[None]:
-        """Raise the exceptions of the block as `on_error` translates them."""
+        """Convert errors in the block to storage exceptions, and mark the state if data may be lost."""
         try:
             yield
         except Exception as error:

@@ -3,12 +3,12 @@
     incoming/<snapshot id>/manifest       see `manifest`
                            files/...      a file that is shorter than the manifest says is incomplete
 
-Each file is written from its beginning to its end, so its size tells how much was received. All methods block
-on the disk: call them on a thread, one at a time.
+Each file is written sequentially, so its size shows how much was received. All methods block on disk I/O:
+call them on a thread, one at a time.
 
 Invariants:
-* A table that is linked from another directory is never written to. It has its full size already, and a
-  damaged one is unlinked.
+* An SST file that is hard-linked from another directory is never written to. It is already complete, and is
+  unlinked if it turns out to be corrupt.
 * All files are written inside the snapshot's own directory, whatever the manifest or file names say.
 """
 
@@ -40,15 +40,15 @@ from raftkv.raft.types import ProtocolError
 
 _MANIFEST_FILE = "manifest"
 _FILES_DIRECTORY = "files"
-#: Free space to leave on the disk for other programs, and for a node, which stops if it can't write.
+#: Free space to leave for other programs and for the node itself, which stops if a write fails.
 _RESERVED_BYTES = 256 << 20
-#: If the complete files were damaged so many times, those of the sender must be damaged.
+#: After this many failed verifications, the sender's own files must be corrupt.
 _CORRUPTIONS_MAX = 3
 
 
 @dataclass(frozen=True, slots=True)
 class FileRange:
-    """The bytes [offset, offset + length) of a file of a snapshot."""
+    """The byte range [offset, offset + length) of a snapshot file."""
 
     name: str
     offset: int
@@ -56,7 +56,7 @@ class FileRange:
 
 
 class IncomingSnapshot:
-    """The files of one snapshot while they are received: write what is `missing`, then call `finish`."""
+    """A snapshot that is being received. `write` the ranges that `missing` returns, then call `finish`."""
 
     def __init__(
         self,
@@ -66,12 +66,12 @@ class IncomingSnapshot:
         have: Sequence[Path] = (),
         reserved_bytes: int = _RESERVED_BYTES,
     ) -> None:
-        """Begin below `incoming_path`, or resume an earlier attempt.
+        """Start receiving into a subdirectory of `incoming_path`, or resume an earlier attempt.
 
-        Tables that exist in the directories `have`, or were received for other snapshots, are linked and need
-        not be sent. Finding them reads every table that has the right size. The directories of other
-        snapshots are then removed. Raises NoSpaceForSnapshot if the disk can't hold the missing bytes and
-        `reserved_bytes`, StorageFailure.
+        SST files that exist in the `have` directories, or were received for other snapshots, are hard-linked
+        instead of transferred. Finding them reads every file of matching size. Other incoming snapshots are
+        then removed. Raises NoSpaceForSnapshot if the disk cannot hold the missing bytes plus
+        `reserved_bytes`, and StorageFailure.
         """
         self.manifest = manifest
         self.path = incoming_path / manifest.snapshot_id.hex()
@@ -86,7 +86,7 @@ class IncomingSnapshot:
         self._files = {file.name: file for file in manifest.files}
         #: Names of the files whose digest was checked.
         self._verified: set[str] = set()
-        #: How often `finish` found damaged files.
+        #: How many times `finish` found corrupt files.
         self._corruptions = 0
         with disk_failures(self._action):
             self.files_path.mkdir(parents=True, exist_ok=True)
@@ -106,11 +106,11 @@ class IncomingSnapshot:
 
     @property
     def missing_bytes(self) -> int:
-        """The number of bytes that must still be received, of all files together."""
+        """The total number of bytes still to be received."""
         return self.manifest.size_bytes - sum(self._sizes.values())
 
     def missing(self) -> list[FileRange]:
-        """Return the missing end of each incomplete file, in the manifest's order."""
+        """Return the missing tail of each incomplete file, in manifest order."""
         return [
             FileRange(file.name, self._sizes[file.name], file.size_bytes - self._sizes[file.name])
             for file in self.manifest.files
@@ -118,7 +118,7 @@ class IncomingSnapshot:
         ]
 
     def missing_chunks(self, bytes_max: int) -> Iterator[FileRange]:
-        """Return what is missing now, cut into chunks to download and write in this order."""
+        """Split the missing ranges into chunks of at most `bytes_max`, to download and write in order."""
         return (
             FileRange(part.name, offset, min(bytes_max, part.offset + part.length - offset))
             for part in self.missing()
@@ -128,8 +128,8 @@ class IncomingSnapshot:
     def write(self, name: str, offset: int, data: bytes) -> bool:
         """Append bytes to a file. Return False, and write nothing, if `offset` is not its current end.
 
-        Several files may be written in turns. Raises ProtocolError if the snapshot has no such bytes,
-        StorageFailure.
+        Writes to different files may be interleaved. Raises ProtocolError if the range is not part of the
+        snapshot, and StorageFailure.
         """
         file = self._files.get(name)
         if file is None or offset < 0 or not data or offset + len(data) > file.size_bytes:
@@ -140,17 +140,17 @@ class IncomingSnapshot:
             target.write(data)
             self._sizes[name] += len(data)
             if self._sizes[name] == file.size_bytes:
-                # Sync each complete file at once. A single sync of gigabytes would block other disk work.
+                # Sync each file as it completes. A single sync of gigabytes would block other disk I/O.
                 target.flush()
                 os.fsync(target.fileno())
         return True
 
     def finish(self) -> list[str]:
-        """Verify all files and make them durable. Return the names of damaged files.
+        """Verify all files and make them durable. Return the names of corrupt files.
 
-        Nothing may be missing. Damaged files are deleted, so they are missing again. Raises SnapshotRefused
-        if files arrive damaged again and again, if they were damaged at the sender, or if the rows hold
-        another state than the manifest says; StorageFailure.
+        All bytes must have been received. Corrupt files are deleted and become missing again. Raises
+        SnapshotRefused if files repeatedly arrive corrupt, if they are corrupt on the sender, or if the rows
+        do not match the manifest. Raises StorageFailure on disk errors.
         """
         assert self.missing_bytes == 0, f"{self.missing_bytes} bytes are missing"
         with disk_failures(self._action):
@@ -159,7 +159,7 @@ class IncomingSnapshot:
                 self._corruptions += 1
                 if self._corruptions == _CORRUPTIONS_MAX:
                     raise SnapshotCorrupted(
-                        f"files arrived damaged {_CORRUPTIONS_MAX} times: {', '.join(corrupt)}"
+                        f"files failed verification {_CORRUPTIONS_MAX} times: {', '.join(corrupt)}"
                     )
                 return corrupt
             for directory in (self.files_path, self.path, self._incoming_path, self._incoming_path.parent):
@@ -167,7 +167,7 @@ class IncomingSnapshot:
         try:
             self._check_state()
         except SnapshotRefused:
-            self.discard()  # the files are as they were sent, so a later attempt must not find them
+            self.discard()  # the files match their digests, so a later attempt would reuse them
             raise
         self.is_finished = True
         return []
@@ -189,7 +189,7 @@ class IncomingSnapshot:
         return 0
 
     def _link_tables(self, directory: Path) -> None:
-        """Link the tables in `directory` that the snapshot needs.
+        """Hard-link the SST files in `directory` that the snapshot needs.
 
         The directory may be in use, so files may vanish. A file that can't be read or linked is skipped: the
         peer will send it.
@@ -205,7 +205,7 @@ class IncomingSnapshot:
                 for file in files or ():
                     if file.digest == digest:
                         target = self.files_path / file.name
-                        target.unlink(missing_ok=True)  # its beginning may have been received
+                        target.unlink(missing_ok=True)  # it may have been partly received
                         self._sizes[file.name] = 0
                         os.link(path, target)
                         self._sizes[file.name] = file.size_bytes
@@ -214,7 +214,7 @@ class IncomingSnapshot:
                 continue
 
     def _verify(self, file: SnapshotFile) -> bool:
-        """Make a file durable. True if its digest is right, else the file is deleted."""
+        """Fsync a file and return True if its digest matches. Otherwise delete it and return False."""
         path = self.files_path / file.name
         is_intact = False
         with suppress(ReadFailed), reading(path):  # an unreadable file is received again
@@ -229,9 +229,9 @@ class IncomingSnapshot:
         return True
 
     def _check_state(self) -> None:
-        """Verify all blocks, and check that the rows hold the state that the manifest names."""
+        """Verify all block checksums, and check that the stored applied state matches the manifest."""
         try:
-            # What a killed process leaves in `incoming/` is removed by the next attempt or start.
+            # If the process is killed, the next attempt or startup cleans up `incoming/`.
             verify_tables(self.files_path, scratch=self._incoming_path)
             with opened_to_read(
                 self.files_path, state_options(1 << 20), what="the state", scratch=self._incoming_path
@@ -245,15 +245,15 @@ class IncomingSnapshot:
         found = (applied.index, applied.term, applied.log_time_ms, applied.membership)
         if found != (manifest.index, manifest.term, manifest.log_time_ms, manifest.membership):
             raise SnapshotRefused(
-                f"its manifest names entry {manifest.index} of term {manifest.term}, but it holds the state"
-                f" after entry {applied.index} of term {applied.term}"
+                f"the manifest specifies entry {manifest.index} of term {manifest.term}, but the data is"
+                f" at entry {applied.index} of term {applied.term}"
             )
 
 
 def manifest_in(path: Path) -> Manifest | None:
     """Return the manifest of a snapshot in `incoming/`. Raises OSError.
 
-    Return None if it is missing, damaged, or that of another snapshot.
+    Return None if it is missing or corrupt, or belongs to another snapshot.
     """
     try:
         manifest = Manifest.decode(read_file(path / _MANIFEST_FILE))

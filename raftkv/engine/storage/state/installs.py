@@ -1,13 +1,13 @@
-"""Replaces a node's state by a received snapshot, and cleans up after an install that a crash interrupted.
+"""Replaces a node's state with a received snapshot, and cleans up if a crash interrupted the install.
 
 The steps, and the effect of a crash after each:
 
     1. move the snapshot's files/ to state-<next>/, sync      the old state is current: `clean_up` moves back
-    2. name state-<next>/ in STATE, sync                      the new state is current
+    2. point STATE to state-<next>/, sync                     the new state is current
     3. delete the snapshot's directory, then the old state    `clean_up` finishes the deletion
 
 STATE is a JSON file with the directory's name, the term and index of the snapshot that was installed, and a
-checksum. Without STATE the state is in `state/`, where every node begins. `recovery` then adjusts the log.
+checksum. Without STATE, the state is in the initial directory `state/`. `recovery` then adjusts the log.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ FIRST_STATE = "state"
 POINTER_FILE = "STATE"
 INCOMING = "incoming"
 SNAPSHOTS = "snapshots"
-#: The empty state on which a node runs while its own is damaged. The prefix makes each start remove it.
+#: The empty state that a node runs on while its own is corrupt. Startup removes names with this prefix.
 PLACEHOLDER = f"{VIEW_PREFIX}placeholder"
 _INSTALLED = re.compile(r"state-([1-9][0-9]{0,17})", re.ASCII)
 
@@ -46,11 +46,11 @@ class StatePointer:
     """The content of STATE: which directory holds the current state."""
 
     directory: str = FIRST_STATE
-    #: The last entry of the snapshot that was installed, None if none was.
+    #: The last entry of the installed snapshot, or None if no snapshot was installed.
     installed: EntryId | None = None
 
     def next_directory(self) -> str:
-        """Return the name of the directory that the next installed snapshot gets."""
+        """Return the directory name for the next installed snapshot."""
         return f"{FIRST_STATE}-{state_number(self.directory) + 1}"
 
 
@@ -63,22 +63,22 @@ def state_number(name: str) -> int:
 
 
 def read_pointer(data_dir: Path) -> StatePointer:
-    """Read STATE in a data directory. Raises OSError, and DataDirRefused if it is damaged."""
+    """Read a data directory's STATE file. Raises OSError, and DataDirRefused if it is corrupt."""
     file = data_dir / POINTER_FILE
     try:
         return decode_fields(read_file(file), _pointer_of) if file_exists(file) else StatePointer()
     except ValueError as error:
-        raise DataDirRefused(data_dir, f"its STATE file is damaged: {error}", is_data_loss=True) from error
+        raise DataDirRefused(data_dir, f"STATE file is corrupt: {error}", is_data_loss=True) from error
 
 
 def _pointer_of(fields: dict[str, Any]) -> StatePointer:
     if _INSTALLED.fullmatch(fields["directory"]) is None:
-        raise ValueError("it names no state directory")
+        raise ValueError("invalid state directory name")
     return StatePointer(fields["directory"], EntryId(fields["term"], fields["index"]))
 
 
 def save_pointer(data_dir: Path, pointer: StatePointer) -> None:
-    """Replace STATE durably. Raises OSError; the old or the new pointer is then on disk."""
+    """Replace the STATE file durably and atomically. Raises OSError."""
     assert pointer.installed is not None, "the first state needs no pointer"
     fields = {"directory": pointer.directory, **asdict(pointer.installed)}
     replace_file(data_dir / POINTER_FILE, encode_fields(fields))
@@ -97,16 +97,16 @@ def install(data_dir: Path, pointer: StatePointer, incoming: IncomingSnapshot) -
 
 
 def remove_old_states(data_dir: Path, pointer: StatePointer) -> None:
-    """Delete the states that came before the current one. They must be closed. Raises OSError."""
+    """Delete the state directories older than the current one. They must be closed. Raises OSError."""
     for name in os.listdir(data_dir):
         if name == PLACEHOLDER or 0 <= state_number(name) < state_number(pointer.directory):
             remove_tree(data_dir / name)
 
 
 def unfinished_install(data_dir: Path, pointer: StatePointer) -> Path | None:
-    """Return the received snapshot whose files an interrupted install moved to the next state, or None.
+    """Return the `incoming/` directory of the snapshot whose install was interrupted after step 1, or None.
 
-    Raises OSError. Raises DataDirRefused if there is another newer state: STATE is missing or too old.
+    Raises OSError, and DataDirRefused if any other newer state exists, which means STATE is missing or stale.
     """
     newer = [name for name in os.listdir(data_dir) if state_number(name) > state_number(pointer.directory)]
     if not newer:
@@ -115,17 +115,18 @@ def unfinished_install(data_dir: Path, pointer: StatePointer) -> Path | None:
     if newer != [pointer.next_directory()] or len(emptied) != 1:
         raise DataDirRefused(
             data_dir,
-            f"it contains {max(newer, key=state_number)}/, which is newer than {pointer.directory}/, but no"
-            f" STATE file that names it; put that file back",
+            f"contains {max(newer, key=state_number)}/, which is newer than {pointer.directory}/, but no"
+            " STATE file that points to it; restore that file",
             is_data_loss=True,
         )
     return emptied[0]
 
 
 def clean_up(data_dir: Path, pointer: StatePointer) -> None:
-    """Remove what an earlier process left. Raises OSError. Raises DataDirRefused before any change.
+    """Roll back an interrupted install, and remove the temporary files and old states of an earlier process.
 
-    Snapshots that were received in part are kept, so that the transfer can resume.
+    Partly received snapshots are kept so that the transfer can resume. Raises OSError, and DataDirRefused
+    before changing anything.
     """
     emptied = unfinished_install(data_dir, pointer)
     if emptied is not None:

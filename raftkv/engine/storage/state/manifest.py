@@ -13,9 +13,9 @@ It is sent to followers and stored on disk in this format:
     | 1      | length          | 8          | 16     |
     +--------+-----------------+------------+--------+
 
-Invariant: the files are those of one database, sorted by name. Every name is one that RocksDB gives to a
-file, so it can't lead out of the directory that it is joined to. A peer may send anything: `decode` returns a
-Manifest that keeps this invariant, or raises ProtocolError.
+Invariant: the files make up one database and are sorted by name. Only RocksDB file names are allowed, which
+rules out path traversal. Peer input is untrusted: `decode` returns a Manifest that satisfies this invariant,
+or raises ProtocolError.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from typing import Any
 from raftkv.raft.types import EntryId, ProtocolError
 
 DIGEST_BYTES = 16
-#: Enough for four terabytes, since a table usually has 64 MB.
+#: Enough for 4 TB, since an SST file is usually 64 MB.
 FILES_MAX = 65_536
 FILE_BYTES_MAX = 1 << 40
 #: CURRENT contains only one name. The MANIFEST file has a few hundred bytes for each table.
@@ -52,7 +52,7 @@ _FILE_TAIL = struct.Struct(f">Q{DIGEST_BYTES}s")
 
 @dataclass(frozen=True, slots=True)
 class SnapshotFile:
-    """One file of a snapshot. `name` is the one that RocksDB gave it, without a directory."""
+    """One file of a snapshot. `name` is its RocksDB file name, without a directory."""
 
     name: str
     size_bytes: int
@@ -61,7 +61,7 @@ class SnapshotFile:
 
     @property
     def is_table(self) -> bool:
-        """True for a table of rows. Tables never change, so directories can share them by hard links."""
+        """True for an SST file. These are immutable, so directories can share them through hard links."""
         return self.name.endswith(".sst")
 
 
@@ -83,12 +83,12 @@ class Manifest:
 
     @property
     def size_bytes(self) -> int:
-        """The size of all files together."""
+        """The total size of all files."""
         return sum(file.size_bytes for file in self.files)
 
     @cached_property
     def snapshot_id(self) -> bytes:
-        """Digest of the whole manifest, `DIGEST_BYTES` long. Only equal snapshots have the same one."""
+        """The digest of the whole manifest, `DIGEST_BYTES` long, which uniquely identifies the snapshot."""
         return hashlib.blake2b(_body_of(self), digest_size=DIGEST_BYTES).digest()
 
     def encode(self) -> bytes:
@@ -98,22 +98,22 @@ class Manifest:
 
     @classmethod
     def decode(cls, content: bytes) -> Manifest:
-        """Decode what `encode` returned. Raises ProtocolError for anything else."""
+        """Decode and validate an encoded manifest. Raises ProtocolError if it is invalid."""
         if len(content) > MANIFEST_BYTES_MAX:
-            raise ProtocolError(f"snapshot manifest of {len(content)} bytes")
+            raise ProtocolError(f"snapshot manifest is too large: {len(content)} bytes")
         body = content[_CHECKSUM.size :]
         if content[: _CHECKSUM.size] != _CHECKSUM.pack(zlib.crc32(body)):
-            raise ProtocolError("snapshot manifest with a wrong checksum")
+            raise ProtocolError("snapshot manifest checksum mismatch")
         try:
             manifest = _manifest_of(body)
         except (struct.error, IndexError, UnicodeDecodeError) as error:
-            raise ProtocolError(f"truncated or damaged snapshot manifest: {error}") from error
+            raise ProtocolError(f"truncated or corrupt snapshot manifest: {error}") from error
         _check(manifest)
         return manifest
 
 
 def is_snapshot_file(name: str) -> bool:
-    """True if a snapshot includes files of this name: tables, and the files that list them."""
+    """True if a file with this name belongs in a snapshot: an SST file, MANIFEST or CURRENT."""
     return _NAME.fullmatch(name) is not None
 
 
@@ -130,13 +130,13 @@ def _body_of(manifest: Manifest) -> bytes:
 def _manifest_of(body: bytes) -> Manifest:
     version, index, term, log_time_ms, membership_bytes = _HEAD.unpack_from(body)
     if version != _VERSION:
-        raise ProtocolError(f"snapshot manifest of version {version}, expected {_VERSION}")
+        raise ProtocolError(f"unsupported snapshot manifest version {version}, expected {_VERSION}")
     pos = _HEAD.size + membership_bytes
     membership = body[_HEAD.size : pos]
     (count,) = _COUNT.unpack_from(body, pos)
     pos += _COUNT.size
     if count > FILES_MAX:
-        raise ProtocolError(f"snapshot manifest with {count} files")
+        raise ProtocolError(f"snapshot manifest is too large: {count} files")
     files = []
     for _ in range(count):
         name_end = pos + 1 + body[pos]
@@ -150,22 +150,22 @@ def _manifest_of(body: bytes) -> Manifest:
 
 
 def _check(manifest: Manifest) -> None:
-    """Raise ProtocolError if no node of ours can have made this manifest."""
+    """Raise ProtocolError if the manifest's position, membership size or file list is invalid."""
     if manifest.index == 0 or manifest.term == 0:
-        raise ProtocolError(f"snapshot at entry {manifest.index} of term {manifest.term}")
+        raise ProtocolError(f"invalid snapshot at entry {manifest.index} of term {manifest.term}")
     if len(manifest.membership) > _MEMBERSHIP_BYTES_MAX:
-        raise ProtocolError(f"snapshot with a membership of {len(manifest.membership)} bytes")
+        raise ProtocolError(f"snapshot membership is too large: {len(manifest.membership)} bytes")
     names = [file.name for file in manifest.files]
     for file in manifest.files:
         if not is_snapshot_file(file.name):
-            raise ProtocolError(f"snapshot with a file named {file.name!r}")
+            raise ProtocolError(f"invalid snapshot file name {file.name!r}")
         bytes_max = _CURRENT_BYTES_MAX if file.name == _CURRENT else FILE_BYTES_MAX
         if not 0 < file.size_bytes <= bytes_max:
-            raise ProtocolError(f"snapshot with {file.size_bytes} bytes in {file.name}")
+            raise ProtocolError(f"invalid snapshot file size: {file.size_bytes} bytes in {file.name}")
     if names != sorted(set(names)):
-        raise ProtocolError("snapshot whose files are not in order")
+        raise ProtocolError("snapshot files are not in order")
     if _CURRENT not in names or sum(name.startswith("MANIFEST-") for name in names) != 1:
-        raise ProtocolError("snapshot without exactly one CURRENT and one MANIFEST")
+        raise ProtocolError("snapshot must have exactly one CURRENT and one MANIFEST")
 
 
 def digest_of(path: Path) -> bytes:

@@ -1,8 +1,8 @@
-"""Checks at start that the log and the state fit together, and finishes an interrupted install of a snapshot.
+"""Checks at startup that the log and the state are consistent, and finishes an interrupted snapshot install.
 
-An install makes the state durable first, and then resets the log to begin after it. A crash in between leaves
-a log that ends before the installed state, or has other entries there. Only the reset is missing then. Every
-other disagreement is damage.
+An install first makes the state durable, then resets the log to start after it. A crash in between leaves a
+log that ends before the installed state or conflicts with it, in which case only the reset is missing. Any
+other inconsistency is corruption.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from raftkv.raft.types import EntryId, HardState
 
 
 class RecoverableLog(Protocol):
-    """The part of `GroupLog` that this module uses. `LogSummary` has it too, without a database."""
+    """The log interface that recovery needs. Implemented by `GroupLog` and, offline, by `LogSummary`."""
 
     hard_state: HardState
     boundary: EntryId
 
     @property
     def last_index(self) -> int:
-        """The index of the newest entry; the boundary's if the log is empty."""
+        """The index of the last entry, or `boundary.index` if the log is empty."""
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry or of the boundary."""
+        """Return the term at `index`, which may be the last compacted entry."""
 
     def reset(self, boundary: EntryId) -> None:
-        """Drop all entries and begin after `boundary`. The hard state stays."""
+        """Drop all entries and restart the log after `boundary`. The hard state is kept."""
 
 
 def recover_log(group_log: RecoverableLog, applied: AppliedState, installed: EntryId | None) -> None:
     """Reset the log if an install was interrupted; `installed` is the last entry of the installed snapshot.
 
-    The reset is not synced: after another crash it is done again. Raises StorageFailure. Raises LogCorrupted
-    if the log can't continue after the last applied entry. That entry was synced before it was applied.
+    The reset is not synced, since it is repeated after another crash. Raises StorageFailure. Raises
+    LogCorrupted if the log does not reach the last applied entry, which was synced before it was applied.
     """
     if installed and needs_reset(group_log, installed):
         _finish_install(group_log, applied, installed)
@@ -56,13 +56,13 @@ def needs_reset(group_log: RecoverableLog, installed: EntryId) -> bool:
 def durable_index_of(boundary: EntryId, installed: EntryId | None) -> int:
     """Return the index that a state must have reached, given the log's boundary and the installed snapshot.
 
-    RocksDB opens an older state without an error if its list of tables has lost its end.
+    This needs checking because RocksDB silently opens an older state if its MANIFEST is truncated.
     """
     return max(boundary.index, installed.index if installed else 0)
 
 
 def _holds(group_log: RecoverableLog, entry_id: EntryId) -> bool:
-    """True if this is an entry of the log or its boundary, so that the log can continue after it."""
+    """True if the entry is in the log or is the last compacted one, so the log can continue after it."""
     is_there = group_log.boundary.index <= entry_id.index <= group_log.last_index
     return is_there and group_log.term_at(entry_id.index) == entry_id.term
 
@@ -79,7 +79,7 @@ def _finish_install(group_log: RecoverableLog, applied: AppliedState, installed:
         raise LogCorrupted(
             installed.index,
             f"a snapshot up to entry {installed.index} of term {installed.term} was installed, but the log"
-            f" begins after entry {group_log.boundary.index} of term {group_log.boundary.term}, and the"
+            f" starts after entry {group_log.boundary.index} of term {group_log.boundary.term}, and the"
             f" current term is {group_log.hard_state.current_term}",
         )
     group_log.reset(installed)

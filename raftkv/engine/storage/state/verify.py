@@ -1,15 +1,15 @@
-"""Verifies RocksDB's checksums of all blocks in table files.
+"""Verifies the RocksDB checksums of all blocks in SST files (tables).
 
 The digests of a snapshot only prove that a copy equals its source. These checksums were computed when the
-table was written, so they also reveal damage that the source had already.
+table was written, so they also reveal corruption that was already present in the source.
 
 rocksdict does not offer RocksDB's `VerifyChecksum`. A scan of the database is no substitute: it holds the
 GIL, reads no filters, and skips the blocks of deleted ranges, which a later compaction does read. RocksDB's
-repair tool reads every block of each table, without the GIL, and sets a table aside if that fails. So this
+repair tool reads every block of each table, without the GIL, and sets a table aside if that fails, so this
 module runs the tool on a temporary directory that has only a link to the table. The table is never changed.
 
-RocksDB never reports damage in one small block, the index of a table's filters. It sees the wrong checksum
-and works without the filters, so no row is affected.
+RocksDB never reports corruption in one small block, a table's filter index. On a checksum mismatch there, it
+continues without the filters, so no row is affected.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ _REASON: Final = re.compile(r"Table #\d+: ignoring (.*)")
 
 
 def verify_table(path: Path, *, scratch: Path | None) -> None:
-    """Read all blocks of a table file. Waits for the disk, but releases the GIL.
+    """Verify the checksums of all blocks in an SST file. Blocks, but releases the GIL.
 
-    `scratch` is as for `opened_to_read`. Raises StorageFailure, and `is_data_lost` tells whether the table
-    is at fault.
+    A temporary directory is created in `scratch`. Raises StorageFailure; use `is_data_lost` to check whether
+    the file itself is at fault.
     """
     action = f"verifying {path.name}"
     options = Options(raw_mode=True)
@@ -47,11 +47,11 @@ def verify_table(path: Path, *, scratch: Path | None) -> None:
         reason = _REASON.search(read_file(Path(view, "LOG")).decode(errors="replace"))
         if reason is not None:
             raise StorageFailure(action, reason[1].replace(f"{view}/", ""))
-        if not link.is_symlink():  # a full disk may have cut the diagnostic log short
-            raise StorageFailure(action, "RocksDB can't read it, and gives no reason")
+        if not link.is_symlink():  # a full disk may have truncated the diagnostic log
+            raise StorageFailure(action, "RocksDB cannot read the file (no reason given)")
 
 
 def verify_tables(directory: Path, *, scratch: Path) -> None:
-    """Call `verify_table` for each table of a closed database."""
+    """Verify the block checksums of all SST files in a closed database. Raises StorageFailure."""
     for path in sorted(directory.glob("*.sst")):
         verify_table(path, scratch=scratch)

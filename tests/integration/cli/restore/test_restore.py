@@ -279,7 +279,7 @@ def test_directory_that_holds_anything_is_left_alone(restore_point: RestorePoint
     held = tmp_path / "held"
     held.mkdir()
     (held / "notes").write_text("mine")
-    with pytest.raises(DataDirRefused, match="it contains 'notes'"):
+    with pytest.raises(DataDirRefused, match="contains 'notes'"):
         restore(restore_point, held)
     assert [path.name for path in held.iterdir()] == ["notes"]
     restore(restore_point, tmp_path / "node")

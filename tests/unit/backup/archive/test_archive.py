@@ -304,7 +304,7 @@ def test_bad_arguments_get_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         ("AZ:container", {}, "an s3://"),
         ("a", {"encrypt_to": ["AGE-SECRET-KEY-1"]}, "must be an age public key"),
         ("a", {"key_file": tmp_path / "public"}, "must contain age secret keys"),
-        ("a", {"key_file": tmp_path / "missing"}, "can't be read: No such file"),
+        ("a", {"key_file": tmp_path / "missing"}, "cannot be read: No such file"),
     ):
         with pytest.raises(ArchiveError, match=advice):
             Archive(url, **options)

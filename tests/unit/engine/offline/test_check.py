@@ -272,8 +272,8 @@ def test_damaged_entry_is_found_and_passed_by(copy: Path) -> None:
     """The entries after it are checked as well."""
     change_log(copy, e100=b"rubbish", e200=b"rubbish")
     assert found_in(copy) == [
-        ("log", "entry 100: its row has a wrong checksum"),
-        ("log", "entry 200: its row has a wrong checksum"),
+        ("log", "entry 100: row checksum mismatch"),
+        ("log", "entry 200: row checksum mismatch"),
     ]
 
 
@@ -292,7 +292,7 @@ def test_state_ahead_of_the_log_is_found(copy: Path) -> None:
 def test_boundary_beyond_the_log_is_found(copy: Path) -> None:
     """The entries between the state and the log are missing."""
     change_log(copy, boundary=boundary_row(EntryId(2, 150)))
-    assert any("all up to 150 were dropped" in text for _, text in found_in(copy))
+    assert any("compacted up to 150" in text for _, text in found_in(copy))
 
 
 def test_key_in_a_wrong_slot_is_found(copy: Path) -> None:

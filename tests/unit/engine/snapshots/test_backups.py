@@ -176,7 +176,7 @@ def test_who_was_refused_is_not_given_the_backup_of_who_came_next(
     """Each client gets the result of its own request, even if it checks late."""
 
     def fail(path: Path) -> None:
-        raise StorageFailure("making a checkpoint", str(path))
+        raise StorageFailure("creating a checkpoint", str(path))
 
     first = bench.backups.begin(stays)
     with monkeypatch.context() as patch:

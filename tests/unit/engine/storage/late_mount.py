@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.unit.engine.offline.closed_node import fingerprint
 
-MOVED = "the path no longer leads to the directory that this process locked"
+MOVED = "the path no longer points to the directory that this process locked"
 
 
 class LateMount:

@@ -126,7 +126,7 @@ def test_a_damaged_format_file_is_told_from_that_of_a_newer_release(tmp_path: Pa
     assert is_data_loss()
     newer = files.encode_fields({"format": 13, "level": 1, "needs": "9.9.9"})
     (tmp_path / "FORMAT").write_bytes(newer)
-    assert refusal_of(tmp_path) == f"raftkv {__version__} does not support its format 13; use raftkv 9.9.9"
+    assert refusal_of(tmp_path) == f"raftkv {__version__} does not support format 13; use raftkv 9.9.9"
     assert not is_data_loss()
     for content in (b"", b"\xff\xfe", newer[:20], newer.replace(b"13", b"14")):
         (tmp_path / "FORMAT").write_bytes(content)
@@ -138,7 +138,7 @@ def test_a_damaged_format_file_is_told_from_that_of_a_newer_release(tmp_path: Pa
 def test_a_directory_of_something_else_is_refused(tmp_path: Path) -> None:
     (tmp_path / "photos").mkdir()
     assert refusal_of(tmp_path) == (
-        "it contains 'photos' but no FORMAT file, so it is not raftkv's; use an empty directory"
+        "not a raftkv data directory (contains 'photos' but no FORMAT file); use an empty one"
     )
     assert [file.name for file in tmp_path.iterdir()] == ["photos"]
 
@@ -154,7 +154,7 @@ def test_data_without_an_identity_is_refused(tmp_path: Path, data: str) -> None:
     """The node would bootstrap another cluster, or join one as if it had never voted."""
     DataDir.open(tmp_path, 1).close()
     (tmp_path / data).mkdir()
-    assert refusal_of(tmp_path) == (f"it contains {data} but no IDENTITY file; put that file back")
+    assert refusal_of(tmp_path) == (f"contains {data} but no IDENTITY file; restore that file")
 
 
 def test_node_that_failed_before_it_had_an_identity_leaves_room_for_a_restore(
@@ -333,7 +333,7 @@ def test_an_identity_of_another_shape_is_refused(tmp_path: Path, content: bytes)
     """A wrong type, an infinite number, or too many levels of nesting."""
     DataDir.open(tmp_path, 1).close()
     (tmp_path / "IDENTITY").write_bytes(content)
-    assert refusal_of(tmp_path).startswith("its IDENTITY file is damaged: ")
+    assert refusal_of(tmp_path).startswith("IDENTITY file is corrupt: ")
 
 
 def test_names_that_a_killed_start_left_are_durable_before_anything_is_in_them(tmp_path: Path) -> None:
@@ -392,7 +392,7 @@ def test_space_that_cannot_be_set_aside_does_not_stop_the_node(
     directory.close()
     assert not (tmp_path / "RESERVE").exists()
     assert caplog.messages == [
-        f"can't reserve disk space in {tmp_path}: [Errno {errno.EDQUOT}] Disk quota exceeded"
+        f"cannot reserve disk space in {tmp_path}: [Errno {errno.EDQUOT}] Disk quota exceeded"
     ]
 
 
@@ -416,4 +416,4 @@ def test_only_the_owner_may_enter_a_data_directory(tmp_path: Path, caplog: pytes
     path.chmod(0o755)
     DataDir.open(path, 1).close()
     assert stat.S_IMODE(path.stat().st_mode) == 0o700
-    assert caplog.messages == [f"{path} was accessible to other users (mode 755): its mode is 700 now"]
+    assert caplog.messages == [f"{path} was accessible to other users (mode 755): changed its mode to 700"]

@@ -135,7 +135,7 @@ def test_findings_show_the_real_path(tmp_path: Path, capsys: pytest.CaptureFixtu
 @on_a_loop
 async def test_a_node_starts_only_on_its_required_volume(tmp_path: Path) -> None:
     """The volume may be empty."""
-    for mount, reason in ((tmp_path, "no volume is mounted at"), ("/proc", "it is not on the volume at")):
+    for mount, reason in ((tmp_path, "no volume is mounted at"), ("/proc", "not on the volume at")):
         with pytest.raises(Stopped, match=reason):
             async with Replica(Bank, tmp_path / "data", data_mount=mount):
                 pass

@@ -178,5 +178,5 @@ def test_without_a_file_left_to_open_the_port_pauses(loop: str, caplog: pytest.L
 
     run_on(loop, main())
     assert [text.partition(": ")[2] for text in caplog.messages] == [
-        "can't accept connections: Too many open files"
+        "cannot accept connections: Too many open files"
     ]

@@ -36,12 +36,12 @@ def test_expiry_is_known_by_file_and_is_no_error(tmp_path: Path, year: int) -> N
         ("tls_cert_file", "pipe", "pipe: is not a regular file"),
         ("tls_cert_file", "large", "large: is larger than"),
         ("tls_cert_file", "node.key", "node.key: has no certificate"),
-        ("tls_cert_file", "corrupt", "damaged: has a damaged certificate"),
-        ("tls_key_file", "other/node.key", "other/node.key: is not the key of .*node.crt"),
+        ("tls_cert_file", "corrupt", "damaged: contains a malformed certificate"),
+        ("tls_key_file", "other/node.key", "other/node.key: does not match the certificate .*node.crt"),
         ("tls_key_file", "node.crt", "node.crt: is not a private key"),
-        ("tls_key_file", "public", "public: can be read by all users"),
+        ("tls_key_file", "public", "public: is world-readable"),
         ("tls_ca_cert_file", "other/ca.crt", "node.crt: is not signed by a CA in other/ca.crt"),
-        ("tls_ciphers", "nonsense", "tls_ciphers: names no cipher"),
+        ("tls_ciphers", "nonsense", "tls_ciphers: matches no cipher"),
     ],
 )
 def test_wrong_files_are_named(

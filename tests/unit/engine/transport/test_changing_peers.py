@@ -60,7 +60,7 @@ def test_a_removed_peer_gets_what_was_sent_before_and_nothing_later(with_any_net
         assert not first.transport.is_connected(2)
         send(first, 2)
         status = first.transport.status(2)
-        assert (status.is_connected, status.last_error, status.queued_bytes) == (False, "no peer", 0)
+        assert (status.is_connected, status.last_error, status.queued_bytes) == (False, "not a peer", 0)
         await eventually(lambda: second.messages)
         await eventually(lambda: not first.transport._closing)
         assert len(second.messages) == 1
@@ -214,7 +214,7 @@ def test_any_address_may_be_asked_any_kind_of_question(with_net: WithNet) -> Non
         first, second = await net.listen(1), await net.listen(2)
         second.transport.register_handler(7, lambda request: request[::-1])
         assert await first.transport.request_from(net.addresses[2], b"abc", kind=7) == b"cba"
-        with pytest.raises(Refused, match=r"can't answer questions .* \(question kind 8\)") as caught:
+        with pytest.raises(Refused, match=r"not ready for cluster requests \(request kind 8\)") as caught:
             await first.transport.request_from(net.addresses[2], b"abc", kind=8)
         assert caught.value.refusal is not None
         assert caught.value.refusal.code is RefusalCode.OTHER

@@ -67,7 +67,7 @@ def test_a_duplicate_does_not_disturb_an_idle_original(
 
     run(body)
     assert "rejected a duplicate process at clone: node 2 is already running" in caplog.text
-    assert "node 1 has rejected this process as a duplicate" in caplog.text
+    assert "node 1 rejected this process as a duplicate" in caplog.text
 
 
 def test_a_duplicate_that_is_dialed_gets_no_messages() -> None:

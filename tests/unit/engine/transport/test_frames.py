@@ -116,7 +116,7 @@ def test_a_body_of_the_allowed_size_passes_and_one_more_byte_does_not() -> None:
 def test_a_too_long_piece_is_refused_before_its_bytes_are_waited_for() -> None:
     """The invariant of the module."""
     header = frame_header(MESSAGE, bytes(CHUNK_BYTES_MAX + 1))
-    with pytest.raises(ProtocolError, match="piece of 262145 bytes"):
+    with pytest.raises(ProtocolError, match="chunk of 262145 bytes"):
         read(reader_after_preamble(frame_bytes_max=1 << 30), header)
 
 
@@ -160,7 +160,7 @@ def test_another_protocol_is_named_at_its_first_bytes(stream: bytes) -> None:
 
 def test_a_node_with_another_handshake_version_is_named() -> None:
     """The cluster versions of a development build have other meanings, so it must never become a member."""
-    with pytest.raises(ProtocolError, match="handshake version 4, this node 5: it is a development build"):
+    with pytest.raises(ProtocolError, match="handshake version 4, but this node uses 5: a development build"):
         read(new_reader(), b"raftkv\x00\x04")
 
 

@@ -155,8 +155,8 @@ def test_a_member_of_the_same_cluster_is_welcome() -> None:
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
-        (Hello(BULK, replace(DIALER, run_id=LISTENER.run_id), 1), "has connected to itself"),
-        (Hello(BULK, replace(DIALER, cluster_id=b"x" * 16), 1), "belongs to another cluster than 7878"),
+        (Hello(BULK, replace(DIALER, run_id=LISTENER.run_id), 1), "connected to itself"),
+        (Hello(BULK, replace(DIALER, cluster_id=b"x" * 16), 1), "is not in cluster 7878"),
         (Hello(BULK, DIALER, 3), "this is node 1, not node 3"),
         (Hello(BULK, replace(DIALER, node_id=1), 1), "another node with the id 1 is running"),
         (Hello(BULK, replace(DIALER, node_id=4), 1), "node 4 was removed"),
@@ -173,7 +173,9 @@ def test_a_wrong_dialer_is_turned_away_with_the_reason(hello: Hello, reason: str
 def test_the_dialer_leaves_a_wrong_listener() -> None:
     """A listener that accepts everybody must not get the data of a cluster."""
     assert reason_to_disconnect(LISTENER, HELLO_OF_2) is None
-    assert reason_to_disconnect(replace(LISTENER, node_id=3), HELLO_OF_2) == "the listener is node 3"
+    assert (
+        reason_to_disconnect(replace(LISTENER, node_id=3), HELLO_OF_2) == "the peer at this address is node 3"
+    )
     assert "cluster 7878" in (reason_to_disconnect(replace(LISTENER, cluster_id=b"x" * 16), HELLO_OF_2) or "")
 
 

@@ -109,15 +109,15 @@ def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
         (b"*1\r\n$4\r\nPING\r\n", "not a raftkv node"),
         (b"raftkv\x00\x09", "handshake version 9"),
         (PREAMBLE + b"\xff" * 20, "unknown frame kind 127"),
-        (PREAMBLE + struct.pack(">IBI", 1 << 31, HELLO, 0), "piece of 2147483648 bytes"),
+        (PREAMBLE + struct.pack(">IBI", 1 << 31, HELLO, 0), "chunk of 2147483648 bytes"),
         (PREAMBLE + encode_frame(HELLO, bytes(17 << 10)), "longer than the maximum of 16384 bytes"),
         (PREAMBLE + encode_frame(HELLO, b"short"), "invalid signed message"),
         (PREAMBLE + dialed(HELLO, "short"), "invalid hello"),
-        (GOOD_HELLO[:-1] + b"?", "wrong checksum"),
+        (GOOD_HELLO[:-1] + b"?", "checksum mismatch"),
         (PREAMBLE + GOOD_FRAME, "instead of a hello"),
         (PREAMBLE + dialed(REQUEST, [1]), "invalid question"),
         (GOOD_HELLO + encode_frame(HELLO, b""), "instead of a message"),
-        (GOOD_HELLO + GOOD_FRAME[:-1] + b"?", "wrong checksum"),
+        (GOOD_HELLO + GOOD_FRAME[:-1] + b"?", "checksum mismatch"),
         (GOOD_HELLO + one_message(b"\xff\x00garbage"), ""),
         (GOOD_HELLO + one_message(encode(Heartbeat(1, 3, 1, 0, 1))), "message from node 3 to node 1"),
         (GOOD_HELLO + one_message(encode(Heartbeat(1, 2, 3, 0, 1))), "message from node 2 to node 3"),
@@ -178,7 +178,7 @@ def test_a_message_that_the_core_calls_nonsense_closes_its_connection(with_net: 
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
-        (Hello(BULK, replace(STRANGER, cluster_id=b"x" * 16), 1), b"belongs to another cluster"),
+        (Hello(BULK, replace(STRANGER, cluster_id=b"x" * 16), 1), b"cluster id mismatch"),
         (Hello(BULK, replace(STRANGER, node_id=9), 1), b"node 9 is not a member"),
         (Hello(BULK, replace(STRANGER, node_id=1), 1), b"another node with the id 1 is running"),
         (Hello(URGENT, STRANGER, 3), b"this is node 1, not node 3"),
@@ -225,7 +225,7 @@ def test_silence_is_closed_at_the_deadline(with_net: WithNet, caplog: pytest.Log
         await (await (await Stranger.connect(node)).say(GOOD_HELLO[:-1])).hear_to_the_end()
 
     with_strangers(with_net, body, handshake_timeout_ms=50)
-    assert any("did not identify itself in time" in text for text in caplog.messages)
+    assert any("timed out waiting for the handshake" in text for text in caplog.messages)
 
 
 def test_a_frame_that_does_not_end_is_given_up(with_net: WithNet, caplog: pytest.LogCaptureFixture) -> None:
@@ -312,10 +312,10 @@ def test_a_crowd_from_one_host_does_not_close_the_connections_of_others(with_net
         (PREAMBLE + encode_frame(CHALLENGE, b"?"), "invalid challenge"),
         (listened(WELCOME, "?"), "invalid endpoint"),
         (PREAMBLE + encode_frame(MESSAGE, b""), "instead of a challenge"),
-        (listened(RESPONSE, b""), "instead of an answer"),
-        (listened(WELCOME, replace(STRANGER, node_id=3)), "the listener is node 3"),
+        (listened(RESPONSE, b""), "instead of a response"),
+        (listened(WELCOME, replace(STRANGER, node_id=3)), "the peer at this address is node 3"),
         (listened(WELCOME, replace(STRANGER, cluster_id=b"x" * 16)), "cluster 7878"),
-        (listened(WELCOME, STRANGER) + GOOD_FRAME, "sent a frame after its answer"),
+        (listened(WELCOME, STRANGER) + GOOD_FRAME, "unexpected frame after the handshake response"),
         (b"", "timed out"),
     ],
 )
@@ -426,7 +426,7 @@ def test_a_connection_may_ask_one_question(with_net: WithNet, caplog: pytest.Log
 
     with_strangers(with_net, body)
     assert asked == 1
-    assert "a second question" in caplog.text
+    assert "only one request per connection" in caplog.text
 
 
 def test_a_question_to_a_busy_node_is_refused(with_net: WithNet) -> None:
@@ -436,7 +436,7 @@ def test_a_question_to_a_busy_node_is_refused(with_net: WithNet) -> None:
         for node_id in (1, 2):
             await net.listen(node_id)
         first = net.start(1)
-        with pytest.raises(Exception, match="can't answer questions"):
+        with pytest.raises(Exception, match="not ready for cluster requests"):
             await first.transport.request_from(first.peers[2], b"?")
 
     with_net(body)

@@ -99,12 +99,12 @@ def test_the_end_does_not_overtake_unread_bytes(with_any_net: WithNet, writer_po
 def test_callers_are_refused_unless_accepted_proved_and_few(with_any_net: WithNet) -> None:
     async def body(net: Net) -> None:
         node, refused = await net.listen(1, callers_max=1), Talker()
-        with pytest.raises(Refused, match="does not accept callers"):
+        with pytest.raises(Refused, match="does not accept RPC clients"):
             await call(net.addresses[1], refused, network=net.network)
         _, callee = await connected(net)
         with pytest.raises(Refused, match="different cluster_secret"):
             await call(net.addresses[1], refused, secrets=(b"wrong",), network=net.network)
-        with pytest.raises(Refused, match="maximum of 1 callers"):
+        with pytest.raises(Refused, match="maximum of 1 RPC clients"):
             await call(net.addresses[1], refused, network=net.network)
         callee.transport.close()
         await eventually(lambda: "lost" in callee.events)

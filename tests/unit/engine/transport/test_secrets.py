@@ -80,7 +80,7 @@ def test_nodes_without_a_common_secret_stay_apart(
         assert not one.transport.peer_endpoints()
 
     with_any_net(body)
-    assert "refused: it has a different cluster_secret" in caplog.text
+    assert "refused: the peer has a different cluster_secret" in caplog.text
     assert not any(secret.decode() in caplog.text for secret in (OLD, NEW))
 
 

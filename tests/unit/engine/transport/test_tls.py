@@ -93,7 +93,7 @@ def test_required_tls_takes_no_plain_link_in_either_direction(with_net: WithNet,
         one.transport.set_secrets(SECRETS, tls_of(ca, "yes"))
         assert not one.transport._listener._identified
         assert not one.transport.is_connected(2)
-        await eventually(lambda: "the other side does not use TLS" in one.transport.status(2).last_error)
+        await eventually(lambda: "the peer does not use TLS" in one.transport.status(2).last_error)
         one.transport.register_handler(9, lambda request: request)
         with pytest.raises((Refused, OSError)):
             await two.transport.request_from(two.peers[1], b"?", kind=9)
@@ -122,7 +122,7 @@ def test_a_relayed_handshake_is_refused(
         server.close()
 
     with_net(body)
-    assert "refused: it has a different cluster_secret" in caplog.text
+    assert "refused: the peer has a different cluster_secret" in caplog.text
 
 
 def test_stripped_tls_is_refused_and_logged(

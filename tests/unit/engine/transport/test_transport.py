@@ -91,7 +91,7 @@ def test_a_busy_peer_port_is_named(with_net: WithNet) -> None:
         port = first.transport.port
         with pytest.raises(
             OSError,
-            match=f"can't listen on {HOST}:{port} for other nodes: Address already in use; .* peer_port",
+            match=f"cannot listen on {HOST}:{port} for other nodes: Address already in use; .* peer_port",
         ):
             await net.listen(2, port=port)
 
@@ -248,7 +248,7 @@ def test_a_second_process_is_rejected_until_the_first_has_stopped(with_any_net: 
 
 
 @pytest.mark.parametrize(
-    ("cluster_id", "reason"), [(b"x" * 16, "belongs to another cluster"), (CLUSTER, "is not a member")]
+    ("cluster_id", "reason"), [(b"x" * 16, "cluster id mismatch"), (CLUSTER, "is not a member")]
 )
 def test_the_reason_of_a_refusal_is_known_at_the_dialer(
     with_any_net: WithNet, caplog: pytest.LogCaptureFixture, cluster_id: bytes, reason: str
@@ -276,7 +276,7 @@ def test_a_node_that_was_pointed_at_itself_says_so(with_any_net: WithNet) -> Non
         await net.listen(1)
         net.addresses[2] = net.addresses[1]
         first = net.start(1)
-        await eventually(lambda: "has connected to itself" in first.transport.status(2).last_error)
+        await eventually(lambda: "connected to itself" in first.transport.status(2).last_error)
 
     with_any_net(body)
 
@@ -288,7 +288,7 @@ def test_a_listener_without_a_cluster_refuses_until_it_has_one(with_any_net: Wit
         for node_id in (1, 2):
             await net.listen(node_id)
         first = net.start(1)
-        await eventually(lambda: "has not joined or formed" in first.transport.status(2).last_error)
+        await eventually(lambda: "has not joined or bootstrapped" in first.transport.status(2).last_error)
         net.start(2)
         await eventually(lambda: first.transport.is_connected(2))
 

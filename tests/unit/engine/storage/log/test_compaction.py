@@ -101,7 +101,7 @@ def test_compaction_beyond_the_end_and_reset_below_the_boundary_are_bugs(tmp_pat
     group = store.log()
     with pytest.raises(AssertionError, match="the last entry is 10"):
         group.compact(11)
-    with pytest.raises(AssertionError, match="below what was dropped"):
+    with pytest.raises(AssertionError, match="below the compacted index"):
         group.reset(EntryId(9, 5))
     assert (group.boundary, group.last_index) == (EntryId(2, 6), 10)
     store.close()

@@ -227,7 +227,7 @@ def test_sqlite_refuses_a_file_without_a_log(content: bytes | None, tmp_path: Pa
     path = tmp_path / "log"
     if content is not None:
         path.write_bytes(content)
-    with pytest.raises(StorageFailure, match=r"no database at|the log is damaged"):
+    with pytest.raises(StorageFailure, match=r"no database at|the log is corrupt"):
         SqliteLog(path, create=False)
     assert [file.read_bytes() for file in tmp_path.iterdir()] == ([] if content is None else [content])
 

@@ -234,7 +234,7 @@ def test_directory_that_can_not_be_listed_is_no_damage(tmp_path: Path) -> None:
         check_integrity(path, log_options())
     assert not isinstance(refused.value, LogCorrupted)
     path.unlink()
-    with pytest.raises(LogCorrupted, match="there is no write-ahead log"):
+    with pytest.raises(LogCorrupted, match="no write-ahead log"):
         check_integrity(path, log_options())
 
 

@@ -85,7 +85,7 @@ def test_conflict_cuts_short_and_long_suffixes(tmp_path: Path, count: int) -> No
     [
         ([entry(7)], "does not fit"),
         ([entry(0)], "does not fit"),
-        ([entry(6), entry(8)], "at the place of"),
+        ([entry(6), entry(8)], "expected entry"),
         ([entry(6, term=3), entry(7, term=2)], "after term"),
         ([Entry(0, 6, EMPTY, b"")], "after term"),
     ],

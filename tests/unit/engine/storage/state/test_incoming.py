@@ -271,7 +271,7 @@ def test_a_state_that_is_not_what_the_manifest_says_is_refused(
     manifest = replace(snapshot.manifest, **lie)  # type: ignore[arg-type]
     incoming = IncomingSnapshot(tmp_path, manifest)
     send(snapshot, incoming)
-    with pytest.raises(SnapshotRefused, match="its manifest names entry"):
+    with pytest.raises(SnapshotRefused, match="the manifest specifies entry"):
         incoming.finish()
     assert list(tmp_path.iterdir()) == [], "a later attempt must not find them"
 

@@ -123,7 +123,7 @@ def test_manifests_that_no_node_makes_are_refused(manifest: Manifest, text: str)
 
 
 def test_a_manifest_of_too_many_bytes_is_refused_unread() -> None:
-    with pytest.raises(ProtocolError, match="snapshot manifest of"):
+    with pytest.raises(ProtocolError, match="snapshot manifest is too large"):
         Manifest.decode(bytes(MANIFEST_BYTES_MAX + 1))
 
 

@@ -119,7 +119,7 @@ def test_a_file_that_shrinks_or_goes_is_a_storage_failure(tmp_path: Path) -> Non
     snapshot = snapshot_at(tmp_path, 5)
     current = tmp_path / "snapshots" / "1" / "CURRENT"
     current.write_bytes(b"M")
-    with pytest.raises(StorageFailure, match="shorter"):
+    with pytest.raises(StorageFailure, match="was truncated"):
         snapshot.read("CURRENT", 0, 16)
     current.unlink()
     with pytest.raises(StorageFailure, match="reading the snapshot"):
@@ -153,7 +153,7 @@ def test_a_checkpoint_that_fails_leaves_the_store_as_it_was(tmp_path: Path) -> N
     store = KvStore(tmp_path / "state", create=True)
     fill(store, 1)
     (tmp_path / "taken").mkdir()
-    with pytest.raises(StorageFailure, match="making a checkpoint"):
+    with pytest.raises(StorageFailure, match="creating a checkpoint"):
         store.checkpoint(tmp_path / "taken")
     fill(store, 2)
     assert store.durable_index == 2

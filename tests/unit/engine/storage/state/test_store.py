@@ -488,7 +488,7 @@ def test_crash_throws_the_state_back_to_its_flush(path: Path, flushed: int) -> N
 
 def test_missing_state_is_not_replaced_by_an_empty_one(path: Path) -> None:
     """The log of a formed node may not contain all entries since the beginning."""
-    with pytest.raises(StorageFailure, match="opening the state failed: there is no database"):
+    with pytest.raises(StorageFailure, match="opening the state failed: no database"):
         KvStore(path, create=False)
     assert [file.name for file in path.iterdir()] == ["SUSPECT"]
 

@@ -19,10 +19,10 @@ def test_a_busy_address_is_named() -> None:
     """A node that can't listen reports the address before it does anything else."""
     taken = socket.create_server(("127.0.0.1", 0))
     port = taken.getsockname()[1]
-    with pytest.raises(OSError, match=f"can't listen on 127.0.0.1:{port} for clients"):
+    with pytest.raises(OSError, match=f"cannot listen on 127.0.0.1:{port} for clients"):
         asyncio.run(bind_port(Resolver(), "127.0.0.1", port))
     taken.close()
-    with pytest.raises(OSError, match=f"can't listen on no-host.invalid:{port} for clients: looking up "):
+    with pytest.raises(OSError, match=f"cannot listen on no-host.invalid:{port} for clients: looking up "):
         asyncio.run(bind_port(Resolver(), "no-host.invalid", port))
 
 

@@ -110,7 +110,7 @@ def test_config_set_loads_certificates_or_changes_nothing(tmp_path: Path) -> Non
     ca = Authority(tmp_path)
     secrets, settings = running(ca)
     before, new = settings.config, ca.issue("new")
-    with pytest.raises(SettingRefused, match="is not the key of"):
+    with pytest.raises(SettingRefused, match="does not match the certificate"):
         settings.set("maxclients", "5", "tls-cert-file", new["tls_cert_file"])
     assert settings.config is before
     settings.set("tls-cert-file", new["tls_cert_file"], "tls-key-file", new["tls_key_file"])
