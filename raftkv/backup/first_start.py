@@ -91,10 +91,10 @@ class _FirstStart:
         path = Path(config.data_dir)
         become_owner_of_data(path, create=True)
         with closing(DataDir.open(path, empty.node_id, is_restore=True)) as data_dir:
-            data_dir.save_identity(replace(empty, heard_of=survey.heard_of))
+            data_dir.save_identity(replace(empty, seen_cluster_id=survey.seen_cluster_id))
             data_dir.end_restore()
-        if survey.heard_of:
-            return [f"nothing to restore: this node will join running cluster {survey.heard_of.hex()}"]
+        if survey.seen_cluster_id:
+            return [f"nothing to restore: this node will join running cluster {survey.seen_cluster_id.hex()}"]
         return [f"nothing to restore: shard {config.shard} is not in the archive, so it starts empty"]
 
     def _choose(self, index: int | None) -> tuple[int, bytes] | None:

@@ -48,8 +48,8 @@ from raftkv.engine.storage.state.corruption import (
     SUSPECT_FILE,
     VERIFIED_FILE,
     mark_verified,
-    read_mark,
-    write_mark,
+    read_marker,
+    write_marker,
 )
 from raftkv.engine.storage.state.recovery import recover_log
 from raftkv.engine.transport.limits import TransportLimits
@@ -285,7 +285,7 @@ class Node:
             raise DataDirRefused(data_dir.path, data_dir.lost, is_data_loss=True)
         # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
         is_new = data_dir.is_being_replaced or (identity.cluster_id is None and not identity.restored)
-        suspicion = read_mark(data_dir.path / SUSPECT_FILE)
+        suspicion = read_marker(data_dir.path / SUSPECT_FILE)
         is_relapse = suspicion and (data_dir.path / VERIFIED_FILE).exists()
         if is_relapse and environment.clock.now_ns() < self._began_ns + HEAD_START_NS:
             raise ReadFailed("resuming after a verification", suspicion)
@@ -387,7 +387,7 @@ class Node:
             return error
         try:
             with self._marking:
-                write_mark(self._handle.path / SUSPECT_FILE, str(error))
+                write_marker(self._handle.path / SUSPECT_FILE, str(error))
         except StorageFailure as failure:
             return failure
         return RestartNeeded(str(error))

@@ -728,7 +728,7 @@ def test_the_same_values_restore_only_once(
     assert release.maybe_upgrade("replicas=2")
     directory_with(tmp_path / "raftkv-2/data/raftkv", {"RESTORING": ""})
     assert release.initialize("raftkv-2") == {0}
-    assert read_identity(tmp_path / "raftkv-2/data/raftkv").heard_of
+    assert read_identity(tmp_path / "raftkv-2/data/raftkv").seen_cluster_id
     assert start_and_count("raftkv-2") == 3
     release.back_up(2)
 

@@ -146,7 +146,7 @@ async def test_damage_that_no_read_meets_is_found(simulation: Simulation, is_sus
     await cluster[victim].read(Book.checked_count)
     flip_bit(largest_table(state_of(cluster[victim])))
     if is_suspected:
-        cluster[victim]._engine.disks.kv_store.suspect()
+        cluster[victim]._engine.disks.kv_store.request_verification()
     async with asyncio.timeout(10 if is_suspected else 70):
         await resynced(cluster, victim)
 
@@ -155,7 +155,7 @@ async def test_a_corrupt_state_is_not_resumed(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await filled(simulation)
     cluster.cut(victim)
     flip_bit(largest_table(state_of(cluster[victim])))
-    cluster[victim]._engine.disks.kv_store.suspect()
+    cluster[victim]._engine.disks.kv_store.request_verification()
     await asyncio.sleep(3)
     with pytest.raises(NotDone, match="corrupt"):
         cluster[victim].read_stale(lambda book: book.count)

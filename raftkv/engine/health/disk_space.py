@@ -33,7 +33,7 @@ from raftkv.raft.types import COMMAND, NOBODY, Entry, EntryId, PeerStatus
 
 log = logging.getLogger(__name__)
 
-#: The free space is checked once a second, and after this many bytes or `DiskSpace.unseen_bytes_max`.
+#: The free space is checked once a second, and after this many bytes or `DiskSpace.unsampled_bytes_max`.
 _BYTES_PER_CHECK: Final = 32 << 20
 #: How long the last report of a silent follower stays valid.
 _REPORT_MS: Final = 5000
@@ -115,7 +115,7 @@ class DiskSpaceMonitor:
         space = self.space
         is_regular = self._second.maybe_advance()
         written_bytes = self._group.written_bytes + self._log.appended_bytes
-        has_grown = written_bytes - self._bytes_at_check > min(_BYTES_PER_CHECK, space.unseen_bytes_max)
+        has_grown = written_bytes - self._bytes_at_check > min(_BYTES_PER_CHECK, space.unsampled_bytes_max)
         has_changed = report != self._report or self._leader_id != self._group.leader_id
         is_due = self._group.is_leader and self._decisions.maybe_advance()
         # A FULL leader hands over so quickly that both sides need a fresh sample.
@@ -179,7 +179,7 @@ class DiskSpaceMonitor:
             event = "writes_refused" if pressure else "writes_accepted"
             log.log(logging.WARNING if pressure else logging.INFO, _REFUSED[pressure], extra={"event": event})
         holds_writes = self.space.is_full and pressure is not DiskPressure.FULL
-        queue_bytes_max = 0 if holds_writes else self.space.unseen_bytes_max
+        queue_bytes_max = 0 if holds_writes else self.space.unsampled_bytes_max
         writes.limit_to_space(pressure, queue_bytes_max=queue_bytes_max, write_bytes_max=write_bytes_max)
 
     def _leader_pressure(self, peers: list[PeerStatus], now_ns: int) -> DiskPressure:

@@ -45,7 +45,7 @@ class Scrubber:
         if self._began_ns is not None or store.corruption or self._disks.space.is_full:
             return
         now_ns = self._clock.now_ns()
-        if not self._is_urgent and store.take_suspicion():
+        if not self._is_urgent and store.take_verification_request():
             log.info("a copy of the state has failed: checking all files of the state")
             self._is_urgent = True
             self._checks = []

@@ -20,7 +20,7 @@ from raftkv.engine.snapshots.manager import SnapshotManager
 from raftkv.engine.storage.errors import DataDirRefused, RestartNeeded, StateCorrupted, StorageFailure
 from raftkv.engine.storage.rocks import is_data_lost, is_read_error
 from raftkv.engine.storage.space import Disks
-from raftkv.engine.storage.state.corruption import CORRUPT_FILE, VERIFIED_FILE, mark_verified, read_mark
+from raftkv.engine.storage.state.corruption import CORRUPT_FILE, VERIFIED_FILE, mark_verified, read_marker
 from raftkv.engine.storage.state.recovery import durable_index_of
 from raftkv.engine.storage.state.store import verify_table_list
 from raftkv.engine.storage.state.verify import verify_table
@@ -65,7 +65,7 @@ class StateVerifier:
         if self._tables:
             verify_table(self._tables[-1], scratch=self._path.parent)
             self._tables.pop()
-        elif reason := read_mark(self._path / CORRUPT_FILE):
+        elif reason := read_marker(self._path / CORRUPT_FILE):
             raise StateCorrupted(reason)
         else:
             self._tables = verify_table_list(self._path, self._durable_index)

@@ -121,7 +121,7 @@ async def agree_on_restore(
     if there is nothing to restore. Its exceptions pass through. Keep `survey` open during the restore, so
     that slower nodes learn the choice.
     """
-    while not survey.heard_of:
+    while not survey.seen_cluster_id:
         survey.changed.clear()
         decision = decide_restore(survey.own, survey.listed_reports(), wants_newest=wants_newest)
         if isinstance(decision, Restore):
@@ -182,8 +182,10 @@ class _EmptyNode:
         survey = self._survey
         survey.changed.clear()
         # A restore is the operator's order to bootstrap, even if nodes of the old cluster still run.
-        if survey.heard_of and not (survey.own.heard_of or survey.own.agreed or survey.own.restored):
-            self._save(replace(survey.own, heard_of=survey.heard_of))
+        if survey.seen_cluster_id and not (
+            survey.own.seen_cluster_id or survey.own.agreed or survey.own.restored
+        ):
+            self._save(replace(survey.own, seen_cluster_id=survey.seen_cluster_id))
         own = survey.own
         decision = decide(own, survey.listed_reports(), survey.unlisted_reports())
         if isinstance(decision, Agree):
@@ -216,7 +218,7 @@ class Survey:
         #: This node's report.
         self.own = own
         #: The id of a cluster that has answered or dialed this node.
-        self.heard_of = b""
+        self.seen_cluster_id = b""
         #: Set when there may be something new to decide on.
         self.changed = asyncio.Event()
         self._own_address = (config.member.peer_host, config.member.peer_port)
@@ -274,7 +276,7 @@ class Survey:
     def _on_hello(self, hello: Hello) -> None:
         """Note that a cluster has a member at this node's address. That is no invitation to join it."""
         if hello.dialed == self._own_address:
-            self.heard_of = hello.sender.cluster_id
+            self.seen_cluster_id = hello.sender.cluster_id
             self.changed.set()
 
     def _on_request(self, body: bytes) -> bytes:
@@ -287,7 +289,7 @@ class Survey:
     def _on_report(self, address: str, report: Identity) -> None:
         if self._reports.get(address) != report:
             self._reports[address] = report
-            self.heard_of = report.cluster_id or self.heard_of
+            self.seen_cluster_id = report.cluster_id or self.seen_cluster_id
             self.changed.set()
             self._ask_now[address].set()
 

@@ -195,9 +195,9 @@ def decide_restore(
 def _blocker(own: Identity, peers: list[Identity]) -> Blocked | None:
     """Return why these nodes must not begin a new cluster, whatever data they have. None if they may."""
     for report in [own, *peers]:
-        if report.heard_of:
+        if report.seen_cluster_id:
             return Blocked(
-                f"{report.peer_address} has heard of cluster {report.heard_of.hex()}, but no listed member"
+                f"{report.peer_address} has heard of cluster {report.seen_cluster_id.hex()}, but no listed member"
                 " answers; start the members, or list them. To form another cluster, remove this address from"
                 " that one if it still runs. Then stop all listed nodes, empty their directories, and restore"
                 " a backup or start them again"

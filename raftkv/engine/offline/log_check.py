@@ -36,7 +36,7 @@ from raftkv.engine.storage.log.rows import (
     index_of,
 )
 from raftkv.engine.storage.log.store import log_options
-from raftkv.engine.storage.rocks import opened_to_read, rows_between
+from raftkv.engine.storage.rocks import open_read_only, rows_between
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import COMMAND, EMPTY, MEMBERSHIP, Entry, EntryId, HardState, ProtocolError
 
@@ -158,7 +158,7 @@ def closed_log(path: Path, storage: Storage, cut: dict[str, int] | None = None) 
             with closed_log(Path(copy), PLUGGABLE[storage]) as log:
                 yield log
     else:
-        with opened_to_read(path, log_options(), what="the Raft log", cut=cut) as database:
+        with open_read_only(path, log_options(), what="the Raft log", cut=cut) as database:
             yield _RocksReader(database)
 
 

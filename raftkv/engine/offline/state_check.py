@@ -14,9 +14,9 @@ from rocksdict import Rdict
 
 from raftkv.engine.offline.findings import Findings, OnProgress
 from raftkv.engine.storage.errors import StorageFailure
-from raftkv.engine.storage.rocks import opened_to_read, table_names
+from raftkv.engine.storage.rocks import open_read_only, table_names
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.corruption import CORRUPT_FILE, read_mark
+from raftkv.engine.storage.state.corruption import CORRUPT_FILE, read_marker
 from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
 from raftkv.engine.storage.state.verify import verify_table
 from raftkv.raft.membership import decode_membership
@@ -31,17 +31,17 @@ RowsCheck = Callable[[Path, Findings, OnProgress], dict[int, int]]
 
 
 def closed_state(path: Path, *, scratch: Path | None = None) -> AbstractContextManager[Rdict]:
-    """Open the state at `path` as `opened_to_read` does. Opening and reading raise StorageFailure."""
+    """Open the state at `path` as `open_read_only` does. Opening and reading raise StorageFailure."""
     options = state_options(_CACHE_BYTES)
     # Open all tables at once, to find out if one is missing.
     options.set_max_open_files(-1)
-    return opened_to_read(path, options, what="the state", scratch=scratch)
+    return open_read_only(path, options, what="the state", scratch=scratch)
 
 
 def check_applied(path: Path, findings: Findings) -> AppliedState | None:
     """Return how far the log was applied to the state at `path`, None if that can't be read."""
     try:
-        if reason := read_mark(path / CORRUPT_FILE):
+        if reason := read_marker(path / CORRUPT_FILE):
             findings.add(PART, f"the node has marked it as damaged, in {path.name}/{CORRUPT_FILE}: {reason}")
         with closed_state(path) as database:
             applied = applied_of(database.get(APPLIED_KEY))

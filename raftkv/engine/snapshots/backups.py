@@ -173,7 +173,7 @@ class Backups:
         if is_complete and backup_id == self._newest_id:
             self.completed_s = self._clock.wall_ms() // 1000
         elif is_suspect and backup_id == self._newest_id:
-            self._disks.kv_store.suspect()
+            self._disks.kv_store.request_verification()
         if self._snapshot is None or _id_of(self._snapshot) != backup_id:
             raise BackupError(_NO_SUCH_BACKUP)
         self._sender.on_message(_CLIENT, Done(self._snapshot.manifest.snapshot_id))

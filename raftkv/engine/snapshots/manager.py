@@ -267,7 +267,7 @@ class SnapshotManager:
         self._pauses[node_id] = min(2 * pause, _PAUSE_SECONDS_MAX)
         self._was_too_large = code is SnapshotErrorCode.NO_SPACE
         if code is SnapshotErrorCode.CORRUPT:
-            self._disks.kv_store.suspect()
+            self._disks.kv_store.request_verification()
         self._paused.add(node_id)
 
         def end_pause() -> None:
@@ -318,9 +318,9 @@ class SnapshotManager:
                     disks.data_dir.remove_replaced_files()
                 elif not disks.kv_store.corruption:
                     self._loop.call_soon_threadsafe(
-                        partial(self._free_up_space, manifest.entry_id, refusal.lacking_bytes)
+                        partial(self._free_up_space, manifest.entry_id, refusal.shortfall_bytes)
                     )
-                elif refusal.lacking_bytes <= directory_bytes(disks.data_dir.state_path):
+                elif refusal.shortfall_bytes <= directory_bytes(disks.data_dir.state_path):
                     # The leader has verified its snapshot, so a sound copy exists.
                     log.warning(
                         "deleting the damaged state to make room for a snapshot",
@@ -335,7 +335,7 @@ class SnapshotManager:
         """Delete the files of this node's former ids, on the thread that would delete them to make room."""
         self._incoming.submit(self._disks.data_dir.remove_replaced_files)
 
-    def _free_up_space(self, offered: EntryId, lacking_bytes: int) -> None:
+    def _free_up_space(self, offered: EntryId, shortfall_bytes: int) -> None:
         """Mark the state as dropped and raise RestartNeeded, if the next snapshot will fit without it.
 
         `offered` is the last entry of the snapshot that did not fit.
@@ -360,7 +360,7 @@ class SnapshotManager:
         kv_store = self._disks.kv_store
         is_outdated = offered.index > group.commit_index and not group.core.has_entry(offered)
         is_idle = group.is_caught_up and not group.is_leader and self._made_from is None
-        would_fit = lacking_bytes <= kv_store.table_bytes()
+        would_fit = shortfall_bytes <= kv_store.table_bytes()
         if not (group.machine.may_drop_state and is_outdated and is_idle and would_fit):
             return
         self._disks.data_dir.draw_on_reserve(SLACK_BYTES)

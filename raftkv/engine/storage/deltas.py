@@ -93,7 +93,7 @@ def resolve(delta: Delta, base: bytes | None) -> bytes:
     return row
 
 
-def with_short_keys(deltas: Sequence[Delta]) -> list[Delta]:
+def compress_keys(deltas: Sequence[Delta]) -> list[Delta]:
     """Return the deltas with prefix-compressed keys. Full keys make a tree insertion's entry 20% larger."""
     logged = list(deltas[:1])
     for before, delta in pairwise(deltas):
@@ -106,7 +106,7 @@ def with_short_keys(deltas: Sequence[Delta]) -> list[Delta]:
 
 
 def restore_keys(deltas: Sequence[Delta]) -> None:
-    """Expand the keys that `with_short_keys` has prefix-compressed, in place."""
+    """Expand the keys that `compress_keys` has prefix-compressed, in place."""
     for before, delta in pairwise(deltas):
         delta.row_key = before.row_key[: delta.shared_bytes] + delta.row_key
         delta.shared_bytes = 0

@@ -53,7 +53,7 @@ from raftkv.engine.storage.format_file import read_format, refuse_development_fo
 from raftkv.engine.storage.handle import MODE, DirectoryHandle
 from raftkv.engine.storage.replacement import NEXT_IDENTITY, remove_replaced, replaced_in, set_aside
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.corruption import SUSPECT_FILE, VERIFIED_FILE, read_mark, write_mark
+from raftkv.engine.storage.state.corruption import SUSPECT_FILE, VERIFIED_FILE, read_marker, write_marker
 from raftkv.engine.storage.state.incoming import IncomingSnapshot
 from raftkv.engine.storage.state.installs import (
     INCOMING,
@@ -98,7 +98,7 @@ _MARKERS = frozenset({_LOST, _REMOVED, _DIVERGED, SUSPECT_FILE, VERIFIED_FILE})
 #: If any of these, or a state directory, exists without IDENTITY, then IDENTITY was lost.
 _DATA = frozenset({"log", INCOMING, SNAPSHOTS, POINTER_FILE})
 #: These files and the state directories belong to one node id, and are set aside when the id changes.
-_OF_ONE_ID = _DATA | _MARKERS | {"IDENTITY", _COMMITTED, _MEMBERS, TRAFFIC, "STORAGE"}
+_PER_ID_FILES = _DATA | _MARKERS | {"IDENTITY", _COMMITTED, _MEMBERS, TRAFFIC, "STORAGE"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class Identity:
     #: The latest version supported by this node or, once the initial members have agreed, by all of them.
     cluster_version: int = FIRST_CLUSTER_VERSION
     #: Id of an existing cluster that the node discovered while empty. Once set, the node never bootstraps.
-    heard_of: bytes = b""
+    seen_cluster_id: bytes = b""
     #: Never saved. While a restore is pending: the index of the chosen restore point, or 0 until one is
     #: chosen. `restored` then has the value that the restore will save.
     restoring: int | None = None
@@ -183,15 +183,15 @@ class DataDir:
             self._pointer = read_pointer(path)
             #: The values stored by `note_committed`, `mark_lost` or `mark_removed`, and `mark_diverged`.
             self.committed = _read_committed(path)
-            self.lost = read_mark(path / _REMOVED) or read_mark(path / _LOST)
-            self.diverged = read_mark(path / _DIVERGED)
+            self.lost = read_marker(path / _REMOVED) or read_marker(path / _LOST)
+            self.diverged = read_marker(path / _DIVERGED)
             #: The values stored by `save_members` and `save_login_rows`. `members` is None if the file
             #: is missing or corrupt.
             self.members, self.login_rows = _read_members(path)
             clean_up(path, self._pointer)
             if (path / REJOINS).exists():  # `end_replacement` may have been killed before its sync
                 sync_directory(path)
-            _keep_others_out(path)
+            _restrict_permissions(path)
 
     @classmethod
     def open(cls, path: Path, node_id: int | None, *, is_restore: bool = False) -> DataDir:
@@ -330,11 +330,11 @@ class DataDir:
 
     def mark_lost(self, reason: str) -> None:
         """Durably record that the node lost Raft state and must never vote again. Raises StorageFailure."""
-        write_mark(self.path / _LOST, reason)
+        write_marker(self.path / _LOST, reason)
 
     def mark_removed(self, reason: str) -> None:
         """Durably record that the node was removed from its cluster. Raises StorageFailure."""
-        write_mark(self.path / _REMOVED, reason)
+        write_marker(self.path / _REMOVED, reason)
 
     def mark_diverged(self, reason: str) -> None:
         """Durably record that the node diverged from its peers and must not start. Raises StorageFailure."""
@@ -396,9 +396,13 @@ class DataDir:
         """Shrink RESERVE, if it is large enough, until `needed_bytes` are free. Raises StorageFailure."""
         with disk_failures(f"releasing disk space in {self.path}"):
             file = self.path / _RESERVE
-            lacking_bytes = needed_bytes - shutil.disk_usage(self.path).free
-            if lacking_bytes > 0 and file.exists() and lacking_bytes <= (size_bytes := file.stat().st_size):
-                os.truncate(file, size_bytes - lacking_bytes)
+            shortfall_bytes = needed_bytes - shutil.disk_usage(self.path).free
+            if (
+                shortfall_bytes > 0
+                and file.exists()
+                and shortfall_bytes <= (size_bytes := file.stat().st_size)
+            ):
+                os.truncate(file, size_bytes - shortfall_bytes)
 
     def close(self) -> None:
         """Unlock and close the directory."""
@@ -430,15 +434,15 @@ def read_salvage(path: Path) -> Salvage:
             identity=salvaged(read_identity),
             membership=b"" if members is None else members.membership,
             committed=salvaged(_read_committed),
-            diverged=read_mark(path / _DIVERGED),
+            diverged=read_marker(path / _DIVERGED),
             rejoins_ms=rejoins["times_ms"] if rejoins else [],
-            is_removed=bool(read_mark(path / _REMOVED)),
+            is_removed=bool(read_marker(path / _REMOVED)),
         )
 
 
 def save_divergence(path: Path, reason: str) -> None:
     """Write the DIVERGED marker, which prevents startup, to a locked directory. Raises StorageFailure."""
-    write_mark(path / _DIVERGED, reason)
+    write_marker(path / _DIVERGED, reason)
 
 
 def save_next_identity(path: Path, identity: Identity, rejoins_ms: list[int]) -> None:
@@ -458,12 +462,12 @@ def save_next_identity(path: Path, identity: Identity, rejoins_ms: list[int]) ->
 def _set_old_files_aside(path: Path, identity: Identity) -> None:
     """Move the files of the node's previous id aside, to make way for `identity`. Raises OSError."""
 
-    def is_of_same_cluster(directory: Path) -> bool:
+    def is_from_same_cluster(directory: Path) -> bool:
         former = read_salvage(directory).identity
         return former is not None and former.cluster_id == identity.cluster_id
 
-    names = [name for name in sorted(os.listdir(path)) if name in _OF_ONE_ID or state_number(name) >= 0]
-    set_aside(path, identity.nonce, names, may_delete=is_of_same_cluster)
+    names = [name for name in sorted(os.listdir(path)) if name in _PER_ID_FILES or state_number(name) >= 0]
+    set_aside(path, identity.nonce, names, may_delete=is_from_same_cluster)
 
 
 def _read_committed(path: Path) -> EntryId | None:
@@ -486,7 +490,7 @@ def _read_members(path: Path) -> tuple[AppliedState | None, dict[bytes, bytes] |
     return applied, rows and {bytes.fromhex(key): bytes.fromhex(row) for key, row in rows.items()}
 
 
-def _keep_others_out(path: Path) -> None:
+def _restrict_permissions(path: Path) -> None:
     """Make the directory accessible only to its owner. Raises OSError."""
     mode = stat.S_IMODE(path.stat().st_mode)
     if not mode & 0o077:
@@ -586,8 +590,8 @@ def _encode_identity(identity: Identity) -> bytes:
         "restored": identity.restored.hex(),
         "level": identity.cluster_version,
     }
-    if identity.heard_of:
-        fields["heard_of"] = identity.heard_of.hex()
+    if identity.seen_cluster_id:
+        fields["seen_cluster_id"] = identity.seen_cluster_id.hex()
     return encode_fields(fields)
 
 
@@ -600,5 +604,5 @@ def _identity_of(fields: dict[str, Any]) -> Identity:
         cluster_id=None if fields["cluster_id"] is None else bytes.fromhex(fields["cluster_id"]),
         restored=bytes.fromhex(fields["restored"]),
         cluster_version=int(fields["level"]),
-        heard_of=bytes.fromhex(fields.get("heard_of", "")),
+        seen_cluster_id=bytes.fromhex(fields.get("seen_cluster_id", "")),
     )

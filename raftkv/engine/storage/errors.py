@@ -149,7 +149,7 @@ class SnapshotCorrupted(SnapshotRefused):
 
 
 class NoSpaceForSnapshot(SnapshotRefused):
-    """A snapshot does not fit on the disk. `lacking_bytes` is the additional space that it needs."""
+    """A snapshot does not fit on the disk. `shortfall_bytes` is the additional space that it needs."""
 
     code = SnapshotErrorCode.NO_SPACE
 
@@ -158,7 +158,7 @@ class NoSpaceForSnapshot(SnapshotRefused):
             f"not enough disk space: {missing_bytes} more bytes are needed and {reserved_bytes} must stay"
             f" free, but only {free_bytes} are free"
         )
-        self.lacking_bytes = missing_bytes + reserved_bytes - free_bytes
+        self.shortfall_bytes = missing_bytes + reserved_bytes - free_bytes
 
 
 def is_corruption(corruption: str | None) -> bool:

@@ -30,7 +30,7 @@ from raftkv.engine.storage.state.corruption import (
     CorruptionRecorder,
     mark_verified,
     read_corruption,
-    read_mark,
+    read_marker,
 )
 from raftkv.engine.storage.state.installs import PLACEHOLDER
 from raftkv.engine.storage.state.recovery import RecoverableLog, durable_index_of, needs_reset
@@ -52,7 +52,7 @@ def open_state(
     durable_index = durable_index_of(boundary, installed)
     # After an interrupted install, MEMBERS may still describe the previous state.
     applied = None if installed and needs_reset(group_log, installed) else data_dir.members
-    if applied is None and read_mark(path / SUSPECT_FILE):  # a placeholder could not vote, so verify now
+    if applied is None and read_marker(path / SUSPECT_FILE):  # a placeholder could not vote, so verify now
         for table in [] if is_new else verify_table_list(path, durable_index):
             verify_table(table, scratch=data_dir.path)
         mark_verified(path)

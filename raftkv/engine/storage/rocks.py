@@ -48,7 +48,7 @@ _NO_DATABASE_TEXT = "no database at "
 _NO_FILE_TEXT = "IO error: No such file or directory"
 #: RocksDB's errors for a file that can't be read, or opened for reading.
 _READ_ERROR = re.compile(r"While (pread|reading|open[a-z ]* read(ing)?)\b.*Input/output error")
-#: Prefix of the temporary directories that `opened_to_read` creates. A killed process leaves one behind.
+#: Prefix of the temporary directories that `open_read_only` creates. A killed process leaves one behind.
 VIEW_PREFIX = "0."
 _WRITTEN_BY_READERS = frozenset({"LOCK", "LOG", "rocksdict-config.json"})
 
@@ -109,7 +109,7 @@ def open_database(path: Path, options: Options, *, create: bool, what: str) -> R
 
 
 @contextmanager
-def opened_to_read(
+def open_read_only(
     path: Path, options: Options, *, what: str, scratch: Path | None = None, cut: dict[str, int] | None = None
 ) -> Iterator[Rdict]:
     """Open a closed database for reading, without changing any of its files.

@@ -169,7 +169,7 @@ class DiskSpace:
         self._spare_bytes -= _COPIES_PER_ENTRY * entry_bytes
 
     @property
-    def unseen_bytes_max(self) -> int:
+    def unsampled_bytes_max(self) -> int:
         """The maximum bytes that may be queued, or written between two disk space samples.
 
         This is an eighth of the headroom, because the log, the flush and the compaction each need a copy.

@@ -61,7 +61,7 @@ class SyncWriter:
         self._sync = sync
         self._on_synced = on_synced
         self._on_failure = on_failure
-        self._newest_ticket = 0
+        self._latest_ticket = 0
         #: Wakes the thread. Holds only a few items, however long a sync takes.
         self._wakes: SimpleQueue[None] = SimpleQueue()
         self._is_closing = False
@@ -77,7 +77,7 @@ class SyncWriter:
         """
         if self._failure is not None:
             raise self._failure
-        self._newest_ticket = ticket
+        self._latest_ticket = ticket
         if self._wakes.empty():
             self._wakes.put(None)
 
@@ -91,7 +91,7 @@ class SyncWriter:
         synced_ticket = 0
         while True:
             self._wakes.get()
-            ticket = self._newest_ticket
+            ticket = self._latest_ticket
             try:
                 if ticket > synced_ticket:
                     self._sync()

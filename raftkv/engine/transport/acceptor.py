@@ -106,17 +106,17 @@ class Acceptor:
         current_context: Callable[[], ssl.SSLContext | None],
         limits: AcceptLimits,
         *,
-        takes_plain_too: Callable[[], bool] = lambda: False,
+        allows_plaintext: Callable[[], bool] = lambda: False,
     ) -> None:
         """Start listening. `current_context` returns the TLS context, or None for plaintext. Raises OSError.
 
-        While `takes_plain_too` returns True, TLS is detected from the client's first byte.
+        While `allows_plaintext` returns True, TLS is detected from the client's first byte.
         """
         self.port: int = bound.getsockname()[1]
         self._bound = bound
         self._make_protocol = make_protocol
         self._current_context = current_context
-        self._takes_plain_too = takes_plain_too
+        self._allows_plaintext = allows_plaintext
         self._limits = limits
         self._loop = loop = asyncio.get_running_loop()
         self._limited_log = RateLimitedLog(
@@ -212,7 +212,7 @@ class Acceptor:
         if context is None:
             return None
         async with peer_timeout(self._limits.timeout_s):
-            if await self._first_byte(sock) != TLS_FIRST_BYTE and self._takes_plain_too():
+            if await self._first_byte(sock) != TLS_FIRST_BYTE and self._allows_plaintext():
                 return None
             layer = TlsLayer(context)
             await layer.handshake(sock, self._wait_for_time_slice)

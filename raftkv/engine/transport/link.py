@@ -66,7 +66,7 @@ class OutgoingConnection(asyncio.Protocol):
         )
         loop = asyncio.get_running_loop()
         #: Resolves to the listener's authenticated response, or fails with Refused.
-        self.answer: asyncio.Future[bytes] = loop.create_future()
+        self.response: asyncio.Future[bytes] = loop.create_future()
         #: Resolves to the reason when the connection closes.
         self.ended: asyncio.Future[str] = loop.create_future()
         self.is_tls = False
@@ -94,7 +94,7 @@ class OutgoingConnection(asyncio.Protocol):
         return self._authenticator is not None and self._authenticator.secret in self._keyring.secrets
 
     @property
-    def is_tls_outdated(self) -> bool:
+    def is_tls_stale(self) -> bool:
         """True if this connection's use of TLS no longer matches the `tls_cluster` setting."""
         tls = self._keyring.tls
         if tls is None:
@@ -116,9 +116,9 @@ class OutgoingConnection(asyncio.Protocol):
                 async with peer_timeout(self._limits.handshake_timeout_ms / 1000):
                     with addresses_checked(*address):
                         await self._connect(address)
-                    return await self.answer
+                    return await self.response
             except OSError:
-                has_connected = self._transport is not None or self.answer.done()
+                has_connected = self._transport is not None or self.response.done()
                 if has_connected or not untried:
                     raise
 
@@ -198,14 +198,14 @@ class OutgoingConnection(asyncio.Protocol):
             transport.abort()
         if not self.ended.done():
             self.ended.set_result(reason)
-        if not self.answer.done():
-            self.answer.set_exception(Refused(reason, refusal))
-            self.answer.exception()  # mark as retrieved, even if no task awaits it
+        if not self.response.done():
+            self.response.set_exception(Refused(reason, refusal))
+            self.response.exception()  # mark as retrieved, even if no task awaits it
 
     def _on_frame(self, kind: int, body: memoryview) -> None:
         if self._transport is None:
             return
-        if self.answer.done():
+        if self.response.done():
             if kind != PING:
                 raise ProtocolError("unexpected frame after the handshake response")
             # Never write between the chunks of a body. The other channels also respond to the ping.
@@ -229,7 +229,7 @@ class OutgoingConnection(asyncio.Protocol):
             refusal = decode_refusal(payload)
             self.end(f"refused: {refusal.reason}", refusal)
         elif kind == (WELCOME if self._kind == HELLO else RESPONSE):
-            self.answer.set_result(payload)
+            self.response.set_result(payload)
         else:
             raise ProtocolError(f"received frame kind {kind} instead of a response")
 
@@ -365,7 +365,7 @@ class Link:
     def on_secrets(self) -> None:
         """Reconnect if this connection's secret is no longer accepted, or `tls_cluster` has changed."""
         connection = self.connection
-        if connection is not None and (not connection.is_authenticated or connection.is_tls_outdated):
+        if connection is not None and (not connection.is_authenticated or connection.is_tls_stale):
             self._wake.set()
             connection.end(
                 "tls_cluster was changed" if connection.is_authenticated else "cluster_secret was rotated"

@@ -99,7 +99,7 @@ class Listener:
         self.limits = context.limits
         self.duplicates = DuplicateDetector(context, self._maybe_ping, keep_only)
         #: Handlers by request kind. Other kinds are rejected.
-        self.answers: dict[int, RequestHandler] = {}
+        self.handlers: dict[int, RequestHandler] = {}
         #: This node's identity. None until it is part of a cluster; hellos are refused until then.
         self.own: Endpoint | None = None
         self.callbacks: Callbacks | None = None
@@ -172,7 +172,7 @@ class Listener:
             oldest = next(each for each in self._half_open if each.host == busiest)
             self.reject(oldest, "too many unidentified connections")
         timeout_s = self.limits.handshake_timeout_ms / 1000
-        self._half_open[connection] = PeerTimer(timeout_s, lambda: self._on_silence(connection))
+        self._half_open[connection] = PeerTimer(timeout_s, lambda: self._on_handshake_timeout(connection))
 
     def on_ended(self, connection: IncomingConnection) -> None:
         """Unregister a closed connection and cancel its handshake timeout. Idempotent."""
@@ -227,7 +227,7 @@ class Listener:
             return refusal
         if request.kind == CALL:
             return self._on_call(connection, request)
-        handler = self.answers.get(request.kind)
+        handler = self.handlers.get(request.kind)
         if handler is None:
             return PeerRefusal(f"this node is not ready for cluster requests (request kind {request.kind})")
         return handler(request.body)
@@ -262,11 +262,11 @@ class Listener:
             if refusal is not None:  # the node gets the reason if it dials again
                 self.reject(connection, refusal.reason)
             else:
-                self._close_if_outdated(connection, connection.hello)
+                self._close_if_stale(connection, connection.hello)
         for connection, request in list(self._callers.items()):
-            self._close_if_outdated(connection, request)
+            self._close_if_stale(connection, request)
 
-    def _close_if_outdated(self, connection: IncomingConnection, request: Hello | PeerRequest) -> None:
+    def _close_if_stale(self, connection: IncomingConnection, request: Hello | PeerRequest) -> None:
         if not connection.is_authenticated:
             self.reject(connection, "cluster_secret was rotated")
         elif self._tls_refusal(connection, request):
@@ -277,8 +277,8 @@ class Listener:
         self.log_problem(connection, f"closed: {reason}")
         connection.end()
 
-    def _on_silence(self, connection: IncomingConnection) -> None:
-        if connection.is_answered:
+    def _on_handshake_timeout(self, connection: IncomingConnection) -> None:
+        if connection.has_responded:
             connection.end()
         else:
             self.reject(connection, "timed out waiting for the handshake")
@@ -302,7 +302,7 @@ class IncomingConnection(asyncio.Protocol):
         self.address = "an unknown address"
         self.host = ""
         #: True once a response was sent, after which an idle connection is not an error.
-        self.is_answered = False
+        self.has_responded = False
         self._listener = listener
         self._challenge = new_challenge()
         self.is_tls = False
@@ -436,34 +436,34 @@ class IncomingConnection(asyncio.Protocol):
                 return
             if frame.kind not in (HELLO, REQUEST):
                 raise ProtocolError(f"received frame kind {frame.kind} instead of a hello")
-            if self.is_answered:
+            if self.has_responded:
                 raise ProtocolError("only one request per connection is allowed")
             payload = self._authenticator.read(frame.kind, frame.body)
             if payload is None:
                 self._listener.log_problem(self, "refused: the peer has a different cluster_secret")
-                self._answer(REFUSAL, PeerRefusal("wrong cluster_secret"))
+                self._respond(REFUSAL, PeerRefusal("wrong cluster_secret"))
             elif frame.kind == REQUEST:
-                answer = self._listener.on_request(self, decode_struct(PeerRequest, payload))
-                self.is_answered = not isinstance(answer, PeerRefusal)
-                self._answer(RESPONSE, answer)
+                response = self._listener.on_request(self, decode_struct(PeerRequest, payload))
+                self.has_responded = not isinstance(response, PeerRefusal)
+                self._respond(RESPONSE, response)
                 if self.application is not None:
                     self.application.connection_made(self._transport)
             else:
-                self._answer(WELCOME, self._listener.on_hello(self, decode_hello(payload)))
+                self._respond(WELCOME, self._listener.on_hello(self, decode_hello(payload)))
                 if self.hello is not None:
                     self._reader.frame_bytes_max = self._listener.limits.frame_bytes_from(self.hello.channel)
         if data and self._transport is not None and not self._transport.is_closing():
             self.data_received(data)
 
-    def _answer(self, kind: int, answer: bytes | PeerRefusal) -> None:
+    def _respond(self, kind: int, response: bytes | PeerRefusal) -> None:
         """Send a signed response of the given kind, or send a refusal and close the connection."""
         transport = self._transport
         if transport is None:
             return  # a callback has changed the peers and closed this connection
-        if isinstance(answer, PeerRefusal):
-            transport.write(self._authenticator.write(REFUSAL, encode_struct(answer)))
+        if isinstance(response, PeerRefusal):
+            transport.write(self._authenticator.write(REFUSAL, encode_struct(response)))
             self._transport = None
             transport.close()
             self._listener.on_ended(self)
         else:
-            transport.write(self._authenticator.write(kind, answer))
+            transport.write(self._authenticator.write(kind, response))

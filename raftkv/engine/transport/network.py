@@ -95,7 +95,7 @@ class TcpNetwork:
             make_protocol,
             lambda: None if keyring.tls is None else keyring.tls.listener,
             AcceptLimits(opening_max=limits.half_open_max, timeout_s=timeout_s, grace_s=0),
-            takes_plain_too=lambda: keyring.tls is None or not keyring.tls.is_required,
+            allows_plaintext=lambda: keyring.tls is None or not keyring.tls.is_required,
         )
 
     async def connect(

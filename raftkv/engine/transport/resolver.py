@@ -89,8 +89,8 @@ class _Name:
 
     def corrected(self, found: tuple[str, ...]) -> tuple[str, ...]:
         """Return the addresses `found` by a lookup, preceded by the host's new address if they are stale."""
-        is_outdated = any(ip in found for ip in self.suggested[1:]) and self.suggested[0] not in found
-        return (self.suggested[0], *found) if is_outdated else found
+        is_stale = any(ip in found for ip in self.suggested[1:]) and self.suggested[0] not in found
+        return (self.suggested[0], *found) if is_stale else found
 
 
 class Resolver:

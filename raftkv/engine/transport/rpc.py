@@ -84,16 +84,16 @@ async def call(
 
 async def call_within(context: Context, address: Address, protocol: asyncio.Protocol) -> None:
     """Open an RPC connection like `call`, using the network and secrets in a node's `context`."""
-    calling = _Calling(protocol, context)
+    connection = _RpcConnection(protocol, context)
     try:
-        await calling.handshake(address)
+        await connection.handshake(address)
     except BaseException:
-        calling.answer.cancel()
-        calling.end("the call failed")
+        connection.response.cancel()
+        connection.end("the call failed")
         raise
 
 
-class _Calling(OutgoingConnection):
+class _RpcConnection(OutgoingConnection):
     """An RPC client connection: performs the handshake, then forwards events to the application protocol."""
 
     def __init__(self, protocol: asyncio.Protocol, context: Context) -> None:
@@ -107,7 +107,7 @@ class _Calling(OutgoingConnection):
                 frame, data = self._reader.feed_one(data)
                 if frame is not None:
                     self._on_frame(frame.kind, frame.body)
-                    if self.answer.done() and self._transport is not None:
+                    if self.response.done() and self._transport is not None:
                         self._is_detached = True
                         self._protocol.connection_made(self._transport)
             if data and self._transport is not None and not self._transport.is_closing():

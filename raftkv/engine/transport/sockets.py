@@ -37,7 +37,7 @@ def tune(transport: asyncio.BaseTransport, *, unacked_ms_max: int) -> None:
     )
 
 
-def probe_when_silent(transport: asyncio.BaseTransport, *, after_s: int) -> None:
+def probe_when_idle(transport: asyncio.BaseTransport, *, after_s: int) -> None:
     """Enable TCP keepalive to detect a dead client. Probing starts after `after_s` idle seconds.
 
     Three probes are sent, a third of that time apart, as with Redis's tcp-keepalive.

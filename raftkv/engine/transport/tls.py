@@ -32,7 +32,7 @@ _RECORDS_AFTER_RESET: Final = 2048
 #: Maximum records without plaintext, such as key updates, per read. Exceeding it closes the connection.
 _EMPTY_RECORDS_MAX: Final = 8
 #: OpenSSL's responses to key updates wait for the next write. More than this closes the connection.
-_ANSWER_BYTES_MAX: Final = 4 << 10
+_RESPONSE_BYTES_MAX: Final = 4 << 10
 #: The first byte of every TLS connection: a handshake record.
 TLS_FIRST_BYTE: Final = b"\x16"
 
@@ -130,7 +130,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
                 chunk = self._tls.read(_RECORD_BYTES)
             except ssl.SSLWantReadError:
                 empty_count += 1
-                if empty_count <= _EMPTY_RECORDS_MAX and self._outgoing.pending <= _ANSWER_BYTES_MAX:
+                if empty_count <= _EMPTY_RECORDS_MAX and self._outgoing.pending <= _RESPONSE_BYTES_MAX:
                     continue
                 self._raw.abort()
                 return

@@ -156,7 +156,7 @@ class Transport:
         self._linked: dict[int, Peer] = {}
         #: Tasks that close the links of former peers, and tasks that wait for a response.
         self._closing: set[asyncio.Task[None]] = set()
-        self._asking: set[asyncio.Task[None]] = set()
+        self._requesting: set[asyncio.Task[None]] = set()
 
     async def listen(self) -> None:
         """Open the peer port. Raises OSError."""
@@ -164,7 +164,7 @@ class Transport:
 
     def register_handler(self, kind: int, on_request: RequestHandler) -> None:
         """Set the handler for requests of the given kind, such as `handshake.BOOTSTRAP`."""
-        self._listener.answers[kind] = on_request
+        self._listener.handlers[kind] = on_request
 
     def report_early_hellos(self, on_hello: Callable[[Hello], None]) -> None:
         """Set a callback for members that dial this node before `start`. Their connections are refused."""
@@ -395,20 +395,20 @@ class Transport:
             connection.end("the request is complete")
 
     def send_request(
-        self, address: Address, kind: int, body: bytes, on_answer: Callable[[bytes | str], None]
+        self, address: Address, kind: int, body: bytes, on_response: Callable[[bytes | str], None]
     ) -> None:
-        """Send a request in the background. `on_answer` receives the response bytes or an error string."""
+        """Send a request in the background. `on_response` receives the response bytes or an error string."""
 
-        async def converse() -> None:
+        async def exchange() -> None:
             try:
-                answer: bytes | str = await self.request_from(address, body, kind=kind)
+                response: bytes | str = await self.request_from(address, body, kind=kind)
             except (OSError, Refused, ProtocolError) as failure:
-                answer = failure_text(failure)
-            on_answer(answer)
+                response = failure_text(failure)
+            on_response(response)
 
-        task = asyncio.get_running_loop().create_task(converse())
-        self._asking.add(task)
-        task.add_done_callback(self._asking.discard)
+        task = asyncio.get_running_loop().create_task(exchange())
+        self._requesting.add(task)
+        task.add_done_callback(self._requesting.discard)
 
     def _on_hello(self, hello: Hello, ip: str) -> None:
         sender = hello.sender

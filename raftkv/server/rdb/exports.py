@@ -88,7 +88,7 @@ class Exports:
             # A failed child may have hit corruption. The pipe is closed, so a running child exits soon.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 if self._child.wait(_EXIT_SECONDS) > 0:
-                    self._disks.kv_store.suspect()
+                    self._disks.kv_store.request_verification()
             self._child.kill()
             self._child.wait()
         if self._checkpoint is not None:

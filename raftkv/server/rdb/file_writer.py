@@ -25,7 +25,7 @@ from typing import Final, Literal
 from rocksdict import Rdict
 
 from raftkv.engine.storage.overlay import WriteBatch
-from raftkv.engine.storage.rocks import opened_to_read, rows_between
+from raftkv.engine.storage.rocks import open_read_only, rows_between
 from raftkv.engine.storage.state.store import state_options
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.cache import RecordCache
@@ -124,7 +124,7 @@ def write_rdb(
 @contextmanager
 def _opened(path: Path) -> Iterator[Keyspace]:
     """Open the RocksDB state at `path` read-only, and yield its keyspace. Raises StorageFailure."""
-    with opened_to_read(path, state_options(_CACHE_BYTES), what="the state", scratch=path) as rows:
+    with open_read_only(path, state_options(_CACHE_BYTES), what="the state", scratch=path) as rows:
         yield Keyspace(
             WriteBatch(_ClosedRows(rows)),
             RecordCache(_CACHE_BYTES),

@@ -41,7 +41,7 @@ MUTANTS = (
         wrapped(
             DataDir,
             "save_identity",
-            lambda save, data_dir, identity: save(data_dir, replace(identity, heard_of=b"")),
+            lambda save, data_dir, identity: save(data_dir, replace(identity, seen_cluster_id=b"")),
         ),
         killed_by=f"{_TESTS}::test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster",
         failure=_FAILURE,

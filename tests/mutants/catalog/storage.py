@@ -34,13 +34,13 @@ MUTANTS = (
     ),
     Mutant(
         "recent_rows_outlast_a_range_deletion",
-        returning(KvStore, "_forget_recent", None),
+        returning(KvStore, "_clear_recent", None),
         killed_by=f"{_RECENT_ROWS}::test_no_change_leaves_a_stale_row[range]",
         failure="AssertionError: stale",
     ),
     Mutant(
         "recent_rows_outlast_a_snapshot",
-        returning(KvStore, "_forget_recent", None),
+        returning(KvStore, "_clear_recent", None),
         killed_by=f"{_RECENT_ROWS}::test_no_change_leaves_a_stale_row[snapshot]",
         failure="AssertionError: stale",
     ),

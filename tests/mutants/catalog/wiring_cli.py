@@ -40,7 +40,7 @@ MUTANTS = [
     # If that cluster fails before the node has joined it, the node may bootstrap an empty one.
     Mutant(
         "first_start_forgets_the_running_cluster",
-        edited(_FirstStart.run, "replace(empty, heard_of=survey.heard_of)", "empty"),
+        edited(_FirstStart.run, "replace(empty, seen_cluster_id=survey.seen_cluster_id)", "empty"),
         killed_by=(
             "unit/backup/test_first_start.py::test_a_running_cluster_is_remembered_instead_of_restored"
         ),

@@ -124,7 +124,7 @@ async def test_a_copy_of_a_waiting_directory_gets_a_new_id(world: World) -> None
     """It has none of the votes and entries of the id that its original has got since."""
     _, victim, _ = group = await bootstrap(world)
     start_empty(victim)
-    await world.until(lambda: victim.identity and victim.identity.heard_of)
+    await world.until(lambda: victim.identity and victim.identity.seen_cluster_id)
     copy = world.new_disk(victim.disk)
     await check_whole(world, group)
     used_id = victim.id
@@ -496,7 +496,7 @@ async def test_stale_names_do_not_lead_a_node_into_another_cluster(world: World)
     world.network.names |= {lost.name: x.ip, "y": leader.ip}
     x.start()
     await asyncio.sleep(QUIET_SECONDS)
-    assert not x.identity.heard_of, "x has heard of the wrong cluster"
+    assert not x.identity.seen_cluster_id, "x has heard of the wrong cluster"
     assert world.logged(text=f"the node there announces '{leader.name}:17001'")
     world.network.names["y"] = y.ip
     y.start()

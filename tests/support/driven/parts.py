@@ -128,7 +128,7 @@ class DrivenDisk(MemoryLog):
     def size_bytes(self) -> int:
         return 1000
 
-    def sync_mark(self) -> None:
+    def sync_marker(self) -> None:
         """Do nothing: there are no files."""
 
     def reclaim(self, _is_low: bool = False) -> None:
@@ -187,7 +187,7 @@ class StallingRows(MemoryRows):
     def is_flushed(self) -> bool:
         return self.durable_index == self.applied.index
 
-    def take_suspicion(self) -> bool:
+    def take_verification_request(self) -> bool:
         return False
 
     def file_checks(self) -> list[Callable[[], None]]:

@@ -34,6 +34,6 @@ def test_a_running_cluster_is_remembered_instead_of_restored(tmp_path: Path) -> 
             )
             await asyncio.to_thread(restore_if_new, request, config)
             identity = read_identity(path)
-            assert (identity.heard_of, identity.restored) == (node.server.status().cluster_id, b"")
+            assert (identity.seen_cluster_id, identity.restored) == (node.server.status().cluster_id, b"")
 
     asyncio.run(run())

@@ -64,7 +64,7 @@ class GroupLog:
             #: The oldest and the latest entry. In an empty log, `boundary.index + 1` and `boundary.index`.
             self.first_index = self.boundary.index + 1
             self.last_index = self._find_last_index()
-            self._verify_newest()
+            self._verify_latest()
             self._runs = TermRuns(self.first_index, self.last_index + 1, self._stored_term)
         first_term = self.term_at(self.first_index) if self.first_index <= self.last_index else None
         if first_term is not None and first_term < self.boundary.term:
@@ -214,7 +214,7 @@ class GroupLog:
             raise LogCorrupted(found, "cannot find the last entry")
         return index_of(newest[0])
 
-    def _verify_newest(self) -> None:
+    def _verify_latest(self) -> None:
         """Check that none of the latest entries is missing or corrupt, and that terms never decrease."""
         first = max(self.first_index, self.last_index + 1 - VERIFIED_ENTRIES_MAX)
         term = 0

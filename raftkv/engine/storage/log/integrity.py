@@ -30,7 +30,7 @@ from rocksdict import Options, Rdict
 from raftkv.engine.storage.errors import LogCorrupted, ReadFailed, StorageFailure, disk_failures, reading
 from raftkv.engine.storage.files import file_exists, read_file
 from raftkv.engine.storage.log.rows import COUNT_KEY, count_of
-from raftkv.engine.storage.rocks import is_data_lost, opened_to_read
+from raftkv.engine.storage.rocks import is_data_lost, open_read_only
 from raftkv.engine.storage.state.verify import verify_table
 
 #: Holds the number of synced operations, encoded by `rows.count_row`.
@@ -46,7 +46,7 @@ def check_integrity(
 
     Only about `table_bytes` of the latest SST files are read; the rest must exist and have the right size.
     If the unsynced writes have a gap, return the length to truncate each write-ahead log to, by file name.
-    For `scratch`, see `opened_to_read`. Raises LogCorrupted, StorageFailure.
+    For `scratch`, see `open_read_only`. Raises LogCorrupted, StorageFailure.
     """
     with disk_failures(f"reading the Raft log at {path}"):
         # Avoid `glob`, which silently finds nothing in an unreadable directory.
@@ -85,7 +85,7 @@ def _recoverable(
 ) -> tuple[int, dict[str, int]]:
     """Return the number of operations before the first gap, if any, and the WAL lengths that cut it off."""
     wals = list(wal_sizes)
-    with opened_to_read(
+    with open_read_only(
         path, options, what="the Raft log", scratch=scratch, cut=dict.fromkeys(wals, 0)
     ) as tables:
         flushed_count = count_of(tables.get(COUNT_KEY))
@@ -93,7 +93,7 @@ def _recoverable(
 
     def count_after(cut: dict[str, int]) -> int | None:
         """Return the count that RocksDB recovers from WALs truncated to `cut`, or None if there is a gap."""
-        with opened_to_read(path, options, what="the Raft log", scratch=scratch, cut=cut) as database:
+        with open_read_only(path, options, what="the Raft log", scratch=scratch, cut=cut) as database:
             count = count_of(database.get(COUNT_KEY))
             replayed_count = database.property_int_value("rocksdb.num-entries-active-mem-table")
         return count if count - flushed_count == replayed_count else None

@@ -104,7 +104,7 @@ class BufferedLog:
             self._unchanged_end = self._tail_first
             self.first_index = stored.boundary.index + 1
             self.last_index = stored.last_index
-            self._verify_newest()
+            self._verify_latest()
             self._runs = TermRuns(
                 self.first_index, self.last_index + 1, lambda index: self.read(index, index + 1, 0)[0].term
             )
@@ -194,7 +194,7 @@ class BufferedLog:
     def mark_synced(self) -> None:
         """Do nothing, because the storage backend is responsible for detecting lost writes."""
 
-    def sync_mark(self) -> None:
+    def sync_marker(self) -> None:
         """Do nothing, because this log has no sync marker to make durable."""
 
     def reclaim(self, _is_low: bool = False) -> None:
@@ -281,7 +281,7 @@ class BufferedLog:
                     yield Entry(entry.term, index, entry.kind, bytes(entry.payload))
         yield from buffered
 
-    def _verify_newest(self) -> None:
+    def _verify_latest(self) -> None:
         """Check that none of the latest entries is missing, and that terms never decrease."""
         if self.last_index < self.boundary.index:
             raise LogCorrupted(None, f"last index {self.last_index} is below first index {self.first_index}")

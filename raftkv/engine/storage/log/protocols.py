@@ -34,7 +34,7 @@ class AnyLogStore(Protocol):
     def mark_synced(self) -> None:
         """Record how far the log is synced, so that startup can detect lost writes. Raises StorageFailure."""
 
-    def sync_mark(self) -> None:
+    def sync_marker(self) -> None:
         """Fsync the position saved by `mark_synced`. Blocks; may run on a thread. Raises StorageFailure."""
 
     def reclaim(self, is_low: bool = False, /) -> None:

@@ -76,7 +76,7 @@ class LogWrites:
             raise self._failed(f"writing {self._synced_path}", error) from error
         self._marked_count = count
 
-    def sync_mark(self) -> None:
+    def sync_marker(self) -> None:
         """Fsync the SYNCED file if it has changed. Blocks, but releases the GIL. Raises StorageFailure."""
         count = self._marked_count
         if count == self._durably_marked_count:

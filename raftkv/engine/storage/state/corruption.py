@@ -29,7 +29,7 @@ SUSPECT_FILE: Final = "SUSPECT"
 VERIFIED_FILE: Final = "VERIFIED"
 
 
-def read_mark(file: Path) -> str:
+def read_marker(file: Path) -> str:
     """Return the reason in a marker file, or "" if it does not exist. Raises StorageFailure."""
     with disk_failures(f"reading {file}"):
         if not file_exists(file):
@@ -37,7 +37,7 @@ def read_mark(file: Path) -> str:
         return " ".join(read_file(file).decode(errors="replace").split()) or f"the marker {file.name} exists"
 
 
-def write_mark(file: Path, reason: str) -> None:
+def write_marker(file: Path, reason: str) -> None:
     """Durably create or replace a marker file. Raises StorageFailure."""
     with disk_failures(f"saving {file} ({reason})"):
         replace_file(file, f"{reason}\n".encode())
@@ -45,7 +45,7 @@ def write_mark(file: Path, reason: str) -> None:
 
 def read_corruption(state_path: Path) -> str:
     """Return why the state in this directory must not be used, or "". Raises StorageFailure."""
-    return read_mark(state_path / CORRUPT_FILE) or read_mark(state_path / SUSPECT_FILE)
+    return read_marker(state_path / CORRUPT_FILE) or read_marker(state_path / SUSPECT_FILE)
 
 
 def mark_verified(path: Path) -> None:
@@ -69,7 +69,7 @@ class CorruptionRecorder:
         with self._lock, disk_failures(f"recording corruption ({reason})"):
             if self.found is None or name == CORRUPT_FILE:
                 make_directory(self._state_path)
-                write_mark(self._state_path / name, reason)
+                write_marker(self._state_path / name, reason)
                 self.found = StateCorrupted(reason)
             return self.found
 

@@ -31,7 +31,7 @@ from raftkv.engine.storage.errors import (
     reading,
 )
 from raftkv.engine.storage.files import read_file, remove_tree, replace_file, sync_directory, sync_file
-from raftkv.engine.storage.rocks import is_data_lost, opened_to_read
+from raftkv.engine.storage.rocks import is_data_lost, open_read_only
 from raftkv.engine.storage.row_store import CLUSTER_VERSION_ROW
 from raftkv.engine.storage.state.manifest import Manifest, SnapshotFile, digest_of
 from raftkv.engine.storage.state.store import APPLIED_KEY, applied_of, state_options
@@ -233,7 +233,7 @@ class IncomingSnapshot:
         try:
             # If the process is killed, the next attempt or startup cleans up `incoming/`.
             verify_tables(self.files_path, scratch=self._incoming_path)
-            with opened_to_read(
+            with open_read_only(
                 self.files_path, state_options(1 << 20), what="the state", scratch=self._incoming_path
             ) as database:
                 applied = applied_of(database.get(APPLIED_KEY))

@@ -19,7 +19,7 @@ from raftkv.engine.transport.sockets import (
     acknowledged_bytes,
     end_address,
     limit_reads,
-    probe_when_silent,
+    probe_when_idle,
     read_remaining,
     unsent_bytes_of,
 )
@@ -150,7 +150,7 @@ class Connection(asyncio.Protocol):
             self.state.file_descriptor = socket.fileno()
         self.state.created_ms = self._context.clock.wall_ms()
         if self._context.config.tcp_keepalive_s:
-            probe_when_silent(transport, after_s=self._context.config.tcp_keepalive_s)
+            probe_when_idle(transport, after_s=self._context.config.tcp_keepalive_s)
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             certificate = tls.getpeercert()
             self.state.is_tls = True

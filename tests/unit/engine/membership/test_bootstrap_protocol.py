@@ -121,7 +121,11 @@ def test_a_single_member_needs_nobody() -> None:
     [
         ({}, ("bootstrapped", "formed before"), "stop the nodes of the wrong cluster"),
         ({"restored": bytes(16)}, ("bootstrapped", "bootstrapped"), "would drop the data that was restored"),
-        ({"heard_of": bytes(16)}, ("empty", "empty"), "but no listed member answers; start the members"),
+        (
+            {"seen_cluster_id": bytes(16)},
+            ("empty", "empty"),
+            "but no listed member answers; start the members",
+        ),
         ({"node_id": 0}, ("empty", "empty"), "this node is not in `members`"),
         ({"agreed": AGREED}, ("formed before", "empty"), "has agreed to form another one"),
     ],
@@ -392,7 +396,7 @@ def restored(node_id: int, index: int) -> Identity:
         (restored(3, 6), True, "node 3 has restored another moment"),
         (identity(3, "empty"), True, "node 3 has started without a restore"),
         (identity(3, "other members"), True, "a different list of members"),
-        (dataclasses.replace(identity(3, "empty"), heard_of=bytes(16)), True, "has heard of cluster"),
+        (dataclasses.replace(identity(3, "empty"), seen_cluster_id=bytes(16)), True, "has heard of cluster"),
     ],
 )
 def test_a_node_restores_only_the_entry_of_all_nodes(

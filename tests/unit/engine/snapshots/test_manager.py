@@ -231,7 +231,7 @@ def test_leader_reacts_to_the_code_of_a_refusal_and_not_to_its_text(
 
     monkeypatch.setattr(follower.manager._receiver, "_check_offer", refuse)
     monkeypatch.setattr(Disks, "compact_state", lambda _: actions.append("compact"))
-    monkeypatch.setattr(KvStore, "suspect", lambda _: actions.append("verify"))
+    monkeypatch.setattr(KvStore, "request_verification", lambda _: actions.append("verify"))
     leader.manager.send_to(2)
     exchange_all(leader, follower)
     leader.manager.on_tick()
@@ -420,7 +420,7 @@ def test_a_follower_rejects_damage_that_the_leader_missed_and_the_leader_suspect
         flip_bit(table)
     exchange_all(leader, follower)
     assert follower.offered == []
-    assert leader.kv_store.take_suspicion()
+    assert leader.kv_store.take_verification_request()
 
 
 @pytest.mark.parametrize("does_it_help", [True, False])

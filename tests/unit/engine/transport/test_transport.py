@@ -379,7 +379,7 @@ def test_every_question_ends(outcome: bytes | Exception, told: bytes | str) -> N
 
     class Port(Transport):
         def __init__(self) -> None:
-            self._asking = set()
+            self._requesting = set()
 
         async def request_from(self, address: Address, request: bytes, *, kind: int) -> bytes:
             assert (address, request, kind) == (("h", 1), b"q", 9)

@@ -20,7 +20,7 @@ from raftkv.engine.storage.errors import LogCorrupted, StorageFailure
 from raftkv.engine.storage.log.integrity import check_integrity
 from raftkv.engine.storage.log.rows import count_row
 from raftkv.engine.storage.log.store import LogStore, log_options
-from raftkv.engine.storage.state.corruption import SUSPECT_FILE, write_mark
+from raftkv.engine.storage.state.corruption import SUSPECT_FILE, write_marker
 from raftkv.raft.types import COMMAND, Entry, EntryId, HardState
 from tests.support.file_corruption import KINDS, corrupt_file
 from tests.unit.engine.storage.log.killed_logs import (
@@ -419,7 +419,7 @@ def test_old_tables_are_read_at_a_start_only_after_a_failed_read(long_log: Path)
         assert store.log().last_index == 6010
         with pytest.raises(LogCorrupted):
             store.log().read(1, 3001, 1 << 30)
-    write_mark(long_log.parent / SUSPECT_FILE, "a read has failed")
+    write_marker(long_log.parent / SUSPECT_FILE, "a read has failed")
     with pytest.raises(LogCorrupted):
         LogStore(long_log, create=False).close()
 

@@ -13,7 +13,7 @@ import pytest
 from raftkv.engine.storage.errors import ReadFailed, StateCorrupted, StorageFailure
 from raftkv.engine.storage.rocks import is_data_lost
 from raftkv.engine.storage.row_store import AppliedState
-from raftkv.engine.storage.state.corruption import SUSPECT_FILE, read_mark
+from raftkv.engine.storage.state.corruption import SUSPECT_FILE, read_marker
 from raftkv.engine.storage.state.store import KvStore
 from raftkv.engine.storage.state.verify import verify_table
 from raftkv.engine.storage.threads import catching
@@ -73,7 +73,7 @@ def test_any_read_that_finds_damage_marks_the_state(store: KvStore, tmp_path: Pa
     flip_bit(largest_table(tmp_path / "state"))
     with pytest.raises(StateCorrupted, match="checksum mismatch"):
         READS[name](store)
-    assert "checksum mismatch" in read_mark(tmp_path / "state" / SUSPECT_FILE)
+    assert "checksum mismatch" in read_marker(tmp_path / "state" / SUSPECT_FILE)
 
 
 def test_damage_is_found_in_deleted_rows(store: KvStore, tmp_path: Path) -> None:
@@ -116,5 +116,5 @@ def test_an_io_error_does_not_hide_a_marker(tmp_path: Path, monkeypatch: pytest.
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "stat", fail)
-        failure = catching(lambda: read_mark(tmp_path / SUSPECT_FILE), StorageFailure)()
+        failure = catching(lambda: read_marker(tmp_path / SUSPECT_FILE), StorageFailure)()
     assert isinstance(failure, ReadFailed)
