@@ -1,6 +1,6 @@
-"""Keeps the secrets and certificates of a running node, and replaces them when their files change.
+"""Holds the secrets and certificates of a running node, and reloads them when their files change.
 
-A reload reads all files and checks all of them. Then it replaces all contents, or none.
+A reload is atomic: it reads and validates all files, and then applies all of them or none.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from raftkv.engine.transport.transport import Transport
 log = logging.getLogger(__name__)
 
 _CHECK_SECONDS: Final = 60.0
-#: A certificate with fewer days left is logged as a warning.
+#: Log a warning if a certificate expires in fewer days than this.
 _WARN_DAYS: Final = 14
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Contents:
-    """What one reload has read from the files."""
+    """The secrets and certificates read by one reload."""
 
     cluster_secrets: tuple[bytes, ...]
     certificates: Certificates
-    #: The passwords of clients, if a subclass of `Secrets` reads any.
+    #: Client passwords, if a subclass of `Secrets` reads any.
     passwords: tuple[str, ...] = ()
 
 
 def days_left(expiry_s: int) -> int:
-    """Return the whole days until a time of the Unix epoch. Negative if it has passed."""
+    """Return the number of whole days until a Unix timestamp. Negative if it has passed."""
     return int((expiry_s - time.time()) // 86400)
 
 
@@ -45,17 +45,17 @@ def _date_text(time_s: int) -> str:
 
 
 def expiry_text(expiry_s: int) -> str:
-    """Describe an expiry, given in seconds of the Unix epoch, for a log line or an error."""
+    """Describe an expiry time, given as a Unix timestamp, for a log line or an error."""
     date = _date_text(expiry_s)
     days = days_left(expiry_s)
     return f"expired on {date}" if days < 0 else f"valid until {date}, {days} days left"
 
 
 def check_dates(new: Certificates, current: Certificates | None = None) -> None:
-    """Raise ConfigError if a file is not valid now, unless `current` has the same certificates.
+    """Raise ConfigError if a certificate file is expired or not yet valid, unless `current` already uses it.
 
-    The node's own certificates must all be valid. A file with CAs needs one that is valid. If it has CAs
-    that have signed the node's certificates, only these count.
+    The node's own certificates must all be valid. A CA bundle needs at least one valid CA. If it includes
+    issuers of the node's certificates, only those count.
     """
     issuers = {each.issuer for path in new.own_paths for each in new.files.get(path, ())}
     now_s = time.time()
@@ -74,12 +74,12 @@ class Secrets:
     """The cluster secrets and certificates that a node has read from files."""
 
     def __init__(self, config: EngineConfig, *, purpose: str = "") -> None:
-        """Read all files. Peers must have the same `purpose` besides the same secret. Raises ConfigError."""
+        """Read all files. Peers must share both the secret and `purpose`. Raises ConfigError."""
         self._purpose = purpose.encode()
         self._config = config
         self._versions = _file_versions(config)
         self._contents = self._read_all()
-        #: Number of times that the secrets or certificates were put into use.
+        #: Number of times that the secrets and certificates were loaded.
         self.loads_count = 0
         #: True from a failed reload until one succeeds.
         self.has_reload_failed = False
@@ -92,7 +92,7 @@ class Secrets:
 
     @property
     def for_peers(self) -> tuple[bytes, ...]:
-        """The secrets for handshakes."""
+        """The cluster secrets, prefixed with the purpose, that authenticate peer handshakes."""
         return tuple(self._purpose + secret for secret in self._contents.cluster_secrets)
 
     def attach(self, transport: Transport) -> None:
@@ -103,21 +103,21 @@ class Secrets:
         self._exchange(self._contents)
 
     def read_again(self) -> None:
-        """Read all files again. If one is invalid, log that and keep all the old contents."""
+        """Reload all files. If any is invalid, log an error and keep the current secrets and certificates."""
         self._versions = _file_versions(self._config)
         try:
             contents = self._read_all()
             check_dates(contents.certificates, self.certificates)
         except ConfigError as refusal:
             self.has_reload_failed = True
-            log.error("secrets and certificates: keeping the current ones: %s", refusal)
+            log.error("failed to reload secrets and certificates, keeping the current ones: %s", refusal)
             return
         self.has_reload_failed = False
         self._exchange(contents)
-        log.info("secrets and certificates were read again")
+        log.info("reloaded secrets and certificates")
 
     async def watch(self, interval_s: float = _CHECK_SECONDS) -> None:
-        """Reload whenever a file has changed or the last reload has failed, until cancelled."""
+        """Reload whenever a file has changed or the last reload failed. Runs until canceled."""
         while True:
             await asyncio.sleep(interval_s)
             if self.has_reload_failed or _file_versions(self._config) != self._versions:
@@ -134,19 +134,19 @@ class Secrets:
         if path := self._config.cluster_secret_file:
             log.info("cluster_secret: %d in use, read from %s", len(contents.cluster_secrets), path)
             if NO_SECRET in contents.cluster_secrets:
-                log.warning("cluster_secret: nodes without one are accepted; remove `none` once all have one")
+                log.warning("cluster_secret: accepting unauthenticated peers; remove `none` after rollout")
         for path, expiry_s in contents.certificates.expiries.items():
             level = logging.WARNING if days_left(expiry_s) < _WARN_DAYS else logging.INFO
             log.log(level, "certificate %s: %s", path, expiry_text(expiry_s))
 
 
 def _file_versions(config: EngineConfig) -> list[tuple[int, int, int] | None]:
-    """Return each file's inode, change time and size. They reveal new content and a changed symlink."""
+    """Return each configured file's inode, ctime and size, to detect new content or a changed symlink."""
     versions: list[tuple[int, int, int] | None] = []
     for path in (getattr(config, each.name) for each in fields(config) if each.name.endswith("_file")):
         try:
             status = os.stat(path)
             versions.append((status.st_ino, status.st_ctime_ns, status.st_size))
-        except OSError:  # not set, or gone: a reload reports that
+        except OSError:  # unset or missing; a reload reports the latter
             versions.append(None)
     return versions

@@ -1,4 +1,4 @@
-"""Computes digests of rows, and defines the DIGEST entries by which replicas compare them.
+"""Computes row digests, and defines the DIGEST entries that replicas use to compare them.
 
 `health.corruption_check` describes the protocol.
 """
@@ -36,13 +36,13 @@ class Comparison(Struct, frozen=True, array_like=True):
     A *pass* compares all ranges in key order. The sets hold node ids.
     """
 
-    #: A restored state has the row of another cluster, whose node ids mean nothing here.
+    #: Detects a row restored from another cluster, whose node ids do not apply here.
     cluster_id: bytes = b""
     #: The log index of the entry.
     index: int = 0
-    #: The row key at which the range begins. None between two passes.
+    #: The row key at which the range starts. None between passes.
     first: bytes | None = None
-    #: How often this range was started again.
+    #: Number of times that this range was retried.
     retries_count: int = 0
 
     #: The number of ranges that this pass has compared.
@@ -53,23 +53,23 @@ class Comparison(Struct, frozen=True, array_like=True):
     matching: frozenset[int] = frozenset()
     mismatched: frozenset[int] = frozenset()
 
-    #: Since they were last verified, these nodes were outvoted (or have copied such a node),
+    #: Nodes that, since they were last verified, were outvoted (or copied an outvoted node),
     suspects: frozenset[int] = frozenset()
-    #: have differed from each other without a majority,
+    #: disagreed with no majority to decide,
     disputed: frozenset[int] = frozenset()
-    #: or have installed a snapshot.
+    #: or installed a snapshot.
     copies: frozenset[int] = frozenset()
     #: By node: the index of its last installed snapshot. The results above are about that copy of the state.
     snapshot_indexes: dict[int, int] = {}
 
-    #: The last complete pass: its end in milliseconds of the Unix epoch, its ranges, and whom it verified.
+    #: The last complete pass: its end time in Unix milliseconds, its range count, and the verified nodes.
     last_pass_ms: int = 0
     last_ranges_count: int = 0
     verified: frozenset[int] = frozenset()
 
     @property
     def differing(self) -> frozenset[int]:
-        """The nodes whose data is in doubt."""
+        """The nodes whose data differed from other replicas, and has not been verified since."""
         return self.suspects | self.disputed
 
     @property
@@ -85,10 +85,10 @@ class Comparison(Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True, eq=False)
 class PendingDigest:
-    """The last DIGEST entry that a state machine has applied."""
+    """The last applied DIGEST entry, and the digest computation that it requests."""
 
     comparison: Comparison
-    #: Digests a view of the range at that entry. None between passes, and after a restart or a snapshot.
+    #: Hashes the range as of that entry. None between passes, and after a restart or a snapshot.
     steps: DigestSteps | None = None
 
 
@@ -97,7 +97,7 @@ def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None =
     try:
         comparison = msgpack.decode(payload, type=Comparison) if payload else Comparison()
     except DecodeError as error:
-        log.warning("ignored an invalid state of the replica comparison: %s", error)
+        log.warning("ignoring invalid corruption check state: %s", error)
         comparison = Comparison()
     if scan is None or comparison.first is None:
         return PendingDigest(comparison)
@@ -106,7 +106,7 @@ def pending_digest(payload: bytes | None, scan: Callable[[bytes], Rows] | None =
 
 
 def digest_in_steps(rows: Rows, rows_max: int = sys.maxsize) -> DigestSteps:
-    """Digest about `rows_max` rows, and yield between small amounts of work. Closing it releases `rows`.
+    """Hash about `rows_max` rows, yielding between small steps. Closing the generator releases `rows`.
 
     Return the BLAKE2b digest as 40 hex digits, and the key at which to continue, or None after the last row.
     """

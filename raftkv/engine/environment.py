@@ -1,6 +1,6 @@
-"""Defines what a node takes from the outside world: clocks, randomness, network, threads and databases.
+"""Defines a node's external dependencies: clocks, randomness, network, threads and databases.
 
-The defaults are the real ones. A simulation replaces them, and so runs the unchanged node on virtual time.
+The defaults are the real implementations. Simulations replace them to run an unmodified node on virtual time.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ _OnFailure = Callable[[BaseException], object]
 class GuardedLoop:
     """The event loop and the threads of a node; see `raftkv.engine.storage.threads.Loop`.
 
-    An exception in a callback or on a thread is a bug or a failed disk. No callback runs after it, because
-    the node could no longer guarantee its answers.
+    An exception in a callback or on a thread means a bug or a disk failure. No further callbacks run, because
+    the node could no longer guarantee correct replies.
     """
 
     def __init__(self, on_failure: _OnFailure) -> None:
@@ -51,12 +51,12 @@ class GuardedLoop:
                 self.fail(error)
 
     def fail(self, error: BaseException) -> None:
-        """Run no more callbacks, and pass the error to `on_failure`. Any thread may call this."""
+        """Stop running callbacks, and pass the error to `on_failure`. Thread-safe."""
         self.is_running = False
         self._on_failure(error)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """Run a callback in the next turn of the event loop."""
+        """Run a callback in the next iteration of the event loop."""
         self._loop.call_soon(self.run, callback)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
@@ -64,7 +64,7 @@ class GuardedLoop:
         return self._loop.call_later(seconds, self.run, callback)
 
     def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
-        """Like `call_soon`, for other threads."""
+        """Schedule a callback on the event loop from another thread."""
         self._loop.call_soon_threadsafe(self.run, callback)
 
     def start_writer(
@@ -86,7 +86,7 @@ class GuardedLoop:
         return worker
 
     def close(self) -> None:
-        """Run no more callbacks. Let the threads finish their work, the newest first."""
+        """Stop running callbacks, and wait for the threads to finish, in reverse order of creation."""
         self.is_running = False
         for thread in reversed(self._threads):
             thread.close()
@@ -94,25 +94,25 @@ class GuardedLoop:
 
 @dataclass(frozen=True, kw_only=True)
 class Environment:
-    """The outside world of one run of a node."""
+    """The external dependencies of a node, such as clocks, network and storage, which tests can replace."""
 
     clock: Clock = field(default_factory=Clock)
     #: Other clocks, against which the node checks `clock` for drift.
     references: Sequence[Reference] = REFERENCES
-    #: Empty if a sync protects against a loss of power.
+    #: Empty if fsync protects against power loss.
     durability_warning: str = DURABILITY_WARNING
     #: Nonces and election timeouts must differ between nodes and restarts.
     random: Random = field(default_factory=lambda: Random(os.urandom(32)))
     #: Connects the node to its peers.
     network: Network = field(default_factory=TcpNetwork)
-    #: Reserves a port for clients. Gets the host, the port, and the names of their settings.
+    #: Binds a client port, given the host, the port, and the names of their settings.
     bind_port: Callable[[str, int, str], Awaitable[BoundPort]] = field(
         default_factory=lambda: partial(bind_port, Resolver())
     )
     make_loop: Callable[[_OnFailure], GuardedLoop] = GuardedLoop
-    #: Gets the log's directory, and True if the log is to be created.
+    #: Opens the log in a directory, or creates it if the second argument is True.
     open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new)
-    #: The same for the state. It also gets the settings.
+    #: Like `open_log`, for the state. Also takes the settings.
     open_state: Callable[[Path, bool, EngineConfig], KvStore] = lambda path, is_new, config: KvStore(
         path,
         create=is_new,

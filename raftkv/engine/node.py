@@ -1,8 +1,8 @@
-"""Runs one node, from its data directory to its shutdown. This is the entry point of the engine.
+"""Manages the lifecycle of one node, from startup to shutdown. This is the entry point of the engine.
 
     async with Node(config, secrets, environment, application) as node:     # locks the data directory
-        await node.start()              # bootstraps, joins or repairs, and recovers the Raft group
-        ...                             # `node.engine` takes requests
+        await node.start()              # bootstraps, joins or rejoins, and recovers the Raft group
+        ...                             # `node.engine` serves requests
         await node.prepare_to_stop()    # transfers leadership
 
 The node runs all periodic work itself, and calls the `Application`: the Redis server or a library replica.
@@ -61,13 +61,13 @@ from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
 
-#: Seconds between two regular ticks.
+#: Interval between regular ticks.
 TICK_SECONDS: Final = TICK_NS / 1e9
 #: Maximum seconds to wait for a new leader when a leader stops.
 _TRANSFER_SECONDS: Final = 2.0
 #: Maximum seconds to wait for pending writes when a node stops.
 _DRAIN_SECONDS: Final = 1.0
-#: Seconds between two checks that `data_dir` still leads to the locked directory.
+#: Interval between checks that `data_dir` still resolves to the locked directory.
 _PATH_CHECK_SECONDS: Final = 1.0
 #: Maximum size of a message: the largest entry, and space for the headers.
 MESSAGE_BYTES_MAX: Final = ENTRY_BYTES_MAX + (1 << 10)
@@ -77,14 +77,14 @@ _Content = TypeVar("_Content")
 
 @dataclass(frozen=True, kw_only=True)
 class Application:
-    """The callbacks of the program that a node replicates. All but `on_failure` run on the event loop."""
+    """Callbacks into the replicated application. All but `on_failure` run on the event loop."""
 
-    #: Returns the runtime settings. It gets the configuration with the id that the cluster has assigned.
+    #: Returns the runtime settings, given the configuration with the node's assigned id.
     make_settings: Callable[[EngineConfig], RuntimeSettings] = RuntimeSettings
     #: Builds the state machine on the node's row store, and returns an engine that drives it.
     make_engine: Callable[[RuntimeSettings, Resources], Engine]
-    #: Gets the exception of a callback or a thread, on any thread. The node has halted by then. After
-    #: RestartNeeded, the application should start a new one.
+    #: Called on any thread with the exception from a callback or a thread, after the node has halted. On
+    #: RestartNeeded, the application should start a new node.
     on_failure: Callable[[BaseException], object]
     #: Called repeatedly with the reason, while `Node.start` waits for other nodes.
     on_waiting: Callable[[str], None] = lambda _reason: None
@@ -94,12 +94,12 @@ class Application:
     on_second: Callable[[], None] = lambda: None
     #: Returns the monotonic time at which the application next needs a tick.
     tick_due_ns: Callable[[], int] = lambda: NEVER_NS
-    #: Gets the sender's id and the body of each frame on the channel PUBSUB.
+    #: Called with the sender's id and the body of each frame on the PUBSUB channel.
     on_pubsub: Callable[[int, bytes], None] = lambda _sender, _body: None
 
 
 class Node:
-    """Owns the files, peer connections, threads and timers of one node. An object runs only once."""
+    """Owns the files, peer connections, threads and timers of one node. An instance cannot be restarted."""
 
     #: Open and locked for the node's whole lifetime.
     _handle: DirectoryHandle
@@ -119,9 +119,9 @@ class Node:
         self.loop = environment.make_loop(lambda error: application.on_failure(self._note_failure(error)))
         self._marking = threading.Lock()
         self._tick_timer: asyncio.TimerHandle | None = None
-        #: True while files of a former id wait for their deletion.
+        #: True while files from a previous node id are awaiting deletion.
         self._has_replaced_files = False
-        #: The open databases. Empty while the node waits for a repair.
+        #: The open databases. Empty while the node is waiting to rejoin.
         self._files = ExitStack()
         #: Why the files can't be opened. Empty once they are open.
         self._open_error = ""
@@ -159,7 +159,7 @@ class Node:
     async def start(self) -> None:
         """Become a member of the cluster, build the engine, and start to replicate.
 
-        This waits for other nodes without a time limit, and may be cancelled. Raises OSError if the peer port
+        Waits for other nodes indefinitely, but may be canceled. Raises OSError if the peer port
         can't be opened, DataDirRefused, StorageFailure and RestartNeeded.
         """
         application = self._application
@@ -178,7 +178,7 @@ class Node:
         await _until(lambda: not self.engine.group.has_pending, _DRAIN_SECONDS)
 
     async def transfer_to_successor(self) -> None:
-        """Announce that this node stops, and wait up to 2 s for a leadership transfer."""
+        """Announce that this node is stopping, and wait up to 2 s for a leadership transfer."""
         group = self.engine.group
         self.engine.health.on_stopping()
         if successor := self.engine.leadership.transfer_to_successor():
@@ -193,9 +193,9 @@ class Node:
         return self._data_dir.identity
 
     async def _enter_cluster(self, on_waiting: Callable[[str], None]) -> None:
-        """Listen for peers, and wait until the cluster is formed or joined.
+        """Listen for peers, and wait until this node has bootstrapped or joined the cluster.
 
-        While that needs other nodes, `on_waiting` is called again and again with the reason. Raises OSError,
+        While waiting for other nodes, call `on_waiting` repeatedly with the reason. Raises OSError,
         DataDirRefused, StorageFailure.
         """
         transport = self._transport = make_transport(self.config, self._secrets, self._environment)
@@ -210,7 +210,7 @@ class Node:
         transport.assign_id(identity.node_id)
 
     def _make_resources(self, settings: RuntimeSettings) -> Resources:
-        """Return what an `Engine` is built on. Raises StorageFailure."""
+        """Assemble the disks, snapshot manager and transport for the `Engine`. Raises StorageFailure."""
         data_dir = self._data_dir
         environment = self._environment
         transport = self._transport
@@ -241,18 +241,18 @@ class Node:
             random=environment.random,
         )
 
-    # -- opening, verifying and repairing the files -----------------------------------------
+    # -- opening, verifying and replacing the files -----------------------------------------
     #
     # This happens only at startup. A running node writes a marker file and restarts to get here.
-    # `__aenter__` makes the first attempt to open them. If it fails, `start` continues by the kind of error:
+    # `__aenter__` makes the first attempt to open them. If it fails, what `start` does depends on the error:
     #
-    #   I/O error in a read                  retry; after a grace period, also ask the leader for a new id
-    #   corruption, lost state or removal    ask for a new id at once, or exit if `may_rejoin` forbids that
+    #   read I/O error                       retry; after a grace period, also request a new id
+    #   corruption, lost state or removal    request a new id immediately, or exit unless `may_rejoin`
     #
-    # A damaged state is not such an error: `open_state` returns a placeholder, and the node keeps its id.
+    # A corrupt state is not such an error: `open_state` returns a placeholder, and the node keeps its id.
 
     def _try_to_open(self) -> None:
-        """Open the files, or set `_open_error` and the retry time. Raises errors that need an operator."""
+        """Open the files, or record the error and schedule a retry. Raises errors that need an operator."""
         try:
             self._open_files()
             self._open_error = ""
@@ -261,7 +261,7 @@ class Node:
             self._is_unreadable = is_read_error(failure)
             if not (self._is_unreadable or is_data_loss(failure)):
                 raise
-            lock_for_writing(self._handle)  # an unreadable FORMAT is refused before the lock is taken
+            lock_for_writing(self._handle)  # an unreadable FORMAT is rejected before the lock is taken
             with suppress(ReadFailed):  # the next attempt decides
                 if not (self._is_unreadable or may_rejoin(self.config, read_salvage(self._handle.path))):
                     raise
@@ -283,7 +283,7 @@ class Node:
         identity = open_identity(data_dir, config, nonce=environment.random.randbytes(16))
         if data_dir.lost:
             raise DataDirRefused(data_dir.path, data_dir.lost, is_data_loss=True)
-        # Once the cluster is formed or a backup restored, log and state exist. A missing one was lost.
+        # After a bootstrap or a restore, both log and state must exist. If one is missing, it was lost.
         is_new = data_dir.is_being_replaced or (identity.cluster_id is None and not identity.restored)
         suspicion = read_marker(data_dir.path / SUSPECT_FILE)
         is_relapse = suspicion and (data_dir.path / VERIFIED_FILE).exists()
@@ -292,7 +292,7 @@ class Node:
         clear_leftovers(data_dir)
         self._log_store = files.enter_context(closing(environment.open_log(data_dir.log_path, is_new)))
         group_log = self._log_store.log()
-        if suspicion:  # read all entries, because opening the log has checked only the newest ones
+        if suspicion:  # read all entries, because opening the log only checked the latest ones
             index = group_log.first_index
             while index <= group_log.last_index:
                 index += len(group_log.read(index, group_log.last_index + 1, 1 << 20))
@@ -306,7 +306,7 @@ class Node:
         files.callback(self._kv_store.close)
         if data_dir.is_being_replaced:
             if group_log.last_index:
-                raise DataDirRefused(data_dir.path, "its old log is stored elsewhere; move that log away")
+                raise DataDirRefused(data_dir.path, "its old log is stored elsewhere; move that log aside")
             data_dir.end_replacement()
         if data_dir.installed:  # once the log is reset, nothing shows that MEMBERS predates the snapshot
             data_dir.save_members(self._kv_store.applied)
@@ -326,7 +326,7 @@ class Node:
             if not self._is_unreadable or clock.now_ns() - self._began_ns >= GRACE_NS:
                 await self._rejoin(on_waiting)
             if self._open_error:
-                reason = f"it retries reading its files; check the disk: {self._open_error}"
+                reason = f"failed to read the data files, retrying; check the disk: {self._open_error}"
                 wait_log.note(reason, logging.ERROR)
                 await asyncio.sleep((self._retry_ns - clock.now_ns()) / 1e9)
                 self._try_to_open()
@@ -334,8 +334,8 @@ class Node:
     async def _rejoin(self, on_waiting: Callable[[str], None]) -> None:
         """Wait for a new id from the leader, then set the old files aside and open empty ones.
 
-        Return early, with the old id, if the old files can be opened meanwhile, or if no repair is possible
-        now but a retry may help. Raises DataDirRefused, StorageFailure.
+        Return early and keep the old id if the old files become readable, or if the node cannot rejoin now
+        but a retry may help. Raises DataDirRefused, StorageFailure.
         """
         path = self._handle.path
         try:
@@ -347,10 +347,10 @@ class Node:
             raise
         if not may_rejoin(self.config, salvage):
             return
-        cause = self._open_error if salvage.is_removed else "its data is damaged or outdated"
+        cause = self._open_error if salvage.is_removed else "local data is corrupt or stale"
         if not salvage.is_removed:
             log.error(
-                "this node can't trust its data, and asks the others to replace it; check its disk: %s",
+                "local data cannot be trusted, requesting member replacement; check the disk: %s",
                 self._open_error,
                 extra={"event": "repair"},
             )
@@ -358,7 +358,7 @@ class Node:
         def report(reason: str) -> None:
             on_waiting(f"{cause}; {reason}")
 
-        report("asking the other nodes for a new id")
+        report("requesting a new node id from the cluster")
         rejoining = Rejoining(
             self.config, path, salvage, self._transport, random=self._environment.random, on_waiting=report
         )
@@ -374,9 +374,9 @@ class Node:
         return not self._open_error
 
     def _note_failure(self, error: BaseException) -> BaseException:
-        """Return the exception with which the node ends after `error`. Any thread may call this.
+        """Return the exception that the node should exit with after `error`. Thread-safe.
 
-        If a read of the log has failed, mark the log as suspect, and return RestartNeeded.
+        If reading the log failed, mark the log as suspect and return RestartNeeded.
         """
         if isinstance(error, StorageFailure | RestartNeeded):
             try:
@@ -393,7 +393,7 @@ class Node:
         return RestartNeeded(str(error))
 
     def _forget_verification(self) -> None:
-        """Remove the VERIFIED markers, so that the next failed read does not count as a relapse."""
+        """Remove the VERIFIED markers, so that the next failed read does not count as a repeat failure."""
         with disk_failures(f"removing the marker {VERIFIED_FILE}"):
             for path in (self._data_dir.path, self._data_dir.state_path):
                 (path / VERIFIED_FILE).unlink(missing_ok=True)
@@ -401,7 +401,7 @@ class Node:
     # -- ticks and peer messages ------------------------------------------------------------
 
     def _run_engine(self) -> None:
-        """Connect to the peers, and tick now and whenever the group's `Ticker` decides."""
+        """Connect to the peers, start the group's `Ticker`, and run the first tick."""
         engine = self.engine
         application = self._application
         ticker = engine.group.ticker
@@ -455,9 +455,9 @@ class Node:
         self._tick_timer = self.loop.call_later(wait_ns / 1e9, ticker.tick)
 
     def _received(self, handle: Callable[[int, _Content], None]) -> Callable[[int, _Content], None]:
-        """Return a function that passes a sender and its content to `handle` while the node runs.
+        """Wrap a handler for peer messages, so that it is only called while the node is running.
 
-        A ProtocolError closes the sender's connection. Any other exception is a failure of the node.
+        A ProtocolError closes the sender's connection. Any other exception stops the node.
         """
         loop = self.loop
 
@@ -474,14 +474,14 @@ class Node:
 
 
 def make_transport(config: EngineConfig, secrets: Secrets, environment: Environment) -> Transport:
-    """Return the transport of a node. It does not listen yet."""
+    """Create a node's peer transport, which is not listening yet."""
     transport = Transport(
         node_id=config.node_id,
         bind=(config.peer_bind, config.peer_port),
         peers={},
         limits=TransportLimits(
             frame_bytes_max=MESSAGE_BYTES_MAX,
-            busy_ms_max=config.busy_ms_max,  # if it is raised later, a busy peer is only dialed again
+            busy_ms_max=config.busy_ms_max,  # if increased later, a busy peer merely causes a reconnect
             queue_bytes_max=config.peer_queue_bytes_max,
         ),
         random=environment.random,
@@ -513,7 +513,7 @@ def _as_input(ticker: Ticker, handle: Callable[[int, bytes], None]) -> Callable[
 
 
 async def _until(is_done: Callable[[], bool], seconds: float) -> None:
-    """Wait for a condition, but at most for this time."""
+    """Wait up to `seconds` for a shutdown condition, and log a warning on timeout."""
     try:
         async with asyncio.timeout(seconds):
             while not is_done():

@@ -1,4 +1,4 @@
-"""Values that describe a node and its cluster, and the outcomes of an operator's requests."""
+"""Data types for node and cluster status, and for the outcomes of admin requests."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from raftkv.raft.types import NOBODY, RaftStatus
 if TYPE_CHECKING:  # msgspec would slow down the start of every command-line tool
     from raftkv.engine.digests import Comparison
 
-#: A time of day that differs by more than this from the majority's is reported as wrong.
+#: A wall clock that differs from the majority's by more than this is reported as clock skew.
 SKEW_MS_MAX: Final = 1000
 
 
 class ErrorCode(StrEnum):
-    """The first word of an error reply to an admin command. Tools match it, and never the text after it."""
+    """The prefix of an error reply to an admin command. Tools match on it, never on the message text."""
 
     OTHER = "ERR"
-    #: A follower's reply on the standalone port, whose clients don't know MOVED.
+    #: A follower's reply on the standalone port, whose clients do not support MOVED.
     NOT_LEADER = "NOTLEADER"
-    #: The node is waiting to form or join a cluster.
+    #: The node is waiting to bootstrap or join a cluster.
     NOT_MEMBER = "NOTMEMBER"
     #: A Sentinel port's reply to RAFT. The second word is the node's cluster port.
     WRONG_PORT = "WRONGPORT"
@@ -39,7 +39,7 @@ class ErrorCode(StrEnum):
     NO_SLOTS = "NOSLOTS"
     #: The node is sending a backup to another client.
     BACKUP_BUSY = "BACKUPBUSY"
-    #: An import can't begin, because the cluster has data.
+    #: An import cannot start, because the cluster has data.
     NOT_EMPTY = "NOTEMPTY"
     #: The import with the given id has ended.
     NO_IMPORT = "NOIMPORT"
@@ -48,14 +48,14 @@ class ErrorCode(StrEnum):
 
 
 class Suffrage(Enum):
-    """How a node belongs to the cluster."""
+    """A node's membership status, such as voter or learner."""
 
     VOTER = "voter"
-    #: Receives all entries, but does not count towards a majority.
+    #: Receives all entries, but does not count toward quorum.
     LEARNER = "learner"
     #: A learner that becomes a voter once it has caught up.
     STAGED = "staged"
-    #: Votes until the current change is complete. Then it is no longer a member.
+    #: Votes until the current membership change completes, and is then removed.
     OUTGOING = "outgoing"
     #: Not a member: it was removed, or is not admitted yet.
     NON_MEMBER = "non-member"
@@ -69,7 +69,7 @@ NON_MEMBER = Suffrage.NON_MEMBER
 
 
 def suffrage_of(membership: Membership, node_id: int) -> Suffrage:
-    """Return how a node belongs to a membership. NON_MEMBER if it does not."""
+    """Return a node's status in a membership, such as VOTER, LEARNER or NON_MEMBER."""
     if node_id in membership.voters:
         return VOTER
     if node_id in membership.outgoing:
@@ -89,13 +89,13 @@ class TransferStatus:
 
     @property
     def percent(self) -> int:
-        """From 0 to 100, rounded down. 0 while the total is unknown."""
+        """The percentage transferred, rounded down. 0 while the total is unknown."""
         return 100 * self.bytes_done // self.bytes_total if self.bytes_total else 0
 
 
 @dataclass(frozen=True, slots=True)
 class ClientPorts:
-    """A node's optional ports for clients, on its announced host. 0 stands for a port that it does not have.
+    """A node's optional client ports, on its announced host. 0 means that a port is disabled.
 
     They are not part of the membership. Each node reports them to its peers whenever it connects.
     """
@@ -118,7 +118,7 @@ class ClientPorts:
 
 
 NO_PORTS = ClientPorts()
-#: The name of an availability zone, which appears in replies. Any label value of Kubernetes fits.
+#: The name of an availability zone, which appears in replies. Any Kubernetes label value is valid.
 ZONE_PATTERN = r"\A[ -~]{0,63}\Z"
 
 
@@ -127,21 +127,21 @@ class MemberStatus:
     """One member of the cluster, as this node sees it. Counters are 0 for the node itself."""
 
     node_id: int
-    #: The host and the two ports that clients are told.
+    #: The host and the two ports that are advertised to clients.
     host: str
     port: int
     peer_port: int
     #: True if this node is connected to it, and for the node itself.
     is_reachable: bool
-    #: True if it has been unreachable for so long that clients may forget its address.
+    #: True if it has been unreachable for so long that it need not be advertised to clients.
     has_failed: bool = False
-    #: The bytes of memory that it may use. 0 while it is not connected.
+    #: Its memory limit in bytes. 0 while it is not connected.
     memory: int = 0
-    #: Log index up to which the leader knows its log to be durable. 0 if this node is not the leader.
+    #: The index up to which its log is known to be durable. 0 if this node is not the leader.
     match_index: int = 0
     #: Time since it last sent bytes. None if it never did.
     heard_ms_ago: int | None = None
-    #: Number of successful and of failed attempts to connect to it.
+    #: Number of successful and failed connection attempts.
     connects_count: int = 0
     failed_connects_count: int = 0
     suffrage: Suffrage = VOTER
@@ -149,18 +149,18 @@ class MemberStatus:
     replaces: int = NOBODY
     #: How the leader sends it entries: "probe", "replicate" or "snapshot". "" if this node is not the leader.
     replication: str = ""
-    #: The snapshot that it is receiving. Only the sender and the receiver know about it.
+    #: The snapshot that it is receiving. Only set on the sender and the receiver.
     snapshot: TransferStatus | None = None
-    #: The newest cluster version that it can apply, and its release. 0 and "" while it is not connected.
+    #: The latest cluster version that it can apply, and its release. 0 and "" while it is not connected.
     cluster_version: int = 0
     release: str = ""
-    #: True if it asks this node for a snapshot, because its state is damaged.
+    #: True if it is requesting a snapshot from this node, because its state is corrupt.
     is_corrupt: bool = False
-    #: True if its data has differed from that of others, and was neither verified nor replaced since.
+    #: True if its data differed from other replicas, and has not been verified or replaced since.
     is_inconsistent: bool = False
-    #: How far its clock is ahead of the majority's time. None unless this node leads and hears it.
+    #: How far its clock is ahead of the majority's. None unless this node is the leader and can reach it.
     clock_error_ms: int | None = None
-    #: Its other ports for clients. All are 0 if it has not connected since this node started.
+    #: Its other client ports. All are 0 if it has not connected since this node started.
     ports: ClientPorts = NO_PORTS
     #: Its availability zone. "" if it has none, or while it is not connected.
     zone: str = ""
@@ -171,49 +171,49 @@ class MemberStatus:
 
     @property
     def is_voter(self) -> bool:
-        """True if it counts in a majority."""
+        """True if the member counts toward quorum."""
         return self.suffrage not in (LEARNER, STAGED, NON_MEMBER)
 
     @property
     def is_ready(self) -> bool:
-        """True if clients may be sent to it: it is neither being admitted, nor damaged."""
+        """True if clients may be redirected to the member: it is not joining, removed or corrupt."""
         return self.suffrage not in (STAGED, NON_MEMBER) and not self.is_corrupt
 
 
 @dataclass(slots=True)
 class SaveStatus:
-    """The flushes of the state to disk."""
+    """Statistics about flushes of the state to disk."""
 
-    #: Seconds of the Unix epoch when the last flush ended, or when the node started.
+    #: Unix time at which the last flush completed, or the node started.
     last_time_s: int
-    #: Number of flushes since the start.
+    #: Number of flushes since startup.
     count: int = 0
     #: Duration of the last flush. None if there was none.
     last_took_s: int | None = None
     #: Time since the current flush began. None if there is none.
     under_way_s: int | None = None
-    #: Changes of keys that no finished flush includes.
+    #: Number of key changes that are not flushed yet.
     changes_count: int = 0
 
 
 @dataclass(slots=True)
 class HealthStatus:
-    """The condition of a node's disk, state and clock."""
+    """The health of a node's disk, state and clock."""
 
     #: Free space on the data directory's disk, at most a second old, and the minimum for writes.
     free_bytes: int = 0
     free_bytes_min: int = 0
     is_low_on_space: bool = False
-    #: True if writes that add data are refused for lack of space; see `health.disk_space`.
+    #: True if writes that add data are rejected because disk space is low; see `health.disk_space`.
     is_refusing_writes: bool = False
-    #: True if an fsync hangs, or did recently. Such a node does not lead.
+    #: True if an fsync is hanging, or was recently. Such a node gives up leadership.
     is_disk_stalled: bool = False
     disk_stalls_count: int = 0
-    #: True if this node's fsyncs stay far slower than those of a majority.
+    #: True if this node's fsyncs are consistently much slower than the majority's.
     is_disk_slow: bool = False
-    #: True if the leader reports that its entries have come no closer to a majority for some seconds.
+    #: True if the leader reports that replication to a quorum has made no progress for several seconds.
     is_commit_stalled: bool = False
-    #: Why this node's state is damaged. Empty if no damage is known. A damaged node still votes.
+    #: Why this node's state is corrupt. Empty if no corruption was detected. A corrupt node still votes.
     corruption: str = ""
     #: True if the clock can be trusted for leases.
     is_clock_trusted: bool = True
@@ -229,7 +229,7 @@ class HealthStatus:
 
 @dataclass(slots=True)
 class NodeStatus:
-    """The state of a node and its cluster at one moment. `members` is sorted by id and includes this node."""
+    """A point-in-time view of a node and its cluster. `members` is sorted by id and includes this node."""
 
     cluster_id: bytes
     node_id: int
@@ -237,31 +237,31 @@ class NodeStatus:
     raft: RaftStatus
     #: The leader, or the last known one while there is none. NOBODY if none was ever known.
     last_leader_id: int
-    #: Milliseconds of the Unix epoch when the node started.
+    #: When the node started, in Unix milliseconds.
     started_ms: int
-    #: The membership in force.
+    #: The effective membership.
     membership: Membership
     #: True if it is known to be committed.
     is_membership_committed: bool = True
     #: The current cluster version (`raftkv.engine.version`).
     cluster_version: int = 1
-    #: "required" of the other nodes, "optional" while it is being introduced, or "none".
+    #: Whether peers need the secret: "required", "optional" during its rollout, or "none".
     cluster_secret: str = "none"
-    #: Number of connections to and from other nodes that have no TLS.
+    #: Number of inbound and outbound peer connections without TLS.
     plain_links_count: int = 0
     #: How far the log time is ahead of the majority's time. 0 if this node is not the leader.
     time_lead_ms: int = 0
-    #: Progress and results of the comparison of replicas.
+    #: Progress and results of the corruption check.
     comparison: Comparison = field(kw_only=True)
 
     @property
     def has_leader(self) -> bool:
-        """True if this node knows a leader of its current term."""
+        """True if the leader of this node's current term is known."""
         return self.raft.leader_id != NOBODY
 
     @property
     def is_leader(self) -> bool:
-        """True if this node is that leader."""
+        """True if this node is the leader."""
         return self.raft.leader_id == self.node_id
 
     @property
@@ -275,13 +275,13 @@ class NodeStatus:
         return [each for each in self.members if each.is_reachable and each.node_id != self.node_id]
 
     def heard_others(self, timeout_ms: int) -> list[MemberStatus]:
-        """Return the connected members that were heard within this time. A frozen one stays connected."""
+        """Return the connected members that sent data within `timeout_ms`. A hung node stays connected."""
         others = self.connected_others
         return [each for each in others if each.heard_ms_ago is not None and each.heard_ms_ago < timeout_ms]
 
     @property
     def held_back_by(self) -> str:
-        """The members that keep the cluster version from rising, as a text. Empty if there are none."""
+        """A description of the members that block a cluster version upgrade. Empty if there are none."""
         newest = max(member.cluster_version for member in self.members)
         if newest <= self.cluster_version:
             return ""
@@ -300,14 +300,14 @@ class NodeStatus:
 
 @dataclass(frozen=True, slots=True)
 class Succeeded:
-    """The request was carried out. `number` is its result: a node's id or a log index."""
+    """The request succeeded. `number` is its result, such as a node id or a log index."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The request was not carried out, and never will be."""
+    """The request failed, and will never take effect."""
 
     reason: str
     #: True if the same request may succeed soon.
@@ -317,7 +317,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """The request has not begun. It can only begin while the caller continues to poll."""
+    """The request has not started yet, and will only start if the caller keeps polling."""
 
     reason: str
 

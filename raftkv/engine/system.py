@@ -1,7 +1,7 @@
 """Hides the differences between Linux and macOS: clocks, processes, files and sockets.
 
-macOS is for development only, so its variants are simple and sometimes less exact. They use psutil. On Linux,
-that library is never imported: reading /proc directly is faster, and needs no memory.
+macOS is for development only, so its implementations are simple and sometimes less precise. They use psutil,
+which is never imported on Linux, because reading /proc directly is faster and saves memory.
 """
 
 from __future__ import annotations
@@ -26,18 +26,16 @@ IS_LINUX: Final = os.uname().sysname == "Linux"
 if not IS_LINUX:
     import psutil
 
-#: On macOS, fsync leaves data in the drive's cache. Every sync would need F_FULLFSYNC, also within RocksDB.
+#: On macOS, fsync leaves data in the drive's cache. Every sync would need F_FULLFSYNC, even inside RocksDB.
 DURABILITY_WARNING: Final = (
-    ""
-    if IS_LINUX
-    else "writes on this system are not durable against a loss of power; use Linux in production"
+    "" if IS_LINUX else "writes on this system are not durable across a power loss; use Linux in production"
 )
 
 # -- clocks ---------------------------------------------------------------------------------
 
 
 def raw_ns() -> int:
-    """Return nanoseconds of a clock whose rate neither an administrator nor NTP changes."""
+    """Return the raw monotonic time in nanoseconds, which neither an administrator nor NTP can adjust."""
     return time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
 
 
@@ -49,12 +47,12 @@ def kernel_ticks_ns() -> int:
 #: The clock for leases. It keeps counting while the machine sleeps, and no administrator can set it.
 CLOCK_NAME: Final = "CLOCK_BOOTTIME" if IS_LINUX else "CLOCK_MONOTONIC_RAW"
 CLOCK_ID: Final[int] = getattr(time, CLOCK_NAME)
-#: The clocks that it is compared with. On macOS, the tick count follows the time of day.
+#: Reference clocks for detecting drift. On macOS, the tick count follows the wall clock.
 REFERENCES: Final = (raw_ns, kernel_ticks_ns) if IS_LINUX else (time.monotonic_ns,)
 
 # -- processes ------------------------------------------------------------------------------
 
-#: A thread that waits for the interpreter's lock wakes up every 0.1 ms, and runs for less than this.
+#: A thread that is waiting for the GIL wakes up every 0.1 ms, and runs for less than this.
 _RUN_NS_MIN: Final = 50_000
 _PR_SET_PDEATHSIG: Final = 1
 _PARENT_CHECK_SECONDS: Final = 0.5
@@ -64,7 +62,7 @@ _PARENT_CHECK_SECONDS: Final = 0.5
 class ThreadUsage:
     """The kernel's counters for one thread (proc(5): stat, status, schedstat, io)."""
 
-    #: R: it runs or waits for a processor. T or t: it is stopped.
+    #: R: running or runnable. T or t: stopped.
     state: bytes
     run_ns: int
     sleeps_count: int
@@ -72,7 +70,7 @@ class ThreadUsage:
 
     @classmethod
     def of(cls, task: Path) -> ThreadUsage:
-        """Read the thread's directory. Counters that the kernel lacks are 0. Raises OSError if it is gone."""
+        """Read a thread's /proc directory. Unsupported counters are 0. Raises OSError if it has exited."""
         stat = (task / "stat").read_bytes().rpartition(b")")[2].split()
         run_ns = (int(stat[11]) + int(stat[12])) * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
         with contextlib.suppress(OSError):
@@ -90,10 +88,10 @@ class ThreadUsage:
 
     @classmethod
     def of_main_thread(cls, pid: int) -> ThreadUsage:
-        """Return the counters for the first thread of a process. Raises OSError if the process is gone.
+        """Return the counters for the main thread of a process. Raises OSError if the process has exited.
 
-        macOS hides the threads of other processes, and reports sleeping processes as running. So there,
-        only processor time counts as work, and it includes that of all threads.
+        macOS hides the threads of other processes and reports sleeping processes as running, so only the CPU
+        time of the whole process counts as work there.
         """
         if IS_LINUX:
             return cls.of(Path(f"/proc/{pid}/task/{pid}"))
@@ -111,7 +109,7 @@ class ThreadUsage:
         return self.state in (b"T", b"t")
 
     def has_worked_since(self, before: ThreadUsage) -> bool:
-        """True if the thread has computed, waited for a processor, or finished a read or write."""
+        """True if the thread has used or waited for the CPU, or completed any I/O, since `before`."""
         sleeps_count = self.sleeps_count - before.sleeps_count
         if self.io_calls_count > before.io_calls_count or (self.state == b"R" and not sleeps_count):
             return True
@@ -119,7 +117,7 @@ class ThreadUsage:
 
 
 def exit_with_parent(parent_pid: int) -> None:
-    """Have SIGTERM sent to this process when its parent dies, even by SIGKILL. This may start a thread.
+    """Arrange for this process to get SIGTERM when its parent dies, even by SIGKILL. May start a thread.
 
     Raises SystemExit if the parent is already dead.
     """
@@ -152,7 +150,7 @@ def resident_bytes() -> int:
 
 
 def open_memory_gauge() -> Callable[[], int]:
-    """Return a function like `resident_bytes` that also works when the process can open no more files."""
+    """Return a function that reports resident memory in bytes, even when file descriptors are exhausted."""
     if not IS_LINUX:
         return resident_bytes
     descriptor = os.open("/proc/self/statm", os.O_RDONLY)
@@ -164,27 +162,27 @@ def _read_statm(descriptor: int) -> int:
 
 
 def peak_resident_bytes(usage: resource.struct_rusage) -> int:
-    """Return the peak of the resident memory. Linux reports it in KB, and macOS in bytes."""
+    """Return the peak resident memory in bytes. Linux reports it in KB, and macOS in bytes."""
     return usage.ru_maxrss * 1024 if IS_LINUX else usage.ru_maxrss
 
 
 # -- files ----------------------------------------------------------------------------------
 
-#: A directory whose files are only in memory, or None if the system has none.
+#: A memory-backed directory, or None if the system has none.
 MEMORY_DIRECTORY: Final = "/dev/shm" if IS_LINUX else None
-#: macOS may refuse a higher limit of open files, although it reports no hard limit.
+#: macOS may reject a higher open file limit, although it reports no hard limit.
 _OPEN_MAX: Final = 10240
-#: With this limit of open files, `open_tables_max` leaves plenty for connections.
+#: With this open file limit, `open_tables_max` leaves plenty of descriptors for connections.
 AMPLE_OPEN_FILES: Final = 16_384
 
 
 def open_descriptors() -> list[int]:
-    """Return the file descriptors of this process. They include that of the listing, which is closed."""
+    """Return this process's file descriptors, including the now closed one that was used to list them."""
     return [int(name) for name in os.listdir("/proc/self/fd" if IS_LINUX else "/dev/fd")]
 
 
 def real_paths(text: object) -> str:
-    """Return a text for the operator: each /proc/self/fd/N in it is replaced by the path of the open file."""
+    """Return `text` with each /proc/self/fd/N replaced by the real path, for messages to the operator."""
 
     def target_of(link: re.Match[str]) -> str:
         try:
@@ -210,7 +208,7 @@ def open_files_count() -> int | None:
 
 
 def raise_open_files_limit(needed: int) -> int:
-    """Raise this process's limit of open files to `needed` if possible. Return how many of them it allows."""
+    """Raise the open file limit to `needed` if possible. Return the resulting limit, capped at `needed`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= needed:
         return needed
@@ -223,9 +221,9 @@ def raise_open_files_limit(needed: int) -> int:
 
 
 def open_tables_max() -> int:
-    """Return how many tables of the state may stay open: enough for 256 GB, or for 32 GB if files are scarce.
+    """Return how many SST files may stay open: enough for 256 GB, or 32 GB if the open file limit is low.
 
-    A read from any other table first has to open it, which takes several reads from the disk.
+    Any other file must be opened before it is read, which takes several disk reads.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return 4096 if soft == resource.RLIM_INFINITY or soft >= AMPLE_OPEN_FILES else 512
@@ -240,14 +238,14 @@ def allocate(descriptor: int, size_bytes: int) -> None:
 
 
 def enlarge_pipe(descriptor: int, size_bytes: int) -> None:
-    """Raise the capacity of a pipe, if the system and the user's quota allow that."""
+    """Increase the capacity of a pipe, if the system and the user's quota allow it."""
     if IS_LINUX:
         with contextlib.suppress(OSError):
             fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, size_bytes)
 
 
 def check_root_is_supported() -> None:
-    """Raise PermissionError if the system lacks the calls with which `offline.owner` protects root."""
+    """Raise PermissionError unless the OS has the calls that `offline.owner` needs to run safely as root."""
     if not IS_LINUX:
         raise PermissionError("root can run this command only on Linux: run it as the owner of the files")
 
@@ -261,20 +259,20 @@ _TCP_OPTION_ALIASES: Final = {} if IS_LINUX else {"TCP_KEEPIDLE": "TCP_KEEPALIVE
 
 
 def enable_keepalive(sock: socket.socket, options: Mapping[str, int]) -> None:
-    """Enable keepalive, and set TCP options by their names on Linux. Skip those that the system lacks."""
+    """Enable keepalive, and set TCP options by their Linux names. Unsupported options are skipped."""
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options.items():
             if (option := getattr(socket, _TCP_OPTION_ALIASES.get(name, name), None)) is not None:
                 sock.setsockopt(socket.IPPROTO_TCP, option, value)
     except OSError as error:
-        # macOS refuses options once the other side has reset the connection. The next read reports that.
+        # macOS rejects options once the peer has reset the connection. The next read reports the reset.
         if IS_LINUX or error.errno not in (errno.EINVAL, errno.ECONNRESET):
             raise
 
 
 def tcp_info(sock: socket.socket, field: slice) -> int:
-    """Return the counter `BYTES_ACKED` or `NOTSENT_BYTES` of a TCP socket, or 0 if the system lacks it."""
+    """Return the `BYTES_ACKED` or `NOTSENT_BYTES` counter of a TCP socket, or 0 if it is unsupported."""
     if not IS_LINUX:
         return 0
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.stop)

@@ -5,11 +5,11 @@ until the cluster has reached it. A new command or a corrected reply needs no cl
 only the leader runs commands.
 
 The current cluster version is part of the replicated state. A CLUSTER_VERSION entry raises it once every
-member runs a release that knows the new one. It never falls. The entry's payload and the state's
+member runs a release that supports the new version. It never decreases. The entry payload and the state
 row have the same format:
 
     +---------+----------------------------------------------- ... -+
-    | version | the first release that knows this version, in UTF-8 |
+    | version | first release that supports this version, in UTF-8  |
     | 2       |                                                     |
     +---------+----------------------------------------------- ... -+
 """
@@ -22,12 +22,12 @@ from typing import Final
 
 from raftkv import __version__
 
-#: Whether setup.py has compiled this installation. Nodes of both builds can form one cluster.
+#: Whether setup.py compiled this installation. A cluster can mix both builds.
 BUILD: Final = "compiled" if find_spec("raftkv._compiled__mypyc") else "interpreted"
 
 #: The cluster version of a state without CLUSTER_VERSION_ROW.
 FIRST_CLUSTER_VERSION: Final = 1
-#: All cluster versions that this release knows, each with the first release that knew it.
+#: All cluster versions that this release supports, each with the release that introduced it.
 RELEASES: Final = MappingProxyType({FIRST_CLUSTER_VERSION: "0.1.0"})
 
 
@@ -37,23 +37,23 @@ class UnknownClusterVersion(Exception):
     def __init__(self, version: int, release: str) -> None:
         super().__init__(
             f"the cluster is at version {version}, which needs raftkv {release} or newer; this is raftkv"
-            f" {__version__}, which knows versions up to {newest_cluster_version()}"
+            f" {__version__}, which supports versions up to {newest_cluster_version()}"
         )
         self.cluster_version = version
 
 
 def release_of(version: int) -> str:
-    """Return the first release that knows a version, such as "0.1.0". Raises KeyError for an unknown one."""
+    """Return the release that introduced a cluster version, such as "0.1.0". Raises KeyError if unknown."""
     return RELEASES[version]
 
 
 def newest_cluster_version() -> int:
-    """Return the newest cluster version that this release knows."""
+    """Return the latest cluster version that this release supports."""
     return max(RELEASES)
 
 
 def own_cluster_version(version_max: int) -> int:
-    """Return the version that a node reports to its peers, given its setting `cluster_version_max`."""
+    """Return the cluster version that a node reports to its peers, given its `cluster_version_max`."""
     return min(newest_cluster_version(), version_max)
 
 

@@ -1,8 +1,8 @@
 """The Raft consensus algorithm as a pure, deterministic library without I/O.
 
-Start with `core.RaftCore`, which is one node. Its caller passes in messages, proposals and the time, and
-takes out `Ready` values: what to write, send and apply. `types` defines these inputs and outputs, `driver`
-carries out a Ready in the order that safety needs, and `codec` converts messages to bytes and back.
+Start with `core.RaftCore`, which is one node. The caller passes in messages, proposals and the time, and gets
+back `Ready` values that say what to write, send and apply. `types` defines these inputs and outputs, `driver`
+processes a Ready in the order that safety requires, and `codec` serializes messages.
 
 The rules are functions over `state.RaftState`: `election`, `replication`, `read_index`, `reconfiguration`,
 `snapshot` and `transfer` follow the paper and the thesis. `liveness`, `lost_state` and the priorities in

@@ -1,18 +1,19 @@
-"""Keeps a node in its role while long work, such as a script, keeps it from answering.
+"""Prevents needless elections while long-running work, such as a script, keeps a node from responding.
 
-Raft takes silence for a failure. A node that computes for seconds is silent too, so its watchdog process
-sends `Busy` in its name: a leader's to all peers, a follower's to its leader. A leader that does tick sends
-it itself while it works in slices or waits for a busy follower, so that the requests of followers wait too.
+Raft treats an unresponsive node as failed. A node that is CPU-bound for seconds is unresponsive too, so its
+watchdog process sends `Busy` on its behalf: to all peers for a leader, and to the leader for a follower. A
+leader that is still ticking sends `Busy` itself while it works in time slices or waits for a busy follower,
+so that requests on the followers do not time out.
 
-* A follower that gets `Busy` from its leader restarts its election timer and keeps refusing votes.
+* A follower that receives `Busy` from its leader restarts its election timer and keeps denying votes.
 * A leader counts a follower's `Busy` in check-quorum, and nowhere else.
-* Both ignore it once the sender's last other message is `busy_ms_max` old.
-* A node's own long work does not count as silence of its peers.
+* Both ignore `Busy` once the sender's last regular message is `busy_ms_max` old.
+* A node does not consider its peers unresponsive for the time that it was busy itself.
 
-`Busy` changes no term, vote, log, match index, commit index, round or lease. At a follower it delays a
-campaign and prolongs a refusal to vote, which Raft allows at any time. At a leader it delays stepping down,
-and no promise depends on that: a commit needs acknowledged entries, and a read an acknowledged round. So a
-late, repeated or false `Busy` can only cost availability, for `busy_ms_max` plus an election.
+`Busy` changes no term, vote, log, match index, commit index, round or lease. On a follower it delays
+campaigning and voting, which Raft allows at any time. On a leader it delays stepping down, which is safe
+because commits need acknowledged entries and reads need an acknowledged round. A late, duplicate or spurious
+`Busy` can therefore only hurt availability, for at most `busy_ms_max` plus an election.
 """
 
 from __future__ import annotations
@@ -24,19 +25,19 @@ from raftkv.raft.quorum import joint_value
 from raftkv.raft.state import NS_PER_MS, LeaderState, RaftState
 from raftkv.raft.types import NOBODY, Busy
 
-#: A longer time between two ticks means that the process was busy or stopped.
+#: A gap between ticks longer than this means that the process was busy or stopped.
 _LATE_TICK_NS: Final = 100_000_000
-#: This much of a late tick still counts, so that a leader whose ticks are all late notices a lost majority.
+#: This much of a late tick still counts, so that a leader whose ticks are all late detects quorum loss.
 _COUNTED_NS: Final = 50_000_000
 
 
 def stalled_ns_of(tick_gap_ns: int) -> int:
-    """Return the `stalled_ns` of `RaftCore.tick`, given the time since the previous tick."""
+    """Return how much of a gap between ticks counts as a stall of this process; see `RaftCore.tick`."""
     return tick_gap_ns - _COUNTED_NS if tick_gap_ns > _LATE_TICK_NS else 0
 
 
 def shortest_timeout_ns(state: RaftState) -> int:
-    """Return this node's election timeout. At a leader, return a follower's if that is shorter."""
+    """Return the shortest election timeout among this node and, if it is the leader, its followers."""
     timeout_ms = state.config.election_timeout_ms
     for progress in state.leader.progresses.values() if state.leader is not None else ():
         if 0 < progress.election_timeout_ms < timeout_ms:
@@ -45,7 +46,7 @@ def shortest_timeout_ns(state: RaftState) -> int:
 
 
 def heartbeat_interval_ns(state: RaftState) -> int:
-    """Return the time between two heartbeats. It is shortened for a follower with a shorter timeout."""
+    """Return the heartbeat interval, which is shortened if a follower has a shorter election timeout."""
     timeout_ns = shortest_timeout_ns(state)
     if timeout_ns < state.election_timeout_ns:
         return min(state.heartbeat_interval_ns, timeout_ns // 5)
@@ -53,14 +54,14 @@ def heartbeat_interval_ns(state: RaftState) -> int:
 
 
 def tick_due_ns(state: RaftState) -> int:
-    """Return when the next tick is needed, or 0 if ticks must be regular.
+    """Return when the next tick is needed, or 0 if the node must tick at the regular interval.
 
-    An idle leader skips every second heartbeat, as far as the election timeout allows: heartbeats are most of
-    what an idle group costs. Any earlier tick sends the skipped one. It skips none while a follower lacks
-    entries, because that one catches up by its replies.
+    An idle leader skips every other heartbeat if the election timeout allows it, because heartbeats are the
+    main cost of an idle group. Any earlier tick sends the skipped heartbeat. None are skipped while a
+    follower is missing entries, because heartbeat replies drive its catch-up.
 
-    Ticks are regular again `_LATE_TICK_NS` before a timeout can expire. So they notice a stall that could be
-    taken for silence of the peers, and an election begins exactly when its random timer expires.
+    Regular ticks resume `_LATE_TICK_NS` before a timeout can expire, so that a local stall is not mistaken
+    for unresponsive peers, and an election starts exactly when its randomized timer expires.
     """
     log = state.log
     leader = state.leader
@@ -70,7 +71,7 @@ def tick_due_ns(state: RaftState) -> int:
     interval_ns = heartbeat_interval_ns(state)
     skipped_ns = max(0, min(interval_ns, 2 * shortest_timeout_ns(state) // 5 - interval_ns))
     if leader is None:
-        # Only until the next heartbeat is overdue, because the watchdog notices long work by a missing tick.
+        # Idle only until the next heartbeat is overdue: the watchdog detects a busy node by a missed tick.
         return state.leader_message_ns + min((interval_ns + skipped_ns) * 5 // 4, silence_ns_max)
     if leader.transfer or state.membership.staged or state.node_id not in state.membership.voters:
         return 0
@@ -86,13 +87,13 @@ def tick_due_ns(state: RaftState) -> int:
 
 
 def on_busy_leader(state: RaftState, msg: Busy) -> None:
-    """Follower: keep waiting for the leader."""
+    """Follower: restart the election timer, unless the leader has been busy for `busy_ms_max`."""
     if msg.sender == state.leader_id and state.now_ns - state.leader_message_ns < state.busy_ns_max:
         state.heard_leader_ns = state.election_timer_ns = state.heard_busy_ns = state.now_ns
 
 
 def on_busy_follower(state: RaftState, msg: Busy) -> None:
-    """Leader: keep counting the follower in check-quorum."""
+    """Leader: count the sender as active in check-quorum, unless it has been busy for `busy_ms_max`."""
     leader = state.leading()
     progress = leader.progresses.get(msg.sender)
     if progress is not None and state.now_ns - _heard_ns(leader, progress) < state.busy_ns_max:
@@ -100,7 +101,7 @@ def on_busy_follower(state: RaftState, msg: Busy) -> None:
 
 
 def excuse_followers(state: RaftState, stalled_ns: int) -> None:
-    """Leader: subtract its own stall from each follower's silence. It sent no heartbeats in that time."""
+    """Leader: give each follower `stalled_ns` more to respond, because no heartbeats were sent meanwhile."""
     if not stalled_ns:
         return
     leader = state.leading()
@@ -109,18 +110,18 @@ def excuse_followers(state: RaftState, stalled_ns: int) -> None:
 
 
 def is_responsive(state: RaftState, progress: Progress) -> bool:
-    """True if the follower was heard within an election timeout."""
+    """True if a message from the follower arrived within the last election timeout."""
     heard_ns = progress.heard_ns
     return heard_ns is not None and state.now_ns - heard_ns < state.election_timeout_ns
 
 
 def silent_since_ns(leader: LeaderState, progress: Progress) -> int:
-    """Return the time from which check-quorum counts a follower's silence."""
+    """Return the time since which check-quorum considers a follower inactive."""
     return max(_heard_ns(leader, progress), progress.excused_ns)
 
 
 def awaits_busy_peer(state: RaftState) -> bool:
-    """True if this node's leader is busy, or, at the leader, a follower that the majority needs."""
+    """True if this node is waiting for a busy peer: its leader, or a follower needed for quorum."""
     if state.heard_busy_ns is None or state.now_ns - state.heard_busy_ns >= state.election_timeout_ns:
         return False
     leader = state.leader

@@ -1,4 +1,4 @@
-"""The Raft log of one node: newest entries in memory, older ones on disk, and cursors into it.
+"""The Raft log of one node: recent entries in memory, older ones on disk, and cursors into it.
 
 It writes nothing itself: `take_unaccepted` returns the entries that the driver must write.
 
@@ -28,7 +28,7 @@ ENTRY_OVERHEAD_BYTES = 128
 class _Write:
     """The entries of one Ready while they are being written to disk."""
 
-    #: The last entry. The driver uses it to report the write.
+    #: The last entry, by which the driver identifies the write when it completes.
     term: int
     index: int
     #: When the write is done, the current log is durable up to here. Decreases when the log is truncated.
@@ -36,7 +36,7 @@ class _Write:
 
 
 class RaftLog:
-    """One node's log. The module's docstring explains the cursors."""
+    """One node's Raft log, with cursors for the entries that are written, durable, committed and applied."""
 
     __slots__ = (
         "_boundary",
@@ -62,7 +62,7 @@ class RaftLog:
         #: Last entry of the snapshot that replaced the log, if any. Until the driver has installed the
         #: snapshot, the reader still returns the old log.
         self._boundary = EntryId(0, 0)
-        #: The newest entries, including all above `accepted_index`.
+        #: The latest entries, including all above `accepted_index`.
         self._cache: list[Entry] = []
         #: Index of `_cache[0]`, or of the next entry if the cache is empty.
         self._cache_first = reader.last_index + 1
@@ -76,7 +76,7 @@ class RaftLog:
         #: The last durable entry.
         self.persisted_index = self.last_index
         self.commit_index = applied.index
-        #: The last entry handed out for applying.
+        #: The last entry returned by `take_committed`.
         self.applying_index = applied.index
         self.last_applied = applied.index
         #: False while the state machine can't apply entries, until a snapshot has replaced its state.
@@ -85,7 +85,7 @@ class RaftLog:
 
     @property
     def first_index(self) -> int:
-        """The oldest entry that can still be read. `last_index + 1` if there is none."""
+        """The index of the oldest entry that can still be read. `last_index + 1` if there is none."""
         return max(self._boundary.index + 1, min(self._reader.first_index, self._cache_first))
 
     @property
@@ -95,7 +95,7 @@ class RaftLog:
 
     @property
     def has_work(self) -> bool:
-        """True if `take_unaccepted` or `take_committed` would return entries."""
+        """True if there are entries to write (`take_unaccepted`) or to apply (`take_committed`)."""
         return self.accepted_index < self.last_index or (
             self.applying_index < self.commit_index
             and self.applying_index < self.persisted_index
@@ -104,12 +104,12 @@ class RaftLog:
 
     @property
     def excess_bytes(self) -> int:
-        """By how much the cache exceeds its limit, because entries stay in it until they are applied."""
+        """How far the cache is over its size limit, which happens because unapplied entries stay cached."""
         return max(0, self._cache_bytes - self._cache_bytes_max)
 
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`, 0 for index 0. Raises Compacted."""
-        assert index <= self.last_index, f"term of entry {index} beyond the last one, {self.last_index}"
+        assert index <= self.last_index, f"index {index} is beyond the last index {self.last_index}"
         position = index - self._cache_first
         if position >= 0:
             return self._cache[position].term
@@ -132,7 +132,7 @@ class RaftLog:
 
     def first_index_of_term_at(self, index: int) -> int:
         """Return the first uncommitted index with the same term as the one at `index`."""
-        assert index > self.commit_index, f"entry {index} is committed, yet the leader has another one"
+        assert index > self.commit_index, f"committed entry {index} conflicts with the leader's log"
         uncommitted = range(self.commit_index + 1, index + 1)
         return uncommitted[0] + bisect_left(uncommitted, self.term_at(index), key=self.term_at)
 
@@ -143,11 +143,11 @@ class RaftLog:
         return index if position > 0 and self.term_at(index) == term else 0
 
     def entries(self, first: int, end: int, bytes_max: int) -> list[Entry]:
-        """Return entries of [first, end), up to `bytes_max` payload bytes but at least one.
+        """Return entries in [first, end), up to `bytes_max` payload bytes but at least one.
 
-        A result from disk also ends where the cached entries begin. Raises Compacted.
+        A read from disk also stops at the first cached entry. Raises Compacted.
         """
-        assert first < end <= self.last_index + 1, f"entries [{first}, {end}) of {self.last_index}"
+        assert first < end <= self.last_index + 1, f"invalid range [{first}, {end}), last {self.last_index}"
         start = first - self._cache_first
         if start < 0:
             if first <= self._boundary.index:
@@ -165,9 +165,9 @@ class RaftLog:
         return cache[start:position]
 
     def append(self, entry: Entry) -> None:
-        """Append an entry in memory. It must have the next index, and no lower term than the last one."""
-        assert entry.index == self.last_index + 1, f"entry {entry.index} after {self.last_index}"
-        assert entry.term >= self.last_term, f"term {entry.term} after {self.last_term}"
+        """Append an entry in memory. It must have the next index, and a term of at least `last_term`."""
+        assert entry.index == self.last_index + 1, f"entry {entry.index} does not follow {self.last_index}"
+        assert entry.term >= self.last_term, f"term regressed from {self.last_term} to {entry.term}"
         self._cache.append(entry)
         self._cache_bytes += len(entry.payload) + ENTRY_OVERHEAD_BYTES
         self.last_index = entry.index
@@ -176,7 +176,7 @@ class RaftLog:
     def append_from_leader(self, entries: list[Entry]) -> list[Entry]:
         """Append the entries that are missing here and return them. The entry before them must match.
 
-        Entries that match are kept, and so are those after them, because an AppendEntries may be old. Only a
+        Matching entries and their successors are kept, because an AppendEntries may be stale. Only a
         conflict truncates the log (Raft Figure 2, AppendEntries 3).
         """
         if entries and entries[0].index <= self.last_index:
@@ -187,7 +187,7 @@ class RaftLog:
 
     def restore(self, snapshot: EntryId) -> None:
         """Replace the log with a snapshot. All its entries count as durable and applied from now on."""
-        assert snapshot.index > self.commit_index, f"snapshot {snapshot}, committed up to {self.commit_index}"
+        assert snapshot.index > self.commit_index, f"stale snapshot {snapshot}, commit {self.commit_index}"
         self._boundary = snapshot
         self._cache = []
         self._cache_first = snapshot.index + 1
@@ -198,11 +198,11 @@ class RaftLog:
         self.resume_applying(snapshot.index)
 
     def stop_applying(self) -> None:
-        """Hand out no committed entries until `resume_applying` or `restore`."""
+        """Withhold committed entries from the state machine until `resume_applying` or `restore`."""
         self.is_applying = False
 
     def resume_applying(self, index: int) -> None:
-        """Continue after a snapshot that ends at `index`. Its entries count as durable and applied."""
+        """Resume applying after a snapshot that ends at `index`. Its entries count as durable and applied."""
         self.is_applying = True
         self.persisted_index = max(self.persisted_index, index)
         self.commit_index = max(self.commit_index, index)
@@ -221,8 +221,8 @@ class RaftLog:
     def take_committed(self, bytes_max: int) -> list[Entry]:
         """Return the entries to apply next, and mark them as being applied.
 
-        They are committed and durable on this node. The result is cut off at `bytes_max` payload bytes, but
-        has at least one entry if any is due.
+        They are committed and durable on this node. The result is limited to `bytes_max` payload bytes, but
+        has at least one entry if any is available.
         """
         last = min(self.commit_index, self.persisted_index)
         if self.applying_index >= last or not self.is_applying:
@@ -232,14 +232,14 @@ class RaftLog:
         return entries
 
     def persist_to(self, entry_id: EntryId) -> bool:
-        """Note that the write that ended with `entry_id` is durable. Return True if `persisted_index` rose.
+        """Mark the write that ended with `entry_id` as durable. Return True if `persisted_index` advanced.
 
-        The report identifies a write, not a position in the log. The position alone would be unsafe:
+        `entry_id` identifies a write, not a position in the log. The position alone would be unsafe:
 
         1. Entry 5 of term 1 is being written.
         2. A leader of term 2 replaces it.
         3. A leader of term 3 has the entry of term 1 and puts it back.
-        4. The report of the first write arrives.
+        4. The first write is reported as complete.
 
         The third write would count as durable, but a crash could still bring back the second.
         """
@@ -260,14 +260,14 @@ class RaftLog:
         return True
 
     def commit_to(self, index: int) -> None:
-        """Raise the commit index to `index`. Lower values are ignored."""
+        """Advance the commit index to `index`. Lower values are ignored."""
         if index > self.commit_index:
             self.commit_index = index
             assert index <= self.last_index, self._cursors_error()
 
     def apply_to(self, index: int) -> None:
-        """Note that the state machine has applied everything up to `index`."""
-        assert index >= self.last_applied, f"applied {index} after {self.last_applied}"
+        """Record that the state machine has applied everything up to `index`."""
+        assert index >= self.last_applied, f"applied index regressed from {self.last_applied} to {index}"
         self.last_applied = index
         assert index <= self.applying_index, self._cursors_error()
         if self._cache_bytes > self._cache_bytes_max:
@@ -285,7 +285,7 @@ class RaftLog:
 
     def _cut(self, index: int) -> None:
         """Remove the entry at `index` and all later ones."""
-        assert index > self.commit_index, f"cut at {index}, committed up to {self.commit_index}"
+        assert index > self.commit_index, f"cannot truncate at {index}, committed up to {self.commit_index}"
         kept = max(0, index - self._cache_first)
         self._cache_bytes -= _memory_bytes(self._cache[kept:])
         del self._cache[kept:]
@@ -299,7 +299,7 @@ class RaftLog:
         self._check_cursors()
 
     def _trim(self, index: int) -> None:
-        """Evict entries up to `index` until 7/8 of the limit is used, so that not every call has to evict."""
+        """Evict cached entries up to `index` until the cache is 7/8 full, which amortizes eviction."""
         wanted_bytes = self._cache_bytes_max * 7 // 8
         droppable = index + 1 - self._cache_first
         count = 0

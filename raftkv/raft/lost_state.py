@@ -1,18 +1,18 @@
-"""Detects that a node has lost entries which it acknowledged, as after a start on an old copy of its disk.
+"""Detects that a node has lost acknowledged entries, for example by starting from an old copy of its disk.
 
-Raft assumes that this never happens, and can't prevent the consequences. But three of them are visible at a
-follower, and each is a proof:
+Raft assumes that this never happens, and cannot prevent the consequences. However, a follower can observe
+three symptoms, each of which proves a loss:
 
-* The leader relies on an entry that this node has acknowledged to it, and the node doesn't have it. It may
-  have forgotten votes too. It raises `StateLost`, and its driver must stop it permanently.
-* The leader has committed another entry than one that this node knows to be committed. So a majority has
-  lost that entry, and this node may have the only copy. It raises `HistoryDiverged` and changes nothing.
-* The leader has another entry than this node with the same index and term. So a node has forgotten its vote,
-  and that term had two leaders. The consistency check of Raft §5.3 would take the two logs for equal. This
-  node raises `HistoryDiverged` too.
+* The leader relies on an entry that this node acknowledged but no longer has. The node may have lost votes
+  too. It raises `StateLost`, and its driver must stop it permanently.
+* The leader committed an entry that conflicts with one committed here, which means that a majority lost the
+  original. This node may have the only copy, so it raises `HistoryDiverged` and changes nothing.
+* The leader has a different entry with the same index and term, which means that a node lost its vote and
+  the term had two leaders. The consistency check of Raft §5.3 would consider the two logs equal. This node
+  raises `HistoryDiverged` here too.
 
-Not every loss leaves a proof. A new leader knows nothing of earlier acknowledgements, so it takes a node on
-an old copy for one that lags.
+Not every loss is detectable. A new leader has no record of earlier acknowledgements, so it cannot distinguish
+a node that runs on an old copy from a lagging node.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from raftkv.raft.types import AppendEntries, Heartbeat, HistoryDiverged, StateLo
 
 
 def check_heartbeat(state: RaftState, msg: Heartbeat) -> None:
-    """Follower: raise StateLost or HistoryDiverged if the heartbeat proves it.
+    """Follower: raise StateLost or HistoryDiverged if the heartbeat proves that entries were lost.
 
-    Entries from `term_start_index` on have the leader's term. That shows a divergence even if the leader has
-    dropped the entries that differ, and would replace this node's state by a snapshot.
+    Entries from `term_start_index` on have the leader's term. This reveals a divergence even if the leader
+    has compacted the conflicting entries, and would otherwise replace this node's state with a snapshot.
     """
     log = state.log
 
@@ -45,7 +45,7 @@ def check_heartbeat(state: RaftState, msg: Heartbeat) -> None:
 
 
 def check_entries(state: RaftState, msg: AppendEntries) -> None:
-    """Follower: raise HistoryDiverged if the message has an entry's index and term, but another payload."""
+    """Follower: raise HistoryDiverged if an entry matches a local one in index and term, but not payload."""
     log = state.log
     is_comparable = msg.prev_log_checksum and _can_read(log, msg.prev_log_index, msg.prev_log_term)
     if is_comparable and checksum_at(log, msg.prev_log_index) != msg.prev_log_checksum:
@@ -69,12 +69,12 @@ def _payload_at(log: RaftLog, index: int) -> bytes:
 
 
 def is_from_outdated_leader(state: RaftState, msg: AppendEntries) -> bool:
-    """True if the sender's log conflicts with entries committed here. Its term is over then.
+    """True if the sender's log conflicts with entries committed here, which means that it was deposed.
 
-    A later leader has committed other entries, and this node got them in a snapshot without having heard of
-    that leader. Example: in Raft Figure 8, S4 follows S5 and receives a snapshot of S2's state from after
-    (c). Raises HistoryDiverged if that can't be the reason: the sender has committed its conflicting entries,
-    or an earlier leader has confirmed those of this node.
+    A later leader committed different entries, and this node received them in a snapshot without any contact
+    with that leader. Example: in Raft Figure 8, S4 follows S5 and receives a snapshot of S2's state from
+    after (c). Raises HistoryDiverged if this cannot explain the conflict, because the sender has committed
+    its conflicting entries, or an earlier leader confirmed this node's entries.
     """
     log = state.log
     if not _conflicts(log, msg, log.commit_index):

@@ -1,8 +1,8 @@
 """The members of a Raft group, which of them vote, and the result of each kind of change (Raft §6).
 
-Every `EntryKind.MEMBERSHIP` entry has a complete `Membership`, so only the newest one in a log matters. A
-change of the voters passes through a joint membership, in which majorities of both the old and the new voters
-must agree. `reconfiguration` decides when a change may start.
+Every `EntryKind.MEMBERSHIP` entry holds a complete `Membership`, so only the latest one in a log matters.
+Voter changes go through a joint membership, in which majorities of both the old and the new voters must
+agree. `reconfiguration` decides when a change may start.
 
     (voters 1 2 3) --AddMember-->    (voters 1 2 3, learner 4)
                    --it caught up--> (voters 1 2 3 4, outgoing 1 2 3)   joint
@@ -21,7 +21,7 @@ from raftkv.raft.types import NOBODY, ProtocolError
 MEMBERS_MAX = 64
 #: Maximum size of one member's address.
 ADDRESS_BYTES_MAX = 4096
-#: The token of a member without a grant, and the highest token; see `Membership.drain_permits`.
+#: The token that means "no drain permit", and the highest token.
 NO_PERMIT = 0
 TOKEN_MAX = (1 << 32) - 1
 
@@ -31,7 +31,7 @@ _PAIR = struct.Struct(">II")
 
 
 class ChangeRefused(Exception):
-    """A change of the membership is impossible, or not possible now. Nothing was changed."""
+    """A membership change was rejected, permanently or temporarily. Nothing was changed."""
 
 
 class NotCaughtUp(ChangeRefused):
@@ -39,7 +39,7 @@ class NotCaughtUp(ChangeRefused):
 
 
 class ChangeDeferred(ChangeRefused):
-    """Try again later: another change is in progress, or the leader has committed no entry of its term."""
+    """Try again later: another change is in progress, or the leader has not committed in its term yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +53,9 @@ class Staged:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The members of one Raft group. Each tuple of ids is ascending, without duplicates, from 1."""
+    """The members of one Raft group. Ids start at 1, and each tuple of ids is sorted and unique."""
 
-    #: The voters, in a joint membership the new ones. Empty on a joining node that doesn't know them yet.
+    #: The voters (the new ones, in a joint membership). Empty on a joining node until it receives them.
     voters: tuple[int, ...]
     #: The old voters of a joint membership, whose majority is needed too. Otherwise empty.
     outgoing: tuple[int, ...] = ()
@@ -67,8 +67,8 @@ class Membership:
     addresses: tuple[tuple[int, bytes], ...] = ()
     #: The highest id that any member ever had. Ids are never reused.
     newest_id: int = 0
-    #: (id, token) of the members that were allowed to stop, ascending by id. They vote as before, but no
-    #: change of the voters relies on them. The driver chooses the tokens, to tell a member's grants apart.
+    #: Drain permits: (id, token) of the members that may stop, sorted by id. They still vote, but no voter
+    #: change relies on them. The driver chooses the tokens, which distinguish a member's successive permits.
     drain_permits: tuple[tuple[int, int], ...] = ()
 
     def __post_init__(self) -> None:
@@ -82,11 +82,11 @@ class Membership:
             if list(ids) != sorted(set(ids)) or (ids and ids[0] < 1):
                 raise ValueError(f"member ids must be distinct, ascending and at least 1, not {ids}")
         if set(self.learners) & self.voter_ids:
-            raise ValueError(f"nodes {self.learners} can't be learners and voters {self.voters} at once")
+            raise ValueError(f"learners {self.learners} and voters {self.voters} must not overlap")
         if {staged.node_id for staged in self.staged} - set(self.learners):
             raise ValueError(f"only learners can be staged, not {self.staged}")
         if len(self.member_ids) > MEMBERS_MAX:
-            raise ValueError(f"a group has at most {MEMBERS_MAX} members")
+            raise ValueError(f"a group can have at most {MEMBERS_MAX} members")
         if self.outgoing and not self.voters:
             raise ValueError("a joint membership needs new voters")
 
@@ -102,7 +102,7 @@ class Membership:
 
     @property
     def drained_ids(self) -> frozenset[int]:
-        """The members that were allowed to stop."""
+        """The members that hold a drain permit, and so may stop at any time."""
         return frozenset(node_id for node_id, _ in self.drain_permits)
 
     @property
@@ -111,12 +111,12 @@ class Membership:
         return bool(self.outgoing)
 
     def has_majority_without(self, absent: set[int]) -> bool:
-        """True if the other voters are a majority, in a joint membership also of the outgoing ones."""
+        """True if a quorum remains without `absent` (in a joint membership, of both old and new voters)."""
         halves = filter(None, (self.voters, self.outgoing))
         return all(2 * len(absent.intersection(half)) < len(half) for half in halves)
 
     def is_sole_voter(self, node_id: int) -> bool:
-        """True if this node alone is a majority."""
+        """True if this node is the only voter, and so forms a quorum on its own."""
         return self.voters == (node_id,) and self.outgoing in ((), (node_id,))
 
     def staging_of(self, node_id: int) -> Staged | None:
@@ -128,7 +128,7 @@ class Membership:
         return dict(self.addresses).get(node_id, b"")
 
     def drain_permit_of(self, node_id: int) -> int:
-        """Return the token of a member's grant to stop, or NO_PERMIT."""
+        """Return the token of a member's drain permit, or NO_PERMIT if it has none."""
         return dict(self.drain_permits).get(node_id, NO_PERMIT)
 
 
@@ -140,9 +140,9 @@ class AddMember:
     """Add a node as a learner."""
 
     address: bytes
-    #: It becomes a voter automatically once it has caught up.
+    #: True to promote the learner automatically once it has caught up.
     is_staged: bool = True
-    #: The voter that it replaces then, or NOBODY.
+    #: The voter that it replaces on promotion, or NOBODY.
     replaces: int = NOBODY
     #: Must be higher than all ids used before. NOBODY selects the next free one.
     node_id: int = NOBODY
@@ -155,7 +155,7 @@ class StageLearner:
     """Make a learner a voter automatically, once it has caught up."""
 
     node_id: int
-    #: The voter that it replaces then, or NOBODY.
+    #: The voter that it replaces on promotion, or NOBODY.
     replaces: int = NOBODY
 
 
@@ -175,7 +175,7 @@ class PromoteLearner:
 
 @dataclass(frozen=True, slots=True)
 class MoveMembers:
-    """Record new addresses in one step, so that members can exchange theirs."""
+    """Update member addresses atomically, so that members can swap addresses."""
 
     #: (member id, new address), each member at most once.
     addresses: tuple[tuple[int, bytes], ...]
@@ -183,9 +183,9 @@ class MoveMembers:
 
 @dataclass(frozen=True, slots=True)
 class SetDrainPermits:
-    """Record that members may stop, or that they no longer may."""
+    """Issue or revoke drain permits, which allow members to stop."""
 
-    #: (member id, token). The token NO_PERMIT ends a grant.
+    #: (member id, token). The token NO_PERMIT revokes a permit.
     drain_permits: tuple[tuple[int, int], ...]
 
 
@@ -224,12 +224,12 @@ def leave_joint(joint: Membership) -> Membership:
 def _with_learner(old: Membership, change: AddMember) -> Membership:
     node_id = change.node_id or old.newest_id + 1
     if node_id <= old.newest_id:
-        raise ChangeRefused(f"id {node_id} was used before, the next free one is {old.newest_id + 1}")
+        raise ChangeRefused(f"id {node_id} was used before; the next free id is {old.newest_id + 1}")
     if change.supersedes != NOBODY:
         _check_is_learner(old, change.supersedes)
         old = _without(old, change.supersedes)
     if len(old.member_ids) >= MEMBERS_MAX:
-        raise ChangeRefused(f"there are {MEMBERS_MAX} members already")
+        raise ChangeRefused(f"the cluster already has the maximum of {MEMBERS_MAX} members")
     new = replace(
         old,
         learners=(*old.learners, node_id),
@@ -242,12 +242,12 @@ def _with_learner(old: Membership, change: AddMember) -> Membership:
 def _with_staged(old: Membership, new: Staged) -> Membership:
     _check_is_learner(old, new.node_id)
     if new.replaces != NOBODY and new.replaces not in old.voters:
-        raise ChangeRefused(f"node {new.replaces} is not a voter and can't be replaced")
+        raise ChangeRefused(f"node {new.replaces} is not a voter and cannot be replaced")
     for staged in old.staged:
         if staged.replaces == new.replaces != NOBODY:
-            raise ChangeRefused(f"node {new.replaces} is being replaced already")
+            raise ChangeRefused(f"node {new.replaces} is already being replaced")
         if staged.node_id == new.node_id and staged.replaces != NOBODY:
-            raise ChangeRefused(f"node {new.node_id} is replacing node {staged.replaces} already")
+            raise ChangeRefused(f"node {new.node_id} is already replacing node {staged.replaces}")
     others = (staged for staged in old.staged if staged.node_id != new.node_id)
     return replace(old, staged=(*others, new))
 
@@ -281,7 +281,7 @@ def _without(old: Membership, node_id: int) -> Membership:
 
 
 def _trimmed(membership: Membership) -> Membership:
-    """Remove the addresses and grants of former members, and references to them in `staged`."""
+    """Remove the addresses and drain permits of former members, and references to them in `staged`."""
     members = membership.member_ids
     return replace(
         membership,
@@ -296,9 +296,7 @@ def _trimmed(membership: Membership) -> Membership:
 def _with_addresses(old: Membership, *told: tuple[int, bytes]) -> tuple[tuple[int, bytes], ...]:
     for _, address in told:
         if len(address) > ADDRESS_BYTES_MAX:
-            raise ChangeRefused(
-                f"address of {len(address)} bytes, more than the maximum of {ADDRESS_BYTES_MAX}"
-            )
+            raise ChangeRefused(f"address of {len(address)} bytes exceeds the maximum of {ADDRESS_BYTES_MAX}")
     return tuple(sorted({**dict(old.addresses), **dict(told)}.items()))
 
 
@@ -314,11 +312,11 @@ def _check_is_member(membership: Membership, node_id: int) -> None:
         raise ChangeRefused(f"node {node_id} is not a member")
 
 
-# --- bytes --------------------------------------------------------------------------------------
+# --- encoding -----------------------------------------------------------------------------------
 
 
 def initial_membership(voters: Iterable[int], addresses: Mapping[int, bytes] | None = None) -> Membership:
-    """Return the first membership of a group with these voters. Without voters, that of a joining node."""
+    """Return the initial membership of a group. A joining node passes no voters."""
     ids = tuple(voters)
     return Membership(ids, addresses=tuple(sorted((addresses or {}).items())), newest_id=max(ids, default=0))
 
@@ -326,10 +324,10 @@ def initial_membership(voters: Iterable[int], addresses: Mapping[int, bytes] | N
 def encode_membership(membership: Membership) -> bytes:
     """Return the payload of a MEMBERSHIP entry. All integers are big-endian and unsigned.
 
-    The newest id (4 bytes), then four lists, each a count (4) and ids (4 each): voters, outgoing, learners,
-    staged (pairs of a learner and the voter that it replaces or 0). Then the addresses: a count (4), and for
-    each an id (4), a length (4) and the bytes. If there are grants, they follow: a count (4), and for each an
-    id (4) and a token (4).
+    It starts with the highest id (4 bytes) and four lists, each a count (4) and ids (4 each): voters,
+    outgoing, learners, staged (pairs of a learner and the voter that it replaces, or 0). Next come the
+    addresses: a count (4), and for each an id (4), a length (4) and the bytes. Drain permits follow if there
+    are any: a count (4), and for each an id (4) and a token (4).
     """
     parts = [_ID.pack(membership.newest_id)]
     for ids in (membership.voters, membership.outgoing, membership.learners):
@@ -381,7 +379,7 @@ class _Reader:
     def count(self) -> int:
         count = self.number()
         if count > MEMBERS_MAX:
-            raise ValueError(f"list of {count} members")
+            raise ValueError(f"too many members: {count}")
         return count
 
     def ids(self) -> tuple[int, ...]:

@@ -1,4 +1,4 @@
-"""Computes what a majority has reached or voted (Raft §5.2, §5.4.2; joint majorities: §6).
+"""Computes quorum values and vote results (Raft §5.2, §5.4.2; joint consensus: §6).
 
 The tests compare these functions with a slow implementation written from the definition.
 """
@@ -33,18 +33,18 @@ def vote_result(votes: Collection[bool], voter_count: int) -> VoteResult:
 
 
 def joint_value(values: Mapping[int, int], halves: Collection[tuple[int, ...]]) -> int:
-    """Return the largest number that a majority of each half has reached (Raft §6).
+    """Return the largest value that a majority of each voter set in `halves` has reached (Raft §6).
 
-    `values` has a number for each voter, by id. `halves` has the ids of the voters, and in a joint membership
-    also those of the outgoing voters. No half may be empty.
+    `values` maps each voter's id to a number, such as its match index. `halves` holds the voters and, in a
+    joint membership, the outgoing voters. Neither set may be empty.
     """
     return min([sorted(map(values.__getitem__, voters))[(len(voters) - 1) // 2] for voters in halves])
 
 
 def joint_vote_result(votes: Mapping[int, bool], halves: Collection[tuple[int, ...]]) -> VoteResult:
-    """Return the state of an election that needs a majority of each half (Raft §6).
+    """Return the state of an election that needs a majority of each voter set in `halves` (Raft §6).
 
-    `votes` has the replies so far, by id: True for a grant. `halves` is as in `joint_value`.
+    `votes` holds the replies so far by voter id, True if granted. `halves` is as in `joint_value`.
     """
     results = [
         vote_result([votes[voter] for voter in voters if voter in votes], len(voters)) for voters in halves

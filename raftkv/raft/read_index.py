@@ -1,24 +1,24 @@
 """Linearizable reads: contact rounds, ReadIndex (thesis §6.4) and the leader's lease (§6.4.1).
 
 A leader numbers its contact rounds. Every AppendEntries and Heartbeat carries the current round, and replies
-return it. All messages of a round are sent after the round began, so an acknowledgement proves that its
+echo it. All messages of a round are sent after the round started, so an acknowledgement proves that its
 sender still followed this leader at some time after that.
 
-* ReadIndex: once a majority has acknowledged a round, a read that was requested before the round began sees
+* ReadIndex: once a quorum has acknowledged a round, a read that was requested before the round started sees
   all writes that were acknowledged to any client before the request.
 * Lease: a node that acknowledged a round votes for no other node for an election timeout (stickiness,
-  `election`). So there is no other leader until the START of the round plus that timeout, minus the clock
-  drift. Counting from the arrival of the reply would be wrong by the time that the reply took.
+  `election`), so there can be no other leader until the START of the round plus that timeout, minus clock
+  drift. Counting from the arrival of the reply would overestimate the lease by the reply's latency.
 
-The members may have different settings, as during a rolling restart. So each acknowledgement names its
-sender's timeout and drift, and the lease uses the shortest timeout and the largest drift. That alone would
-not be enough:
+Members may have different settings, for example during a rolling restart, so each acknowledgement carries its
+sender's timeout and drift. The lease uses the shortest timeout and the largest drift. This alone would not be
+enough:
 
 1. A follower with a timeout of 5 s acknowledges a round.
-2. It restarts with a timeout of 0.5 s, and knows neither the round nor its former timeout.
+2. It restarts with a timeout of 0.5 s, and has no record of the round or of its previous timeout.
 3. It votes after 0.5 s, while the leader still relies on 5 s.
 
-So no lease is longer than the constant `lease_ms_max`, and every restarted node waits for that long.
+Leases are therefore capped at the constant `lease_ms_max`, and a restarted node waits that long to vote.
 
 `replication` puts the rounds into messages.
 """
@@ -58,7 +58,7 @@ def on_round_ack(state: RaftState, progress: Progress, msg: AppendEntriesReply |
         return
     leader = state.leading()
     if msg.round > leader.round:
-        raise ProtocolError(f"node {progress.node_id} acknowledged round {msg.round} of {leader.round}")
+        raise ProtocolError(f"node {progress.node_id} acknowledged future round {msg.round} > {leader.round}")
     progress.acked_round = msg.round
     progress.election_timeout_ms = msg.election_timeout_ms
     progress.clock_drift_percent = msg.clock_drift_percent
@@ -76,12 +76,12 @@ def is_lease_valid(state: RaftState, now_ns: int) -> bool:
         return False
     if leader.has_sent_timeout_now or state.log.last_applied < leader.term_start_index:
         return False
-    # Use the later reading: a clock that went back would extend the lease.
+    # Use the later reading, because a clock that went backward would extend the lease.
     return state.is_sole_voter or max(now_ns, state.now_ns) < leader.lease_end_ns
 
 
 def read_index(state: RaftState, context: int) -> None:
-    """Request a read index. A ReadState answers. Raises NotLeader if no leader is known."""
+    """Request a read index, which is returned as a ReadState. Raises NotLeader if no leader is known."""
     if state.role is LEADER:
         _add_read(state, state.node_id, context)
     elif state.leader_id == NOBODY:
@@ -105,25 +105,25 @@ def on_read_index_request(state: RaftState, msg: ReadIndexRequest) -> None:
 
 
 def refuse_read_index_request(state: RaftState, msg: ReadIndexRequest) -> None:
-    """Refuse a request that was sent to this node although it doesn't lead."""
+    """Reject a ReadIndex request, because this node is not the leader of the request's term."""
     _answer(state, msg.sender, msg.context, 0)
 
 
 def on_read_index_reply(state: RaftState, msg: ReadIndexReply) -> None:
-    """Follower: return the leader's answer to the driver. Duplicate and late replies are ignored."""
+    """Follower: pass the leader's read index to the driver. Duplicate and late replies are ignored."""
     context = state.follower_reads.pop(msg.context, None)
     if context is not None:
         state.outbox.read_states.append(ReadState(context, msg.read_index))
 
 
 def refuse_leader_reads(state: RaftState) -> None:
-    """Refuse all pending reads of a leader that steps down."""
+    """Reject all pending reads when the leader steps down."""
     for read in state.leading().reads:
         _answer(state, read.asker, read.context, 0)
 
 
 def refuse_follower_reads(state: RaftState) -> None:
-    """Refuse all reads that wait for a leader that this node no longer follows."""
+    """Reject all reads that are waiting for a leader that this node no longer follows."""
     state.outbox.read_states.extend(ReadState(context, 0) for context in state.follower_reads.values())
     state.follower_reads.clear()
 
@@ -132,7 +132,7 @@ def _ask_leader(state: RaftState, context: int) -> None:
     """Send a ReadIndexRequest to the leader."""
     waiting = state.follower_reads
     if len(waiting) >= state.config.pending_reads_max:
-        # Refuse the oldest read: its request or reply was probably lost.
+        # Reject the oldest read: its request or reply was probably lost.
         state.outbox.read_states.append(ReadState(waiting.pop(next(iter(waiting))), 0))
     wire_context = state.next_wire_context
     state.next_wire_context += 1
@@ -142,7 +142,7 @@ def _ask_leader(state: RaftState, context: int) -> None:
 
 
 def _add_read(state: RaftState, asker: int, context: int) -> None:
-    """Queue a read for a round that no message carries yet, so that the round starts after the request."""
+    """Leader: queue a read until a quorum acknowledges a round that was first sent after the request."""
     leader = state.leading()
     if len(leader.reads) >= state.config.pending_reads_max:
         _answer(state, asker, context, 0)
@@ -150,7 +150,7 @@ def _add_read(state: RaftState, asker: int, context: int) -> None:
     if leader.is_round_carried:
         begin_round(state)
     leader.wants_heartbeats = True
-    # Until an entry of this term is committed, `commit_index` may lack entries that earlier leaders
+    # Until an entry of this term is committed, `commit_index` may not cover entries that earlier leaders
     # committed. They all precede the first entry of this term, so waiting for that one is enough.
     index = max(state.log.commit_index, leader.term_start_index)
     leader.reads.append(PendingRead(asker, context, index, leader.round))
@@ -159,7 +159,7 @@ def _add_read(state: RaftState, asker: int, context: int) -> None:
 
 
 def _advance_quorum_round(state: RaftState, leader: LeaderState) -> None:
-    """Extend the lease and answer reads up to the latest round that a majority has acknowledged."""
+    """Extend the lease and release reads, up to the latest round that a quorum has acknowledged."""
     acked = {node_id: progress.acked_round for node_id, progress in leader.progresses.items()}
     acked[state.node_id] = leader.round
     quorum_round = joint_value(acked, state.halves)
@@ -174,7 +174,7 @@ def _advance_quorum_round(state: RaftState, leader: LeaderState) -> None:
 
 
 def _lease_ns(state: RaftState) -> int:
-    """Return for how long after its start an acknowledged round keeps other nodes from becoming leader."""
+    """Return the lease duration, measured from the start of an acknowledged round."""
     promise_ns = min(shortest_timeout_ns(state), state.config.lease_ms_max * NS_PER_MS)
     drifts = [progress.clock_drift_percent for progress in state.leading().progresses.values()]
     return promise_ns * (100 - max([state.config.clock_drift_percent, *drifts])) // 100
@@ -188,7 +188,7 @@ def _release_reads(state: RaftState, leader: LeaderState) -> None:
 
 
 def _answer(state: RaftState, asker: int, context: int, index: int) -> None:
-    """Return a read index to the driver or send it to the follower that asked. 0 refuses the read."""
+    """Return a read index to the driver, or send it to the requesting follower. 0 rejects the read."""
     if asker == state.node_id:
         state.outbox.read_states.append(ReadState(context, index))
         return

@@ -1,18 +1,17 @@
-"""Changes the members of a running group (Raft §6, thesis §4).
+"""Changes the membership of a running group (Raft §6, thesis §4).
 
 A membership takes effect when it is appended, on the leader and on followers, and is undone if the log is
-truncated before it. A change of the voters takes two entries: a joint membership and, once that is committed,
+truncated before it. A voter change takes two entries: a joint membership and, once that is committed,
 the new membership alone. Rules beyond the paper:
 
 * A change starts only when the previous one is complete and this leader has committed an entry of its term.
   The thesis's single-server changes need the latter: otherwise two leaders could each commit with majorities
   that don't overlap. Joint changes are safe without it.
-* A change is refused if the reachable nodes are no majority of the new voters. Nodes with a grant to stop
-  don't count.
+* A change is rejected unless a quorum of the new voters is reachable. Nodes with a drain permit do not count.
 * A staged learner becomes a voter automatically once it has nearly caught up.
 * A leader that isn't among the new voters transfers its leadership once the joint membership is committed.
   The next leader appends the final membership, so only a remaining member completes a change.
-* A removed member is sent entries until it knows of its removal, or for a limited time.
+* A removed member receives entries until it has been notified of its removal, or a timeout expires.
 
 `replication` calls this module when the log or the commit index changes.
 """
@@ -40,7 +39,7 @@ from raftkv.raft.state import LeaderState, MembershipAt, RaftState, new_progress
 from raftkv.raft.transfer import choose_successor, transfer_leadership
 from raftkv.raft.types import LEADER, MEMBERSHIP, Entry, EntryId, NotLeader, ProposalDropped
 
-#: Number of election timeouts for which a removed node is told of its removal.
+#: How long the leader tries to notify a node of its removal, in election timeouts.
 _REMOVAL_NOTICE_TIMEOUTS = 10
 _READ_BYTES_MAX = 1 << 20
 
@@ -49,7 +48,7 @@ _READ_BYTES_MAX = 1 << 20
 
 
 def find_memberships(log: RaftLog, base: Membership) -> list[MembershipAt]:
-    """Return `base`, the state machine's membership, and all later ones in the log."""
+    """Return `base` (the state machine's membership), followed by all later memberships in the log."""
     memberships = [MembershipAt(0, base)]
     first = log.last_applied + 1
     while first <= log.last_index:
@@ -69,7 +68,7 @@ def memberships_in(entries: Iterable[Entry]) -> list[MembershipAt]:
 
 
 def on_appended(state: RaftState, first_index: int, brought: list[MembershipAt]) -> None:
-    """Follower: note that the log was replaced from `first_index` on, by entries with these memberships."""
+    """Follower: update the membership after entries from `first_index` on were appended or overwritten."""
     known = state.memberships
     if known[-1].index < first_index and not brought:
         return
@@ -79,20 +78,20 @@ def on_appended(state: RaftState, first_index: int, brought: list[MembershipAt])
 
 
 def on_restored(state: RaftState, index: int, membership: Membership) -> None:
-    """Note that a snapshot has replaced the log: its membership replaces all known ones."""
+    """Replace all known memberships with that of a restored snapshot that ends at `index`."""
     state.memberships = [MembershipAt(index, membership)]
     state.adopt_newest_membership()
 
 
 def forget_superseded(state: RaftState) -> None:
-    """Drop memberships that can't come back into force because a later one is committed."""
+    """Drop memberships that can never take effect again, because a later one is committed."""
     memberships = state.memberships
     while len(memberships) > 1 and memberships[1].index <= state.log.commit_index:
         del memberships[0]
 
 
 def committed_membership(state: RaftState) -> Membership:
-    """Return the newest membership known to be committed."""
+    """Return the latest membership known to be committed."""
     forget_superseded(state)
     return state.memberships[0].membership
 
@@ -100,12 +99,12 @@ def committed_membership(state: RaftState) -> Membership:
 def may_campaign(state: RaftState) -> bool:
     """True if this node may become leader.
 
-    Voters may. So may a voter whose removal isn't known to be committed, because it can be the only one with
-    a sufficiently long log:
+    Besides current voters, this includes a voter whose removal is not known to be committed, because it can
+    be the only node with a sufficiently long log:
 
-    1. Node 1 leads the voters {1, 2} and appends the membership {1}. Only node 2 has synced it.
+    1. Node 1 is the leader of {1, 2} and appends the membership {1}. Only node 2 has synced it.
     2. Node 1 restarts without it. It still needs node 2's vote, and doesn't get it: node 2's log is longer.
-    3. So node 2 must be elected, with node 1's vote. It then transfers leadership to node 1.
+    3. Node 2 must therefore be elected, with node 1's vote. It then transfers leadership to node 1.
     """
     node_id = state.node_id
     if node_id in state.membership.voter_ids:
@@ -141,7 +140,7 @@ def change_membership(state: RaftState, change: MembershipChange) -> EntryId:
 
 
 def on_committed(state: RaftState) -> None:
-    """Leader: take the next step of a change after the commit index has moved."""
+    """Leader: take the next step of a membership change after the commit index has advanced."""
     forget_superseded(state)
     if not state.membership.is_joint and state.node_id in state.membership.voters:
         return
@@ -169,7 +168,7 @@ def on_leader_tick(state: RaftState) -> None:
 
 
 def _transfer_to_successor(state: RaftState, leader: LeaderState) -> None:
-    """Transfer leadership to a remaining voter. Clients are served in the pause between two attempts."""
+    """Transfer leadership to a remaining voter. Pause between attempts, so that clients are served."""
     is_due = leader.transfer is None and state.now_ns >= leader.next_successor_ns
     if is_due and (successor := choose_successor(state, state.membership.voters)):
         leader.next_successor_ns = state.now_ns + 2 * state.election_timeout_ns
@@ -187,11 +186,11 @@ def _may_start_change(state: RaftState, leader: LeaderState) -> bool:
 
 
 def _append(state: RaftState, leader: LeaderState, membership: Membership) -> EntryId:
-    """Append a membership and put it into force."""
+    """Append a membership entry, which takes effect immediately. Return its id."""
     progresses = leader.progresses
     for node_id in sorted(membership.member_ids - {state.node_id} - progresses.keys()):
-        # Create it before appending the entry. The new member then lacks that entry, and is probed even if
-        # nothing else is proposed.
+        # Create the progress before appending the entry, so that the new member is missing that entry and is
+        # probed even if nothing else is proposed.
         progresses[node_id] = new_progress(state, node_id)
     entry = state.append_own(MEMBERSHIP, encode_membership(membership))
     state.memberships.append(MembershipAt(entry.index, membership))
@@ -204,9 +203,9 @@ def _append(state: RaftState, leader: LeaderState, membership: Membership) -> En
 
 
 def _check_majority_is_active(state: RaftState, leader: LeaderState, membership: Membership) -> None:
-    """Raise ChangeRefused if no majority of the new voters is reachable.
+    """Raise ChangeRefused unless a quorum of the new voters is reachable.
 
-    Raise ChangeDeferred if that majority needs a node that has a grant to stop.
+    Raise ChangeDeferred if the quorum depends on a node that holds a drain permit.
     """
     voters = membership.voters
     silent = [
@@ -216,17 +215,17 @@ def _check_majority_is_active(state: RaftState, leader: LeaderState, membership:
     ]
     if 2 * (len(voters) - len(silent)) <= len(voters):
         raise ChangeRefused(
-            f"no majority of the new voters {_names(voters)}: {_names(silent)} can't be reached"
+            f"the new voters {_names(voters)} would have no quorum (unreachable: {_names(silent)})"
         )
     stopping = membership.drained_ids.intersection(voters)
     if 2 * len(stopping.union(silent)) >= len(voters):
         raise ChangeDeferred(
-            f"no majority of the new voters {_names(voters)}: {_names(sorted(stopping))} may stop at any time"
+            f"the new voters {_names(voters)} would have no quorum (drained: {_names(sorted(stopping))})"
         )
 
 
 def has_caught_up(state: RaftState, progress: Progress) -> bool:
-    """True if the follower responds, and has nearly all committed entries."""
+    """True if the follower is responsive and has nearly all committed entries."""
     lag = state.log.commit_index - progress.match_index
     return (
         progress.state is REPLICATE

@@ -1,12 +1,12 @@
 """Decides when a follower needs a snapshot, and when a received one replaces its log (Raft §7).
 
-The core knows neither the contents of a snapshot nor how it is sent. A leader lists the followers that need
-one in a Ready. The driver sends them the state of any node and, once it is durable there, passes it to the
-follower's core.
+The contents and transport of snapshots are opaque to the core. In a Ready, the leader lists the followers
+that need a snapshot. The driver sends them the state of any node and, once it is durable on the follower,
+passes it to the follower's core.
 
 A snapshot holds only applied, and so committed, entries. It is therefore valid in any term, from any node. In
-the worst case the follower has the entries already, or follows an outdated leader that lacks them
-(`lost_state` detects that).
+the worst case the follower already has the entries, or follows a stale leader that does not have them, which
+`lost_state` detects.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ def want_snapshot(state: RaftState, progress: Progress) -> None:
 
 
 def maybe_leave_snapshot(state: RaftState, progress: Progress) -> None:
-    """Leader: leave the state SNAPSHOT if this log has all that the follower still needs."""
+    """Leader: resume log replication if the log still has all entries that the follower needs."""
     if progress.match_index + 1 >= state.log.first_index:
         progress.become_replicate()
 
 
 def end_snapshot(state: RaftState, node_id: int, index: int) -> None:
-    """Leader: a transfer ended. Probe the follower's log after `index`, which is 0 if it failed."""
+    """Leader: probe the follower's log from `index` after a snapshot transfer. `index` is 0 on failure."""
     if state.role is not LEADER:
         return
     leader = state.leading()
@@ -50,7 +50,7 @@ def restore(state: RaftState, snapshot: EntryId, membership: Membership) -> bool
     A node without a usable state (`RaftCore.stop_applying`) installs the snapshot in both cases. It keeps its
     log in the first case too:
 
-    1. The leader makes a snapshot at entry 10. Then it commits entry 11, which only this follower has too.
+    1. The leader takes a snapshot at entry 10, then commits entry 11 together with only this follower.
     2. The follower installs the snapshot, and the leader fails.
     3. If the follower had dropped its log, the third node could be elected without entry 11.
     """
@@ -73,7 +73,7 @@ def restore(state: RaftState, snapshot: EntryId, membership: Membership) -> bool
     else:
         log.commit_to(snapshot.index)
     if state.leader_id not in (NOBODY, state.node_id):
-        # Reply even if the snapshot wasn't needed: the leader waits to learn that these entries are here.
+        # Reply even if the snapshot was not needed, because the leader is waiting for an acknowledgement.
         state.outbox.messages_after_persist.append(
             AppendEntriesReply(state.current_term, state.node_id, state.leader_id, 0, True, snapshot.index)
         )

@@ -1,8 +1,8 @@
 """Transfers leadership to a chosen follower (thesis §3.10).
 
-The leader refuses proposals, waits until the target has caught up, and sends it a TimeoutNow. The target
-campaigns at once, without a pre-vote, and the voters don't reject it for having a live leader. If there is no
-new leader after an election timeout, the old one continues.
+The leader rejects proposals, waits until the target has caught up, and sends it a TimeoutNow. The target
+campaigns immediately, without a pre-vote, and voters may vote for it despite having a live leader. If there
+is no new leader after an election timeout, the old leader resumes.
 
 After its first TimeoutNow the leader never uses a lease again in its term: the message may arrive late.
 
@@ -47,7 +47,7 @@ def on_transfer_request(state: RaftState, msg: TransferRequest) -> None:
 
 
 def maybe_send_timeout_now(state: RaftState) -> None:
-    """Tell the target to campaign if it has the whole log."""
+    """Send the transfer target a TimeoutNow, which makes it campaign, if it has the whole log."""
     leader = state.leading()
     transfer = leader.transfer
     if transfer is None:
@@ -60,7 +60,7 @@ def maybe_send_timeout_now(state: RaftState) -> None:
 
 
 def on_leader_tick(state: RaftState) -> None:
-    """Abandon a transfer that is overdue or refused."""
+    """Abort a leadership transfer that has timed out, or that its target would reject."""
     leader = state.leading()
     if (transfer := leader.transfer) is not None:
         is_refused = leader.progresses[transfer.to].refuses_transfer
@@ -78,7 +78,7 @@ def keeps_up(state: RaftState, progress: Progress) -> bool:
 
 
 def choose_successor(state: RaftState, candidates: Container[int], avoid: Sequence[int] = ()) -> int:
-    """Leader: return the best of the candidates that can take over, or NOBODY.
+    """Leader: return the best target for a leadership transfer among `candidates`, or NOBODY.
 
     Among equally good followers, those in `avoid` come last, in that order.
     """
@@ -87,7 +87,7 @@ def choose_successor(state: RaftState, candidates: Container[int], avoid: Sequen
         node_id = progress.node_id
         return (
             node_id not in state.membership.drained_ids,  # a drained node is about to stop
-            -progress.transfers_count,  # a node that did not take over may be unable to
+            -progress.transfers_count,  # a node that failed to take over may fail again
             progress.priority,
             keeps_up(state, progress),
             -avoid.index(node_id) if node_id in avoid else 1,

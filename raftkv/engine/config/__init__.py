@@ -1,4 +1,4 @@
-"""The engine's settings. Start with `settings`, where each field of `EngineConfig` is one.
+"""The engine's configuration. Start with `settings`, where each field of `EngineConfig` defines a setting.
 
-`values` and `addresses` parse and check single values. `RuntimeSettings` holds those of a running node.
+`values` and `addresses` parse and validate single values. `RuntimeSettings` holds a running node's settings.
 """

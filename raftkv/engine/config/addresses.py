@@ -1,4 +1,4 @@
-"""Parses the setting `members`: the ids and addresses of a cluster's nodes."""
+"""Parses the `members` setting, which lists the ids and addresses of a cluster's nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv.raft.types import NOBODY
 
 PORT_MAX = 65535
 _PORT = Integer(1, PORT_MAX)
-#: The keys of a [[members]] table, in the order in which a text has their values.
+#: The keys of a [[members]] table, in the order of the corresponding fields in the string form.
 _MEMBER_KEYS: Mapping[str, Kind] = {
     "id": Integer(1, 65535),
     "host": Text(),
@@ -20,7 +20,7 @@ _MEMBER_KEYS: Mapping[str, Kind] = {
     "peer_host": Text(),
     "peer_port": _PORT,
 }
-#: Both read a host with or without brackets, as in [::1]:7001.
+#: Both accept a host with or without brackets, as in [::1]:7001.
 _MEMBER = re.compile(r"(?:([0-9]+)=)?\[?([^@=,\]\s]+)\]?:([0-9]+)(?:@(?:\[?([^\]]+)\]?:)?([0-9]+))?")
 _ADDRESS = re.compile(r"\[?([^@\]\s]+)\]?:([0-9]{1,5})(?:@([0-9]{1,5}))?")
 
@@ -30,13 +30,13 @@ PEER_PORT_OFFSET = 10_000
 
 @dataclass(frozen=True, slots=True, order=True)
 class Member:
-    """One member of the cluster, with its addresses for clients and for the other nodes."""
+    """A cluster member, with its client address and its peer address."""
 
     node_id: int
     #: The address that clients are redirected to (MOVED, CLUSTER SLOTS).
     host: str
     port: int
-    #: The address that the other nodes connect to. `__init__` replaces "" by `host`, and 0 by `port` + 10000.
+    #: The address that peers connect to. Defaults to `host` and `port` + 10000.
     peer_host: str = ""
     peer_port: int = 0
 
@@ -48,12 +48,12 @@ class Member:
 
     @property
     def address(self) -> str:
-        """The address for clients, as host:port."""
+        """The client address, as host:port."""
         return join_address(self.host, self.port)
 
     @property
     def peer_address(self) -> str:
-        """The address for the other nodes, as host:port."""
+        """The peer address, as host:port."""
         return join_address(self.peer_host, self.peer_port)
 
     def __str__(self) -> str:
@@ -61,12 +61,12 @@ class Member:
 
 
 class Members(Kind):
-    """The nodes that should vote: addresses separated by commas, or in TOML a list of addresses or tables."""
+    """The type of the `members` setting: comma-separated addresses, or a TOML list of addresses or tables."""
 
     def __init__(self) -> None:
         super().__init__(
-            "[ID=]HOST:PORT[@[PEER_HOST:]PEER_PORT] for each member, separated by commas; in TOML also a"
-            " list of these, or [[members]] tables (host, port, and optionally id, peer_host, peer_port)"
+            "a comma-separated list of [ID=]HOST:PORT[@[PEER_HOST:]PEER_PORT]; in TOML, also an array of"
+            " such addresses, or [[members]] tables (host, port, and optionally id, peer_host, peer_port)"
         )
 
     def is_valid(self, value: object) -> bool:
@@ -84,16 +84,16 @@ class Members(Kind):
         if all(member.node_id == NOBODY for member in members):
             return tuple(replace(member, node_id=number) for number, member in enumerate(members, 1))
         if members[0].node_id == NOBODY:
-            raise ValueError(f"has no id for {members[0].address}: give an id to all members, or to none")
+            raise ValueError(f"has no id for {members[0].address}: specify ids for all members or for none")
         return tuple(members)
 
     def parse(self, text: str) -> tuple[Member, ...]:
-        """Return the members for the text form, ordered by id. Raises ValueError."""
+        """Parse comma-separated addresses into members, ordered by id. Raises ValueError."""
         return self.check([part.strip() for part in text.split(",") if part.strip()])
 
     def show(self, value: object) -> str:
-        """Return the text form, with all peer addresses spelled out."""
-        assert isinstance(value, tuple), "members are a tuple of Member"
+        """Format members as comma-separated addresses, with all peer addresses spelled out."""
+        assert isinstance(value, tuple), "members must be a tuple of Member"
         return ",".join(str(member) for member in value)
 
     def _member_of(self, table: object) -> Member:
@@ -106,15 +106,15 @@ class Members(Kind):
         for key, value in table.items():
             if key not in _MEMBER_KEYS:
                 raise ValueError(
-                    f"has an unknown key {key!r} in a table; allowed are {', '.join(_MEMBER_KEYS)}"
+                    f"has an unknown key {key!r} in a table; valid keys are {', '.join(_MEMBER_KEYS)}"
                 )
             try:
                 _MEMBER_KEYS[key].check(value)
             except ValueError as refusal:
-                raise ValueError(f"has {key} = {value!r} in a table: it {refusal}") from None
+                raise ValueError(f"has an invalid {key} = {value!r} in a table: {refusal}") from None
         for key in ("host", "port"):
             if key not in table:
-                raise ValueError(f"lacks {key!r} in a table; every member has host and port")
+                raise ValueError(f"is missing {key!r} in a table; every member requires host and port")
         peer_address = table.get("peer_host", ""), table.get("peer_port", 0)
         member = Member(table.get("id", NOBODY), table["host"], table["port"], *peer_address)
         if member.peer_port > PORT_MAX:
@@ -128,7 +128,7 @@ class Members(Kind):
         """Convert [ID=]HOST:PORT[@[PEER_HOST:]PEER_PORT] to the equivalent TOML table."""
         found = _MEMBER.fullmatch(text)
         if found is None:
-            raise ValueError(f"has {text!r}: it must be {self.allowed}")
+            raise ValueError(f"has an invalid address {text!r}: must be {self.allowed}")
         parts = zip(_MEMBER_KEYS, found.groups(), strict=True)
         return {key: part if "host" in key else int(part) for key, part in parts if part is not None}
 
@@ -139,7 +139,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return the host and the port of a result of `join_address`."""
+    """Split host:port into the host, without IPv6 brackets, and the port."""
     host, _, port = address.rpartition(":")
     return host.strip("[]"), int(port)
 
@@ -153,7 +153,7 @@ def name_nodes(node_ids: Iterable[int]) -> str:
 def parse_address(text: str, *, for_clients: bool = False) -> tuple[str, int, int]:
     """Parse HOST:PORT[@PEER_PORT]. Return the host and both ports. Raises ValueError.
 
-    PEER_PORT defaults to PORT + 10000. That may only be above 65535 if the address is just `for_clients`.
+    PEER_PORT defaults to PORT + 10000. Its range is not checked if the address is only `for_clients`.
     """
     found = _ADDRESS.fullmatch(text)
     if found is None or not _PORT.is_valid(int(found[2])):

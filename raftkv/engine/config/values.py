@@ -1,4 +1,4 @@
-"""The types of settings: parse and check one value, from TOML or from the text of a flag or variable.
+"""Setting types, which parse and validate one value from TOML, a flag or an environment variable.
 
 An invalid value raises ValueError with a message that says what is allowed. Callers add the setting's name.
 """
@@ -14,7 +14,7 @@ from typing import Any
 #: A fraction needs a unit.
 _SIZE = re.compile(r"(\d+)(?:b|(?:\.(\d+))?([kmgt])(b|i|ib)?)?", re.IGNORECASE | re.ASCII)
 
-#: Environment variable with the cluster secret itself. `cluster_secret_file` is FROM_ENVIRONMENT then.
+#: Environment variable for the cluster secret. If it is used, `cluster_secret_file` is FROM_ENVIRONMENT.
 SECRET_VARIABLE = "RAFTKV_CLUSTER_SECRET"
 FROM_ENVIRONMENT = "environment"
 
@@ -23,20 +23,20 @@ _MODULE_LEVEL = re.compile(rf"([a-z_]{{1,32}}(?:\.[a-z_]{{1,32}})*)=({'|'.join(L
 
 
 class Scope(StrEnum):
-    """Which nodes a change of a setting reaches while they run."""
+    """Which nodes are affected when a setting is changed at runtime."""
 
-    #: None. Each node reads the setting at its start.
+    #: None. The setting is only read at startup.
     START = "start"
-    #: The node that is asked, until it stops.
+    #: The node that receives the change, until it restarts.
     NODE = "node"
-    #: All nodes of a server, through the log.
+    #: All nodes. The change is replicated through the log.
     CLUSTER = "cluster"
 
 
 class Derived(int):
-    """Marks a size that was computed from the memory, and not set by the operator.
+    """A size that was derived from the available memory instead of being set by the operator.
 
-    `dataclasses.replace` on a `ServerConfig` computes these sizes again, and keeps plain integers.
+    `dataclasses.replace` on a `ServerConfig` recomputes these sizes, but keeps plain integers.
     Code that reads a size for each request stores `int(size)`, because Python is faster with a plain `int`.
     """
 
@@ -55,17 +55,17 @@ class Kind:
         raise NotImplementedError
 
     def check(self, raw: object) -> Any:
-        """Return the setting's value for a value from TOML. Raises ValueError."""
+        """Validate a value from TOML, and return it as the setting's value. Raises ValueError."""
         if not self.is_valid(raw):
             raise ValueError(f"must be {self.allowed}")
         return raw
 
     def parse(self, text: str) -> Any:
-        """Return the setting's value for a text. Raises ValueError."""
+        """Parse and validate a string, such as a command-line argument. Raises ValueError."""
         return self.check(text)
 
     def show(self, value: object) -> str:
-        """Return a text that `parse` turns into this value."""
+        """Format a value as a string that `parse` accepts."""
         return str(value)
 
 
@@ -80,8 +80,8 @@ def setting_field(
 ) -> Any:
     """Return the dataclass field of a setting.
 
-    `is_hidden`: it is for tests and experiments, and no help lists it.
-    `is_secret`: `repr` leaves it out, so that no log shows it.
+    `is_hidden` omits the setting from help, because it is meant for tests and experiments.
+    `is_secret` omits it from `repr`, so that it never appears in logs.
     """
     metadata = {
         "kind": kind,
@@ -93,10 +93,10 @@ def setting_field(
 
 
 class Integer(Kind):
-    """A whole number from `first` to `last`, inclusive."""
+    """An integer from `first` to `last`, inclusive."""
 
     def __init__(self, first: int, last: int) -> None:
-        super().__init__(f"a whole number from {first} to {last}")
+        super().__init__(f"an integer from {first} to {last}")
         self.first = first
         self.last = last
 
@@ -110,7 +110,7 @@ class Integer(Kind):
 
 
 class Size(Integer):
-    """A number of bytes from `first` to `last`, inclusive. Texts may have a unit (64mb, 1.5Gi)."""
+    """A number of bytes from `first` to `last`, inclusive. Strings may have a unit (64mb, 1.5Gi)."""
 
     def __init__(self, first: int, last: int) -> None:
         super().__init__(first, last)
@@ -118,9 +118,9 @@ class Size(Integer):
         self.allowed = f"a size from {first} to {last} bytes, such as {first} or {example_mb}mb"
 
     def check(self, raw: object) -> Any:
-        """Return the bytes for a number, or a text with a unit. Raises ValueError.
+        """Convert a number, or a string with a unit, to a size in bytes. Raises ValueError.
 
-        As in Redis and Kubernetes, k is 1000, while kb, Ki and KiB are 1024. A part of a byte is dropped.
+        As in Redis and Kubernetes, k is 1000, while kb, Ki and KiB are 1024. The result is rounded down.
         """
         found = _SIZE.fullmatch(raw) if isinstance(raw, str) else None
         if found is None:
@@ -131,7 +131,7 @@ class Size(Integer):
         return super().check(int(whole + fraction) * unit_bytes // 10 ** len(fraction))
 
     def parse(self, text: str) -> Any:
-        """Return the bytes for digits with an optional unit. Raises ValueError."""
+        """Parse a number with an optional unit into a size in bytes. Raises ValueError."""
         return self.check(text)
 
 
@@ -150,19 +150,19 @@ class Number(Kind):
         return self.first <= value <= self.last
 
     def parse(self, text: str) -> Any:
-        """Parse a text as `float` does, and check the range. Raises ValueError."""
+        """Parse a string as `float` does, and check the range. Raises ValueError."""
         try:
             return self.check(float(text))
         except ValueError:
             raise ValueError(f"must be {self.allowed}") from None
 
     def show(self, value: object) -> str:
-        """Return at most six significant digits, without trailing zeros."""
+        """Format the number with at most six significant digits, without trailing zeros."""
         return f"{value:g}"
 
 
 class Flag(Kind):
-    """Yes or no."""
+    """A boolean setting."""
 
     def __init__(self) -> None:
         super().__init__("true or false")
@@ -181,7 +181,7 @@ class Flag(Kind):
 
 
 class Choice(Kind):
-    """One of several words."""
+    """A setting whose value is one of a fixed set of strings."""
 
     def __init__(self, choices: tuple[str, ...]) -> None:
         super().__init__("one of " + ", ".join(choices))
@@ -196,7 +196,7 @@ class Text(Kind):
     """A line of text. It may only be empty if `may_be_empty` is set."""
 
     def __init__(self, *, may_be_empty: bool = False) -> None:
-        super().__init__("a line of text" if may_be_empty else "a line of text, not empty")
+        super().__init__("a line of text" if may_be_empty else "a non-empty line of text")
         self._may_be_empty = may_be_empty
 
     def is_valid(self, value: object) -> bool:
@@ -205,13 +205,13 @@ class Text(Kind):
 
 
 class ModuleLevels(Kind):
-    """Log levels for folders or modules of raftkv, as a text."""
+    """Log levels for individual packages or modules of raftkv, in the form "module=level,..."."""
 
     def __init__(self) -> None:
-        super().__init__("modules of raftkv with levels, such as engine.transport=error,server.core=info")
+        super().__init__("a list of module=level pairs, such as engine.transport=error,server.core=info")
 
     def is_valid(self, value: object) -> bool:
-        """True if each name is a folder or module, as log lines print it: its path after "raftkv."."""
+        """True if each name is an existing package or module, without the "raftkv." prefix, as in logs."""
         if not isinstance(value, str) or len(value) > 1024:
             return False
         try:
@@ -228,7 +228,7 @@ def levels_in(text: str) -> dict[str, str]:
     for item in text.split(",") if text else ():
         found = _MODULE_LEVEL.fullmatch(item.strip())
         if found is None:
-            raise ValueError(f"{item!r} is not module=level")
+            raise ValueError(f"{item!r} must have the form module=level")
         levels[found[1]] = found[2]
     return levels
 
@@ -237,7 +237,7 @@ class Password(Kind):
     """Any text, which may be empty or have several lines."""
 
     def __init__(self) -> None:
-        super().__init__("text in UTF-8")
+        super().__init__("valid UTF-8")
 
     def is_valid(self, value: object) -> bool:
         """True for a string that UTF-8 can encode."""

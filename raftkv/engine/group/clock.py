@@ -12,14 +12,14 @@ from raftkv.engine.system import CLOCK_ID, CLOCK_NAME
 
 
 class ClockBroken(Exception):
-    """CLOCK_BOOTTIME went back, which must not happen on a working kernel. The node stops."""
+    """CLOCK_BOOTTIME went backward, which cannot happen on a working kernel. The node stops."""
 
     def __init__(self, back_ns: int) -> None:
         super().__init__(f"{CLOCK_NAME} went back by {back_ns / 1e9:.3f} s")
 
 
 class Clock:
-    """This machine's clocks."""
+    """Reads this machine's monotonic, CPU and wall clocks."""
 
     #: Nanoseconds since boot, including sleep; never goes back. It is a `partial` and not a method, because
     #: it is called several times per request and a Python frame would triple the cost.
@@ -30,15 +30,15 @@ class Clock:
         return time.thread_time_ns()
 
     def spin(self, cpu_ns: int) -> None:
-        """Use this much CPU time."""
+        """Busy-wait until the calling thread has used `cpu_ns` of CPU time."""
         end_ns = time.thread_time_ns() + cpu_ns
         while time.thread_time_ns() < end_ns:
             pass
 
     def wall_ms(self) -> int:
-        """Return milliseconds since the epoch. They may jump forwards or backwards."""
+        """Return the wall-clock time in Unix milliseconds. It may jump forward or backward."""
         return time.time_ns() // 1_000_000
 
     def wall_us(self) -> int:
-        """Return microseconds since the epoch. They may jump forwards or backwards."""
+        """Return the wall-clock time in Unix microseconds. It may jump forward or backward."""
         return time.time_ns() // 1000

@@ -1,16 +1,15 @@
-"""Compacts the state to free disk space, and to remove deleted rows that slow down scans.
+"""Compacts the state to free disk space, and to remove tombstones that slow down scans.
 
-While the disk is short of space, no later writes would cause the flushes and compactions that free it. So
-once a second the state is flushed and compacted if it has changed.
-RocksDB starts no compactions meanwhile, because it would not check if there is room for them.
-While the group refuses writes, a node with enough space compacts its state too. Equal disks fill up
-together, so it would be the next one to be short.
+While disk space is low, there are no new writes to trigger the flushes and compactions that would free it, so
+the state is flushed and compacted once a second if it has changed. Automatic compactions are disabled
+meanwhile, because RocksDB would not check that there is space for them. While the group rejects writes, nodes
+with enough space compact too, because equally sized disks fill up together.
 
-Scans visit each deleted row until a compaction has dropped it, and only writes make RocksDB compact. So a
-node also flushes and compacts its state in two more cases, each of which bounds the cost:
+Scans visit each tombstone until a compaction drops it, but only writes make RocksDB compact. A node therefore
+also flushes and compacts its state in two more cases, each of which bounds the cost:
 
-* Scans have spent as long on deleted rows as the compaction will take.
-* The node is quiet, has many deleted rows for its size, and has stored several times as much as its last
+* Scans have spent as much time skipping tombstones as the compaction will take.
+* The node is quiet, has many tombstones for its size, and has stored several times as much as its last
   compaction wrote. Without the last condition, a slow job queue would rewrite the state every few seconds.
 """
 
@@ -25,17 +24,17 @@ from raftkv.engine.storage.log.protocols import AnyGroupLog
 from raftkv.engine.storage.space import Disks
 from raftkv.engine.storage.threads import Loop
 
-#: A node is quiet if it has stored fewer bytes in the last second.
+#: A node is quiet if it stored fewer bytes than this in the last second.
 _QUIET_BYTES: Final = 256 << 10
-#: A quiet node compacts again once it has stored so many times the size of the last compaction's result.
+#: A quiet node compacts again once it has stored this multiple of the last compaction's output.
 _STORED_PER_REWRITTEN: Final = 8
-#: About how long a flush and a compaction take: at least, and for each byte of the state.
+#: Estimated duration of a flush and a compaction: a fixed part, and a part per byte of state.
 _COMPACTION_NS_MIN: Final = 50_000_000
 _COMPACTION_NS_PER_BYTE: Final = 4
 
 
 class Compactor:
-    """Compacts one group's state."""
+    """Schedules manual RocksDB compactions of one group's state."""
 
     def __init__(
         self,
@@ -51,9 +50,9 @@ class Compactor:
     ) -> None:
         self._log = group_log
         self._disks = disks
-        #: True while a snapshot is sent. It keeps the old tables on the disk.
+        #: True while a snapshot is being sent, which pins the old SST files on disk.
         self._is_sending = is_sending
-        #: True while a snapshot arrives. It needs the free space, and will replace the state.
+        #: True while a snapshot is being received. It needs the free space, and will replace the state.
         self._is_receiving = is_receiving
         self._is_group_low_on_space = is_group_low_on_space
         self._request_flush = request_flush
@@ -61,13 +60,13 @@ class Compactor:
         self._had_space = True
         self._is_compacting = False
         self._second = Interval(clock, 1)
-        #: The bytes that were stored until the last second, and the size of the tables at their last check.
+        #: Total bytes stored as of a second ago, and the size of the SST files at the last check.
         self._written_bytes = self._checked_bytes = 0
-        #: A quiet node does not compact until it has stored so many bytes in all.
+        #: A quiet node does not compact until it has stored this many bytes in total.
         self._rewrite_at_bytes = 0
-        #: Time that scans have spent on deleted rows since the last compaction.
+        #: Time that scans have spent skipping tombstones since the last compaction.
         self._skipping_ns = 0
-        #: The entry that must be flushed before the state is compacted for the sake of scans. 0 if none.
+        #: The entry that must be flushed before the state is compacted to speed up scans. 0 if none.
         self._awaited_index = 0
         #: The last entry that arrived during disk pressure, and the last one that a compaction has covered.
         self._pressure_index = self._compacted_index = 0
@@ -95,7 +94,7 @@ class Compactor:
         self._written_bytes = self._disks.kv_store.written_bytes
 
     def _drop_tombstones(self) -> None:
-        """Take the next step to remove many deleted rows: first a flush, then a compaction."""
+        """If tombstones are worth removing, start the next step: first a flush, then a compaction."""
         store = self._disks.kv_store
         self._skipping_ns += store.take_skipping_ns()
         if self._is_compacting or self._is_receiving() or self._is_sending():

@@ -1,4 +1,4 @@
-"""Tracks flushes of the state to disk, which an operator or the node itself requests.
+"""Tracks flushes of the state to disk, whether requested by an operator or automatically.
 
 Invariant: `_done` <= `_asked`. The flush with number n is done once `_done` >= n.
 """
@@ -13,7 +13,7 @@ from raftkv.engine.storage.threads import Loop
 
 
 class Flushes:
-    """The flushes of one group's state."""
+    """Flushes one group's state on a background thread, and keeps flush statistics."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class Flushes:
         self._clock = clock
         self._asked = self._done = 0
         self._count_changes = count_changes
-        #: The number of changes when the newest flush was requested, and how many of them are flushed.
+        #: The number of changes when the latest flush was requested, and how many of them are flushed.
         self._asked_changes = self._done_changes = 0
         self._began_ns = 0
         self._ended_s = clock.wall_ms() // 1000
@@ -50,7 +50,7 @@ class Flushes:
         return lambda: self._done >= number
 
     def status(self) -> SaveStatus:
-        """Return the current status."""
+        """Return the flush statistics, such as the time and duration of the last flush."""
         is_under_way = self._done < self._asked
         return SaveStatus(
             last_time_s=self._ended_s,

@@ -17,7 +17,7 @@ from raftkv.raft.types import LEADER, NOBODY, Message
 
 
 class Forwarder:
-    """Sends this node's write queue to the leader while this node follows."""
+    """Sends queued writes to the leader while this node is a follower."""
 
     def __init__(
         self,
@@ -33,7 +33,7 @@ class Forwarder:
         send: Callable[[Message], None],
         wake: Callable[[], None],
     ) -> None:
-        """`incarnation` identifies this run of the node's process. `wake` schedules another turn."""
+        """`incarnation` identifies this run of the node's process. `wake` schedules another iteration."""
         self._settings = settings
         self._core = core
         self._clock = clock
@@ -49,7 +49,7 @@ class Forwarder:
         self._suspect_until_ns = -NEVER_NS
 
     def forward_queued(self, leader_id: int) -> None:
-        """As a follower, send the queued batches to the leader. The newest may wait for more commands."""
+        """As a follower, send the queued batches to the leader. The last one may wait for more commands."""
         queue = self._queue
         term = self._core.current_term
         wait_ns_max = int(self._settings.config.batch_wait_ms * 1_000_000)
@@ -60,7 +60,7 @@ class Forwarder:
                 return
             self._batcher.end_wait(queue.added_count)
             batch = queue.pop()
-            if batch.count >= SORTED_COUNT_MIN:  # the leader can't: its replies must have this node's order
+            if batch.count >= SORTED_COUNT_MIN:  # the leader cannot sort: it must reply in this node's order
                 batch.sort(self._callbacks.sort_keys)
             batch.on_forwarded(now_ns)
             self._send(
@@ -68,7 +68,7 @@ class Forwarder:
             )
 
     def on_tick(self) -> None:
-        """Forward again what may be lost, and tell the leader that clients still wait."""
+        """Resend batches that may have been lost, and send a keepalive while clients are waiting."""
         core = self._core
         now_ns = self._deadline_clock.now_ns
         is_following = core.role is not LEADER and core.leader_id != NOBODY
@@ -83,7 +83,7 @@ class Forwarder:
                 self._send(keepalive)
 
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
-        """Like `ForwardOutbox.take_lost`. Batches that may have hung the leader are marked as suspect."""
+        """Remove and return batches lost in a leader change. Flag any that may have hung the leader."""
         lost = self.outbox.take_lost(applied_term)
         for batch in lost:
             if batch.proposed_ns <= self._suspect_until_ns:
@@ -91,7 +91,7 @@ class Forwarder:
         return lost
 
     def give_up(self) -> list[PendingBatch]:
-        """Cancel the open batches. Return the unanswered ones, which the caller must answer."""
+        """Cancel the in-flight batches. Return those whose clients still need a reply from the caller."""
         core = self._core
         forwarded = self.outbox.give_up()
         if forwarded and core.role is not LEADER and core.leader_id != NOBODY:

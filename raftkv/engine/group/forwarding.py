@@ -1,32 +1,32 @@
 """Forwards writes from a follower to the leader, and finds their results in the log.
 
     origin, a follower                leader of term 7                  the log, on every node
-    batches 1, 2, 3  -- Forward -->   queues 1, 2, 3 in this order, ->  rows and answers in entries of term 7,
-    (resent if it takes long)         each once                         marked (node, incarnation, number)
+    batches 1, 2, 3  -- Forward -->   queues 1, 2, 3 in this order, ->  rows and replies in entries of term 7,
+    (resent after a timeout)          each once                         marked (node, incarnation, number)
     replies to 1, 2, 3 when it has stored these entries  <--------------'
 
-Only the log tells what became of a batch. A reply in a message of its own would be lost if the leader died
-after the commit. An entry may have only a part of a batch, because clients take turns. Its answer then names
-that part. The origin answers these commands, and after an election forwards only the others. Numbers start at
-1 in every term, and in every incarnation, which is one run of the process.
+Only the log determines the outcome of a batch, because a separate reply message would be lost if the leader
+crashed after the commit. Since clients are served round-robin, an entry may contain only part of a batch,
+which its `Answer` identifies. The origin replies to those commands, and after an election forwards only the
+remainder. Batch numbers start at 1 in every term and in every incarnation (one run of the process).
 
-The leader runs batches only while their origin waits for them, which the origin shows by keepalives. Replies
-to heartbeats would not do, because a restarted node sends them too. The leader can't tell a dead origin from
-one that is cut off or busy. So it *parks* the batches of a silent origin outside the write queue, and queues
-them again if that incarnation is heard. It drops them only to free their memory.
+The leader runs batches only while their origin is waiting for them, which the origin signals with keepalives.
+Heartbeat replies are not enough, because a restarted node sends them too. The leader cannot distinguish a
+dead origin from a partitioned or busy one, so it *parks* the batches of an unresponsive origin outside the
+write queue, and requeues them if that incarnation responds again. It drops them only to free memory.
 
 Invariants:
-* The leader takes the batches of one origin and term in the order of their numbers, each once. It logs the
-  commands of each client in this order, but those of different clients in any order.
-* The leader drops the queued commands of a client when it takes a batch that says that the client has left.
-  So once that batch is applied, those that are not applied yet never will be.
-* Terms never decrease along the log. So once an entry of a later term is applied, a batch of an earlier term
-  that is not applied yet never will be. It is then forwarded again, to the leader of the new term.
-* No batch is forwarded while one of an earlier term is open. This keeps each client's commands in order.
-* The origin gives up all open batches together. An empty batch with the next number takes their place, and
-  makes the leader drop what it has not run of them. So it never runs a command behind one that it has missed.
-* Parked batches are queued again before any later batch of their origin. If they were dropped, the leader
-  takes nothing from that origin until it has given up. So no timeout decides about order or gaps.
+* The leader accepts the batches of one origin and term in sequence, each once. It logs each client's commands
+  in this order, but may reorder commands from different clients.
+* The leader drops a client's queued commands when it accepts a batch that reports the client's disconnect.
+  Once that batch is applied, the client's unapplied commands will never be applied.
+* Terms never decrease along the log, so once an entry of a later term is applied, an unapplied batch of an
+  earlier term will never be applied. It is then forwarded again, to the leader of the new term.
+* No batch is forwarded while one from an earlier term is in flight, which keeps a client's commands in order.
+* The origin cancels all in-flight batches together. An empty batch with the next number replaces them, and
+  makes the leader drop their remaining commands, so it never runs a command after one that it missed.
+* Parked batches are requeued before any later batch from their origin. If they were dropped, the leader
+  accepts nothing from that origin until a cancellation arrives, so timeouts never cause reordering or gaps.
 """
 
 from __future__ import annotations
@@ -41,18 +41,18 @@ from raftkv.engine.group.batch import Answer, CorruptEntry, ForwardedBatch, deco
 from raftkv.engine.group.pending import BatchResult, PendingBatch, WriteQueue
 from raftkv.raft.types import TRANSFER_NS_PER_MB, Forward
 
-#: Open batches are sent again after this time without progress, plus the time for their transfer.
+#: In-flight batches are resent after this long without progress, plus their transfer time.
 _RETRY_NS: Final = 200_000_000
 
-#: The number of a `Forward` that is only a keepalive. No leader takes it for a batch: it follows a gap.
+#: The sequence number of a keepalive. The leader never mistakes it for a batch, because it follows a gap.
 _KEEPALIVE_NUMBER: Final = 1 << 62
-#: Time between two keepalives, and the silence after which the leader parks the batches of an origin.
+#: The keepalive interval, and the timeout after which the leader parks an origin's batches.
 _KEEPALIVE_NS: Final = 200_000_000
 _SILENCE_NS_MAX: Final = 1_000_000_000
-#: One tick adds at most this much silence. After long work, the leader may not have read its messages yet.
+#: One tick counts at most this much toward the timeout, because a busy leader may have unread messages.
 _SILENCE_PER_TICK_NS_MAX: Final = 250_000_000
 
-#: Maximum number of bytes to send again at first. For the rest, see `ForwardOutbox.repeat`.
+#: Maximum number of bytes in the first retransmission. For the rest, see `ForwardOutbox.repeat`.
 _REPEATED_BYTES_MAX: Final = 1 << 20
 
 #: The payload that cancels all earlier batches; see `ForwardOutbox.give_up`.
@@ -63,7 +63,7 @@ _count_of: Final = itemgetter(2)
 
 @dataclass(slots=True)
 class _Open:
-    """A forwarded batch whose result is not in the log yet. Its clients may already have been answered."""
+    """A forwarded batch whose result is not in the log yet. Its clients may already have received a reply."""
 
     number: int
     batch: PendingBatch
@@ -83,18 +83,18 @@ class ForwardOutbox:
         self._open: dict[int, _Open] = {}
         self._progress_ns = 0
         self._keepalive_ns = 0
-        #: Number of the first batch that the last `repeat` has left out. 0 if it has sent all.
+        #: Number of the first batch that the last `repeat` omitted. 0 if it sent all of them.
         self._left_out_number = 0
-        #: Total size of the open batches.
+        #: Total size of the in-flight batches.
         self.size_bytes = 0
 
     @property
     def has_unanswered(self) -> bool:
-        """True if a client waits for one of the batches. After `give_up` none waits for an open batch."""
+        """True if any client is still waiting for the result of a forwarded batch."""
         return any(not waiting.batch.is_answered for waiting in self._open.values())
 
     def client_ids(self) -> set[int]:
-        """Return the ids of the clients that wait for one of the batches."""
+        """Return the ids of the clients that are waiting for a forwarded batch."""
         return {client_id for waiting in self._open.values() for client_id in waiting.batch.client_ids()}
 
     def may_forward(self, term: int) -> bool:
@@ -102,9 +102,9 @@ class ForwardOutbox:
         return not self._open or self._term == term
 
     def forward(self, batch: PendingBatch, *, term: int, to: int, now_ns: int) -> Forward:
-        """Add a batch to the open ones, and return the message that forwards it."""
-        assert self.may_forward(term), "an older batch is open in an earlier term"
-        assert batch.count or batch.left_ids, "an empty batch would cancel the open ones"
+        """Track a batch as in flight, and return the message that forwards it."""
+        assert self.may_forward(term), "a batch from an earlier term is still in flight"
+        assert batch.count or batch.left_ids, "an empty batch would cancel the in-flight batches"
         if term != self._term:
             self._term = term
             self._newest_number = self._left_out_number = 0
@@ -118,13 +118,13 @@ class ForwardOutbox:
         return self._message(waiting, to)
 
     def repeat(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
-        """Return messages that forward the oldest open batches again, if there was no progress for a while.
+        """Return messages that resend the oldest in-flight batches, if there was no progress for a while.
 
-        If the leader runs these and then stops again, forward all the others at once. The leader has ignored
-        them, because they followed a lost batch, and it ignores every new batch until it has them. Sent in
-        parts, they would never catch up with a client that keeps writing.
+        If the leader runs those and then stalls again, resend all remaining batches together. The leader
+        ignored them because they followed a lost batch, and ignores every new batch until it has them.
+        Resending them in parts would never catch up with a client that keeps writing.
 
-        Return none if no client waits for any batch. The leader then gets them after the next write.
+        Return an empty list if no client is waiting. The batches are then resent after the next write.
         """
         if not self.has_unanswered:
             return []
@@ -147,10 +147,10 @@ class ForwardOutbox:
         return messages
 
     def keep_alive(self, *, to: int, real_ns: int) -> Forward | None:
-        """Return a message that tells the leader that clients still wait. None if no such message is due.
+        """Return a keepalive, which signals to the leader that clients are still waiting. None if not due.
 
-        None is due while a cancellation is open, or the leader could resume the batches that were given up.
-        `real_ns` is not by `DeadlineClock`, which almost stops while the leader is busy.
+        No keepalive is sent while a cancellation is in flight, or the leader could resume canceled batches.
+        `real_ns` is monotonic time, not `DeadlineClock` time, which almost stops while the leader is busy.
         """
         if not self.has_unanswered:
             return None
@@ -165,7 +165,7 @@ class ForwardOutbox:
     def on_applied(
         self, term: int, answers: list[Answer], replies_in: Callable[[Answer], list[Any]], now_ns: int
     ) -> list[BatchResult]:
-        """Match the answers in an entry with the open batches. Return the results, in order."""
+        """Match the replies in an applied entry to the in-flight batches. Return the results, in order."""
         results: list[BatchResult] = []
         for answer in answers if term == self._term else ():
             origin = answer.origin
@@ -173,7 +173,7 @@ class ForwardOutbox:
                 continue
             waiting = self._open.get(origin.number)
             if waiting is None:
-                batch = PendingBatch(0, is_answered=True)  # it was given up, but its side effects are due
+                batch = PendingBatch(0, is_answered=True)  # it was canceled, but its side effects still apply
             else:
                 self._progress_ns = now_ns
                 batch = waiting.batch
@@ -190,7 +190,7 @@ class ForwardOutbox:
         return results
 
     def _drop_clients(self, client_ids: Set[int]) -> list[BatchResult]:
-        """Take out the commands of these clients, which the leader has dropped."""
+        """Remove these clients' commands, which the leader dropped, and return results that reject them."""
         results = []
         for waiting in list(self._open.values()):
             dropped = waiting.batch.take_clients(client_ids)
@@ -201,9 +201,9 @@ class ForwardOutbox:
         return results
 
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
-        """Take out the batches of terms before that of an applied entry. They never will be applied.
+        """Remove the batches from terms before `applied_term`, because they will never be applied.
 
-        Return those that are not answered, oldest first.
+        Return the batches whose clients are still waiting, oldest first.
         """
         if applied_term <= self._term:
             return []
@@ -219,7 +219,7 @@ class ForwardOutbox:
         )
 
     def give_up(self) -> list[PendingBatch]:
-        """Never send the open batches again. Return the unanswered ones, which the caller must answer."""
+        """Cancel the in-flight batches. Return those whose clients still need a reply from the caller."""
         if not self._open:
             return []
         unanswered = [waiting.batch for waiting in self._open.values() if not waiting.batch.is_answered]
@@ -230,7 +230,7 @@ class ForwardOutbox:
         return unanswered
 
     def cancellation(self, to: int) -> Forward:
-        """Return the message with the empty batch that `give_up` has just left."""
+        """Return the message that cancels the batches on the leader. Call this right after `give_up`."""
         return self._message(self._open[self._newest_number], to)
 
     def _message(self, waiting: _Open, to: int) -> Forward:
@@ -243,9 +243,9 @@ class ForwardOutbox:
 
 @dataclass(slots=True)
 class _Sender:
-    """The leader's record of one incarnation of a follower."""
+    """The leader's forwarding state for one run of a follower's process."""
 
-    #: Number of the newest batch taken.
+    #: Number of the last accepted batch.
     taken_number: int = 0
     silence_ns: int = 0
     #: In the order of the write queue.
@@ -259,24 +259,24 @@ class _Sender:
 
 
 class ForwardInbox:
-    """Tracks which forwarded batches a leader has taken in its term, and parks those of silent origins."""
+    """Accepts forwarded batches in sequence on the leader, and parks those of unresponsive followers."""
 
     def __init__(self) -> None:
         self._term = 0
-        #: By (node, incarnation). Ended incarnations are kept, because their messages may be late.
+        #: By (node, incarnation). Old incarnations are kept, because their messages may arrive late.
         self._senders: dict[tuple[int, int], _Sender] = {}
         self._ticked_ns = 0
 
     def enter_term(self, term: int) -> None:
-        """Forget the batches of any other term."""
+        """Reset all forwarding state if the term has changed."""
         if term != self._term:
             self._term = term
             self._senders.clear()
 
     def take(self, forward: Forward) -> ForwardedBatch | None:
-        """Return the batch; None if it is a duplicate, or if a batch before it was lost or dropped.
+        """Accept and decode a batch. Return None for a duplicate, or if an earlier one was lost or dropped.
 
-        An empty batch is taken even after such a gap. `forward` must be of the term that this node leads.
+        A cancellation is accepted even after such a gap. This node must be the leader of `forward.term`.
         Raises CorruptEntry.
         """
         self.enter_term(forward.term)
@@ -289,15 +289,15 @@ class ForwardInbox:
             return None
         batch = decode_batch(forward.payload)
         if sum(map(_count_of, batch.waiters)) != sum([len(each.commands) for each in batch.sub_batches]):
-            raise CorruptEntry("the clients do not match the commands")
+            raise CorruptEntry("the per-client counts do not match the number of commands")
         sender.taken_number = forward.number
         sender.has_gap = False
         return batch
 
     def on_heard(self, forward: Forward, queue: WriteQueue) -> None:
-        """End the silence of an origin, and queue its parked batches again. Call this after `take`.
+        """Mark the sender as responsive, and requeue its parked batches. Call this after `take`.
 
-        A batch that was never taken does not count, because it may follow a lost cancellation.
+        A batch that was never accepted does not count, because it may follow a lost cancellation.
         """
         sender = self._senders.get((forward.sender, forward.incarnation))
         if sender and (forward.number <= sender.taken_number or forward.number == _KEEPALIVE_NUMBER):
@@ -307,7 +307,7 @@ class ForwardInbox:
                 sender.parked = []
 
     def park_silent(self, queue: WriteQueue, now_ns: int) -> None:
-        """Take the commands of origins that have fallen silent out of the queue. Call this at every tick."""
+        """Move the commands of unresponsive followers out of the write queue. Call this on every tick."""
         elapsed_ns = min(max(0, now_ns - self._ticked_ns), _SILENCE_PER_TICK_NS_MAX)
         self._ticked_ns = now_ns
         for source, sender in self._senders.items():
@@ -316,9 +316,9 @@ class ForwardInbox:
             sender.silence_ns += elapsed_ns
 
     def limit_parked(self, *, silence_ns_max: int, bytes_max: int) -> None:
-        """Drop the parked batches of origins that are silent for too long, and the oldest beyond `bytes_max`.
+        """Drop the parked batches of long-unresponsive followers, and the oldest ones beyond `bytes_max`.
 
-        The origin that was heard last may exceed `bytes_max`, as a single command may.
+        The most recently active follower may exceed `bytes_max`, just as a single command may.
         """
         senders = [sender for sender in self._senders.values() if sender.parked]
         size_bytes = 0

@@ -1,7 +1,7 @@
-"""Tracks the clients that copy the log to an archive: the entries that they need, their lag and failures.
+"""Tracks the backup agents that archive the log: the entries that they need, their lag and their failures.
 
-A hold is a request, not a promise: `LogRetention` ignores it once the log is too large. Nothing here is
-stored or replicated. A copier repeats its hold to each node every few seconds.
+A hold asks the node to retain log entries. It is best effort: `LogRetention` ignores it once the log is too
+large. Holds are not persisted or replicated, so an agent renews its hold on each node every few seconds.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from typing import Final
 
 from raftkv.engine.group.clock import Clock
 
-#: A hold ends after this time, unless its copier repeats it.
+#: A hold expires after this time, unless its agent renews it.
 HOLD_SECONDS: Final = 600
-#: A further hold ends the one that was repeated least recently.
+#: Beyond this number, the least recently renewed hold is evicted.
 HOLDS_MAX: Final = 8
-#: After this time without a report, the archive counts as given up, and has no lag.
+#: After this time without a report, the archive is considered abandoned, and no lag is reported.
 REPORT_SECONDS: Final = 24 * 3600
 #: An agent repeats its reports, and extends an idle archive, well within this time.
 SILENCE_SECONDS: Final = 30
@@ -22,24 +22,24 @@ _SECOND_NS: Final = 1_000_000_000
 
 
 class LogHolds:
-    """The holds on one node's log, and the lag of the archive. Of several archives, the best counts."""
+    """The log entries that backup agents need, and the backup lag of the most up-to-date archive."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        #: By the copier's name: the first entry to keep, and until when. The newest hold is last.
+        #: By agent name: the first entry to retain, and until when. The most recent hold is last.
         self._holds: dict[bytes, tuple[int, int]] = {}
-        #: The last entry that was reported as archived. 0 if no copier reports.
+        #: The last entry that was reported as archived. 0 if no agent is reporting.
         self.archived_index = 0
         #: The log time of the latest restore point.
         self._complete_ms = 0
         self._reported_ns = 0
-        #: Why the backup is failing, as an agent has reported. None if it is not.
+        #: The backup failure reported by an agent, or None.
         self.failure: str | None = None
         self._failed_name = b""
         self._failed_ns = 0
 
     def hold(self, name: bytes, first: int) -> None:
-        """Keep the entries from `first` on, instead of those that `name` held before. 0 ends the hold."""
+        """Retain the entries from `first` on for agent `name`, replacing its previous hold. 0 releases it."""
         self._holds.pop(name, None)
         if first:
             self._holds[name] = first, self._clock.now_ns() + HOLD_SECONDS * _SECOND_NS
@@ -47,9 +47,9 @@ class LogHolds:
             del self._holds[next(iter(self._holds))]
 
     def first_held(self, first_index: int) -> int | None:
-        """Return the oldest held entry of a log that begins at `first_index`, or None.
+        """Return the lowest index that an agent needs from a log that starts at `first_index`, or None.
 
-        A hold on an entry that is dropped already does not count, because its copier can't use this log.
+        A hold on an already compacted entry does not count, because its agent cannot use this log.
         """
         now_ns = self._clock.now_ns()
         held = (first for first, end_ns in self._holds.values() if first >= first_index and now_ns < end_ns)
@@ -62,7 +62,7 @@ class LogHolds:
         self._reported_ns = self._clock.now_ns()
 
     def on_health(self, name: bytes, failure: str | None) -> None:
-        """Record an agent's failure, or its end. Another agent only ends a failure that is not repeated."""
+        """Record or clear an agent's failure. Another agent can clear it only once it has gone stale."""
         now_ns = self._clock.now_ns()
         if failure or name == self._failed_name or now_ns - self._failed_ns > SILENCE_SECONDS * _SECOND_NS:
             self.failure = failure
@@ -70,7 +70,7 @@ class LogHolds:
             self._failed_ns = now_ns
 
     def on_second(self) -> None:
-        """Forget old reports. A failure outlasts the restart delay of an agent that keeps exiting."""
+        """Expire old reports. A failure is kept for longer than a crash-looping agent takes to restart."""
         now_ns = self._clock.now_ns()
         if now_ns - self._reported_ns > REPORT_SECONDS * _SECOND_NS:
             self.archived_index = 0
@@ -80,7 +80,7 @@ class LogHolds:
     def lag_ms(self, applied_index: int, now_ms: int) -> int:
         """Return the age of the latest restore point, or 0 if it is recent and has all applied entries.
 
-        So the lag also grows if the agent of an idle cluster stops, because nothing checks the archive then.
+        The lag thus also grows if the agent of an idle cluster stops, which leaves the archive unchecked.
         """
         age_ms = max(0, now_ms - self._complete_ms)
         return age_ms if applied_index > self.archived_index or age_ms > SILENCE_SECONDS * 1000 else 0

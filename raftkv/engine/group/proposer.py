@@ -1,16 +1,17 @@
-"""Makes the leader's log entries: runs the queued writes of all nodes, and removes expired data.
+"""Builds the leader's log entries: runs the queued writes of all nodes, and removes expired data.
 
 Invariants:
-* Only a serving leader runs commands. Otherwise a command could miss an older entry that is committed later.
-* Running commands and proposing their entry are one step. The core is asked first, and must then take the
-  entry. So the newest state always equals the store plus the leader's log.
+* The leader runs commands only once it has applied the first entry of its term. Otherwise a command could
+  miss an older entry that is committed later.
+* Running commands and proposing their entry are one atomic step: the proposer first checks that the core will
+  accept the entry. The uncommitted state thus always equals the store plus the leader's log.
 * A command is answered through its own entry, even if it has changed nothing. The only exception is
   `_maybe_answer_as_reads`, which needs the lease. Without an entry or a lease, this could happen:
 
-  1. Leader A proposes entry 10, "put k", and is cut off. B is elected and commits it. Then B acknowledges
+  1. Leader A proposes entry 10, "put k", and is partitioned. B is elected, commits it, and then acknowledges
      "delete k".
   2. A client then sends "put k if it is absent" to A. A finds k, and changes nothing.
-  3. A learns that entry 10 is committed. If it replied now, the command would have missed a finished delete.
+  3. A sees that entry 10 is committed. If it replied now, the command would have missed a completed delete.
 """
 
 from __future__ import annotations
@@ -55,12 +56,12 @@ log = logging.getLogger(__name__)
 
 #: No command runs while this many entries are proposed, and not applied yet.
 _ENTRIES_IN_FLIGHT_MAX: Final = 64
-#: While the next batch waits for its rows, those of so many queued commands are loaded too.
+#: While the next batch waits for its rows, rows are also prefetched for up to this many queued commands.
 _PREFETCHED_COMMANDS_MAX: Final = 256
 
 
 class Proposer:
-    """Turns one group's write queue into log entries while this node leads."""
+    """Turns one group's write queue into log entries while this node is the leader."""
 
     def __init__(
         self,
@@ -79,7 +80,7 @@ class Proposer:
         wake: Callable[[], None],
         wake_in: Callable[[int], None],
     ) -> None:
-        """`is_stalled` returns `Applier.is_stalled`. `has_lease` and `wake` are those of `Group`."""
+        """`is_stalled` reports a write stall. `wake` and `wake_in` schedule an iteration of the group."""
         self._settings = settings
         self._core = core
         self._clock = clock
@@ -98,11 +99,11 @@ class Proposer:
         self._pipelines = LongPipelines()
         self._removal = RemovalBudget()
         self._is_expiry_wanted = False
-        #: The newest entry that `request_expiry` has caused.
+        #: The last entry proposed because of `request_expiry`.
         self._expiry = EntryId(0, 0)
-        #: Time for which commands have run in this turn.
+        #: Time spent running commands in this iteration.
         self._iteration_ns = 0
-        #: The end of the pause that was requested, and of the one in effect, which a quarantine extends.
+        #: When the requested pause ends, and when the effective pause ends, which a quarantine extends.
         self._requested_pause_ns = 0
         self._paused_until_ns = 0
         self._is_quarantined = False
@@ -112,32 +113,32 @@ class Proposer:
         self.limit_to_space(may_add=True, takes_forwards=True, write_bytes_max=sys.maxsize)
 
     def limit_to_space(self, *, may_add: bool, takes_forwards: bool, write_bytes_max: int) -> None:
-        """Adapt to the free disk space. Unless `may_add`, commands that add data fail."""
+        """Set the write limits for the current free disk space. Unless `may_add`, adding data fails."""
         self._may_add = may_add
         self._takes_forwards = takes_forwards
         self._write_bytes_max = write_bytes_max
 
     def pause(self, until_ns: int) -> None:
-        """As the leader, keep writes in the queue until this time of the `DeadlineClock`. 0 ends a pause."""
+        """As the leader, hold writes in the queue until `until_ns` (`DeadlineClock` time). 0 resumes them."""
         self._requested_pause_ns = until_ns
         self._paused_until_ns = NEVER_NS if self._is_quarantined else until_ns
 
     def set_quarantined(self, is_quarantined: bool) -> None:
-        """While quarantined, run no writes and expire nothing, because that would replicate wrong rows."""
+        """Suspend writes and expiry while quarantined, because they could replicate corrupt rows."""
         self._is_quarantined = is_quarantined
         self.pause(self._requested_pause_ns)
 
     def set_blocked_clients(self, wake_blocked: Callable[[], None] | None) -> None:
         """Call `wake_blocked` after an entry has emptied the queue. Pass None while no client is blocked.
 
-        The writes that it submits are proposed at once, so they share that entry's message and fsync.
+        The writes that it submits are proposed immediately, so they share that entry's message and fsync.
         """
         self._wake_blocked = wake_blocked
 
     # -- events -----------------------------------------------------------------------------
 
     def begin_iteration(self) -> bool:
-        """Handle the beginning of a turn. Return True if the last entry has left commands in the queue."""
+        """Start an iteration and run any requested expiry. Return True if the last entry left a backlog."""
         self._batcher.begin_iteration()
         self._iteration_ns = 0
         if self._is_expiry_wanted:
@@ -156,7 +157,7 @@ class Proposer:
         try:
             batch = self._inbox.take(forward)
         except CorruptEntry as error:
-            log.warning("ignored an invalid batch that node %d forwarded: %s", forward.sender, error)
+            log.warning("ignoring an invalid batch forwarded by node %d: %s", forward.sender, error)
             return
         self._inbox.on_heard(forward, self._queue)
         if batch is not None:
@@ -164,7 +165,7 @@ class Proposer:
             self._queue.add_forwarded(forward.term, origin, batch, size_bytes=len(forward.payload))
 
     def on_leader_tick(self) -> None:
-        """Park the writes of silent followers, and drop them once no client can wait for them any more."""
+        """Set aside the writes of unresponsive followers, and drop them once their clients have timed out."""
         config = self._settings.config
         wait_ms_max = 2 * config.busy_ms_max + config.request_timeout_ms
         inbox = self._inbox
@@ -172,19 +173,19 @@ class Proposer:
         inbox.limit_parked(silence_ns_max=wait_ms_max * 1_000_000, bytes_max=config.uncommitted_bytes_max)
 
     def on_new_term(self) -> None:
-        """Handle a change of the core's term."""
+        """Reset the batching and forwarding state after a term change."""
         self._batcher.on_new_term()
         self._inbox.enter_term(self._core.current_term)
 
     def take_lost(self, applied_term: int) -> list[PendingBatch]:
-        """Drop the entries of terms before that of an applied entry. Return their unanswered batches."""
+        """Drop proposals from terms before `applied_term`. Return the batches whose clients are waiting."""
         self.recovered_term = applied_term
         return self.pending.pop_all() if self.pending.term < applied_term else []
 
     # -- entries with commands --------------------------------------------------------------
 
     def propose_queued(self) -> None:
-        """As the leader, turn the queue into entries, until the commands that are left should wait."""
+        """As the leader, run and propose queued writes until the queue is empty or the rest must wait."""
         if self._deadline_clock.now_ns < self._paused_until_ns:
             return
         queue = self._queue
@@ -208,7 +209,7 @@ class Proposer:
             if batcher.expects_more(queue, now_ns, wait_ns_max, is_leader=True):
                 self._wake()
                 return
-            if queue.served:  # only now, so that the writes that have arrived meanwhile come first too
+            if queue.served:  # rotate this late so that writes that arrived meanwhile also go first
                 queue.rotate()
                 continue
             if self._maybe_wait_for_rows(first):
@@ -222,10 +223,10 @@ class Proposer:
                 self._propose_unblocked(now_ns)
 
     def _propose_unblocked(self, now_ns: int) -> None:
-        """Propose the writes of the clients that the newest entry unblocks, without waiting for more.
+        """Propose the writes of the clients that the latest entry unblocks, without waiting for more.
 
-        Not after long commands: a blocked client may have disconnected meanwhile, and the event loop has to
-        notice that before an element is popped for it.
+        Skip this after slow commands: a blocked client may have disconnected meanwhile, and the event loop
+        must detect that before an element is popped for the client.
         """
         queue = self._queue
         if (
@@ -242,9 +243,9 @@ class Proposer:
             self._batcher.end_wait(queue.added_count)
 
     def _maybe_wait_for_rows(self, batch: PendingBatch) -> bool:
-        """Have the rows of a queued batch prefetched, once. Return True until they are loaded.
+        """Start prefetching rows for a queued batch if necessary. Return True while they are loading.
 
-        Later batches wait too, whatever their rows are: they may have commands of the same clients.
+        All later batches wait too, because they may contain commands from the same clients.
         """
         if self._callbacks.is_prefetching and not batch.has_begun_prefetch:
             on_done = partial(self._on_rows_loaded, batch)
@@ -256,7 +257,7 @@ class Proposer:
         self._wake()
 
     def may_make_entry(self) -> bool:
-        """True if this node may begin an entry now."""
+        """True if this node is the leader, is ready for writes, and is not under backpressure."""
         core = self._core
         if not (core.is_serving and core.takes_entries and self.recovered_term == core.current_term):
             return False
@@ -264,10 +265,10 @@ class Proposer:
         return not self._batcher.is_backed_up
 
     def make_entry(self, first: PendingBatch | None = None, *, cleanup_count: int = 0) -> EntryId:
-        """Make an entry, propose it, and return its id. Ask `may_make_entry` first.
+        """Build an entry, propose it, and return its id. Check `may_make_entry` first.
 
-        With `first`, the queue's next batch, it runs commands until it is full, which may be inside a batch.
-        With `cleanup_count`, it removes up to so many expired items. With neither, it only carries the log time.
+        With `first`, the queue's next batch, run commands until the entry is full, possibly in mid-batch.
+        With `cleanup_count`, remove up to that many expired items. With neither, only log the current time.
         If the commands turn out to need no entry, they are answered, and the last entry's id is returned.
         """
         core = self._core
@@ -277,7 +278,7 @@ class Proposer:
         entry_id = EntryId(core.current_term, core.last_index + 1)
         time_ms = self._log_clock.now_ms()
 
-        # Run the commands on the newest state. Only the answers for other nodes go into the log.
+        # Run the commands on the uncommitted state. Only the replies for other nodes go into the log.
         machine.begin_entry(
             entry_id.index, time_ms, may_add=self._may_add, available_bytes=self._write_bytes_max
         )
@@ -302,7 +303,7 @@ class Proposer:
                 done = queue.pop()
             elif count:
                 done = batch.cut(count)
-            else:  # its first command has to begin an entry
+            else:  # its first command must start a new entry
                 break
             if answer.origin is None:
                 own.append((done, answer))
@@ -312,9 +313,8 @@ class Proposer:
                 forwarded.append(answer)
                 forwarded_count += count
             if time_slice and self._clock.now_ns() > time_slice.end_ns:
-                self._iteration_ns = (
-                    FULL_ENTRY_NS  # the event loop reads the others' writes before the next entry
-                )
+                # Let the event loop read other clients' writes before the next entry.
+                self._iteration_ns = FULL_ENTRY_NS
                 break
             batch = queue.first(entry_id.term)
             if batch is not None and (machine.is_entry_full or self._maybe_wait_for_rows(batch)):
@@ -354,13 +354,13 @@ class Proposer:
         return entry_id
 
     def _maybe_answer_as_reads(self, own: list[tuple[PendingBatch, Answer]], changes: Changes) -> bool:
-        """Discard the entry that was just made, and reply at once, if its commands amount to lease reads.
+        """Discard the new entry, reply immediately and return True, if its commands amount to lease reads.
 
         They must have changed nothing, and have seen only committed data, so the whole log must be applied.
         The lease is checked after they have run, however long that took.
 
-        The entry must have no forwarded batch, because a follower learns the outcome only from the log. And
-        the queue must be empty, because only applied entries extend the deadlines of queued writes.
+        The entry must have no forwarded batch, because a follower gets the outcome only from the log. The
+        queue must also be empty, because only applied entries extend the deadlines of queued writes.
         """
         core = self._core
         now_ns = self._clock.now_ns()
@@ -368,8 +368,8 @@ class Proposer:
             return False
         if any(answer.side_effects for _, answer in own) or not self._callbacks.maybe_discard_entry(changes):
             return False
-        # End this turn's proposals. There is no entry for `_propose_unblocked` to examine, and other clients
-        # come before the next writes of the answered ones.
+        # Propose nothing more in this iteration. There is no entry for `_propose_unblocked` to examine, and
+        # other clients should go before the ones that get their replies now.
         self._iteration_ns = FULL_ENTRY_NS
         results = []
         for batch, answer in own:
@@ -381,7 +381,7 @@ class Proposer:
     def _run_batch(self, batch: PendingBatch, time_slice: TimeSlice | None) -> Answer:
         """Run commands from the start of a batch until the entry is full; see `StateMachine.execute`.
 
-        In a short turn, run them in small steps, and also stop when the turn ends.
+        With a time slice, run them in small steps, and also stop when the slice ends.
         """
         machine = self._machine
         answer = Answer(batch.origin)
@@ -409,12 +409,12 @@ class Proposer:
     # -- expired data and the log time ------------------------------------------------------
 
     def request_expiry(self) -> None:
-        """Schedule a turn, which removes expired data if this node leads."""
+        """Schedule an iteration, which removes expired data if this node is the leader."""
         self._is_expiry_wanted = True
         self._wake()
 
     def _expire(self) -> None:
-        """Carry out `request_expiry`. At most one such entry is in flight."""
+        """Propose an entry that removes expired data, if there is any. At most one is in flight."""
         self._is_expiry_wanted = False
         core = self._core
         is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
@@ -424,14 +424,14 @@ class Proposer:
             self._expiry = self._run_cleanup()
 
     def _run_cleanup(self) -> EntryId:
-        """Propose an entry that removes expired data, and return its id. Ask `may_make_entry` first."""
+        """Propose an entry that removes expired data, and return its id. Check `may_make_entry` first."""
         do_writes_wait = not self._may_add or self._deadline_clock.now_ns < self._paused_until_ns
         return self.make_entry(
             cleanup_count=CLEANUP_COUNT_MAX if do_writes_wait else self._removal.cleanup_count
         )
 
     def maybe_log_time(self) -> EntryId | None:
-        """As the leader, propose an entry that only carries the log time. Return its id. None if refused."""
+        """As the leader, propose an entry that only carries the log time. Return its id. None if rejected."""
         if self._is_stalled() or not self.may_make_entry():
             return None
         self._wake()
@@ -440,9 +440,8 @@ class Proposer:
     def maybe_reset_clock(self) -> EntryId | None:
         """As the leader, propose an entry that sets the log time back to the majority's time. Return its id.
 
-        Return None if that is not safe yet. A client may have seen that a key has expired, and the key would
-        come back if it were still stored. So all entries must be applied, and no stored key may have expired
-        by the time of the last entry.
+        Return None if this is not safe yet. A key that a client has seen expire would reappear if it were
+        still stored, so all entries must be applied, and no stored key may have expired as of the last entry.
         """
         core = self._core
         machine = self._machine
@@ -451,8 +450,6 @@ class Proposer:
         if machine.needs_cleanup(machine.applied.log_time_ms):
             return None
         lead_ms = self._log_clock.reset()
-        log.warning(
-            "setting the cluster's time back by %.3f s", lead_ms / 1000, extra={"event": "clock_reset"}
-        )
+        log.warning("setting cluster time back by %.3f s", lead_ms / 1000, extra={"event": "clock_reset"})
         self._wake()
         return self.make_entry()

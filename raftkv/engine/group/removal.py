@@ -1,35 +1,35 @@
 """Decides how much expired data the leader removes in one entry.
 
 Reads treat expired data as missing, so its removal is not urgent, and must not delay clients. Each tick
-removes one short slice, which takes about a quarter of the time, as the active expiry of Redis does.
+spends one short time slice on it, about a quarter of the total time, like active expiry in Redis.
 
-Clients can write faster than that. So while a slice leaves due data behind, each row that a command writes
-obliges the leader to remove one. Slices grow with that debt, and commands wait while it is large. The number
-of rows therefore can't keep growing while some of them are due, whatever the rate of writes.
+Clients can write faster than that, so while there is an expiry backlog, each row that a command writes adds
+one row to a removal debt. Slices grow with the debt, and commands wait while it is large. The number of rows
+therefore cannot keep growing while some of them are expired, regardless of the write rate.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-#: Time to make the entry of a slice without a debt. Storing and sending it takes about as long again.
+#: Time budget for building an entry if there is no debt. Storing and sending it takes about as long again.
 _SLICE_NS: Final = 1_250_000
 #: Limits for the number of items, such as keys, in such a slice.
 _SLICE_COUNT_MIN: Final = 16
 _SLICE_COUNT_MAX: Final = 128
 #: Maximum number of items that any entry removes.
 CLEANUP_COUNT_MAX: Final = 1000
-#: An item has its own row, and one in the index of expiry times.
+#: An item has its own row, and one in the expiry index.
 _ROWS_PER_ITEM: Final = 2
 
 
 class RemovalBudget:
-    """The rows that one leader has yet to remove in return for those that commands have written."""
+    """Paces active expiry on the leader, so that removing expired rows keeps up with new writes."""
 
     __slots__ = ("_is_behind", "_owed_count", "_slice_count")
 
     def __init__(self) -> None:
-        #: True if the last removal has left due data behind.
+        #: True if expired data remained after the last removal.
         self._is_behind = False
         #: Invariant: 0 unless `_is_behind`.
         self._owed_count = 0
@@ -38,12 +38,12 @@ class RemovalBudget:
 
     @property
     def cleanup_count(self) -> int:
-        """The number of items that the next entry should remove."""
+        """The number of expired items that the next entry should remove."""
         return min(self._slice_count + self._owed_count // _ROWS_PER_ITEM, CLEANUP_COUNT_MAX)
 
     @property
     def comes_first(self) -> bool:
-        """True if no command may run before more is removed."""
+        """True if expiry is so far behind that commands must wait for it."""
         return self._owed_count >= CLEANUP_COUNT_MAX * _ROWS_PER_ITEM
 
     def on_written(self, rows_count: int) -> None:
@@ -52,7 +52,7 @@ class RemovalBudget:
             self._owed_count += rows_count
 
     def on_removed(self, cleanup_count: int, rows_count: int, took_ns: int, *, has_more: bool) -> None:
-        """Record an entry that was to remove `cleanup_count` items. `has_more` is True if data is still due."""
+        """Record an entry that removed up to `cleanup_count` items. `has_more` if expired data remains."""
         if has_more:
             fitting_count = cleanup_count * _SLICE_NS // max(took_ns, 1)
             self._slice_count = max(_SLICE_COUNT_MIN, min(fitting_count, _SLICE_COUNT_MAX))

@@ -7,14 +7,14 @@ There is one rule: an entry is retained while a reader still needs it, up to tha
     any member, even if it is down                              a quarter of the state's size
     a follower that receives entries or a snapshot; a backup    twice the state's size, at least 1 GB
 
-Beyond its limit a reader needs a snapshot, so the limits grow with the cost of one. While all members are up
+Beyond its limit a reader needs a snapshot, so the limits scale with snapshot cost. While all members are up
 to date, the log stays short, however large the state is.
 
-Any node may be the leader when an absent member returns. So the leader reports up to which index all members
-have the log, and each node retains the rest. After a restart or an election, that index counts as 0 until
-all members have answered. Therefore nothing has to be stored.
+Any node may be the leader when a member comes back, so the leader reports the index that all members have
+reached, and each node retains the log after it. After a restart or an election, that index counts as 0 until
+all members have responded, so it does not need to be persisted.
 
-All limits yield to `DiskSpace.retention_bytes_max`, which reaches 0 before writes are rejected.
+All limits are capped by `DiskSpace.retention_bytes_max`, which reaches 0 before writes are rejected.
 
 Invariant: only entries that are durable in the state are dropped.
 """
@@ -83,7 +83,7 @@ class LogRetention:
 
     @property
     def first_index(self) -> int:
-        """The oldest entry in the log."""
+        """The index of the oldest entry in the log."""
         return self._log.first_index
 
     def on_flushed(self) -> None:
@@ -106,7 +106,7 @@ class LogRetention:
         return self._log.first_index
 
     def _maybe_drop(self) -> bool:
-        """Apply the retention rule, for one step. Return True if entries were dropped."""
+        """Drop one batch of entries that are no longer retained. Return True if there were any."""
         core = self._core
         segments = self._segments
         space = self._disks.space
@@ -125,13 +125,13 @@ class LogRetention:
         )
         index = min(max(segments.round_down(has), segments.keeping_at_least(limit)) for has, limit in readers)
         index = max(index, segments.keeping_at_most(space.retention_bytes_max))
-        if not space.is_low:  # otherwise there may be no room to rewrite the entries that a step leaves
+        if not space.is_low:  # otherwise there may be no space to rewrite the remaining entries
             index = min(index, segments.dropping_at_least(_STEP_BYTES))
 
         has_dropped = self._maybe_drop_to(index)
         if self._log.first_index > held_index + 1:
             log.warning(
-                "dropped log entries that a backup or a snapshot transfer needs, so it must start over;"
+                "dropped log entries needed by a backup or snapshot transfer, which must start over;"
                 " check the free disk space and the transfer rate"
             )
         return has_dropped
@@ -178,14 +178,14 @@ class _End(NamedTuple):
 
 
 class Segments:
-    """Converts sizes to log indexes without reading entries, by noting the log's size at each flush.
+    """Converts sizes to log indexes without reading entries, by recording the log size at each flush.
 
     The entries between two such points are a segment. Only whole segments are dropped, because freeing their
     space takes work. No method drops anything: each query returns the last index to drop, or 0 for none.
     """
 
     def __init__(self, group_log: AnyGroupLog, size_bytes: int) -> None:
-        """The existing entries take `size_bytes`. Assume that they all have the same size."""
+        """`size_bytes` is the total size of the existing entries, which are assumed to be equally large."""
         self._log = group_log
         count = group_log.last_index + 1 - group_log.first_index
         parts_count = min(count, _SEGMENTS_COUNT)
@@ -200,7 +200,7 @@ class Segments:
         self._ends.append(_End(group_log.last_index, group_log.appended_bytes))
 
     def end_segment(self) -> None:
-        """End a segment at the last entry, forget the dropped segments, and merge small ones."""
+        """End a segment at the last entry, discard the dropped segments, and merge small ones."""
         first = self._first_end()
         newest = _End(self._log.last_index, self._log.appended_bytes)
         bytes_min = (newest.offset - first.offset) // _SEGMENTS_COUNT
@@ -216,16 +216,16 @@ class Segments:
         return max((end.last_index for end in self._ends if end.last_index <= index), default=0)
 
     def keeping_at_least(self, size_bytes: int) -> int:
-        """Return the index that keeps at least `size_bytes`, besides the entries since the last flush."""
+        """Return the last index to drop to retain at least `size_bytes` before the last flush."""
         offset = self._ends[-1].offset - size_bytes
         return max((end.last_index for end in self._ends if end.offset <= offset), default=0)
 
     def keeping_at_most(self, size_bytes: int) -> int:
-        """Return the index that keeps at most `size_bytes`, including the entries since the last flush."""
+        """Return the last index to drop to retain at most `size_bytes`, including unflushed entries."""
         return self._index_from(self._log.appended_bytes - size_bytes)
 
     def dropping_at_least(self, size_bytes: int) -> int:
-        """Return the index that drops at least `size_bytes`, or the whole log if it is smaller."""
+        """Return the last index to drop to free at least `size_bytes`, or the whole log if it is smaller."""
         return self._index_from(self._first_end().offset + size_bytes)
 
     def _index_from(self, offset: int) -> int:

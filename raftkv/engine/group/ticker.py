@@ -1,20 +1,20 @@
 """Decides when a node ticks: every 10 ms while it has work, and otherwise at its next deadline.
 
-After each tick, the node's components name the time at which they next need one. If that is more than a tick
-away, the node *rests* until then. Input ends a rest with a tick, before the input is handled. So code that
-handles input can rely on a recent tick: for the time of deadlines, and for the check of the clock.
+After each tick, the node's components report when they need the next one. If that is more than a tick away,
+the node is *idle* until then. Input wakes an idle node, which ticks before handling it, so input handlers can
+rely on a recent tick for deadlines and for the clock check.
 
-A rest does not weaken the checks that leases rely on:
+Idle periods do not weaken the checks that leases rely on:
 
-* A lease is never used during a rest (`Group.has_lease`), and a request of a peer ends the rest first. Every
-  tick begins by comparing the clocks. So a lease is used at most one regular tick after a comparison. That
-  does not depend on what the doubtful clock says about the length of the rest.
-* A comparison covers all the time since the previous one, and a rest does not raise its tolerance
-  (`health.clock_drift`). So a jump or a suspend during a rest is found before it can have an effect.
-* Heartbeats and their replies are handled during a rest. They only start a lease, or a follower's promise
-  not to vote. A clock fault that is found later voids the lease and restarts the promise. The clocks are
+* An idle node never uses its lease (`Group.has_lease`), and a peer request wakes it first. Every tick starts
+  by comparing the clocks, so a lease is used at most one regular tick after a comparison. This does not
+  depend on the length of the idle period as measured by a possibly faulty clock.
+* A comparison covers all the time since the previous one, and idling does not increase its tolerance
+  (`health.clock_drift`), so a clock jump or a suspend while idle is detected before it can have an effect.
+* Heartbeats and their replies are handled while idle. They only start a lease, or a follower's promise not to
+  vote. A clock fault that is detected later invalidates the lease and restarts the promise. The clocks are
   compared before each vote.
-* A lease ends at a time of the clock, not after a number of ticks. So a paused process gains nothing.
+* A lease expires at a point in time, not after a number of ticks, so pausing the process does not extend it.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from typing import Final
 
 from raftkv.engine.group.clock import Clock
 
-#: Time between two regular ticks.
+#: Interval between regular ticks.
 TICK_NS: Final = 10_000_000
-#: The longest rest. Periodic checks name no deadline, so they are at most this late.
+#: Maximum idle period. Periodic checks report no deadline, so they can be this late.
 IDLE_NS_MAX: Final = 250_000_000
-#: The deadline of a component that needs regular ticks, and that of one that needs none.
+#: Special deadlines, for components that need regular ticks and no ticks, respectively.
 NOW_NS: Final = 0
 NEVER_NS: Final = 1 << 62
 #: The event loop rounds to milliseconds, and a tick just before its deadline would be wasted.
@@ -38,7 +38,7 @@ _Callback = Callable[[], None]
 
 
 class Ticker:
-    """Runs the ticks of one node, from `start` on."""
+    """Schedules a node's ticks: at a regular interval while it is active, and less often while it is idle."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -48,7 +48,7 @@ class Ticker:
         #: When the last tick ended, and when the next one is due.
         self._ended_ns = self._due_ns = clock.now_ns()
         self.is_idle = False
-        #: During a tick: how long the node has rested before it. That time is no delay of the event loop.
+        #: During a tick: how long the node was idle before it. This does not count as event loop lag.
         self.idle_ns = 0
 
     def start(
@@ -59,10 +59,10 @@ class Ticker:
         set_timer: Callable[[int], None],
         run: Callable[[_Callback], None],
     ) -> None:
-        """Connect the ticker. The caller then runs the first `tick`.
+        """Set the ticker's callbacks. The caller then runs the first `tick`.
 
-        `next_due_ns` returns the earliest deadline of all components. `set_timer` has `tick` called after so
-        many nanoseconds, and cancels the previous timer. `run` calls a function, and stops the node if it
+        `next_due_ns` returns the earliest deadline of all components. `set_timer` schedules `tick` after a
+        delay in nanoseconds, replacing the previous timer. `run` calls a function, and stops the node if it
         raises.
         """
         self._on_tick = on_tick
@@ -75,13 +75,13 @@ class Ticker:
         self._listeners.append(listener)
 
     def on_input(self) -> None:
-        """Call this before handling a request. It ends a rest with a tick, and keeps ticks regular."""
+        """Wake an idle node with a tick, and keep it ticking. Call this before handling a request."""
         self._has_input = True
         if self.is_idle:
             self.tick()
 
     def tick_by(self, due_ns: int) -> None:
-        """Have a rest end by this time. Unlike `on_input`, it runs nothing, so any code may call it."""
+        """Make an idle node tick by `due_ns`. This only sets a timer, so it is safe to call from anywhere."""
         if self.is_idle and due_ns + _ROUNDING_NS < self._due_ns:
             now_ns = self._clock.now_ns()
             self._due_ns = max(due_ns, now_ns)
@@ -111,7 +111,7 @@ class Ticker:
 
 
 class Interval:
-    """Tells periodic work at which ticks to run."""
+    """A periodic timer that is polled on each tick."""
 
     def __init__(self, clock: Clock, seconds: float) -> None:
         self._clock = clock
@@ -119,7 +119,7 @@ class Interval:
         self._due_ns = clock.now_ns() + self._period_ns
 
     def maybe_advance(self) -> bool:
-        """Begin the next period if this one is over, and return True if so. Missed periods are skipped."""
+        """Start the next period if this one is over, and return True if so. Missed periods are skipped."""
         late_ns = self._clock.now_ns() - self._due_ns
         if late_ns < 0:
             return False

@@ -1,11 +1,11 @@
-"""Decides when a client with a long pipeline gets only a short turn. `WriteQueue` decides whose turn it is.
+"""Limits long pipelines to short time slices while other clients write. `WriteQueue` decides who runs next.
 
-The state machine may run a whole batch in one step, without looking at the clock. That doubles the speed of
-2,000 insertions into one tree, but it takes 100 ms, and another client's write waits for three such entries
-until it is answered. So a pipeline runs in whole batches only while no other client writes.
+The state machine may run a whole batch in one step, without checking the clock. This doubles the speed of
+2,000 insertions into one tree, but takes 100 ms, and another client's write has to wait for three such
+entries. A pipeline therefore runs in whole batches only while no other client is writing.
 
-Short turns slow the pipeline down, up to five times. So they are shortest right after another client's write,
-and grow while the others are silent. A client that writes once per second costs the pipeline little.
+Short time slices make the pipeline up to five times slower, so they are shortest right after another client's
+write, and grow while the other clients are idle. A client that writes once per second has little impact.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from typing import Final
 
 from raftkv.engine.group.pending import PendingBatch, Source
 
-#: The shortest turn. It grows by this time for each `_SILENCE_NS` in which no other client has written.
+#: The shortest time slice. It grows by this much for each `_SILENCE_NS` without another client's write.
 TIME_SLICE_NS_MIN: Final = 1_000_000
 _SILENCE_NS: Final = 32_000_000
-#: The size of a step in the shortest turn. Steps grow with the turn.
+#: Commands per step in the shortest time slice. Steps grow with the slice.
 STEP_COMMANDS: Final = 16
-#: A pipeline is long if a batch has more consecutive commands of it.
+#: A pipeline is long if a batch has more than this many consecutive commands from it.
 LONG_PIPELINE_COUNT: Final = 256
-#: For so long, a client counts as having a long pipeline, or as not being alone.
+#: How long a client continues to count as having a long pipeline, or as competing with other clients.
 _MEMORY_NS: Final = 2_000_000_000
 
 
 @dataclass(slots=True)
 class TimeSlice:
-    """Ends an entry at `end_ns`. The clock is read after each step of `step_commands` commands."""
+    """A time limit for running an entry's commands. `end_ns` is checked every `step_commands` commands."""
 
     end_ns: int
     step_commands: int
@@ -45,16 +45,16 @@ class _Pipeline:
 
 
 class LongPipelines:
-    """The clients of all nodes whose long pipelines this leader has run lately."""
+    """Tracks the clients, on any node, that recently sent long pipelines, and assigns their time slices."""
 
     def __init__(self) -> None:
         self.by_client: dict[tuple[Source, int], _Pipeline] = {}
         self._batch_number = 0
 
     def begin_batch(self, batch: PendingBatch, now_ns: int) -> TimeSlice | None:
-        """Record that a batch is about to run. Return its turn, or None if it may fill the entry.
+        """Record that a batch is about to run. Return its time slice, or None if it may fill the entry.
 
-        While `by_client` is empty, batches of up to `LONG_PIPELINE_COUNT` commands need no call.
+        While `by_client` is empty, the call can be skipped for up to `LONG_PIPELINE_COUNT` commands.
         """
         if not self.by_client and max(map(itemgetter(2), batch.waiters)) <= LONG_PIPELINE_COUNT:
             return None

@@ -1,4 +1,4 @@
-"""Logs each change of a node's role, leader and members, with the reason why an election begins."""
+"""Logs role, leader and membership changes, including the reason for each election."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _ids_in = attrgetter("voters", "outgoing", "learners")
 
 
 class Transitions:
-    """Remembers what explains a transition: who led last, and when each peer was heard."""
+    """Logs Raft transitions, and tracks the last leader and last peer contacts in order to explain them."""
 
     def __init__(self, core: RaftCore, config: EngineConfig) -> None:
         self._core = core
@@ -25,17 +25,17 @@ class Transitions:
         self._election_timeout_ms = config.election_timeout_ms
         #: The current leader, or the last one while there is none. NOBODY if none was ever known.
         self.last_leader_id = core.leader_id
-        #: Number of times that this node has learned of a new leader.
+        #: Number of leader changes seen by this node.
         self.leaders_count = 0
-        #: By node id: the time of its last Raft message. Followers only hear each other in elections.
+        #: By node id: the time of its last Raft message. Followers only contact each other in elections.
         self.heard_ns: dict[int, int] = {}
 
     def on_heard(self, node_id: int, now_ns: int) -> None:
-        """Record that a Raft message of this node has arrived."""
+        """Record that a Raft message from `node_id` arrived."""
         self.heard_ns[node_id] = now_ns
 
     def heard_ms_ago(self, node_id: int, now_ns: int) -> int | None:
-        """Return the time since a node's last Raft message. None if there was none since the start."""
+        """Return the time since a node's last Raft message. None if there was none since startup."""
         return (now_ns - self.heard_ns[node_id]) // 1_000_000 if node_id in self.heard_ns else None
 
     def on_role(self, former_role: Role, former_leader_id: int, now_ns: int) -> None:
@@ -53,20 +53,20 @@ class Transitions:
             silent_ms = self.heard_ms_ago(former_leader_id, now_ns)
             level = logging.WARNING
             fields = fields | {"missing": [former_leader_id], "silent_ms": silent_ms}
-            text = f"no word from the leader, node {former_leader_id}, for {silent_ms} ms: asking for votes"
+            text = f"lost leader (node {former_leader_id}, no contact for {silent_ms} ms): starting pre-vote"
         elif core.role is PRE_CANDIDATE:
-            text = "no leader is known: asking for votes"
+            text = "no known leader: starting pre-vote"
         elif core.role is CANDIDATE and was_following:
-            text = f"node {former_leader_id} hands leadership over: this node is a candidate"
+            text = f"node {former_leader_id} is transferring leadership: became candidate"
         elif core.role is CANDIDATE:
-            text = "a majority would vote for this node: it is a candidate"
+            text = "won pre-vote: became candidate"
         elif former_role is LEADER:
             fields = {"event": "step_down"}
-            text = "this node no longer leads"
+            text = "stepped down as leader"
             if missing := self.missing_voters(now_ns - self._election_timeout_ms * 1_000_000):
                 level = logging.WARNING
                 fields["missing"] = missing
-                text = f"no word from {name_nodes(missing)} for {self._election_timeout_ms} ms: {text}"
+                text = f"no contact with {name_nodes(missing)} for {self._election_timeout_ms} ms: {text}"
         else:
             text = "waiting for a leader"
         term = core.current_term
@@ -78,14 +78,14 @@ class Transitions:
         )
 
     def missing_voters(self, since_ns: int) -> list[int]:
-        """Return the voters that were not heard after this time. Empty if the others are a majority."""
+        """Return the voters with no contact after `since_ns`. Empty if there is a quorum without them."""
         membership = self._core.membership
         others = membership.voter_ids - {self._node_id}
         silent = {node_id for node_id in others if self.heard_ns.get(node_id, since_ns) <= since_ns}
         return [] if membership.has_majority_without(silent) else sorted(silent)
 
     def on_members(self, former: Membership) -> None:
-        """Log the members, if more than their addresses has changed."""
+        """Log a membership change, unless the voters and learners are the same as in `former`."""
         core = self._core
         membership = self._core.membership
         if _ids_in(membership) == _ids_in(former):
@@ -96,7 +96,7 @@ class Transitions:
         if membership.is_joint:
             text = f"the voters are changing from {name_nodes(membership.outgoing)} to {name_nodes(voters)}"
         if learners:
-            text += f"; without a vote: {name_nodes(learners)}"
+            text += f"; learners: {name_nodes(learners)}"
         term = core.current_term
         last = core.last_index
         fields = {

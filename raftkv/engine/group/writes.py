@@ -1,15 +1,15 @@
-"""Tracks the writes of this node's clients from their submission until they are applied, or fail.
+"""Tracks the writes of local clients from submission until they are applied or fail.
 
-The write path: `submit` queues it. At the end of the turn, `advance` has the `Proposer` run it or the
-`Forwarder` send it to the leader. Once its entry is committed, `apply` returns the result, which the
-`Applier` delivers. A write outlasts changes of the node's role, so retries and deadlines are handled here.
+`submit` queues a write. At the end of the iteration, `advance` passes it to the `Proposer` to run, or to the
+`Forwarder` to send to the leader. Once its entry is committed, `apply` returns the result, which the
+`Applier` delivers. A write survives role changes, so retries and deadlines are handled here.
 
 Invariants:
-* The writes of a client enter the log in the order in which they were submitted. While batches of an earlier
-  term are open, proposed or forwarded, no later write is sent. Those that the log has lost are sent first.
-* A batch that is rejected or times out takes all later ones with it. So the writes of a client that are
-  done have no gap, and the client can't find a later write without an earlier one. A write that is
-  refused for lack of space is like one that fails: later deletions still run.
+* A client's writes enter the log in submission order. No write is sent while proposed or forwarded batches
+  from an earlier term are in flight. Batches that were lost from the log are resent first.
+* If a batch is rejected or times out, all later batches fail too. A client's applied writes thus have no
+  gaps, and it never observes a later write without an earlier one. A write that is rejected for lack of disk
+  space counts as an ordinary command error: later deletions still run.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ from raftkv.raft.types import (
     ProposalDropped,
 )
 
-#: Pipelines may fill a third of the queue. So those of two followers also leave room at the leader.
+#: Pipelines may fill a third of the queue, so that two followers cannot fill the leader's queue with them.
 _PIPELINES_DIVISOR: Final = 3
 
 
 class Writes:
-    """The writes of one group's clients on this node that are not applied yet."""
+    """Tracks the writes from local clients that are not applied yet, including retries and timeouts."""
 
     def __init__(
         self,
@@ -60,16 +60,16 @@ class Writes:
         reads: Reads,
         wake: Callable[[], None],
     ) -> None:
-        """`wake` schedules another turn."""
+        """`wake` schedules another iteration of the group."""
         self._settings = settings
         self._core = core
         self._clock = clock
         self._deadline_clock = deadline_clock
         self._callbacks = callbacks
         self._machine = machine
-        #: When the last entry with commands was applied, by `DeadlineClock`.
+        #: When the last entry with commands was applied, in `DeadlineClock` time.
         self._progress_ns = -NEVER_NS
-        #: The same for the last one that this node has made, or that has answered its clients.
+        #: Likewise for the last entry that this node proposed, or that had replies for its clients.
         self._answered_ns = -NEVER_NS
         self._wake = wake
         self.queue = queue
@@ -78,23 +78,23 @@ class Writes:
         self._forwarder = forwarder
         self._outbox = forwarder.outbox
         self._reads = reads
-        #: The clients whose writes the next turn drops; see `drop_writes`.
+        #: The clients whose writes the next iteration drops; see `drop_writes`.
         self._left_ids: set[int] = set()
-        #: The term of the newest applied entry.
+        #: The term of the latest applied entry.
         self._applied_term = 0
-        #: Time of the last `on_new_leader`, by `DeadlineClock`.
+        #: When the leader last changed, in `DeadlineClock` time.
         self._leader_since_ns = -NEVER_NS
-        #: Decides which writes are refused for lack of disk space; see `limit_to_space`.
+        #: Determines which writes are rejected for lack of disk space; see `limit_to_space`.
         self.disk_pressure = DiskPressure.NONE
         self._queue_bytes_max = settings.config.uncommitted_bytes_max
-        #: From this `WriteQueue.memory_bytes` on, clients with unanswered writes leave the room to others.
+        #: Once `WriteQueue.memory_bytes` reaches this, clients that already have pending writes must wait.
         self.pipelines_bytes_max = self._queue_bytes_max // _PIPELINES_DIVISOR
         #: Nodes whose clients wait for commands that were just applied here.
         self._origins: set[int] = set()
 
     @property
     def has_unanswered(self) -> bool:
-        """True if a client may wait for the result of a write."""
+        """True if a client may be waiting for the result of a write."""
         return bool(len(self.queue) or self._pending.unanswered() or self._outbox.has_unanswered)
 
     @property
@@ -107,7 +107,7 @@ class Writes:
     def submit(
         self, sink: WriteSink, first_seq: int, context: int, commands: list[list[bytes]], size_bytes: int
     ) -> PendingBatch:
-        """Queue one client's consecutive commands, or none of them. Return the batch that they have joined.
+        """Queue one client's consecutive commands, either all or none. Return the batch that contains them.
 
         `sink` gets the outcome of each command exactly once, numbered from `first_seq` on. For
         `context`, see `SubBatch`. `size_bytes` is the size of the commands. Raises NoSpace, or
@@ -116,29 +116,29 @@ class Writes:
         if self.disk_pressure and any(map(self.lacks_space_for, commands)):
             raise NoSpace
         if self.queue.memory_bytes >= self._queue_bytes_max and not self.maybe_make_space():
-            raise ProposalDropped("the queue of proposals is full")
+            raise ProposalDropped("the write queue is full")
         args_count = len(commands[0]) if len(commands) == 1 else sum(map(len, commands))
         memory_bytes = size_bytes + ARG_MEMORY_BYTES * args_count
         batch = self.queue.add(sink, first_seq, context, commands, size_bytes, memory_bytes)
-        if batch.size_bytes == size_bytes:  # an older batch has a turn scheduled, or waits for an event
+        if batch.size_bytes == size_bytes:  # an existing batch is already scheduled, or awaits an event
             batch.on_first_write(self._clock.now_ns(), self._callbacks.describe_write)
             self._wake()
         return batch
 
     def maybe_make_space(self, *, for_pipeline: bool = False) -> bool:
-        """Stop counting answered batches. Return True if the queue takes more commands, of any size."""
+        """Release the memory charged to completed batches. Return True if the queue accepts more commands."""
         if not self._queue_bytes_max:
             return False
         bytes_max = self.pipelines_bytes_max if for_pipeline else self._queue_bytes_max
         return self.queue.maybe_make_space(bytes_max)
 
     def drop_writes(self, client_id: int) -> None:
-        """Reject the writes of a client that have not begun. The client must not submit any more."""
+        """Reject a client's writes that have not started yet. The client must not submit any more."""
         self._left_ids.add(client_id)
         self._wake()
 
     def _drop_left(self) -> None:
-        """Carry out `drop_writes`. One pass over the queue serves all clients that have left in this turn."""
+        """Drop the writes of all clients that disconnected in this iteration, in one pass over the queue."""
         client_ids = self._left_ids
         self._left_ids = set()
         if forwarded_ids := client_ids & self._outbox.client_ids():
@@ -194,11 +194,11 @@ class Writes:
         return payload, results
 
     def on_entry_applied(self, entry_id: EntryId) -> None:
-        """Handle the end of an entry of any kind."""
+        """Record the term of an applied entry of any kind, which is used to detect lost writes."""
         self._applied_term = entry_id.term
 
     def announce(self) -> None:
-        """Tell the origins of applied commands that these are committed."""
+        """Send the commit index to the followers whose forwarded commands were just applied."""
         if self._origins:
             self._core.announce_commit(self._origins)
             self._origins.clear()
@@ -206,11 +206,11 @@ class Writes:
     # -- lost entries, and deadlines --------------------------------------------------------
 
     def _recover_lost(self) -> None:
-        """Queue the open batches of earlier terms again, because an entry of a later term was applied.
+        """Requeue the in-flight batches from earlier terms, because an entry of a later term was applied.
 
-        A batch that may have stopped its leader is rejected instead, or it would stop the next one too.
-        So are all batches behind it. The writes of clients that have left are rejected as well: these
-        clients may have repeated them at the new leader, and written newer values since.
+        A batch that may have brought down its leader is rejected instead, along with all later batches, or it
+        would bring down the next leader too. Writes from disconnected clients are also rejected, because
+        those clients may have retried them on the new leader and written newer values since.
         """
         proposed = self._proposer.take_lost(self._applied_term)
         forwarded = self._forwarder.take_lost(self._applied_term)
@@ -236,18 +236,18 @@ class Writes:
             batch.reject()
 
     def on_snapshot(self, last: EntryId) -> None:
-        """Give up the writes that were sent: a snapshot does not tell which of them it includes."""
+        """Time out the in-flight writes, because a snapshot does not record which of them it includes."""
         self._applied_term = last.term
         self._give_up()
         self._pending.pop_all()
 
     def on_tick(self, *, is_busy: bool) -> None:
-        """Answer the clients whose deadline has passed, and forward again what may be lost.
+        """Fail the writes whose deadline has passed, and resend forwarded batches that may have been lost.
 
-        A long queue is no fault: while writes of this node are answered, the others wait for their turn.
-        While only those of other nodes are applied, they wait for up to twice `busy_ms_max`. While the
-        applier `is_busy`, no outcome is reported as unknown. Large writes also get the time that their own
-        transfer may take, if there is a leader: one without a majority steps down.
+        A long queue is not a failure, so no write times out while other local writes are completing. If only
+        other nodes' writes are being applied, the timeout is up to twice `busy_ms_max`. While the applier
+        `is_busy`, no outcome is reported as unknown. Large writes get extra time for their transfer, but only
+        while there is a leader (a leader without quorum steps down).
         """
         core = self._core
         now_ns = self._deadline_clock.now_ns
@@ -269,9 +269,9 @@ class Writes:
         self._forwarder.on_tick()
 
     def _shortening_ns(self) -> int | None:
-        """Return by how much the deadlines of queued writes are earlier now. None if they can proceed.
+        """Return how much to shorten the deadlines of queued writes, or None if the writes can proceed.
 
-        Writes that can't be proposed or forwarded wait for `leader_wait_ms` only, again for each leader.
+        Writes that cannot be proposed or forwarded wait only for `leader_wait_ms`, restarting per leader.
         """
         core = self._core
         config = self._settings.config
@@ -283,24 +283,24 @@ class Writes:
         return max(0, config.request_timeout_ms - config.leader_wait_ms) * 1_000_000
 
     def _give_up(self) -> None:
-        """Time out the writes that were proposed or forwarded, and reject those behind them."""
+        """Time out the writes that were proposed or forwarded, and reject the writes queued after them."""
         sent = self._pending.unanswered() + self._forwarder.give_up()
-        queued = self.queue.pop_all() if sent else []  # first, because clients may submit more at once
+        queued = self.queue.pop_all() if sent else []  # first, because clients may resubmit immediately
         for batch in sent:
             batch.time_out()
         for batch in queued:
             batch.reject()
 
     def on_new_leader(self) -> None:
-        """Handle a change of the leader, also to none."""
+        """Record the time of a leader change, including the loss of the leader."""
         self._leader_since_ns = self._deadline_clock.now_ns
 
     # -- disk space -------------------------------------------------------------------------
 
     def limit_to_space(self, pressure: DiskPressure, *, queue_bytes_max: int, write_bytes_max: int) -> None:
-        """Adapt to the free space; see `health.disk_space`. The disks must have room for a full queue.
+        """Limit writes according to free disk space, which must fit a full queue; see `health.disk_space`.
 
-        While `queue_bytes_max` is 0, the queue counts as full, so new writes wait with their senders.
+        While `queue_bytes_max` is 0, the queue counts as full, which applies backpressure to the senders.
         """
         self.disk_pressure = pressure
         takes_forwards = pressure is not DiskPressure.FULL and queue_bytes_max != 0
@@ -311,7 +311,7 @@ class Writes:
         self.pipelines_bytes_max = self._queue_bytes_max // _PIPELINES_DIVISOR
 
     def lacks_space_for(self, command: list[bytes]) -> bool:
-        """True if `submit` refuses this command for lack of disk space."""
+        """True if `submit` would reject this command for lack of disk space."""
         return self.disk_pressure is DiskPressure.FULL or (
             self.disk_pressure is DiskPressure.LOW and self._callbacks.adds_data(command)
         )
