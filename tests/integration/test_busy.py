@@ -111,7 +111,7 @@ def test_busy_follows_new_secrets_certificates_and_members(tmp_path: Path) -> No
         Authority(tmp_path).issue()  # another CA, in the same files
         Path(settings["cluster_secret_file"]).write_text("the-second-secret-of-the-cluster")
         leader.signal(signal.SIGHUP)
-        cluster.wait_for(lambda: "were read again" in leader.log_text(), "the new files")
+        cluster.wait_for(lambda: "reloaded secrets" in leader.log_text(), "the new files")
         cluster.join(leader)
         cluster.wait_for(lambda: leader.raft().get("raft_num_voting_nodes") == "2", "two voters")
         cluster.wait_until_whole()

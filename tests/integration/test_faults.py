@@ -46,7 +46,7 @@ def test_sigterm_transfers_leadership(cluster: Cluster) -> None:
     successor = cluster.wait_for_leader()
     assert f"transferring leadership to node {successor.node_id}" in leader.log_text()
     assert "did not finish within" not in leader.log_text()
-    assert "asking for votes" not in _since_first_leader(successor.log_text())
+    assert "starting pre-vote" not in _since_first_leader(successor.log_text())
     check(successor, 10)
     others = cluster.awake()
     for node in others:

@@ -213,7 +213,7 @@ def switch(steps: Steps) -> None:
         for node in cluster.nodes:
             write_secret(node, text)
             node.signal(signal.SIGHUP)
-            cluster.wait_for(lambda: node.log_text().count("were read again") >= count, "a reload")  # noqa: B023
+            cluster.wait_for(lambda: node.log_text().count("reloaded secrets") >= count, "a reload")  # noqa: B023
             settle(is_plain=False)
     set_mode("allow")
     set_mode("no")

@@ -20,7 +20,7 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.unit.engine.health import test_watchdog
 
 WITHOUT_LINUX = {"PYTHONPATH": f"{ROOT}:{ROOT}/tests/support/without_linux"}
-WARNING = "not durable against a loss of power"
+WARNING = "not durable across a power loss"
 REPLICA = """
 import asyncio
 from raftkv.replica import Replica

@@ -53,7 +53,7 @@ def add_member(
     """
     voters = admission.group.core.membership.voters
     if replaces != NOBODY and replaces not in voters:
-        failed = Failed(f"node {replaces} is not a voter and can't be replaced")
+        failed = Failed(f"node {replaces} is not a voter and cannot be replaced")
         return lambda: failed
     body = msgspec.msgpack.encode(Invite(own.peer_host, own.peer_port))
     addition = _Addition(admission, moves, Invitation(replaces, is_learner))

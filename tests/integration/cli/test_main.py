@@ -74,13 +74,13 @@ def test_unknown_flag_names_the_nearest(tmp_path: Path) -> None:
 def test_value_is_taken_as_it_was_typed(tmp_path: Path) -> None:
     """Only the setting defines the allowed values. No option has its own type, or works without a value."""
     assert refusal(tmp_path, "--slice-ms", "-3") == (
-        "raftkv: --slice-ms: '-3' is invalid: it must be a whole number from 1 to 1000"
+        "raftkv: --slice-ms: '-3' is invalid: it must be an integer from 1 to 1000"
     )
     assert refusal(tmp_path, "--protected-mode", "maybe") == (
         "raftkv: --protected-mode: 'maybe' is invalid: it must be true or false"
     )
     assert refusal(tmp_path, "--data-dir", "") == (
-        "raftkv: --data-dir: '' is invalid: it must be a line of text, not empty"
+        "raftkv: --data-dir: '' is invalid: it must be a non-empty line of text"
     )
 
 

@@ -160,7 +160,7 @@ def test_https_takes_a_new_certificate_and_stalled_handshakes_keep_nobody_out(tm
         assert call("GET", "/v1/keys/k").body == value
         Authority(tmp_path / "ca").issue()  # replaces the files
         node.signal(signal.SIGHUP)
-        cluster.wait_for(lambda: "were read again" in node.log_text(), "the reload")
+        cluster.wait_for(lambda: "reloaded secrets" in node.log_text(), "the reload")
         with ExitStack() as stack:
             for _ in range(HTTP_CONNECTIONS_MAX):
                 sent(stack, node, b"\x16")

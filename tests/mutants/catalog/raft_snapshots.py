@@ -66,7 +66,7 @@ MUTANTS = (
         "outdated_leader_is_trusted",
         returning(lost_state, "is_from_outdated_leader", False),
         killed_by=scenario("snapshots", "test_an_outdated_leader_cannot_overrule_a_snapshot"),
-        failure="AssertionError: .*is committed, yet the leader has another one",
+        failure="AssertionError: .*committed entry .* conflicts with the leader's log",
     ),
     # An old leader may contradict a snapshot, also after a restart.
     Mutant(

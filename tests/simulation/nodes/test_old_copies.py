@@ -65,7 +65,7 @@ async def test_a_node_with_the_only_copy_of_acknowledged_writes_stops_and_keeps_
     assert await successor.call("GET", "writes") is None  # Raft can't prevent that
 
     for _ in range(2):
-        assert "may have the only copy of them" in await failure_at_start(world, leader)
+        assert "may hold the only copy of those writes" in await failure_at_start(world, leader)
 
     old.kill()
     absent.kill()

@@ -75,7 +75,7 @@ async def test_brief_read_errors_do_not_cost_a_node_its_id(world: World, name: s
     fail_reads(victim, name)
     victim.restart()
     await asyncio.sleep(5)
-    assert name in world.logged(text="retries reading", on=victim)[0].text
+    assert name in world.logged(text="failed to read the data files", on=victim)[0].text
     world.heal()
     await check_recovery(world, group, {1, 2, 3})
 
@@ -293,7 +293,7 @@ async def test_all_nodes_stop_during_read_errors_and_keep_their_ids(world: World
     leader, retrying, other = group = await bootstrapped(world)
     retrying.disk.fail("read")
     await read_state(retrying)
-    await world.event(text="retries reading", on=retrying)
+    await world.event(text="failed to read the data files", on=retrying)
     other.disk.slow(0.1, "sync")
     wire = await leader.connect()
     wire.send([("SET", "pending", "1")])
@@ -322,6 +322,6 @@ async def test_a_node_that_waits_to_join_survives_read_errors(world: World) -> N
     await world.event("no_cluster", on=victim)
     victim.disk.fail("read")
     other.start()
-    await world.event(text="retries reading", on=victim)
+    await world.event(text="failed to read the data files", on=victim)
     world.heal()
     await check_recovery(world, group, ids)

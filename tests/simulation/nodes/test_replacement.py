@@ -167,7 +167,7 @@ async def test_a_node_with_a_damaged_log_waits_for_a_majority_and_replaces_itsel
     files = {file: file.read_bytes() for file in log.iterdir()}
     victim.start()
     await until_logged(world, victim, NO_MAJORITY)
-    await until_status_says(world, victim, "its data is damaged")
+    await until_status_says(world, victim, "local data is corrupt")
     process = victim.process
     await victim.stop()
     assert process.returncode == 0

@@ -132,5 +132,5 @@ def test_an_entry_of_a_later_kind_is_refused() -> None:
     """An entry of a newer release must not be taken for another kind."""
     data = bytearray(encode_entry(Entry(1, 1, COMMAND, b"x")))
     data[16] = len(EntryKind)
-    with pytest.raises(ProtocolError, match=f"unknown kind {len(EntryKind)}"):
+    with pytest.raises(ProtocolError, match=f"unknown entry kind {len(EntryKind)}"):
         decode_entry(bytes(data))

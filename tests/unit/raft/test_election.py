@@ -539,10 +539,10 @@ def test_answers_of_a_lower_term_are_dropped() -> None:
 def test_two_leaders_of_one_term_are_refused() -> None:
     """Raft Figure 3, Election Safety."""
     node = leader()
-    with pytest.raises(ProtocolError, match="nodes 1 and 2 both lead term 1"):
+    with pytest.raises(ProtocolError, match="two leaders in term 1: nodes 1 and 2"):
         node.step(Heartbeat(1, 2, 1, 0, 1))
     node = follower([1])
-    with pytest.raises(ProtocolError, match="nodes 2 and 3 both lead term 1"):
+    with pytest.raises(ProtocolError, match="two leaders in term 1: nodes 2 and 3"):
         node.step(Heartbeat(1, 3, 1, 0, 1))
 
 

@@ -48,7 +48,7 @@ def test_a_conflict_cuts_the_entry_and_all_that_follow_it() -> None:
 def test_a_committed_entry_is_never_cut() -> None:
     """Raft Figure 3, State Machine Safety: this would be a bug, not an invalid message."""
     written = WrittenLog(1, 1, applied=2)
-    with pytest.raises(AssertionError, match="cut at 2, committed up to 2"):
+    with pytest.raises(AssertionError, match="cannot truncate at 2, committed up to 2"):
         written.log.append_from_leader(entries_of(3, first=2))
 
 

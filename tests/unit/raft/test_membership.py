@@ -82,8 +82,8 @@ def changes(draw: st.DrawFn) -> MembershipChange:
         ({"voters": (1,), "outgoing": (3, 2)}, "distinct, ascending"),
         ({"voters": (1,), "learners": (3, 2)}, "distinct, ascending"),
         ({"voters": (1,), "addresses": ((2, b""), (1, b""))}, "distinct, ascending"),
-        ({"voters": (1, 2), "learners": (2,)}, "learners and voters"),
-        ({"voters": (1,), "outgoing": (1, 2), "learners": (2,)}, "learners and voters"),
+        ({"voters": (1, 2), "learners": (2,)}, "must not overlap"),
+        ({"voters": (1,), "outgoing": (1, 2), "learners": (2,)}, "must not overlap"),
         ({"voters": (1,), "staged": (Staged(2),)}, "only learners"),
         ({"voters": (), "outgoing": (1,)}, "a joint membership needs new voters"),
         ({"voters": tuple(range(1, MEMBERS_MAX + 2))}, f"at most {MEMBERS_MAX} members"),
@@ -180,10 +180,10 @@ def test_a_move_changes_an_address_alone() -> None:
 @pytest.mark.parametrize(
     ("change", "complaint"),
     [
-        (AddMember(b"", node_id=4), "id 4 was used before, the next free one is 5"),
-        (AddMember(b"", replaces=9), "node 9 is not a voter and can't be replaced"),
-        (AddMember(b"", replaces=4), "node 4 is not a voter and can't be replaced"),
-        (AddMember(b"", replaces=2), "node 2 is being replaced already"),
+        (AddMember(b"", node_id=4), "id 4 was used before; the next free id is 5"),
+        (AddMember(b"", replaces=9), "node 9 is not a voter and cannot be replaced"),
+        (AddMember(b"", replaces=4), "node 4 is not a voter and cannot be replaced"),
+        (AddMember(b"", replaces=2), "node 2 is already being replaced"),
         (AddMember(b"x" * (ADDRESS_BYTES_MAX + 1)), "the maximum of 4096"),
         (RemoveMember(9), "node 9 is not a member"),
         (MoveMembers(((9, b""),)), "node 9 is not a member"),
@@ -207,7 +207,7 @@ def test_the_last_voter_stays() -> None:
 def test_members_are_bounded() -> None:
     """MEMBERS_MAX."""
     full = initial_membership(range(1, MEMBERS_MAX + 1))
-    with pytest.raises(ChangeRefused, match="64 members already"):
+    with pytest.raises(ChangeRefused, match="maximum of 64 members"):
         changed(full, AddMember(b""))
 
 
@@ -298,5 +298,5 @@ def test_a_list_longer_than_a_group_may_be_is_refused_unread(position: int) -> N
     """MEMBERS_MAX: no memory is allocated for a wrong count."""
     encoded = bytearray(encode_membership(Membership(())))
     encoded[position : position + 4] = (2**32 - 1).to_bytes(4, "big")
-    with pytest.raises(ProtocolError, match="list of 4294967295 members"):
+    with pytest.raises(ProtocolError, match="too many members: 4294967295"):
         decode_membership(bytes(encoded))

@@ -101,7 +101,7 @@ def test_the_first_entry_has_index_1() -> None:
 def test_last_applied_only_rises() -> None:
     """Figure 2, State, lastApplied: "increases monotonically"."""
     node = leader([1, 1])
-    with pytest.raises(AssertionError, match="applied 2 after 3"):
+    with pytest.raises(AssertionError, match="applied index regressed from 3 to 2"):
         node.core.applied(2)
 
 

@@ -191,7 +191,7 @@ def test_a_lone_voter_reads_at_once() -> None:
 def test_a_round_that_never_began_is_no_answer() -> None:
     """HeartbeatReply.round: a correct follower only returns rounds that it has received."""
     node = leader()
-    with pytest.raises(ProtocolError, match="acknowledged round 9 of 1"):
+    with pytest.raises(ProtocolError, match="acknowledged future round 9 > 1"):
         node.step(ack(2, 9))
 
 

@@ -188,7 +188,7 @@ def test_a_leader_that_knows_more_entries_here_than_there_are_is_refused() -> No
 def test_entries_that_do_not_follow_each_other_are_refused(entries: list[Entry]) -> None:
     """Raft §5.3: indexes increase by one. Terms never decrease, and are at most the leader's."""
     node = follower([1])
-    with pytest.raises(ProtocolError, match="node 2 sends entry"):
+    with pytest.raises(ProtocolError, match="node 2 sent entry"):
         node.step(append(1, (1, 1), entries))
 
 
@@ -337,7 +337,7 @@ def test_a_rejection_that_points_ahead_is_refused() -> None:
     """Raft §5.3: the conflict is at the requested entry or before it."""
     node = new_leader([1, 1])
     node.settle()
-    with pytest.raises(ProtocolError, match="node 2 rejects 2, conflict at 3"):
+    with pytest.raises(ProtocolError, match="node 2 rejected 2 with invalid conflict index 3"):
         node.step(rejection(node, 2, 2, conflict_index=3, conflict_term=0))
 
 
@@ -357,7 +357,7 @@ def test_an_answer_to_an_older_term_says_nothing_of_the_logs() -> None:
 def test_an_answer_for_what_was_never_sent_is_refused() -> None:
     """Raft Figure 2, matchIndex: otherwise the leader would commit an entry that does not exist."""
     node = leader()
-    with pytest.raises(ProtocolError, match="acknowledges entry 7"):
+    with pytest.raises(ProtocolError, match="acknowledged entry 7"):
         node.step(append_reply(node, 2, 7))
 
 
@@ -523,7 +523,7 @@ def test_too_many_uncommitted_bytes_refuse_proposals() -> None:
 def test_an_entry_that_no_peer_would_accept_is_refused() -> None:
     """RaftConfig.entry_bytes_max: such an entry in the log would block all later ones."""
     node = leader(entry_bytes_max=10)
-    with pytest.raises(EntryTooLarge, match="entry of 11 bytes; entry_bytes_max is 10"):
+    with pytest.raises(EntryTooLarge, match=r"entry of 11 bytes exceeds entry_bytes_max \(10\)"):
         node.core.propose(b"x" * 11)
     assert not node.core.has_ready()
     assert node.core.propose(b"x" * 10) == EntryId(1, 2)

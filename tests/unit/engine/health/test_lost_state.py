@@ -62,7 +62,7 @@ def require_that_node_1_stops_and_keeps_its_log(cluster: Cluster) -> None:
     except HistoryDiverged:
         assert cluster[1].disk.entries == entries
         assert (
-            "lacks entries that this node knows to be committed, up to entry 6"
+            "is missing entries that are committed on this node, up to entry 6"
             in cluster[1].disk.directory.diverged
         )
     else:

@@ -35,7 +35,7 @@ def test_an_election_names_the_silent_leader(cluster: Cluster, caplog: pytest.Lo
     silent_ms = (cluster[2].clock.ns - heard_ns) // 1_000_000
     assert 500 <= silent_ms <= 1010
     assert lines(caplog, "election") == [
-        f"WARNING no word from the leader, node 1, for {silent_ms} ms: asking for votes in term 1"
+        f"WARNING lost leader (node 1, no contact for {silent_ms} ms): starting pre-vote in term 1"
     ]
     assert vars(caplog.records[0])["silent_ms"] == silent_ms
 
@@ -43,8 +43,8 @@ def test_an_election_names_the_silent_leader(cluster: Cluster, caplog: pytest.Lo
 def test_a_transfer_is_no_warning(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster.elect(2)
     assert set(lines(caplog, "election", "step_down", "leader")) == {
-        "INFO node 1 hands leadership over: this node is a candidate in term 2",
-        "INFO this node no longer leads in term 2",
+        "INFO node 1 is transferring leadership: became candidate in term 2",
+        "INFO stepped down as leader in term 2",
         "INFO waiting for a leader in term 2",
         "INFO this node is the leader in term 2",
         "INFO node 2 is the leader in term 2",
@@ -63,7 +63,7 @@ def test_no_majority_is_repeated_calmly_until_it_is_back(
     *lost, back = lines(caplog, "step_down", "no_majority", "no_leader", "majority_back")
     refused = "reads and writes are refused"
     assert lost == [
-        "WARNING no word from nodes 2 and 3 for 500 ms: this node no longer leads in term 1",
+        "WARNING no contact with nodes 2 and 3 for 500 ms: stepped down as leader in term 1",
         f"ERROR no majority: no answer from nodes 2 and 3, no leader for 5 s; {refused}",
         f"ERROR no majority: no answer from nodes 2 and 3, no leader for 35 s; {refused}",
     ]

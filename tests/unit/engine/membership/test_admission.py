@@ -93,7 +93,7 @@ def test_another_change_is_waited_for_and_a_wrong_one_is_refused_for_good() -> N
     """`RetryLater`: the node asks again. `Rejected`: its process ends with the reason."""
     cluster = told_cluster()
     assert answer_at(cluster, 1, join(), replaces=9) == Rejected(
-        "node 9 is not a voter and can't be replaced"
+        "node 9 is not a voter and cannot be replaced"
     )
     cluster.isolate(1)
     assert isinstance(answer_at(cluster, 1, join()), RetryLater)

@@ -209,7 +209,9 @@ def test_a_removal_that_leaves_no_majority_alive_is_refused() -> None:
     cluster = told_cluster()
     cluster.isolate(3)
     cluster.run(1000)
-    assert ask(cluster[1], "RAFT REMOVE 2") == ("ERR no majority of the new voters 1, 3: 3 can't be reached")
+    assert ask(cluster[1], "RAFT REMOVE 2") == (
+        "ERR the new voters 1, 3 would have no quorum (unreachable: 3)"
+    )
 
 
 def test_changes_wait_for_one_another() -> None:

@@ -137,5 +137,5 @@ def test_levels_of_modules_replace_the_former_ones(settings: ServerSettings, str
     ids=lambda text: text[:20],
 )
 def test_wrong_levels_are_refused(text: str) -> None:
-    with pytest.raises(SettingRefused, match="must be modules of raftkv with levels"):
+    with pytest.raises(SettingRefused, match="must be a list of module=level pairs"):
         ServerSettings(ServerConfig()).set("log-levels", text)

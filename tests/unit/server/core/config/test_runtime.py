@@ -208,7 +208,7 @@ def test_a_password_that_cannot_be_taken_is_not_shown() -> None:
     with pytest.raises(ConfigError) as caught:
         config_from({"requirepass": 12345}, {}, {})
     assert str(caught.value) == (
-        "configuration file: requirepass: the password is invalid: it must be text in UTF-8"
+        "configuration file: requirepass: the password is invalid: it must be valid UTF-8"
     )
 
 

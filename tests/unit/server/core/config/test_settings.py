@@ -184,18 +184,18 @@ def test_unknown_key_names_its_source_and_the_nearest() -> None:
 @pytest.mark.parametrize(
     ("key", "raw", "allowed"),
     [
-        ("port", "7001", "a whole number from 0 to 65535"),
-        ("port", True, "a whole number from 0 to 65535"),
-        ("port", 7001.0, "a whole number from 0 to 65535"),
-        ("port", -1, "a whole number from 0 to 65535"),
-        ("port", 65536, "a whole number from 0 to 65535"),
+        ("port", "7001", "an integer from 0 to 65535"),
+        ("port", True, "an integer from 0 to 65535"),
+        ("port", 7001.0, "an integer from 0 to 65535"),
+        ("port", -1, "an integer from 0 to 65535"),
+        ("port", 65536, "an integer from 0 to 65535"),
         ("batch_wait_ms", "1", "a number from 0 to 1000"),
         ("batch_wait_ms", float("nan"), "a number from 0 to 1000"),
         ("protected_mode", 0, "true or false"),
         ("log_format", "xml", "one of text, json"),
-        ("data_dir", "", "a line of text, not empty"),
-        ("data_dir", "a\nb", "a line of text, not empty"),
-        ("clients_max", None, "a whole number from 1 to 1000000"),
+        ("data_dir", "", "a non-empty line of text"),
+        ("data_dir", "a\nb", "a non-empty line of text"),
+        ("clients_max", None, "an integer from 1 to 1000000"),
         ("log_tail_bytes", "64 parsecs", "a size from 1024 to "),
         ("log_tail_bytes", 1023, "a size from 1024 to "),
         ("members", 3, "[ID=]HOST:PORT"),
@@ -211,23 +211,26 @@ def test_wrong_value_says_what_is_allowed(key: str, raw: object, allowed: str) -
 def test_wrong_text_names_the_variable_or_flag() -> None:
     """The error names the variable or option."""
     assert refusal(environ={"RAFTKV_PORT": "many"}) == (
-        "environment RAFTKV_PORT: 'many' is invalid: it must be a whole number from 0 to 65535"
+        "environment RAFTKV_PORT: 'many' is invalid: it must be an integer from 0 to 65535"
     )
     assert refusal(flags={"peer_port": "-1"}) == (
-        "--peer-port: '-1' is invalid: it must be a whole number from 0 to 65535"
+        "--peer-port: '-1' is invalid: it must be an integer from 0 to 65535"
     )
 
 
 @pytest.mark.parametrize(
     ("table", "fault"),
     [
-        ({"id": 1, "host": "a"}, "lacks 'port' in a table"),
+        ({"id": 1, "host": "a"}, "is missing 'port' in a table"),
         (
             {"id": 1, "host": "a", "port": 1, "prot": 2},
-            "has an unknown key 'prot' in a table; allowed are id, host",
+            "has an unknown key 'prot' in a table; valid keys are id, host",
         ),
-        ({"id": 0, "host": "a", "port": 1}, "has id = 0 in a table: it must be a whole number from 1"),
-        ({"id": 1, "host": "", "port": 1}, "has host = '' in a table: it must be a line of text, not empty"),
+        ({"id": 0, "host": "a", "port": 1}, "has an invalid id = 0 in a table: must be an integer from 1"),
+        (
+            {"id": 1, "host": "", "port": 1},
+            "has an invalid host = '' in a table: must be a non-empty line of text",
+        ),
         (
             {"id": 1, "host": "a", "port": 60000},
             "needs peer_port for a:60000, because 60000 + 10000 is above 65535",
@@ -244,7 +247,7 @@ def test_wrong_member_table_is_named(table: dict[str, object], fault: str) -> No
 )
 def test_wrong_member_text_is_quoted(text: str) -> None:
     """Only ID=HOST:PORT[@[PEER_HOST:]PEER_PORT] is accepted."""
-    assert f"it has {text!r}: it must be" in refusal(environ={"RAFTKV_MEMBERS": text})
+    assert f"it has an invalid address {text!r}: must be" in refusal(environ={"RAFTKV_MEMBERS": text})
 
 
 def test_members_as_text_may_name_peer_addresses() -> None:
@@ -404,7 +407,7 @@ def test_a_node_finds_its_entry_by_its_address(settings: dict[str, Any], address
 
 def test_members_without_ids_get_the_same_ids_in_any_order() -> None:
     assert Members().check(["b:1", {"host": "a", "port": 1}]) == Members().parse("1=a:1,2=b:1")
-    assert "give an id to all members, or to none" in refusal({"members": ["1=a:1", "b:1"]})
+    assert "specify ids for all members or for none" in refusal({"members": ["1=a:1", "b:1"]})
 
 
 def test_limits_that_contradict_are_refused() -> None:
