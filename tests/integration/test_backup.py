@@ -128,7 +128,7 @@ def test_initial_members_of_different_data_bootstrap_no_cluster(filled: Cluster,
         fresh.start()
         for node in fresh.nodes:
             fresh.wait_for(
-                lambda node=node: "was restored from the backup" in node.log_text() or None, "the reason"
+                lambda node=node: "was restored from backup" in node.log_text() or None, "the reason"
             )
             with pytest.raises(NoAnswer):
                 ask(node.port, "PING")
@@ -154,7 +154,7 @@ def test_restored_initial_member_joins_no_other_cluster(filled: Cluster, tmp_pat
         told = raftkv("restore", str(backup), "--config", str(file), cwd=tmp_path)
         assert told.returncode == 0, told.stderr
         node.start()
-        other.wait_for(lambda: "would drop the data that was restored" in node.log_text(), "the reason")
+        other.wait_for(lambda: "would discard the restored data" in node.log_text(), "the reason")
     assert len(filled.node(1).ask("RAFT", "MEMBERS")) == len(filled.nodes)
 
 
@@ -165,7 +165,7 @@ def test_second_backup_waits_for_its_turn(filled: Cluster) -> None:
     backup_id, manifest, _, node_id = wire.call("RAFT", "BACKUP", "BEGIN")
     assert node_id == node.node_id
     assert (node.data_dir / "snapshots").is_dir()
-    assert "there is a backup already" in str(other.call("RAFT", "BACKUP", "BEGIN"))
+    assert "another backup is in progress" in str(other.call("RAFT", "BACKUP", "BEGIN"))
     assert "no such backup" in str(other.call("RAFT", "BACKUP", "READ", "x", "CURRENT", 0, 1))
     assert other.call("RAFT", "BACKUP", "READ", backup_id, "CURRENT", 0, 8) == b"MANIFEST"
     assert "not part of the snapshot" in str(

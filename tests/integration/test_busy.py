@@ -100,7 +100,7 @@ def test_a_leader_that_computes_beyond_busy_ms_max_is_replaced_and_killed(cluste
         stalled.send(("STALL", "compute", 1000))
         assert leader.wait_for_end() == -signal.SIGKILL
         assert wire.call("INCR", "count") == 1
-    assert "in or after the script stall, which exceeds busy_ms_max" in leader.log_text()
+    assert "in or after script stall, which exceeds busy_ms_max" in leader.log_text()
 
 
 def test_busy_follows_new_secrets_certificates_and_members(tmp_path: Path) -> None:

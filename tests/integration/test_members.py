@@ -43,7 +43,9 @@ def test_a_node_joins_by_snapshot_and_the_first_one_is_removed(tmp_path: Path) -
         result = raftkv("member", "set", address, "--node", f"127.0.0.1:{first.port}", cwd=tmp_path)
         assert result.returncode == 0, result.stderr
         assert "installed snapshot" in second.log_text()
-        cluster.wait_for(lambda: "until an operator adds it" in first.log_text(), "the removed node waits")
+        cluster.wait_for(
+            lambda: "an operator must add this node" in first.log_text(), "the removed node waits"
+        )
         assert cluster.wait_for_leader() is second
         check(second, 10)
         assert first.terminate() == 0

@@ -31,7 +31,7 @@ def test_an_initial_member_is_ready_before_its_peers_exist(tmp_path: Path) -> No
         first.start()
         assert systemd.recv(999) == b"READY=1\nSTATUS=waiting for node 2"
         cluster.start()
-        while systemd.recv(999) not in (b"READY=1\nSTATUS=leading", b"READY=1\nSTATUS=following node 2"):
+        while systemd.recv(999) not in (b"READY=1\nSTATUS=leader", b"READY=1\nSTATUS=following node 2"):
             pass
         assert first.ask("PING") == b"PONG"
         assert first.terminate() == 0

@@ -24,8 +24,8 @@ def test_a_leader_resyncs_without_a_supervisor_after_its_export_fails(cluster: C
     flip_bit(largest_table(node.data_dir / "state"))
     with Wire(node.port) as wire:
         wire.send(("REPLCONF", "rdb-only", 1), ("SYNC",))
-        cluster.wait_for(lambda: "has replaced the damaged state" in node.log_text(), "the repair")
-    assert "a copy of the state has failed" in node.log_text()
+        cluster.wait_for(lambda: "resynced the corrupt state" in node.log_text(), "the repair")
+    assert "after a failed snapshot or backup" in node.log_text()
     assert cluster.wait_for_equal_digests() == digest
 
 

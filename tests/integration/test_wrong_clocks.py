@@ -22,7 +22,7 @@ def test_the_time_can_be_set_back_after_the_clock_was_ahead(tmp_path: Path) -> N
         clocks.jump(1, seconds=DAY)
         cluster.wait_for(lambda: node.ask("GET", "session") is None, "the key expires")
         clocks.jump(1, seconds=0)
-        cluster.wait_for(lambda: "s ahead of the clocks" in node.log_text(), "the warning")
+        cluster.wait_for(lambda: "s ahead of the system clocks" in node.log_text(), "the warning")
         assert round(node.ask("RAFT", "CLOCK", "RESET") / 1000 / DAY, 2) == 1
         assert cluster_lead_seconds(node) == 0
         assert node.ask("GET", "session") is None

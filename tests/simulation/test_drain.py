@@ -43,7 +43,7 @@ def test_a_second_drain_waits_until_the_first_node_is_back() -> None:
     stop(cluster, 2)
     cluster.run_seconds(1)
     assert not drained(cluster, 3)
-    assert str(reply_at(cluster, 3)) == "TRYAGAIN the majority needs node 3; drained and not back yet: node 2"
+    assert str(reply_at(cluster, 3)) == "TRYAGAIN node 3 is required for quorum; already drained: node 2"
     cluster.restart(2)
     cluster.run_seconds(1)
     assert drained(cluster, 3)
@@ -53,7 +53,7 @@ def test_a_drain_waits_while_another_voter_is_down() -> None:
     cluster = three_nodes()
     stop(cluster, 2)
     assert not drained(cluster, 3)
-    assert str(reply_at(cluster, 3)).endswith("; down, behind or unhealthy: node 2")
+    assert str(reply_at(cluster, 3)).endswith("; down, lagging or unhealthy: node 2")
     cluster.restart(2)
     assert drained(cluster, 3)
 
@@ -185,15 +185,17 @@ def test_a_permit_reaches_a_later_leader_in_a_snapshot() -> None:
 
 def test_a_learner_and_a_removed_node_need_no_permit() -> None:
     cluster = with_learners()
-    assert reply_at(cluster, 4) == b"it has no vote"
+    assert reply_at(cluster, 4) == b"not a voter"
     cluster[1].ask("RAFT REMOVE 2")
     cluster.run(200)
-    assert reply_at(cluster, 2) == b"it has no vote"
+    assert reply_at(cluster, 2) == b"not a voter"
 
 
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_group_that_can_never_spare_a_voter_does_not_wait(count: int) -> None:
-    assert reply_at(Cluster(count), 1) == b"a group of fewer than three voters can never spare one"
+    assert (
+        reply_at(Cluster(count), 1) == b"a group with fewer than three voters loses quorum whenever one stops"
+    )
 
 
 @pytest.mark.slow
@@ -205,7 +207,7 @@ def test_a_node_without_a_leader_waits_for_a_limited_time() -> None:
     cluster.run_seconds(LEADERLESS_SECONDS - 1)
     assert str(reply_at(cluster, 3)) == "TRYAGAIN no leader is known"
     cluster.run_seconds(2)
-    assert reply_at(cluster, 3) == b"it has had no leader for 30 s"
+    assert reply_at(cluster, 3) == b"no leader for 30 s"
 
 
 @pytest.mark.parametrize("fields", [[b"another cluster!", 2, 0, 1], [bytes(16), 2, 0, 1 << 32], []])

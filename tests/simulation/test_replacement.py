@@ -208,7 +208,7 @@ async def test_old_files_make_room_for_the_snapshot(
     await corrupt_log(cluster, victim)
     await cluster.restart(victim)
     await rejoined(cluster, victim, victim)
-    assert "former id to make room" in caplog.text
+    assert "former id to free space" in caplog.text
 
 
 @pytest.mark.slow
@@ -380,7 +380,7 @@ async def test_a_divergence_is_remembered_when_no_leader_can_detect_it(simulatio
 
 async def test_a_diverged_replica_does_not_rejoin(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await started(simulation)
-    cluster[victim]._engine.disks.data_dir.mark_diverged("it may have the only copy")
+    cluster[victim]._engine.disks.data_dir.mark_diverged("this node may have the only copy")
     await cluster.crash(victim)
     (path_of(cluster, victim) / "FORMAT").write_bytes(b"")
     assert "the only copy" in await refusal_at_start(cluster, victim), "the mark is ignored"
@@ -422,7 +422,7 @@ async def test_a_fourth_rejoin_in_a_day_is_refused(simulation: Simulation) -> No
         await cluster.restart(victim)
         node_id = await rejoined(cluster, victim, node_id)
     await corrupt_log(cluster, victim)
-    assert "its disk is suspect" in await refusal_at_start(cluster, victim), "repairs never end"
+    assert "its disk may be failing" in await refusal_at_start(cluster, victim), "repairs never end"
     path = path_of(cluster, victim)
     salvage = directory.read_salvage(path)
     next_day_ms = salvage.rejoins_ms[0] + 24 * 3600 * 1000

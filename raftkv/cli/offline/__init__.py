@@ -1,1 +1,1 @@
-"""The commands for the directory of a stopped node: `raftkv check`, `raftkv log` and `raftkv recover`."""
+"""Commands that work on a stopped node's data directory: `raftkv check`, `log` and `recover`."""

@@ -1,6 +1,6 @@
-"""`raftkv check` and `raftkv log`: show the content of a stopped node's data directory, as text or JSON.
+"""`raftkv check` and `raftkv log`: show the contents of a stopped node's data directory, as text or JSON.
 
-`engine.offline.check` does the checks. Nothing here writes into the directory.
+The checks are in `engine.offline.check`. Neither command modifies the directory.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from raftkv.server.check.rows import check_rows, shard_notes
 
 
 def locked_as_owner(path: Path) -> contextlib.AbstractContextManager[DirectoryHandle]:
-    """Lock the directory of a node or of a library replica for reading, with its owner's privileges."""
+    """Switch to the user who owns a node's or replica's data directory, and lock it for reading."""
     path = data_directory_in(path)
     become_owner_of_data(path)
     return locked_for_reading(path)
@@ -92,14 +92,14 @@ def report_lines(report: Report) -> Iterator[str]:
     for note in report.notes:
         yield f"note: {note}"
     for finding in report.findings:
-        yield f"DAMAGED {finding.part}: {finding.text}"
+        yield f"CORRUPT {finding.part}: {finding.text}"
     if any(finding.part in ("log", "IDENTITY", "STATE") for finding in report.findings):
-        yield "remedy: a node with auto_rejoin replaces itself at its start. If it is alone, restore a backup"
-    yield ("no damage found" if report.is_intact else f"problems found: {len(report.findings)}")
+        yield "hint: start the node with auto_rejoin to rejoin its cluster; without peers, restore a backup"
+    yield ("no corruption found" if report.is_intact else f"problems found: {len(report.findings)}")
 
 
 def facts_of(report: Report) -> Iterator[str]:
-    """Yield lines that describe the content of a directory."""
+    """Yield summary lines for the node's identity, log, state and key count."""
     identity = report.identity
     log = report.log
     applied = report.applied
@@ -110,7 +110,7 @@ def facts_of(report: Report) -> Iterator[str]:
         hard_state = log.hard_state
         last = log.last_id
         yield (
-            f"log: entries {log.first_index} to {log.last_index}, the last one of term {last.term}"
+            f"log: entries {log.first_index} to {log.last_index}, last entry in term {last.term}"
             f" ({time_text(log.last_time_ms)}); current term {hard_state.current_term},"
             f" voted for {hard_state.voted_for or 'nobody'}"
         )
@@ -135,7 +135,7 @@ def run_log(
     has_rows: bool = False,
     is_json: bool = False,
 ) -> int:
-    """Print the entries from `first` to `last`, and return the exit code.
+    """Print the log entries from index `first` to `last`. Return the exit code: 1 if the log is corrupt.
 
     Raises DataDirRefused, StorageFailure, OSError.
     """
@@ -146,14 +146,14 @@ def run_log(
     is_intact = True
     with locked_as_owner(path) as handle:
         path = handle.path
-        # The path may also be a copy of the log/ directory alone.
+        # The path may also be a copy of just the log/ directory.
         log_path = path if (path / "CURRENT").exists() else path / "log"
         storage = storage_of(path)
         with closed_log(log_path, storage) as log:
             try:
                 write(*_head_of(path, log))
             except LogCorrupted as fault:
-                write({"corrupt": fault.detail}, [f"DAMAGED: {fault.detail}"])
+                write({"corrupt": fault.detail}, [f"CORRUPT: {fault.detail}"])
             for entry in log.entries(first, None if last is None else last + 1):
                 is_intact = is_intact and not isinstance(entry, LogCorrupted)
                 write(*describe(entry, has_rows=has_rows))
@@ -161,14 +161,14 @@ def run_log(
             if storage == "rocksdb":
                 check_integrity(log_path, log_options())
         except LogCorrupted as fault:
-            # RocksDB took the damage for the end of the log, which hides the entries after it.
-            write({"corrupt": fault.detail}, [f"DAMAGED: {fault.detail}"])
+            # RocksDB mistook the corruption for the end of the log, which hides all later entries.
+            write({"corrupt": fault.detail}, [f"CORRUPT: {fault.detail}"])
             is_intact = False
     return 0 if is_intact else 1
 
 
 def _head_of(path: Path, log: ClosedLog) -> tuple[dict[str, object], list[str]]:
-    """Describe the log as a whole, as a JSON object and as lines. Raises LogCorrupted."""
+    """Return the log's term, vote and positions, as a JSON object and as text lines. Raises LogCorrupted."""
     hard_state, boundary = log.head()
     applied = identity = None
     if (path / "FORMAT").exists():
@@ -186,7 +186,7 @@ def _head_of(path: Path, log: ClosedLog) -> tuple[dict[str, object], list[str]]:
     return facts, [
         *lines,
         f"current term {hard_state.current_term}, voted for {hard_state.voted_for or 'nobody'}",
-        f"dropped up to entry {boundary.index} of term {boundary.term}",
+        f"compacted up to entry {boundary.index} of term {boundary.term}",
         f"applied up to entry {'unknown' if applied is None else applied}",
     ]
 
@@ -200,10 +200,10 @@ def _applied_in(path: Path) -> int | None:
 
 
 def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, object], list[str]]:
-    """Describe an entry, as a JSON object and as lines."""
+    """Describe a log entry as a JSON object and as text lines. `has_rows` includes its row changes."""
     if isinstance(entry, LogCorrupted):
         return {"index": entry.index, "corrupt": entry.detail}, [
-            f"DAMAGED entry {entry.index}: {entry.detail}"
+            f"CORRUPT entry {entry.index}: {entry.detail}"
         ]
     shown: dict[str, object] = {"index": entry.index, "term": entry.term, "kind": entry.kind.name.lower()}
     text = entry.kind.name.lower()
@@ -235,7 +235,7 @@ def describe(entry: Entry | LogCorrupted, *, has_rows: bool) -> tuple[dict[str, 
             text = f"cluster version {shown['cluster_version']}"
     except (CorruptEntry, ProtocolError) as fault:
         shown["corrupt"] = str(fault)
-        text = f"DAMAGED: {fault}"
+        text = f"CORRUPT: {fault}"
     return shown, [f"{entry.index} term {entry.term} {text}", *details]
 
 
@@ -248,7 +248,7 @@ def membership_text(membership: Membership) -> str:
     for staged in membership.staged:
         what = f"replace {staged.replaces}" if staged.replaces else "become a voter"
         parts.append(f"{staged.node_id} will {what}")
-    return f"{'; '.join(parts)}; newest id {membership.newest_id}"
+    return f"{'; '.join(parts)}; highest id {membership.newest_id}"
 
 
 def _members(membership: Membership, node_ids: tuple[int, ...]) -> str:
@@ -256,4 +256,4 @@ def _members(membership: Membership, node_ids: tuple[int, ...]) -> str:
     for node_id in node_ids:
         member = decode_address(node_id, membership.address_of(node_id))
         texts.append(str(node_id) if member is None else f"{node_id} ({member.peer_address})")
-    return " ".join(texts) or "nobody"
+    return " ".join(texts) or "none"

@@ -1,6 +1,6 @@
 """`raftkv recover`: turns one surviving node into a new cluster, after a warning and a confirmation.
 
-`engine.offline.force_new_cluster` does the work.
+The recovery itself is in `engine.offline.force_new_cluster`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _CONFIRMATION = "yes, lose them"
 
 
 def run_recover(path: Path, *, is_confirmed: bool) -> int:
-    """Force a new cluster, and return the exit code. Does not ask if `is_confirmed`.
+    """Force a new cluster from the data at `path`, and return the exit code. Prompt unless `is_confirmed`.
 
     Raises DataDirRefused, StorageFailure, OSError.
     """
@@ -34,22 +34,22 @@ def run_recover(path: Path, *, is_confirmed: bool) -> int:
         sys.stdout.write("".join(f"{line}\n" for line in warning_of(recovery)))
         sys.stdout.flush()
         if not is_confirmed and not ask_for_confirmation(_CONFIRMATION):
-            sys.stderr.write("raftkv: cancelled, nothing was changed\n")
+            sys.stderr.write("raftkv: canceled, nothing was changed\n")
             return 1
         handle.check_path()
         handle.unlock()  # the recovery takes an exclusive lock, through the same descriptor
         cluster_id = force_new_cluster(recovery)
     sys.stdout.write(
         f"\nNode {recovery.node_id} is the only voter of cluster {cluster_id.hex()}.\n"
-        "Start it as before. Start all other nodes with empty data directories: they join it.\n"
+        "Start it as usual, then start the other nodes with empty data directories so that they join it.\n"
     )
     if is_shard:
-        sys.stdout.write("The shard serves nothing until you run `raftkv shard repair`.\n")
+        sys.stdout.write("The shard is unavailable until you run `raftkv shard repair`.\n")
     return 0
 
 
 def warning_of(recovery: Recovery) -> Iterator[str]:
-    """Yield lines about the state of the node, what will be done, and what may be lost."""
+    """Yield the lines of the warning: the node's state, the planned recovery and the possible data loss."""
     last = recovery.last
     node_id = recovery.node_id
     yield from facts_of(recovery.report)
@@ -58,17 +58,17 @@ def warning_of(recovery: Recovery) -> Iterator[str]:
     yield f"Node {node_id} becomes the only voter of a NEW CLUSTER, which continues after entry {last.index}."
     if recovery.lost_ids:
         lost = ", ".join(map(str, recovery.lost_ids))
-        yield f"These nodes are abandoned, with all data that only they have: {lost}."
+        yield f"These nodes will be removed, and any data that only they hold will be lost: {lost}."
     yield f"* Acknowledged writes after entry {last.index} of term {last.term} ARE LOST."
     if last.index > recovery.applied_index:
         yield (
             f"* Entries {recovery.applied_index + 1} to {last.index} may not have been committed."
-            " They are kept and take effect."
+            " They will be kept and applied."
         )
     if node_id not in recovery.old.voter_ids:
-        yield f"* Node {node_id} is not a voter: ANY NUMBER of acknowledged writes may be missing on it."
+        yield f"* Node {node_id} is not a voter, so it may be missing ANY NUMBER of acknowledged writes."
     if len(recovery.old.voter_ids) > 1:
-        yield "* Do this on ONE node only: the survivor whose last entry has the highest term and, among"
-        yield "  equal terms, the highest index."
+        yield "* Run this on ONE node only: the survivor whose last entry has the highest term or, if the"
+        yield "  terms are equal, the highest index."
         yield "* If a majority of the nodes can still be started, start them instead."
-        yield "* Never start an abandoned node with its old data again: it would still serve the old cluster."
+        yield "* Never restart a removed node with its old data: it would still serve the old cluster."

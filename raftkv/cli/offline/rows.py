@@ -1,4 +1,4 @@
-"""Describes what a log entry changes, for `raftkv log --rows`. `keyspace.layout` has the layout.
+"""Formats the row changes in a log entry for `raftkv log --rows`. See `keyspace.layout` for the row format.
 
 `db` is the physical database, which differs from the client's database only after SWAPDB.
 """
@@ -14,7 +14,7 @@ from raftkv.engine.group.batch import Changes, Payload
 from raftkv.server.core.keyspace import layout
 from raftkv.server.core.keyspace.pages import LARGE, body_of, unpack
 
-#: Number of characters that a line shows of a value.
+#: Values are truncated to this many characters in text output.
 _VALUE_CHARS_MAX: Final = 120
 
 _TABLE_NAMES: Final = {
@@ -26,7 +26,7 @@ _TABLE_NAMES: Final = {
     layout.DB_MAP: "databases",
     layout.SCRIPTS: "scripts",
     layout.FUNCTIONS: "functions",
-    layout.FIELDS: "expiries of fields",
+    layout.FIELDS: "field expiries",
     layout.SLOTS: "slots",
     layout.USERS: "users and settings",
     layout.LAZY_FREE: "lazy free queue",
@@ -38,7 +38,7 @@ Description = dict[str, Any]
 
 
 def change_lines(payload: Payload) -> Iterator[str]:
-    """Yield a line for each change, event and answer in an entry."""
+    """Yield one text line for each row change, keyspace event and forwarded reply in a log entry."""
     for description in changes_as_json(payload.changes):
         words = [f"{description.pop('change'):6} {description.pop('table')}:"]
         for name, value in description.items():
@@ -49,11 +49,11 @@ def change_lines(payload: Payload) -> Iterator[str]:
         yield f"event  {_plain(event)}: db {db}, key {_plain(key)!r}"
     for answer in payload.answers:
         if answer.origin is not None:
-            yield f"answer {len(answer.replies)} commands of node {answer.origin.node_id}"
+            yield f"reply  {len(answer.replies)} commands from node {answer.origin.node_id}"
 
 
 def changes_as_json(changes: Changes) -> list[Description]:
-    """Describe each change. Bytes that are not valid UTF-8 become \\x.. escapes."""
+    """Return one JSON object per row change. Bytes that are not valid UTF-8 become \\x.. escapes."""
     described: list[Description] = []
     for first, end in changes.ranges:
         described.append({"change": "clear", **_describe_range(first, end)})
@@ -112,7 +112,7 @@ def _describe_row(row_key: bytes, row: bytes) -> Description:
         return {"value": _plain(unpack(row))}
     if row_key.startswith(layout.SETTINGS_FIRST):
         return {"value": _plain(row)}
-    if table in (layout.USERS, layout.LAZY_FREE, layout.LAST_ID):  # a user's row has the digests of passwords
+    if table in (layout.USERS, layout.LAZY_FREE, layout.LAST_ID):  # user rows contain password hashes
         return {"bytes": len(row)}
     return {"value": _plain(row)}
 
@@ -123,7 +123,7 @@ def _describe_head(row: bytes) -> Description:
 
 
 def _plain(value: Any) -> Any:
-    """Return a value with all its bytes decoded to strings."""
+    """Recursively decode all bytes in `value` to strings, so that it can be serialized as JSON."""
     if isinstance(value, bytes):
         return value.decode("utf-8", "backslashreplace")
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Sends `Busy` from the watchdog process, while long work keeps the node from answering."""
+"""Sends `Busy` messages to peers from the watchdog process while the node's event loop is blocked by work."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class WatchdogSetup:
-    """What the watchdog needs from the node."""
+    """The settings, secrets and peer list that the node passes to its watchdog process."""
 
     config: EngineConfig = field(repr=False)
     secrets: tuple[bytes, ...] = field(repr=False)
-    #: Rises when the node has read its certificates. They can't be sent, so the watchdog reads them too.
+    #: Incremented on each certificate reload. Certificates can't be pickled, so the watchdog loads its own.
     loads_count: int
     targets: frozenset[BusyTarget]
 
 
 class BusySender:
-    """The watchdog's connections to the peers. Port, handshake, secret and TLS are the node's."""
+    """The watchdog's peer connections. They use the same port, handshake, secret and TLS as the node's."""
 
     def __init__(self) -> None:
-        quiet = logging.Logger("busy", logging.CRITICAL)  # the node reports broken links already
+        quiet = logging.Logger("busy", logging.CRITICAL)  # the node already logs link failures
         limited_log = RateLimitedLog(quiet, interval_ms=60_000, clock_ns=Clock.now_ns)
         self._context = Context(TcpNetwork(), TransportLimits(), limited_log, Random())
         self._links: dict[BusyTarget, Link] = {}
@@ -64,7 +64,7 @@ class BusySender:
             )
 
     def send(self, term: int, leader_id: int) -> None:
-        """Send `Busy`: as the leader to all peers, as a follower to the leader."""
+        """Send `Busy` to all peers if this node is the leader, or only to the leader otherwise."""
         for target, link in self._links.items():
             node_id = target.hello.sender.node_id
             to = target.hello.to
@@ -74,7 +74,7 @@ class BusySender:
 
 
 def _read_certificates(config: EngineConfig) -> Certificates | None:
-    """Return the node's certificates, or None after a warning. Blocks while the disk or the log does."""
+    """Load the node's TLS certificates. On failure, log a warning and return None. May block on I/O."""
     try:
         return load_certificates(config)
     except ConfigError as refusal:

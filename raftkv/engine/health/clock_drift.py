@@ -4,9 +4,9 @@ The references are CLOCK_MONOTONIC_RAW, which is never slewed, and the kernel's 
 Libraries that fake clocks don't change the latter: libfaketime 0.9.10 fakes BOOTTIME, MONOTONIC and RAW
 alike, all or none of them. When the machine sleeps, the references stop, so the sleep looks like a jump.
 
-It can't detect that a clock and its references are wrong by the same factor, as in a virtual machine whose
-host is wrong. `clock_drift_percent` is the drift between two nodes that leases tolerate. So this node's clock
-may drift by half of it before its own leases are no longer trusted.
+A clock and its references can be off by the same factor, as in a virtual machine on a faulty host, and this
+goes undetected. `clock_drift_percent` is the drift that leases tolerate between two nodes, so each node stops
+trusting its leases once its own clock drifts by half that much.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ _COARSE_NS: Final = 15_000_000
 _JUMP_NS: Final = 20_000_000
 #: Period over which the clocks' rates are compared.
 _WINDOW_NS: Final = 2_000_000_000
-#: A check that took longer was interrupted. It is repeated at once, because the last one may be a rest ago.
+#: A slower check was interrupted. It is retried immediately, because an idle node checks only rarely.
 _CHECK_NS_MAX: Final = 2_000_000
 _ATTEMPTS_MAX: Final = 3
-#: A larger step back stops the node, because timers and deadlines would stand still for as long.
+#: A larger backward jump stops the node, because it would freeze all timers and deadlines for that long.
 _BACK_NS_MAX: Final = 1_000_000_000
-#: Number of checks without a fault after which a clock is trusted again: ten seconds of regular ticks.
+#: Consecutive successful checks before the clock is trusted again: ten seconds of regular ticks.
 _GOOD_CHECKS_COUNT: Final = 1000
 
 Reference = Callable[[], int]
 
 
 class Fault(Enum):
-    """The result of a failed check."""
+    """The kind of clock fault that was detected. The value is used in the log message."""
 
     JUMP = "jumped"
-    RATE = "runs at another rate than the other clocks"
+    RATE = "is drifting from the reference clocks"
 
 
 class ClockDriftDetector:
-    """Checks the clock of one process."""
+    """Detects jumps and drift of the local monotonic clock by comparing it with reference clocks."""
 
     def __init__(
         self, clock: Clock, *, drift_percent: int, references: Sequence[Reference] = REFERENCES
@@ -67,16 +67,19 @@ class ClockDriftDetector:
 
     @property
     def is_trusted(self) -> bool:
-        """True if no fault was found for a while."""
+        """True if the clock is safe to use for leases, because no recent check found a fault."""
         return self._good_count >= _GOOD_CHECKS_COUNT
 
     @property
     def check_due_ns(self) -> int:
-        """The latest time for the next check, at which it tolerates the drift of one regular tick."""
+        """The deadline for the next `check`. A later check must allow for more drift, and may miss a jump."""
         return self._now_ns + self._gap_ns_max + TICK_NS
 
     def check(self) -> Fault | None:
-        """Compare the clocks. Called at every tick. Raises ClockBroken."""
+        """Compare the clock with its references, and return the fault, if any. Called on every tick.
+
+        Raises ClockBroken if the clock jumped back by more than a second.
+        """
         for _ in range(_ATTEMPTS_MAX):
             before_ns = self._clock.now_ns()
             if before_ns < self._now_ns - _BACK_NS_MAX:

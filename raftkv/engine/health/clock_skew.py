@@ -1,8 +1,8 @@
-"""Finds clocks whose time of day differs from the majority's, and a log time that is ahead of it.
+"""Detects wall-clock skew between members, and a cluster time that is ahead of the majority's clocks.
 
-Only the leader has the readings for that; see `LogClock`. A reply that was delayed looks like a clock that
-is behind. So only replies to recent contact rounds count, whose delay must be below the warning threshold.
-Clocks are not all corrected at once, so a difference counts only as far as the last five samples all have it.
+Only the leader has the necessary readings; see `LogClock`. A delayed reply looks like a slow clock, so only
+replies to recent contact rounds are used, whose delay must be below the warning threshold. Clocks are not all
+corrected simultaneously, so the reported skew is the smallest of the last five samples.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ _SAMPLES_COUNT: Final = 5
 
 
 class ClockSkewDetector:
-    """Compares the members' clocks while this node leads, and logs when one begins or ceases to be wrong."""
+    """Compares the members' clocks on the leader, and logs when skew appears or disappears."""
 
     def __init__(self, group: Group, reset_advice: str) -> None:
         self._reset_advice = reset_advice
         self._group = group
         self._sampled_ns = group.clock.now_ns()
-        #: The times of the last attempts to take a sample, each with the contact round of that time.
+        #: (time, contact round) of each recent sampling attempt.
         self._rounds: deque[tuple[int, tuple[int, int]]] = deque()
-        #: The recent values of the next two fields.
+        #: Recent samples of (`errors_ms`, `lead_ms`).
         self._samples: deque[tuple[dict[int, int], int]] = deque(maxlen=_SAMPLES_COUNT)
-        #: By node that answers: how far its clock is ahead of the majority's time. Empty at a follower.
+        #: Responsive node id -> how far its clock is ahead of the majority's. Empty on followers.
         self.errors_ms: dict[int, int] = {}
-        #: How far the log time is ahead of the majority's time. 0 at a follower.
+        #: How far cluster time is ahead of the majority's clocks. 0 on followers.
         self.lead_ms = 0
 
     def on_tick(self) -> None:
-        """Take a sample at most every 200 ms, and update `errors_ms` and `lead_ms` from the last five."""
+        """Sample the clock skew at most every 200 ms, and update `errors_ms` and `lead_ms`."""
         group = self._group
         elapsed_ns = group.clock.now_ns() - self._sampled_ns
         if elapsed_ns < _SAMPLE_NS:
@@ -69,7 +69,7 @@ class ClockSkewDetector:
             was_wrong = abs(self.errors_ms.get(node_id, 0)) > SKEW_MS_MAX
             if abs(error_ms) > SKEW_MS_MAX and not was_wrong:
                 log.warning(
-                    "the clock of node %d is %.1f s %s those of the majority: correct it",
+                    "clock skew: node %d is %.1f s %s the majority; check its time synchronization",
                     node_id,
                     abs(error_ms) / 1000,
                     "ahead of" if error_ms > 0 else "behind",
@@ -77,17 +77,17 @@ class ClockSkewDetector:
                 )
             elif abs(error_ms) <= SKEW_MS_MAX and was_wrong:
                 fields = {"event": "clock_ok", "member": node_id}
-                log.info("the clock of node %d agrees with the majority again", node_id, extra=fields)
+                log.info("the clock on node %d is back in sync", node_id, extra=fields)
         self.errors_ms = errors_ms
 
     def _note_lead(self, lead_ms: int) -> None:
         if self.lead_ms <= SKEW_MS_MAX < lead_ms:
             log.warning(
-                "the cluster's time is %.1f s ahead of the clocks: if these are right, %s",
+                "cluster time is %.1f s ahead of the system clocks; if the clocks are correct, %s",
                 lead_ms / 1000,
                 self._reset_advice,
                 extra={"event": "time_ahead", "seconds": lead_ms / 1000},
             )
         elif lead_ms <= SKEW_MS_MAX < self.lead_ms:
-            log.info("the cluster's time agrees with the clocks again", extra={"event": "clock_ok"})
+            log.info("cluster time is back in sync with the system clocks", extra={"event": "clock_ok"})
         self.lead_ms = lead_ms

@@ -1,24 +1,24 @@
-"""Compares the data of all replicas in the background, range by range, and has corrupt ones resync.
+"""Compares the data of all replicas in the background, range by range, and resyncs corrupt replicas.
 
     leader                                       every node
       proposes a DIGEST entry, with the     ->   stores it in a row, takes a view of its rows at that entry,
         first key of a range                     and slowly digests a given amount of them
-      asks for the digests                  ->   answers with its digest, and the key at which it stopped
+      requests the digests                  ->   replies with its digest and the key at which it stopped
       proposes the next DIGEST entry, with the results so far
 
-Equal entries produce equal rows. So if digests differ, a node applied an entry differently, or a disk or
-memory changed its data. Progress and results are replicated, so any leader can collect the digests and go on.
+The same entries produce the same rows, so a mismatch means that a node applied an entry differently, or has
+disk or memory corruption. Progress and results are replicated, so a new leader can resume the comparison.
 
-An outvoted node becomes a *suspect*. It is quarantined at once: it gives up leadership and serves no data,
-but still votes, applies entries and computes digests. That is easy to undo, and a resync is not:
+An outvoted node becomes a *suspect* and is quarantined immediately: it gives up leadership and serves no
+data, but still votes, applies entries and computes digests. Quarantine is easy to undo, but a resync is not:
 
-1. Node A is wrong in one range, and the leader B in another one.
+1. Node A is corrupt in one range, and the leader B in another.
 2. B and C outvote A, which gets a snapshot of B.
 3. A and B outvote C, which had the only good copy.
 
-Two rules prevent this. Against step 2, the pass starts over, and the suspect resyncs only if it differs again
-while one majority agrees in every range. Against step 3, which can follow any snapshot, a node that has
-installed one counts toward no majority until a pass has verified it.
+To prevent step 2, the pass starts over, and the suspect resyncs only if it differs again while one majority
+agrees on every range. To prevent step 3, which can follow any snapshot, a node that installed a snapshot (a
+*copy*) does not count toward a majority until a pass has verified it.
 """
 
 from __future__ import annotations
@@ -42,25 +42,25 @@ from raftkv.raft.types import DIGEST, ProtocolError
 
 log = logging.getLogger(__name__)
 
-#: Share of a core that the digest uses. The first range takes about 15 seconds.
+#: Fraction of a CPU core spent on digests. The first range takes about 15 seconds.
 _CORE_SHARE: Final = 0.01
-#: The pass that confirms a suspect has this many times the share, and asks as much more often.
+#: The pass that confirms a suspect multiplies its CPU share and polling rate by this factor.
 _URGENT_SPEEDUP: Final = 10
-#: The longest pause after a step. Otherwise a process that was frozen in one would keep its view for hours.
+#: Maximum pause after a step. Otherwise a process that was frozen mid-step would pin its view for hours.
 _STEP_PAUSE_NS_MAX: Final = 10_000_000_000
 #: Time between two passes. Also the wait for a connected node that this pass can no longer verify.
 _PAUSE_NS: Final = 60_000_000_000
-#: While nothing is written, the time between two passes is this much for each range, so that idle nodes rest.
+#: Time between two passes, per range, while there are no writes. This lets idle nodes stay idle.
 _IDLE_PAUSE_NS: Final = 600_000_000_000
-#: A node that misses one range is not verified in that pass. So it gets time to reboot, and some retries.
+#: A node that misses one range is not verified in that pass, so it gets time to reboot and a few retries.
 _GRACE_NS: Final = 180_000_000_000
 _RETRIES_MAX: Final = 5
-#: Time after which the leader asks again.
+#: Interval at which the leader polls for digests.
 _ASK_NS: Final = 2_000_000_000
 
 
 class Digest(Struct, frozen=True, array_like=True):
-    """A node's result for the range of the DIGEST entry at `index`."""
+    """A node's hash of the key range that the DIGEST log entry at `index` selects."""
 
     index: int
     #: Empty if the node has no view at that entry, for example after a restart.
@@ -72,11 +72,14 @@ class Digest(Struct, frozen=True, array_like=True):
 
 
 def _without_majority(state: Comparison, results: Mapping[int, object]) -> Comparison:
-    """Return `state` with the marks for a range in which nobody is outvoted. `results` is by node."""
+    """Return `state` with suspects and disputed nodes updated for a range without a conclusive majority.
+
+    `results` maps each node id to its digest of the range.
+    """
     others = results.keys() - state.suspects
     if len({results[each] for each in others}) <= 1:
         return state
-    # A copy that shares a suspect's difference has presumably got its snapshot from that suspect.
+    # A copy with the same digest as a suspect probably received its snapshot from that suspect.
     suspect_results = {results[each] for each in state.suspects.intersection(results)}
     suspect_results -= {results[each] for each in others - state.copies}
     if tainted := {each for each in others if results[each] in suspect_results}:
@@ -85,7 +88,7 @@ def _without_majority(state: Comparison, results: Mapping[int, object]) -> Compa
 
 
 class CorruptionCheck:
-    """Computes this node's digests and, while it leads, compares them with those of the other nodes."""
+    """Computes digests of this node's data and, on the leader, compares them across all replicas."""
 
     def __init__(
         self,
@@ -105,37 +108,40 @@ class CorruptionCheck:
         self._links = links
         links.register_handler(handshake.DIGEST, self.on_request)
         self._now_ns = group.clock.now_ns
-        #: The last DIGEST entry that was taken from the state machine, when that was, and its content.
+        #: The current DIGEST entry, the time it was taken from the state machine, and its contents.
         self._taken: PendingDigest | None = None
         self._taken_ns = 0
         self.comparison = Comparison()
         #: The unfinished digest for that entry, and when its next step is due.
         self._steps: DigestSteps | None = None
         self._resume_ns = 0
-        #: By node: the results for that entry, as far as this node knows them.
+        #: Node id -> digest for that entry, as received so far.
         self._answers: dict[int, Digest] = {}
-        #: The term in which this node has proposed the next entry, or 0.
+        #: The term in which this node proposed the next entry, or 0.
         self._proposed_term = 0
         self._ask_ns = 0
         #: The number of applied commands when the last pass began.
         self._commands_count = 0
-        # Not only at the next tick, because waiting reads run as soon as a restarted node has caught up.
+        # The next tick would be too late, because queued reads run as soon as a restarted node catches up.
         group.applier.add_digest_listener(self._update_quarantine)
         self._update_quarantine()
 
     def on_request(self, _request: bytes) -> bytes:
-        """Answer the leader with this node's `Digest`. Its index is 0 while it is being computed."""
+        """Return this node's encoded `Digest` for the leader. Its index is 0 while it is being computed."""
         return msgpack.encode(self._answers.get(self._node_id, Digest(0)))
 
     @property
     def tick_due_ns(self) -> int:
-        """When the next step of the digest is due. No node rests during an urgent pass."""
+        """When the next digest step is due. An urgent pass keeps the node from going idle."""
         if self.comparison.is_urgent:
             return NOW_NS
         return NEVER_NS if self._steps is None else self._resume_ns
 
     def on_tick(self) -> None:
-        """Continue the current digest and, as the leader, the comparison. Raises StateCorrupted."""
+        """Advance the local digest and, on the leader, the comparison across replicas.
+
+        Raises StateCorrupted if this node's data is confirmed to be corrupt.
+        """
         group = self._group
         if (pending := group.machine.digest_to_compare) is None:
             return
@@ -152,7 +158,7 @@ class CorruptionCheck:
                 self._lead(now_ns - self._taken_ns)
 
     def _take(self, pending: PendingDigest, now_ns: int) -> None:
-        """Switch to a new DIGEST entry, and drop the view of the previous one."""
+        """Start working on a new DIGEST entry, and release the read view of the previous entry."""
         state = self.comparison = self._applied_comparison()
         self._taken = pending
         self._taken_ns = now_ns
@@ -162,7 +168,7 @@ class CorruptionCheck:
         if state.first == b"":
             self._commands_count = self._group.applier.commands_count
         if self._node_id in state.corrupt and self._is_suspect(state):
-            reason = f"its rows before entry {state.index} differ from those of the majority"
+            reason = f"its data before entry {state.index} differs from the majority"
             raise self._disks.kv_store.recorder.mark(reason)
 
     def _applied_comparison(self) -> Comparison:
@@ -172,17 +178,17 @@ class CorruptionCheck:
         return Comparison(self._cluster_id)
 
     def _is_suspect(self, state: Comparison) -> bool:
-        """True if this node was outvoted. A later snapshot contains that result too, but voids it."""
+        """True if this node's digest was outvoted, and it has not installed a snapshot since."""
         node_id = self._node_id
         return node_id in state.suspects and state.snapshot_indexes[node_id] == self._snapshot_index
 
     def _update_quarantine(self) -> None:
-        """Quarantine this node if it is a suspect, unless that could leave no node to serve."""
+        """Quarantine this node if its data is suspect, unless that could make the cluster unavailable."""
         state = self._applied_comparison()
         core = self._group.core
         is_suspect = self._is_suspect(state)
         others = core.membership.voter_ids - state.suspects
-        # If the others are a majority, every quorum includes one of them, which can take over.
+        # If the other voters are a majority, every quorum includes one that can take over.
         can_others_serve = core.leader_id in others or core.is_majority(others)
         self._group.set_suspect(is_suspect=is_suspect, is_quarantined=is_suspect and can_others_serve)
 
@@ -198,7 +204,7 @@ class CorruptionCheck:
     def _compute_step(self, steps: DigestSteps, now_ns: int) -> None:
         try:
             next(steps)
-            # The view keeps compacted files on disk. They must not cause writes to be refused.
+            # The view pins compacted files on disk, which must not cause writes to be rejected.
             if self._disks.space.free_bytes < 2 * self._disks.space.free_bytes_min:
                 steps.close()
         except StopIteration as stop:
@@ -211,7 +217,10 @@ class CorruptionCheck:
     # -- the leader -------------------------------------------------------------------------
 
     def _lead(self, age_ns: int) -> None:
-        """Start a pass, ask for digests, or compare them. `age_ns` is the time since the last entry."""
+        """On the leader, start a pass, request missing digests, or compare the collected digests.
+
+        `age_ns` is the time since the last DIGEST entry.
+        """
         state = self.comparison
         core = self._group.core
         if state.first is None:
@@ -228,7 +237,7 @@ class CorruptionCheck:
         found = {each: answer for each, answer in self._answers.items() if answer.digest and each in members}
         failed = self._answers.keys() - found.keys()
         missing = members.difference(self._answers)
-        # A clone of this cluster must not judge the original members, which refuse its connections.
+        # A clone of this cluster must not assess the original members, which refuse its connections.
         expected = {each for each in missing if each == self._node_id or self._links.is_connected(each)}
         deserves_retry = failed & state.matching and state.retries_count < _RETRIES_MAX
         is_stuck = age_ns >= _GRACE_NS and not core.is_majority([*found, *expected])
@@ -247,22 +256,22 @@ class CorruptionCheck:
 
     def _on_answer(self, node_id: int, answer: bytes | str) -> None:
         if isinstance(answer, str):
-            return  # no answer: the leader asks again
+            return  # the request failed and will be retried
         try:
             received = handshake.decode_struct(Digest, answer)
         except ProtocolError as error:
-            log.warning("ignored an invalid digest of node %d: %s", node_id, error)
+            log.warning("ignoring invalid digest from node %d: %s", node_id, error)
             return
         if received.index == self.comparison.index:
             self._answers[node_id] = received
-            self._ask_ns = 0  # compare at once, because this node may not lead for long
+            self._ask_ns = 0  # compare immediately, because this node may soon lose leadership
 
     def _new_pass(self, state: Comparison) -> Comparison:
         members = self._group.core.membership.member_ids
         return replace(state, first=b"", ranges_count=0, matching=members, mismatched=frozenset())
 
     def _note_snapshots(self, state: Comparison, found: dict[int, Digest]) -> Comparison:
-        """Return `state` without the results, good or bad, of nodes that have left or have a new snapshot."""
+        """Return `state` without earlier results for nodes that were removed or installed a new snapshot."""
         members = self._group.core.membership.member_ids
         before = {each: state.snapshot_indexes.get(each, 0) for each in members}
         indexes = before | {each: answer.snapshot_index for each, answer in found.items()}
@@ -278,12 +287,12 @@ class CorruptionCheck:
         )
 
     def _is_conclusive(self, state: Comparison, agreeing: frozenset[int]) -> bool:
-        """True if these nodes are a majority without the copies, or no voter is left to contradict them."""
+        """True if `agreeing` includes all voters, or is a majority even without unverified copies."""
         core = self._group.core
         return core.is_majority(agreeing - state.copies) or core.membership.voter_ids <= agreeing
 
     def _after_range(self, state: Comparison, found: dict[int, Digest]) -> Comparison:
-        """Return the state that follows from the digests of the current range."""
+        """Compare the nodes' digests of the current range, and return the updated comparison state."""
         state = self._note_snapshots(state, found)
         results = {each: (answer.digest, answer.end) for each, answer in found.items()}
         votes = Counter(results[each] for each in self._group.core.membership.voter_ids.intersection(found))
@@ -320,7 +329,7 @@ class CorruptionCheck:
         )
 
     def _propose(self, state: Comparison) -> None:
-        """Propose the next DIGEST entry, and log new findings. If it is refused, `_lead` tries again."""
+        """Propose `state` as the next DIGEST entry, and log new mismatches. `_lead` retries on failure."""
         core = self._group.core
         if not self._group.maybe_propose(msgpack.encode(replace(state, index=core.last_index + 1)), DIGEST):
             return
@@ -329,11 +338,11 @@ class CorruptionCheck:
             return
         names = ", ".join(map(str, sorted(state.corrupt or state.differing)))
         if state.corrupt:
-            summary = f"the data of node {names} differs from the majority, and will be replaced"
+            summary = f"data on node {names} differs from the majority and will be resynced"
         elif names:
-            summary = f"the data of node {names} differs; a resync needs a majority that agrees on all data"
+            summary = f"data mismatch on node {names}; a resync requires a majority that agrees on all data"
         else:
-            summary = "no node is known to have different data any more"
+            summary = "no known data mismatches remain"
         index = self.comparison.index
         event = "data_differ" if names else "data_same"
         fields = {"event": event, "index": index, "differing": sorted(state.differing)}

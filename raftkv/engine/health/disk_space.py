@@ -1,20 +1,20 @@
 """Decides which writes this node accepts, given the free disk space of all nodes (`storage.space`).
 
-A failed write stops a node, and disks that hold the same log fill up together. So writes are refused with a
-definite error long before that. While space is SHORT, only commands that may add data are refused, and
-`group.compaction` frees the space of what is deleted. While it is FULL, all are.
-The state machine may still remove expired data, which could not be read as missing otherwise.
+A failed disk write stops a node, and disks that hold the same log fill up together, so client writes are
+rejected with a definite error well before that. While space is LOW, only commands that may add data are
+rejected, and `group.compaction` reclaims the space of deleted data. While it is FULL, all writes are
+rejected. The state machine may still remove expired data, which could not be read as missing otherwise.
 
-* Followers report their disk pressure to the leader. The group is SHORT (or FULL) if the leader is, or if the
-  voters that are not make no majority. The leader reports that to the followers.
-* Each node refuses its own clients' writes according to the group's disk pressure, and all of them if it is
-  FULL itself. A command with unknown effects can still be refused when the leader runs it.
-* Disk pressure lowers the `Priority`, so a leader hands over to a follower with more space. Its own pressure
-  causes no refusals meanwhile: writes continue if it is SHORT, and wait if it is FULL.
-* A follower whose space is exhausted takes no entries, so it stays up while the majority goes on. It can't
-  learn of deletions from the log then. So the leader offers it snapshots, until one is small enough.
-* Followers also report the largest write that they have room for. The leader undoes a write that is too large
-  for itself or for a majority. A follower that has no room for its next entry counts as FULL.
+* Followers report their disk pressure to the leader. The group is LOW (or FULL) if the leader is, or if the
+  unaffected voters are not a quorum. The leader reports the result to the followers.
+* Each node rejects its own clients' writes according to the group's disk pressure, and all of them if it is
+  FULL itself. A command with unknown effects can still be rejected when the leader runs it.
+* Disk pressure lowers the `Priority`, so leadership moves to a follower with more space. During the transfer,
+  the leader's own pressure causes no rejections: writes continue if it is LOW, and wait if it is FULL.
+* A follower that is out of space stops accepting entries, and stays up while the majority continues. Since
+  deletions no longer reach it through the log, the leader offers it snapshots until one is small enough.
+* Followers also report the largest write that they can store. The leader rolls back a write that is too large
+  for itself or for a majority. A follower that has no space for its next entry counts as FULL.
 """
 
 from __future__ import annotations
@@ -35,23 +35,23 @@ log = logging.getLogger(__name__)
 
 #: The free space is checked once a second, and after this many bytes or `DiskSpace.unsampled_bytes_max`.
 _BYTES_PER_CHECK: Final = 32 << 20
-#: How long the last report of a silent follower stays valid.
+#: How long the last report from an unresponsive follower stays valid.
 _REPORT_MS: Final = 5000
-#: Writes are refused if a hand-over takes longer.
+#: Writes are rejected if a leadership transfer takes longer than this.
 _TRANSFER_WAIT_NS: Final = 2_000_000_000
 #: Regular checks for which a follower must be FULL before it is offered a snapshot. It may free space itself.
 _CHECKS_BEFORE_SNAPSHOT: Final = 4
 
 PRIORITIES: Final = {DiskPressure.LOW: Priority.LOW_DISK, DiskPressure.FULL: Priority.FULL_DISK}
 _REFUSED: Final = {
-    DiskPressure.NONE: "writes are accepted again",
-    DiskPressure.LOW: "writes that add data are refused, because free disk space is low",
-    DiskPressure.FULL: "all writes are refused, because a disk is full",
+    DiskPressure.NONE: "accepting writes again",
+    DiskPressure.LOW: "low on disk space: rejecting writes that add data",
+    DiskPressure.FULL: "disk full: rejecting all writes",
 }
 
 
 class DiskSpaceMonitor:
-    """Monitors the free disk space for one node's group."""
+    """Tracks free disk space across the Raft group, and restricts this node's writes when it runs low."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class DiskSpaceMonitor:
         self._bytes_at_check = 0
         #: The leader at the last decision. None before the first.
         self._leader_id: int | None = None
-        #: This node's disk pressure as it was logged last.
+        #: This node's most recently logged disk pressure.
         self._logged = DiskPressure.NONE
         #: The size of entries that did not fit, and the term and the log's last index when they arrived.
         self._refused_bytes = 0
@@ -79,11 +79,11 @@ class DiskSpaceMonitor:
         self._report = GroupHealth()
         #: When this node's pressure or the leader last changed.
         self._changed_ns = group.clock.now_ns()
-        #: Follower -> number of successive regular checks that found it FULL and behind.
+        #: Follower -> number of consecutive regular checks that found it FULL and lagging.
         self._full_checks_counts: dict[int, int] = {}
 
     def maybe_admit(self, entries: list[Entry]) -> bool:
-        """Count a leader's entries against the free space. Return False if there is no room for them."""
+        """Charge entries from the leader against the free disk space. Return False if they do not fit."""
         space = self.space
         # Entries without commands are small, and a new leader serves no reads until its no-op is committed.
         commands = [entry for entry in entries if entry.kind is COMMAND]
@@ -93,7 +93,7 @@ class DiskSpaceMonitor:
             return False
         core = self._group.core
         size_bytes = sum([len(entry.payload) for entry in commands if self._is_new(entry)])
-        # If the group can't go on without this node, room for the log and its flush has to do.
+        # If the group needs this node to make progress, require space only for the log and its flush.
         is_group_full = self._report.disk_pressure is DiskPressure.FULL
         bytes_max = space.free_bytes // 2 if is_group_full else space.entry_bytes_max
         if size_bytes > bytes_max:
@@ -104,21 +104,21 @@ class DiskSpaceMonitor:
         return True
 
     def _is_new(self, entry: Entry) -> bool:
-        """False if the leader repeats an entry that is stored already."""
+        """True unless the entry is a retransmission that this node has already stored."""
         core = self._group.core
         if entry.index > core.last_index:
             return True
         return entry.index > core.commit_index and not core.has_entry(EntryId(entry.term, entry.index))
 
     def on_tick(self, report: GroupHealth) -> None:
-        """Check the space once a second and after many writes, and act on the other nodes' reports."""
+        """Sample free space every second or after heavy writes, and update the write restrictions."""
         space = self.space
         is_regular = self._second.maybe_advance()
         written_bytes = self._group.written_bytes + self._log.appended_bytes
         has_grown = written_bytes - self._bytes_at_check > min(_BYTES_PER_CHECK, space.unsampled_bytes_max)
         has_changed = report != self._report or self._leader_id != self._group.leader_id
         is_due = self._group.is_leader and self._decisions.maybe_advance()
-        # A FULL leader hands over so quickly that both sides need a fresh sample.
+        # A FULL leader transfers leadership so quickly that both sides need a fresh sample.
         is_compared = (is_due and space.is_full) or report.leader_priority < self._report.leader_priority
         if is_regular or has_grown or is_compared:
             self._bytes_at_check = written_bytes
@@ -140,15 +140,15 @@ class DiskSpaceMonitor:
         self._logged = space.disk_pressure
         log.log(
             logging.WARNING if space.is_low else logging.INFO,
-            "%d MB of disk space are free, and writes need %d MB%s",
+            "%d MB of disk space available, %d MB required for writes%s",
             space.free_bytes >> 20,
             space.free_bytes_min >> 20,
-            "; not even deletions fit" if space.is_full else "",
+            "; not enough even for deletes" if space.is_full else "",
             extra={"event": "disk_low" if space.is_low else "disk_ok", "free_bytes": space.free_bytes},
         )
 
     def _decide(self, *, is_regular: bool) -> None:
-        """Decide which writes to refuse."""
+        """Compute the group's disk pressure and maximum write size, and apply them to the write queue."""
         group = self._group
         writes = self._group.writes
         now_ns = group.clock.now_ns()
@@ -183,7 +183,7 @@ class DiskSpaceMonitor:
         writes.limit_to_space(pressure, queue_bytes_max=queue_bytes_max, write_bytes_max=write_bytes_max)
 
     def _leader_pressure(self, peers: list[PeerStatus], now_ns: int) -> DiskPressure:
-        """Return this leader's own pressure. It causes no new refusals while a transfer is expected."""
+        """Return this leader's disk pressure, ignoring an increase while a leadership transfer is likely."""
         own = self.space.disk_pressure
         if not own or now_ns >= self._changed_ns + CONFIRMATION_NS[PRIORITIES[own]] + _TRANSFER_WAIT_NS:
             return own

@@ -1,14 +1,14 @@
-"""Decides when a leader gives up its role. The detectors only report faults, each as a `Priority`.
+"""Decides when a leader transfers leadership or steps down, based on the faults that the detectors report.
 
-Leadership goes only to a follower with a higher priority. All faults share that one order, so nodes with
-different faults never pass it back and forth. A fault that all nodes share must cause no transfer either:
+Each fault maps to a `Priority`, and leadership only moves to a follower with a higher one, so nodes with
+different faults never pass it back and forth. A fault that affects all nodes must not cause a transfer:
 
-* Nodes notice its start and its end at different times. So the follower must stay better for a while.
-* An idle follower may not notice it at all. So if the leader's storage stalls, only time in which the
-  follower syncs new entries counts, and the leader appends empty ones if there are no others. For other
-  faults, followers examine themselves when they learn the leader's priority; see `monitor`.
+* Nodes detect its start and end at different times, so the follower must stay healthier for a while.
+* An idle follower may not detect it at all. If the leader's storage stalls, a follower therefore counts as
+  healthier only while it syncs new entries, and the leader appends empty entries if there are no writes. For
+  other faults, followers test themselves when they receive the leader's priority; see `monitor`.
 
-A transfer needs no fsync at the leader, so it also works while the leader's disk hangs.
+A transfer requires no fsync on the leader, so it works even while the leader's disk hangs.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftkv.raft.types import EMPTY, NOBODY, PeerStatus
 
 log = logging.getLogger(__name__)
 
-#: The leader's fault -> how long a follower must be free of it. Other faults cause a transfer at once.
+#: The leader's fault -> how long a follower must be free of it. Other faults cause an immediate transfer.
 CONFIRMATION_NS: Final = {
     Priority.SLOW_DISK: 1_000_000_000,
     Priority.STARVED: 25_000_000_000,
@@ -39,16 +39,16 @@ CONFIRMATION_NS: Final = {
 }
 #: Minimum number of observations within that time, so that one long pause does not count as evidence.
 _OBSERVATIONS_MIN: Final = 5
-#: Election timeouts between two attempts. Each one delays writes, so a leader that still serves waits longer.
+#: Election timeouts between attempts. Each attempt delays writes, so a leader that still works waits longer.
 _RETRY_TIMEOUTS: Final = 2
 _SERVING_RETRY_TIMEOUTS: Final = 20
-#: How long a leader that has stepped down without progress keeps a low priority.
+#: How long a node keeps a low priority after stepping down because of stalled commits.
 _STEPPED_DOWN_NS: Final = 60_000_000_000
 
 
 @dataclass(slots=True)
 class _Evidence:
-    """For how long one follower was seen to be free of one of the leader's faults."""
+    """Tracks how long a follower has been observed to be free of a fault that the leader has."""
 
     #: The time of the last observation, and the leader's last index then.
     observed_ns: int
@@ -67,24 +67,24 @@ class Leadership:
         self._disk = disk
         self._commits = commits
         self._probes = Interval(group.clock, 0.05)
-        #: By fault and follower.
+        #: Keyed by (fault, follower id).
         self.evidence: dict[tuple[Priority, int], _Evidence] = {}
         self._attempted_ns: int | None = None
-        #: How often this node has lately stepped down without progress, and when that is forgotten.
+        #: The number of recent step-downs because of stalled commits, and when that count resets.
         self.step_downs_count = 0
         self._stepped_down_until_ns = 0
 
     def transfer_to_successor(self, candidates: Container[int] | None = None) -> int:
-        """Start a transfer to the best of these followers, by default of all, and return its id.
+        """Start a leadership transfer to the best of `candidates` (default: any follower). Return its id.
 
-        Return NOBODY if none of them can take over, or if this node does not lead.
+        Return NOBODY if no candidate can take over, or if this node is not the leader.
         """
         group = self._group
         if not group.is_leader:
             return NOBODY
         connected = filter(self._links.is_connected, group.core.peers)
         node_ids = [each for each in connected if candidates is None or each in candidates]
-        # Clients may not find a node yet whose host name has a new IP address.
+        # Clients may not be able to reach a node yet if its host name has just changed its IP address.
         successor = group.core.choose_successor(node_ids, avoid=self._links.moved_peers())
         if successor != NOBODY:
             self._attempted_ns = group.clock.now_ns()
@@ -92,7 +92,7 @@ class Leadership:
         return successor
 
     def on_tick(self, now_ns: int, faults: list[Priority]) -> None:
-        """Give up leadership if that helps. `faults` are this node's, the worst first."""
+        """Give up leadership if another node is healthier. `faults` lists this node's faults, worst first."""
         self._check_commits(now_ns)
         previous = self.evidence
         self.evidence = {}
@@ -110,7 +110,7 @@ class Leadership:
                 and (successor := self.transfer_to_successor(confirmed))
             ):
                 log.warning(
-                    "transferring leadership to node %d, which does not share this node's fault: %s",
+                    "transferring leadership to node %d because this node is degraded: %s",
                     successor,
                     fault.name.lower().replace("_", " "),
                     extra={"event": "starved"} if fault is Priority.STARVED else {"event": "transfer"},
@@ -128,7 +128,7 @@ class Leadership:
         return better
 
     def _observe(self, fault: Priority, peer: PeerStatus, now_ns: int) -> bool:
-        """Add to the evidence that this follower is better. Return True if it is sufficient and current."""
+        """Record that `peer` is free of `fault`. Return True once that has held long enough to transfer."""
         core = self._group.core
         evidence = self.evidence[fault, peer.node_id]
         if fault is Priority.STALLED_DISK and not self._disk.is_hanging:
@@ -149,9 +149,9 @@ class Leadership:
         return evidence.better_ns >= needed_ns
 
     def _may_transfer(self, fault: Priority, now_ns: int) -> bool:
-        """True if a successor could be elected, and the last attempt is long enough ago."""
+        """True if a successor could win an election, and the retry delay since the last attempt is over."""
         core = self._group.core
-        # Each vote needs an fsync. While this node's disk is stalled, a running one may be hanging too.
+        # Each vote needs an fsync. While this node's disk is stalled, a peer's current fsync may hang too.
         is_stalled = self._disk.is_stalled
         voters = set() if is_stalled else {core.leader_id}
         for peer in core.responsive_voters():
@@ -166,14 +166,14 @@ class Leadership:
         return self._attempted_ns is None or now_ns - self._attempted_ns >= pause_ns
 
     def _check_commits(self, now_ns: int) -> None:
-        """Step down if entries reach no majority. A transfer would wait for its target to catch up."""
+        """Step down if commits are stalled. A transfer would not work, because its target must catch up."""
         core = self._group.core
         commits = self._commits
         if now_ns >= self._stepped_down_until_ns:
             self.step_downs_count = 0
-        # If the role keeps coming back, the fault is not this node's. So it waits twice as long each time.
+        # If this node keeps being reelected, the fault is elsewhere, so back off exponentially.
         if commits.waited_ns >= commits.limit_ns << self.step_downs_count and commits.could_others_commit():
-            log.warning("stepping down, so that another node can commit", extra={"event": "commit_stalled"})
+            log.warning("stepping down because commits are stalled", extra={"event": "commit_stalled"})
             self.step_downs_count += 1
             self._stepped_down_until_ns = now_ns + _STEPPED_DOWN_NS
             core.step_down(now_ns, core.choose_successor(core.peers))

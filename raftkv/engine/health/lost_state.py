@@ -1,4 +1,7 @@
-"""Remembers across restarts what `raft.lost_state` has found, and stores the commit index that it needs."""
+"""Records on disk that a node lost acknowledged writes, so that it cannot vote again after a restart.
+
+`raft.lost_state` detects the loss. This module also persists the commit index that the detection relies on.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ log = logging.getLogger(__name__)
 
 
 class LostStateDetector:
-    """Keeps a node that has lost its state out of the group, until it has a new id."""
+    """Keeps a node that lost log entries or votes out of the Raft group until it rejoins with a new id."""
 
     def __init__(self, group: Group, data_dir: DataDir) -> None:
         self._group = group
@@ -21,19 +24,22 @@ class LostStateDetector:
         self._stored_commit_index = group.core.commit_index
 
     def on_messages(self, messages: list[Message]) -> None:
-        """Pass a peer's messages on. Raises ProtocolError, HistoryDiverged, RestartNeeded, StorageFailure."""
+        """Deliver Raft messages to the group, and write a marker if they reveal lost or diverged state.
+
+        Raises ProtocolError, HistoryDiverged, RestartNeeded, StorageFailure.
+        """
         try:
             self._group.on_messages(messages)
         except StateLost as loss:
             self._data_dir.mark_lost(str(loss))
-            log.error("%s. It no longer votes or serves under this id", loss, extra={"event": "state_lost"})
+            log.error("%s. This node must rejoin with a new id", loss, extra={"event": "state_lost"})
             raise RestartNeeded("it has lost acknowledged writes") from None
         except HistoryDiverged as divergence:
             self._data_dir.mark_diverged(str(divergence))
             raise
 
     def on_tick(self) -> None:
-        """Store the commit index if it has risen. Raises StorageFailure."""
+        """Persist the commit index if it has advanced. Raises StorageFailure."""
         core = self._group.core
         if core.commit_index > self._stored_commit_index:
             self._stored_commit_index = core.commit_index

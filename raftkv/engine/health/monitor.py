@@ -1,10 +1,10 @@
-"""Runs the detectors, and reports their results to the other nodes and to `leadership`.
+"""Runs a node's fault detectors, and reports the results to its peers and to `leadership`.
 
 If the event loop itself hangs, for instance in a write, this code doesn't run: see `watchdog`.
 
-**The clock can't be trusted** (`clock_drift`). Reads use ReadIndex instead of the lease until the clock was
-right for ten seconds, and the node keeps its promise to a leader for twice as long. After a jump it doesn't
-vote for an election timeout, because it can't tell how long ago it heard from the leader.
+After a clock fault (`clock_drift`), reads use ReadIndex instead of the lease until the clock has been stable
+for ten seconds, and the node honors a leader's lease for twice as long. After a clock jump, it does not vote
+for an election timeout, because the time since its last contact with the leader is unknown.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ log = logging.getLogger(__name__)
 
 #: How long a new leader may take to apply its backlog.
 _BACKLOG_NS: Final = 2_000_000_000
-#: How long the store may refuse rows.
+#: How long a RocksDB write stall may last before it counts as a fault.
 _WRITE_STALL_NS: Final = 1_000_000_000
 
 
 class HealthMonitor:
-    """Monitors one node's disk and clock for its group."""
+    """Monitors a node's disk, clock, CPU and commit progress, and sets its leadership priority."""
 
     def __init__(
         self,
@@ -60,17 +60,17 @@ class HealthMonitor:
         self._starvation = StarvationDetector(group)
         self.leadership = Leadership(group, links, disk, self._commits)
         self._is_stopping = False
-        #: When the store last took rows.
+        #: When the store was last seen accepting writes.
         self._took_rows_ns = group.clock.now_ns()
         self._was_trusted = True
-        #: Since when this node has been a leader with a backlog.
+        #: When this leader's apply backlog started.
         self._backlog_since_ns = group.clock.now_ns()
-        #: After a backlog was found: the index that ends it. Else 0.
+        #: The index that must be applied to clear the last detected backlog, or 0.
         self._awaited_index = 0
         self._report(self._faults(group.clock.now_ns()))
 
     def on_tick(self) -> None:
-        """Check everything. Called before the group's tick, which relies on the clock. Raises ClockBroken."""
+        """Run all detectors. Call before the group's tick, which relies on the clock. Raises ClockBroken."""
         self.check_clock()
         group = self._group
         now_ns = group.clock.now_ns()
@@ -86,11 +86,11 @@ class HealthMonitor:
         self.leadership.on_tick(now_ns, faults if group.is_leader else [])
 
     def on_stopping(self) -> None:
-        """Give this node the lowest priority until it exits."""
+        """Give this node the lowest leadership priority, because it is shutting down."""
         self._is_stopping = True
 
     def _faults(self, now_ns: int) -> list[Priority]:
-        """Return the reasons why this node should not lead, the worst first."""
+        """Return the faults that make this node a poor leader, worst first."""
         group = self._group
         faults = []
         if self._is_stopping:
@@ -131,13 +131,13 @@ class HealthMonitor:
 
     @property
     def tick_due_ns(self) -> int:
-        """When the next tick is needed. Regular ticks time an fsync, and the recovery from a fault."""
+        """When the next tick is due. The node does not go idle during an fsync or while it has a fault."""
         if self._disk.is_syncing or self._disk.is_stalled or not self._clock_drift.is_trusted:
             return NOW_NS
         return NOW_NS if self.leadership.evidence else self._clock_drift.check_due_ns
 
     def status(self) -> HealthStatus:
-        """Return the current status. The free space is up to a second old."""
+        """Return this node's disk, commit and clock health. The free space may be up to a second stale."""
         space = self._space_monitor.space
         return HealthStatus(
             free_bytes=space.free_bytes,
@@ -156,7 +156,10 @@ class HealthMonitor:
     # -- the clock --------------------------------------------------------------------------
 
     def check_clock(self) -> None:
-        """Compare the clocks. Also called before each vote. Raises ClockBroken."""
+        """Check the clock for jumps and drift, and disable or re-enable lease reads accordingly.
+
+        Called on every tick and before each vote. Raises ClockBroken.
+        """
         detector = self._clock_drift
         core = self._group.core
         fault = detector.check()
@@ -169,15 +172,15 @@ class HealthMonitor:
         self._was_trusted = detector.is_trusted
         if fault is not None:
             log.warning(
-                "the clock %s: reads use ReadIndex until it is reliable again",
+                "the clock %s; falling back to ReadIndex reads until it is stable",
                 fault.value,
                 extra={"event": "clock_fault"},
             )
         else:
             core.trust_clock()
-            log.info("the clock is reliable again: reads use the lease", extra={"event": "clock_ok"})
+            log.info("the clock is stable again; resuming lease reads", extra={"event": "clock_ok"})
 
-    # -- a backlog --------------------------------------------------------------------------
+    # -- apply backlog ----------------------------------------------------------------------
 
     def _check_backlog(self, now_ns: int) -> None:
         group = self._group
@@ -188,7 +191,7 @@ class HealthMonitor:
             self._backlog_since_ns = now_ns
         elif now_ns - self._backlog_since_ns > _BACKLOG_NS and group.has_peers:
             log.warning(
-                "this leader can't serve: %d committed entries are not applied yet",
+                "leader cannot serve requests yet: %d committed entries are waiting to be applied",
                 core.commit_index - core.last_applied,
                 extra={"event": "backlog"},
             )

@@ -1,6 +1,6 @@
-"""Detects nodes that answer heartbeats but hold the group back: slow disks, CPU starvation, stalled commits.
+"""Detects nodes that respond to heartbeats but slow the group: slow disks, CPU starvation, stalled commits.
 
-The detectors only report. `leadership` decides whether another node would do better.
+The detectors only report faults. `leadership` decides whether to move leadership to another node.
 """
 
 from __future__ import annotations
@@ -26,39 +26,39 @@ _SLOW_NS: Final = 5_000_000_000
 #: Without a new fsync for this long, the disk no longer counts as slow.
 _FORGET_NS: Final = 60_000_000_000
 
-#: A node is starved above this delay. One late tick adds at most as much, so it is never enough.
+#: A node is starved above this accumulated delay. One late tick adds at most this much, so it takes two.
 _STARVED_NS: Final = 5_000_000_000
 #: A follower counts as starved for this long after it was starved as the leader.
 _FORMER_LEADER_NS: Final = 600_000_000_000
-#: The CPU time that a follower uses once a second to find out whether it is starved.
+#: CPU time that a follower burns once a second to test whether it is starved.
 _PROBE_NS: Final = 25_000_000
 
 #: Commits are stalled after this time without progress, or after this many election timeouts if that is
-#: longer. With the default settings, the next leader serves before `request_timeout_ms` is over.
+#: longer. With the default settings, failover completes within `request_timeout_ms`.
 _STALLED_NS: Final = 3_000_000_000
 _STALLED_TIMEOUTS: Final = 4
-#: A shorter wait for a commit is normal, and is not examined.
+#: Commit latency below this is normal and is not investigated.
 _NORMAL_WAIT_NS: Final = 100_000_000
-#: An incomplete message counts as arriving for this long after it has last grown.
+#: A partially received message counts as making progress for this long after its last bytes arrived.
 _ARRIVING_NS: Final = 1_000_000_000
 
 
 class SlowDiskDetector:
-    """Compares the fsyncs of this node with those of a majority of the voters."""
+    """Detects a slow disk by comparing this node's fsync latency with that of a majority of voters."""
 
     def __init__(self, group: Group, disk: DiskStallDetector) -> None:
         self._core = group.core
         self._disk = disk
-        #: Since when the fsyncs have been slower than the majority's. None while they are not.
+        #: When fsyncs became slower than the majority's. None while they are not.
         self._since_ns: int | None = None
-        #: The typical duration of this node's last fsyncs.
+        #: This node's typical recent fsync latency.
         self.sync_ms = 0
         self.majority_sync_ms = 0
         self._comparisons = Interval(group.clock, 0.1)
         self.is_slow = False
 
     def on_tick(self, now_ns: int, report: GroupHealth) -> None:
-        """Update `sync_ms` and `is_slow`. Only further fsyncs prove that a disk stays slow, not idle time."""
+        """Update `sync_ms` and `is_slow` from recent fsyncs. Idle time is not evidence of a slow disk."""
         disk = self._disk
         self.sync_ms = disk.typical_sync_ms
         if self._core.role is not LEADER:
@@ -78,16 +78,16 @@ class SlowDiskDetector:
         self.is_slow = has_lasted and (was_slow or disk.recent_syncs_ms[-1] >= limit_ms)
         if self.is_slow and not was_slow:
             log.warning(
-                "an fsync takes about %d ms, and less than %d ms on a majority: this node avoids leading",
+                "slow disk: fsync takes about %d ms (under %d ms on a majority); avoiding leadership",
                 self.sync_ms,
-                self.majority_sync_ms + 20,  # the error of counting ticks
+                self.majority_sync_ms + 20,  # the measurement error from counting ticks
                 extra={"event": "disk_slow"},
             )
         elif was_slow and not self.is_slow:
-            log.info("the disk no longer counts as slow", extra={"event": "disk_ok"})
+            log.info("the disk is no longer considered slow", extra={"event": "disk_ok"})
 
     def _majority_sync_ms(self) -> int:
-        """Return the fsync time that a majority does not exceed. Silent voters count as the slowest."""
+        """Return the fsync latency that a majority achieves. Unresponsive voters count as the slowest."""
         negated = {self._core.leader_id: -self.sync_ms}
         for peer in self._core.responsive_voters():
             if peer.health:
@@ -98,17 +98,16 @@ class SlowDiskDetector:
 
 
 class StarvationDetector:
-    """Detects an event loop that mostly waits: for a CPU, for reads, or for an application's other threads.
+    """Detects an event loop that mostly waits for a CPU, for disk reads, or for other application threads.
 
-    The watchdog reports such a node as busy, and each of its rare ticks renews `busy_ms_max`. So no election
-    would replace it.
+    No election would replace such a leader, because the watchdog reports it as busy, and each of its
+    infrequent ticks restarts `busy_ms_max`.
 
-    A leader is starved if it spends most of its time in late ticks with less than a tenth of a CPU. A
-    follower has less work, and must be clearly better. So two late ticks in five seconds with less than a
-    quarter are enough.
+    A leader is starved if it spends most of its time in late ticks with less than 10% of a CPU. A follower
+    has less work and must be clearly healthier, so two late ticks in five seconds with less than 25% suffice.
 
-    A follower can't test for waits that only a leader has, such as the disk reads of commands. So a former
-    leader remembers its starvation. Otherwise the role would go round every 30 seconds.
+    A follower cannot test for waits that only affect a leader, such as disk reads by commands, so a starved
+    leader stays marked after it loses leadership. Otherwise leadership would rotate every 30 seconds.
     """
 
     def __init__(self, group: Group) -> None:
@@ -122,7 +121,7 @@ class StarvationDetector:
         self.is_starved = False
 
     def on_tick(self, now_ns: int, report: GroupHealth) -> None:
-        """Measure the share of a CPU that the event loop has had since the last tick."""
+        """Measure the event loop's CPU share since the last tick, and update `is_starved`."""
         group = self._group
         used_ns = group.clock.cpu_ns()
         gap_ns = now_ns - self._ticked_ns
@@ -149,10 +148,10 @@ class StarvationDetector:
 
 
 class CommitStallDetector:
-    """Measures for how long the leader's oldest uncommitted entry has come no closer to a majority.
+    """Measures how long the leader's oldest uncommitted entry has made no progress toward a quorum.
 
-    A node comes closer while it *stores* entries: while bytes of a message arrive, or an fsync runs that does
-    not hang. So slow links and slow disks are no stall, whatever size an entry has. Neither is long work.
+    A node makes progress while it is *storing* entries: receiving a message, or running an fsync that is not
+    hung. Slow links and slow disks are therefore not stalls, however large the entry. Neither is a busy peer.
     """
 
     def __init__(self, group: Group, disk: DiskStallDetector, links: Transport) -> None:
@@ -165,19 +164,19 @@ class CommitStallDetector:
         self._match_indexes: dict[int, int] = {}
         #: node id -> the received size of its incomplete message, and when that size last changed.
         self._arrivals: dict[int, tuple[int, int]] = {}
-        #: The time without progress. 0 unless this node leads.
+        #: Time without commit progress. 0 unless this node is the leader.
         self.waited_ns = 0
         self.limit_ns = max(_STALLED_NS, _STALLED_TIMEOUTS * group.core.election_timeout_ns)
-        #: True if this node stores entries now.
+        #: True while this node is receiving or syncing entries.
         self.is_storing = False
 
     @property
     def is_stalled(self) -> bool:
-        """True if this node leads, and has made no progress for `limit_ns`."""
+        """True if this node is the leader and has made no commit progress for `limit_ns`."""
         return self.waited_ns >= self.limit_ns
 
     def on_tick(self, now_ns: int, *, is_leader: bool) -> None:
-        """Update `is_storing` and `waited_ns`."""
+        """Sample replication progress, update `is_storing` and `waited_ns`, and log a new stall."""
         core = self._core
         elapsed_ns = min(max(0, now_ns - self._ticked_ns), TICK_NS_MAX)
         self._ticked_ns = now_ns
@@ -195,19 +194,19 @@ class CommitStallDetector:
             self.waited_ns += elapsed_ns
             if self.is_stalled and not was_stalled:
                 log.warning(
-                    "entry %d has not reached a majority for %d s, although the nodes respond",
+                    "commits are stalled: entry %d has not reached a quorum in %d s, although peers respond",
                     core.commit_index + 1,
                     self.limit_ns // 1_000_000_000,
                     extra={"event": "commit_stalled"},
                 )
 
     def could_others_commit(self) -> bool:
-        """True if another leader might commit where this one can't.
+        """True if a leader change might resolve the commit stall.
 
-        The followers that respond and have usable disks must be a majority without this node. And one of
-        them must lack the entry although it neither stores entries nor needs a snapshot.
+        The responsive followers with usable disks must be a quorum without this node, and one of them must be
+        missing the entry even though it is neither storing entries nor waiting for a snapshot.
 
-        Otherwise another leader could do no better, and would not even serve reads (Raft §8).
+        Otherwise a new leader would stall too, and could not even serve reads (Raft §8).
         """
         unable = (Priority.FULL_DISK, Priority.STALLED_DISK, Priority.STOPPING)
         peers = [peer for peer in self._core.responsive_voters() if peer.priority not in unable]
@@ -216,12 +215,12 @@ class CommitStallDetector:
         return is_unexplained and self._core.is_majority({peer.node_id for peer in peers})
 
     def _sample_advancing(self, now_ns: int) -> set[int]:
-        """Return the voters that have the entry which the next commit needs, or come closer to it."""
+        """Return the voters that have the next entry to commit, or are making progress toward it."""
         core = self._core
         index = core.next_commit_index
         node_ids = {core.leader_id} if core.persisted_index >= index or self.is_storing else set()
         for peer in self._core.responsive_voters():
-            # A follower's acknowledgement waits behind a large write that it forwards.
+            # A follower's acknowledgment may be queued behind a large forwarded write.
             is_sending = self._sample_arrival(peer.node_id, now_ns)
             has_advanced = peer.match_index > self._match_indexes.get(peer.node_id, 0)
             self._match_indexes[peer.node_id] = peer.match_index
@@ -230,7 +229,7 @@ class CommitStallDetector:
         return node_ids
 
     def _sample_arrival(self, node_id: int, now_ns: int) -> bool:
-        """Return True if a message from this node is incomplete, and has recently grown."""
+        """Return True if a message from `node_id` is partially received and its bytes are still arriving."""
         size_bytes = self._links.incomplete_bytes(node_id)
         if not size_bytes:
             self._arrivals.pop(node_id, None)

@@ -1,7 +1,7 @@
-"""Logs that a node has had no leader for long, and names the voters that are missing for a majority.
+"""Logs a prolonged loss of the leader or of quorum, and names the unreachable voters.
 
-A node without a leader asks all voters for pre-votes every one or two election timeouts, and each running
-voter answers. A node that does not ask, such as a learner, can't tell who is missing.
+A node without a leader requests pre-votes every one or two election timeouts, and every running voter
+responds. A node that does not campaign, such as a learner, cannot determine which voters are down.
 """
 
 from __future__ import annotations
@@ -17,35 +17,35 @@ from raftkv.raft.types import FOLLOWER, NOBODY
 log = logging.getLogger(__name__)
 
 _SECOND_NS: Final = 1_000_000_000
-#: Time without a leader before the first log line. Four election timeouts apply if they are longer.
+#: Time without a leader before the first log message, or four election timeouts if that is longer.
 _GRACE_NS: Final = 5 * _SECOND_NS
-#: Time after which the line is repeated.
+#: Interval at which the message is repeated.
 _REPEAT_NS: Final = 30 * _SECOND_NS
 
 
 class QuorumLossDetector:
-    """Watches whether the cluster has a leader, as far as this node can tell."""
+    """Tracks whether the cluster has a leader and a quorum, from this node's point of view."""
 
     def __init__(self, group: Group, config: EngineConfig) -> None:
         self._group = group
         self._grace_ns = max(_GRACE_NS, 4 * config.election_timeout_ms * 1_000_000)
-        #: The first of the successive checks that found no leader. None while there is one.
+        #: When a check first found no leader. None while there is a leader.
         self._since_ns: int | None = None
         self._next_line_ns = 0
-        #: The voters that do not answer. Empty while a majority answers.
+        #: The unreachable voters. Empty while a quorum is reachable.
         self._missing: list[int] = []
 
     @property
     def summary(self) -> str:
-        """What this node does or waits for, in a few words."""
+        """A short status line, such as "following node 2" or "waiting for a leader"."""
         if self._group.leader_id != NOBODY:
-            return "leading" if self._group.is_leader else f"following node {self._group.leader_id}"
+            return "leader" if self._group.is_leader else f"following node {self._group.leader_id}"
         if self._missing:
-            return f"no majority: waiting for {name_nodes(self._missing)}"
+            return f"no quorum: waiting for {name_nodes(self._missing)}"
         return "waiting for a leader"
 
     def on_second(self) -> None:
-        """Update the missing voters. Log a lasting outage every 30 s, and the return of a majority."""
+        """Update the unreachable voters. Log an ongoing outage every 30 s, and log when quorum returns."""
         now_ns = self._group.clock.now_ns()
         was_missing = bool(self._missing)
         if self._since_ns is None:
@@ -60,7 +60,7 @@ class QuorumLossDetector:
         seconds = waited_ns // _SECOND_NS
         if was_missing and not self._missing:
             fields: dict[str, object] = {"event": "majority_back", "seconds": seconds}
-            log.info("a majority answers again after %d s", seconds, extra=fields)
+            log.info("quorum restored after %d s", seconds, extra=fields)
             self._next_line_ns = now_ns + self._grace_ns
         if has_leader:
             self._since_ns = None
@@ -71,11 +71,11 @@ class QuorumLossDetector:
     def _log_outage(self, seconds: int) -> None:
         if self._missing:
             log.error(
-                "no majority: no answer from %s, no leader for %d s; reads and writes are refused",
+                "no quorum: no response from %s, no leader for %d s; rejecting reads and writes",
                 name_nodes(self._missing),
                 seconds,
                 extra={"event": "no_majority", "missing": self._missing, "seconds": seconds},
             )
         else:
             fields = {"event": "no_leader", "seconds": seconds}
-            log.warning("no leader for %d s; reads and writes are refused", seconds, extra=fields)
+            log.warning("no leader for %d s; rejecting reads and writes", seconds, extra=fields)

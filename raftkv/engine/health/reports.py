@@ -1,4 +1,4 @@
-"""The health reports that heartbeats and their replies carry. The Raft core reads only the priority."""
+"""Health reports that are piggybacked on heartbeats and their replies. Raft reads only the priority."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ from raftkv.raft.types import CAMPAIGNS_LATE, NEVER_CAMPAIGNS, PRIORITY_MAX, REF
 
 
 class Priority(IntEnum):
-    """How well a node would lead, named after its worst fault. Higher is better."""
+    """A node's leadership priority, named after its worst fault. Higher is better."""
 
     HEALTHY = PRIORITY_MAX
     SLOW_DISK = 90
-    #: It gets too little CPU time.
+    #: Not getting enough CPU time.
     STARVED = 80
-    #: It is low on disk space.
+    #: Low on disk space.
     LOW_DISK = 70
-    #: It has permission to stop. It does not report that, because the leader knows it first.
+    #: Holds a drain permit. The node does not report this, because the leader issues the permits.
     DRAINING = 60
     FULL_DISK = 50
-    #: It has led without committing, or its store refuses writes.
+    #: Recently stepped down because of stalled commits, or is in a RocksDB write stall.
     NO_PROGRESS = CAMPAIGNS_LATE
-    #: It was outvoted in the comparison of replicas.
+    #: Outvoted in the corruption check.
     SUSPECT_DATA = 30
-    #: It has no state, or has won an election with a long backlog of entries to apply.
+    #: Has no usable state, or won an election with a large apply backlog.
     NOT_APPLYING = REFUSES_TRANSFER
     STALLED_DISK = 10
     STOPPING = NEVER_CAMPAIGNS
 
 
 class PeerHealth(msgspec.Struct, array_like=True):
-    """A follower's report to its leader."""
+    """The disk and apply status that a follower reports to the leader in heartbeat replies."""
 
-    #: The typical duration of its last fsyncs.
+    #: Typical recent fsync latency.
     sync_ms: int = 0
-    #: True if it has committed entries to apply.
+    #: True if committed entries are waiting to be applied.
     has_backlog: bool = False
     disk_pressure: DiskPressure = DiskPressure.NONE
-    #: The largest write that it has room for.
+    #: The largest write that fits on the follower's disk.
     write_bytes_max: int = sys.maxsize
 
 
 class GroupHealth(msgspec.Struct, array_like=True):
-    """The leader's report to its followers."""
+    """The group-wide health status that the leader sends to followers in heartbeats."""
 
     leader_priority: int = PRIORITY_MAX
     #: The `sync_ms` that a majority of the voters does not exceed.
@@ -62,7 +62,7 @@ _Report = TypeVar("_Report", PeerHealth, GroupHealth)
 
 
 def decode_report(kind: type[_Report], data: bytes) -> _Report:
-    """Decode a report. A missing or invalid one has the default values, because reports are only advice."""
+    """Decode a health report. Reports are advisory, so missing or invalid data yields the defaults."""
     try:
         return msgspec.msgpack.decode(data, type=kind)
     except msgspec.DecodeError:

@@ -1,7 +1,7 @@
-"""Reads all files of the state in the background, to find damage while other nodes still have good copies.
+"""Verifies all state files in the background, to find corruption while other nodes still have intact copies.
 
-Commands never read cold data, and caches hide the damage of hot data. So a thread verifies one file after
-the other, with long pauses. If a copy of the state was rejected, it verifies all files without pauses.
+Commands never read cold data, and caches hide corruption of hot data, so a thread verifies one file at a
+time, with long pauses. If a snapshot or backup of the state was rejected, it verifies them without pauses.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _NEXT_PASS_NS: Final = 300_000_000_000
 
 
 class Scrubber:
-    """Schedules the checks of one node's state. The store itself records the damage that they find."""
+    """Schedules background checksum verification of the state files. The store records any corruption."""
 
     def __init__(self, disks: Disks, clock: Clock, loop: Loop) -> None:
         self._disks = disks
@@ -34,19 +34,19 @@ class Scrubber:
         #: The checks that are left in this pass.
         self._checks: list[Callable[[], None]] = []
         self._due_ns = clock.now_ns() + _FIRST_PASS_NS
-        #: When the running check began. None if no check runs.
+        #: When the running check started. None if no check is running.
         self._began_ns: int | None = None
         #: True during a pass without pauses.
         self._is_urgent = False
 
     def on_tick(self) -> None:
-        """Begin the next check if it is due. Raises StorageFailure."""
+        """Start verifying the next file on the worker thread, if a check is due. Raises StorageFailure."""
         store = self._disks.kv_store
         if self._began_ns is not None or store.corruption or self._disks.space.is_full:
             return
         now_ns = self._clock.now_ns()
         if not self._is_urgent and store.take_verification_request():
-            log.info("a copy of the state has failed: checking all files of the state")
+            log.info("verifying all state files after a failed snapshot or backup")
             self._is_urgent = True
             self._checks = []
         if self._is_urgent or now_ns >= self._due_ns:
@@ -57,7 +57,7 @@ class Scrubber:
     def _on_checked(self, failure: Exception | None) -> None:
         assert self._began_ns is not None, "no check was running"
         if failure is not None:
-            log.warning("checking the state: %s", failure)
+            log.warning("state verification failed: %s", failure)
         now_ns = self._clock.now_ns()
         self._due_ns = now_ns + _PAUSE_FACTOR * (now_ns - self._began_ns)
         self._began_ns = None

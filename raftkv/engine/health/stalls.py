@@ -1,6 +1,6 @@
-"""Detects a hanging disk: an fsync of the log that takes longer than `disk_stall_ms` and 50 ms per MB.
+"""Detects a stalled disk: a log fsync that takes longer than `disk_stall_ms` plus 50 ms per MB.
 
-The fsyncs run on a thread of their own, which reports when each one begins and ends.
+Fsyncs run on a dedicated thread, which reports when each one starts and ends.
 
 Invariant: only time in which the event loop was running counts. If the process was stopped or the machine
 slept during an fsync, the disk did not hang.
@@ -21,27 +21,27 @@ from raftkv.engine.group.ticker import TICK_NS
 
 log = logging.getLogger(__name__)
 
-#: A longer time between two ticks counts as this long.
+#: The time counted between two ticks is capped at this value.
 TICK_NS_MAX: Final = 50_000_000
-#: Lower limit for `disk_stall_ms`. If ordinary fsyncs counted as hanging, no node would ever lead.
+#: Lower limit for `disk_stall_ms`. If ordinary fsyncs counted as stalls, no node could stay the leader.
 _STALL_MS_MIN: Final = 500
 #: Additional time for each MB that an fsync has to write.
 _NS_PER_MB: Final = 50_000_000
-#: Number of fsyncs whose times are kept.
+#: Number of recent fsync durations to keep.
 _RECENT_COUNT: Final = 5
 #: Latency spikes count if they fill half of this time, however many fast fsyncs lie between them.
 _SPIKES_WINDOW_MS: Final = 4000
-#: Seconds between two checks whether `debug_sync_delay_ms` has changed.
+#: Polling interval for changes to `debug_sync_delay_ms`.
 _DELAY_CHECK_SECONDS: Final = 0.01
 
 
 class DiskStallDetector:
-    """Watches the fsyncs of one process's log."""
+    """Measures the latency of Raft log fsyncs, and detects fsyncs that hang."""
 
     def __init__(self, clock: Clock, settings: RuntimeSettings, written_bytes: Callable[[], int]) -> None:
-        """`written_bytes` returns the total size of all that was written to the log."""
+        """`written_bytes` returns the total number of bytes written to the log so far."""
         self._written_bytes = written_bytes
-        #: That total when the newest fsync began, and its growth since the one before.
+        #: That total when the latest fsync started, and its growth since the previous fsync.
         self._begun_bytes = written_bytes()
         self._size_bytes = 0
         self._clock = clock
@@ -49,7 +49,7 @@ class DiskStallDetector:
         #: Written by the sync thread, read by the event loop.
         self._begun_count = self._ended_count = 0
         self._ticked_ns = clock.now_ns()
-        #: The fsync that was running at the last tick, and for how long it has been.
+        #: The number of the fsync that was running at the last tick, and its duration so far.
         self._seen_count = 0
         self._running_ns = 0
         #: Time since the last hang. It pauses while an fsync has run for over a quarter of the limit.
@@ -57,9 +57,9 @@ class DiskStallDetector:
         #: True while an fsync is overdue. `is_stalled` lasts until the disk has worked for a while.
         self.is_hanging = False
         self.is_stalled = False
-        #: Number of hangs since the start.
+        #: Number of stalls since startup.
         self.stalls_count = 0
-        #: The durations of the last fsyncs, at most one for each tick. That of a large fsync is divided by
+        #: Recent fsync durations, at most one per tick. The duration of a large fsync is divided by
         #: its size in MB. They are measured by counting ticks, because a clock would include the sync
         #: thread's wait for the GIL during long commands.
         self.recent_syncs_ms = deque([0] * _RECENT_COUNT, _RECENT_COUNT)
@@ -68,22 +68,22 @@ class DiskStallDetector:
         #: The median of `recent_syncs_ms`, or the duration of the spikes if that is longer.
         self.typical_sync_ms = 0
         self._running_ms = 0.0
-        #: The newest of these fsyncs: its number, and the time of the tick after its end.
+        #: The number of the latest measured fsync, and the time of the first tick after it finished.
         self._timed_count = 0
         self.synced_ns = self._ticked_ns
 
     @property
     def is_enabled(self) -> bool:
-        """False if the operator wants no change of leader because of fsyncs."""
+        """True if slow or hung fsyncs may trigger a leader change. `disk_stall_ms = 0` disables this."""
         return self._settings.config.disk_stall_ms > 0
 
     @property
     def is_syncing(self) -> bool:
-        """True while an fsync runs."""
+        """True while an fsync is in progress."""
         return self._begun_count != self._ended_count
 
     def monitored(self, sync: Callable[[], None]) -> Callable[[], None]:
-        """Return `sync` with its begin and end reported, and delayed if a test requests it."""
+        """Wrap `sync` so that this detector times each call. The wrapper applies `debug_sync_delay_ms`."""
 
         def monitored() -> None:
             self.begin()
@@ -95,20 +95,20 @@ class DiskStallDetector:
         return monitored
 
     def _delay(self) -> None:
-        """Wait for `debug_sync_delay_ms`, which may change meanwhile."""
+        """Simulate a slow disk by sleeping for `debug_sync_delay_ms`, which may change during the sleep."""
         began_ns = self._clock.now_ns()
         while self._clock.now_ns() - began_ns < self._settings.config.debug_sync_delay_ms * 1_000_000:
             select.select((), (), (), _DELAY_CHECK_SECONDS)
 
     def begin(self) -> None:
-        """Record that an fsync begins. Called on the sync thread."""
+        """Record the start of an fsync. Called on the sync thread."""
         written_bytes = self._written_bytes()
         self._size_bytes = written_bytes - self._begun_bytes
         self._begun_bytes = written_bytes
         self._begun_count += 1
 
     def end(self) -> None:
-        """Record that the fsync has ended. Called on the sync thread."""
+        """Record the end of an fsync. Called on the sync thread."""
         self._ended_count = self._begun_count
 
     def _record(self, sync_ms: int, now_ns: int) -> None:
@@ -128,7 +128,7 @@ class DiskStallDetector:
                 break
 
     def on_tick(self, now_ns: int) -> None:
-        """Update `is_stalled`: True if an fsync hangs, until none has for the time of the limit."""
+        """Time the current fsync. Set `is_stalled` if it hangs, and clear it after a stall-free period."""
         elapsed_ns = min(max(0, now_ns - self._ticked_ns), TICK_NS_MAX)
         self._ticked_ns = now_ns
         begun_count = self._begun_count
@@ -150,11 +150,11 @@ class DiskStallDetector:
             self._recovered_ns = 0
             if not self.is_stalled:
                 self.stalls_count += 1
-                log.warning("an fsync of the Raft log hangs: check the disk", extra={"event": "disk_stalled"})
+                log.warning("Raft log fsync is stalled; check the disk", extra={"event": "disk_stalled"})
             self.is_stalled = True
         elif self.is_stalled and self._running_ns <= limit_ns // 4:
             # Wait for a while, because a slow fsync is often followed by another one.
             self._recovered_ns += elapsed_ns
             self.is_stalled = self._recovered_ns < limit_ns
             if not self.is_stalled:
-                log.info("the disk responds again", extra={"event": "disk_ok"})
+                log.info("the disk is responding again", extra={"event": "disk_ok"})

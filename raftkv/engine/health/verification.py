@@ -1,13 +1,13 @@
 """Verifies a node's files after a failed read, so that the node resumes if the failure was transient.
 
-A failed read marks the state or the log as suspect (`storage.state.corruption`), and restarts the node. Then
-verification races with the repair, because all nodes may have had the same failure:
+A failed read marks the state or the log as suspect (`storage.state.corruption`) and restarts the node.
+Verification runs concurrently with recovery from peers, because all nodes may have had the same failure:
 
-* With a suspect state, the node votes and asks for a snapshot (`storage.healing`); see `StateVerifier`.
-* With an unreadable log or small file, it does not vote. `Node` tries to open the files again and again, and
-  after GRACE_NS also asks for a new id.
+* With a suspect state, the node votes and requests a snapshot (`storage.resync`); see `StateVerifier`.
+* With an unreadable log or metadata file, it does not vote. `Node` keeps trying to open the files, and after
+  GRACE_NS also asks to rejoin with a new id.
 
-A faulty disk may pass verification, and then fail again. After such a relapse the repair gets a head start.
+A faulty disk may pass verification and fail again. After such a *relapse*, peer recovery gets a head start.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ HEAD_START_NS: Final = 15_000_000_000
 
 
 def retry_pause_ns(failing_ns: int) -> int:
-    """Return the pause after a failed verification: a quarter of the outage so far, from 0.25 s to 60 s."""
+    """Return the delay before retrying verification: a quarter of the outage so far, from 0.25 s to 60 s."""
     return min(max(250_000_000, failing_ns // 4), 60_000_000_000)
 
 
 class StateVerifier:
-    """Verifies a suspect state, read-only and on a thread, while the node runs on a placeholder."""
+    """Verifies the state files on a thread after a read error, while the node runs without its data."""
 
     def __init__(
         self, node_id: int, disks: Disks, group: Group, snapshots: SnapshotManager, loop: Loop
@@ -54,11 +54,14 @@ class StateVerifier:
         self._durable_index = durable_index_of(disks.log_store.log().boundary, disks.data_dir.installed)
         self._began_ns = group.clock.now_ns()
         self._is_relapse = (self._path / VERIFIED_FILE).exists()
-        #: The tables that are not verified yet. None until their list is verified.
+        #: The SST files that remain to be verified. None until the file list itself is verified.
         self._tables: list[Path] | None = None
 
     def start(self) -> None:
-        """Verify in the background until a snapshot is installed. An intact state restarts the node."""
+        """Start verifying in the background, and restart the node if its state turns out to be intact.
+
+        Verification stops if a snapshot replaces the state first.
+        """
         self._loop.call_later(HEAD_START_NS / 1e9 if self._is_relapse else 0, self._continue)
 
     def _verify_next(self) -> None:
@@ -78,11 +81,11 @@ class StateVerifier:
         is_only_voter = group.core.membership.voter_ids == {self._node_id}
         if failure and is_only_voter and not is_read_error(failure):
             if not (isinstance(failure, StateCorrupted) or is_data_lost(failure)):
-                raise failure  # such as a full disk, which says nothing about the state
+                raise failure  # for example a full disk, which does not imply corruption
             raise DataDirRefused(
                 self._path.parent,
-                f"its state is damaged ({failure}), and this node is the only voter, so it can't heal."
-                " Check the disk, move the directory away, and restore a backup",
+                f"its state is corrupt ({failure}), and this node cannot resync because it is the only voter."
+                " Check the disk, move the directory aside, and restore a backup",
             )
         if failure or (self._is_relapse and self._node_id in self._snapshots.progress()):
             self._loop.call_later(retry_pause_ns(group.clock.now_ns() - self._began_ns) / 1e9, self._continue)
@@ -90,4 +93,4 @@ class StateVerifier:
             self._worker.submit(catching(self._verify_next, StorageFailure), self._continue)
         else:
             mark_verified(self._path)
-            raise RestartNeeded("it resumes with its verified state")
+            raise RestartNeeded("its state passed verification")

@@ -1,22 +1,22 @@
-"""Watches the event loop from a second process: tells the peers while it is busy, and kills it if it hangs.
+"""Monitors the event loop from a separate process, reports it as busy to peers, and kills it if it hangs.
 
-At every tick the loop writes its term, its leader and the time of its next tick to shared memory. The
-watchdog sleeps until then. If the tick is overdue, it asks the kernel what the loop's thread does:
+On every tick, the loop writes its term, its leader and the time of its next tick to shared memory. The
+watchdog sleeps until then. If the tick is overdue, it gets the state of the loop's thread from the kernel:
 
-* **It works.** The watchdog sends `Busy`, so the node keeps its role (`raft.liveness`). It kills a loop that
-  has used `busy_ms_max` of processor time without a tick. Real time would kill correct work on a loaded
+* **Working.** The watchdog sends `Busy`, so the node keeps its role (`raft.liveness`). It kills a loop that
+  has used `busy_ms_max` of CPU time without a tick. A wall-clock limit would kill legitimate work on a loaded
   machine.
-* **It waits**, for instance for a disk that no longer answers. The others elect a new leader. After
-  `loop_stall_ms` the watchdog kills the process, so that its clients can connect to another node.
-* **It is stopped** by SIGSTOP or a debugger. The watchdog does nothing.
+* **Blocked**, for example on an unresponsive disk. The other nodes elect a new leader. After `loop_stall_ms`
+  the watchdog kills the process, so that its clients can connect to another node.
+* **Stopped** by SIGSTOP or a debugger. The watchdog does nothing.
 
-A thread could do none of this, because RocksDB and other C code hold the interpreter's lock while they work.
-The memory is read without a lock. A torn reading is harmless, because `Busy` promises nothing.
+A thread could not do this, because RocksDB and other C code hold the GIL while they work. The shared memory
+is read without a lock. A torn read is harmless, because safety does not depend on `Busy`.
 
-The watchdog's own loop never waits for a file or for the log, because the node may hang on the same disk.
+The watchdog's own loop never blocks on a file or on logging, because the node may be hung on the same disk.
 
-The first watchdog is forked, which is quick and shares memory. If it dies, the node has threads and large
-caches, and must not fork. So a replacement is a new interpreter.
+The first watchdog is forked, which is fast and shares memory. By the time it needs replacing, the node has
+threads and large caches and must not fork, so a replacement runs in a new interpreter.
 """
 
 from __future__ import annotations
@@ -43,37 +43,37 @@ from raftkv.engine.system import MEMORY_DIRECTORY, ThreadUsage, open_descriptors
 
 log = logging.getLogger(__name__)
 
-#: The shared memory: time of the next tick, term, leader, and the name of the last script begun since then.
+#: Shared memory layout: time of the next tick, term, leader, and the last script started since the last tick.
 _SHARED: Final = struct.Struct("=qQI128s")
 _SCRIPT: Final = struct.Struct("128s")
 #: Precedes each pickled `WatchdogSetup` on the socket.
 _LENGTH: Final = struct.Struct("=Q")
-#: Work that hardly uses a processor, such as endless slow reads, may last this many times `busy_ms_max`.
+#: Work that uses almost no CPU, such as endless slow reads, may last this many times `busy_ms_max`.
 _SLOW_WORK_FACTOR: Final = 10
-#: Longest time between two checks. The peers may have a shorter election timeout than this node.
+#: Maximum interval between checks. Peers may have a shorter election timeout than this node.
 _INTERVAL_NS_MAX: Final = 50_000_000
 #: Lower limit for `loop_stall_ms`. A shorter time could pass between two ticks.
 _LOOP_STALL_MS_MIN: Final = 1000
-#: Least time between two replacements, in case they die at once.
+#: Minimum interval between watchdog restarts, in case of a crash loop.
 _REPLACE_NS: Final = 5_000_000_000
-#: The node handles these, also if they are sent to its whole process group.
+#: Only the node handles these signals, even if they are sent to the whole process group.
 _IGNORED_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR2)
 #: A replacement has its socket as standard input, and the shared memory as this file descriptor.
 _MEMORY_DESCRIPTOR: Final = 3
 
 
 class Watchdog:
-    """The node's end of the watchdog process."""
+    """Starts the watchdog process, keeps it up to date with the node's state, and restarts it if it dies."""
 
     def __init__(self, config: EngineConfig) -> None:
-        """Fork the watchdog, before any thread is started. It watches from the first `on_tick` on."""
+        """Fork the watchdog. Call before starting any thread. Monitoring starts with the first `on_tick`."""
         self._memory = mmap.mmap(-1, _SHARED.size)
         self._socket, other_end = socket.socketpair()
         self._setup: WatchdogSetup | None = None
         self._unsent = memoryview(b"")
         parent_id = os.getpid()
         self._next_replace_ns = 0
-        #: 0 from the death of the watchdog until it is replaced.
+        #: 0 while a dead watchdog has not been restarted.
         self._process_id = os.fork()
         if self._process_id == 0:
             self._socket.close()
@@ -82,27 +82,27 @@ class Watchdog:
         self._socket.setblocking(False)
 
     def on_tick(self, due_ns: int, term: int, leader_id: int) -> None:
-        """Record that the loop runs, and ticks again at `due_ns`. Also call it for a new term or leader."""
+        """Report that the loop is alive and ticks next at `due_ns`. Also call on a term or leader change."""
         _SHARED.pack_into(self._memory, 0, due_ns, term, leader_id, b"")
 
     def on_script(self, name: bytes) -> None:
-        """Record that a script begins, for the log line of a kill."""
+        """Record the name of a script that is starting, to be logged if the watchdog kills the node."""
         _SCRIPT.pack_into(self._memory, _SHARED.size - _SCRIPT.size, name)
 
     def update(self, setup: WatchdogSetup) -> None:
-        """Pass on the settings, secrets and peers if they have changed. Large ones take several calls.
+        """Send `setup` to the watchdog if it changed. Never blocks, so a large setup takes several calls.
 
-        Replace the watchdog if it has died.
+        Also restart the watchdog if it has died.
         """
         if self._socket.fileno() < 0:
-            return  # a node that stops still ticks after `close`
+            return  # a node that is shutting down still ticks after `close`
         self._keep_alive(setup.config)
         if not self._unsent and setup != self._setup:
             data = pickle.dumps(setup)
             self._setup = setup
             self._unsent = memoryview(_LENGTH.pack(len(data)) + data)
         if self._unsent:
-            # If the watchdog is stopped or dead, a later call goes on.
+            # If the watchdog is stopped or dead, a later call retries.
             with contextlib.suppress(BlockingIOError, ConnectionError):
                 self._unsent = self._unsent[self._socket.send(self._unsent) :]
 
@@ -122,18 +122,19 @@ class Watchdog:
             self._process_id = 0
             code = os.waitstatus_to_exitcode(status)
             cause = f"signal {-code}" if code < 0 else f"exit code {code}"
-            log.warning(
-                "the watchdog has ended with %s: starting another", cause, extra={"event": "watchdog_died"}
-            )
+            log.warning("watchdog exited with %s; restarting it", cause, extra={"event": "watchdog_died"})
         if Clock.now_ns() >= self._next_replace_ns:
             self._next_replace_ns = Clock.now_ns() + _REPLACE_NS
             try:
                 self._spawn(config)
             except OSError as failure:
-                log.warning("no watchdog can be started now: %s", failure, extra={"event": "watchdog_died"})
+                log.warning("failed to start the watchdog: %s", failure, extra={"event": "watchdog_died"})
 
     def _spawn(self, config: EngineConfig) -> None:
-        """Start `run_replacement`. Its arguments follow the shared memory, in one file. Raises OSError."""
+        """Start a replacement watchdog in a new interpreter. Raises OSError.
+
+        Its arguments are pickled into the file that backs the shared memory.
+        """
         formatter = next((handler.formatter for handler in logging.getLogger().handlers), None)
         code = f"import sys; sys.path[:] = sys.argv[1:]; import {__name__} as dog; dog.run_replacement()"
         own_end, other_end = socket.socketpair()
@@ -160,7 +161,7 @@ class Watchdog:
 
 
 def run_replacement() -> NoReturn:
-    """Be the process that `Watchdog` starts after the death of a watchdog."""
+    """Entry point of a replacement watchdog process, which `Watchdog` spawns if the previous one dies."""
     with open(_MEMORY_DESCRIPTOR, "rb") as file:
         memory = mmap.mmap(file.fileno(), _SHARED.size)
         file.seek(_SHARED.size)
@@ -174,16 +175,16 @@ def run_replacement() -> NoReturn:
 def _run(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups: socket.socket) -> NoReturn:
     try:
         _leave_parent(setups.fileno())
-        # `asyncio.run` would wait for blocked threads at its end.
+        # `asyncio.run` would wait for blocked threads on exit.
         asyncio.new_event_loop().run_until_complete(_watch(parent_id, config, memory, setups))
-    except Exception as error:  # noqa: BLE001 - whatever it is, the node starts another watchdog
-        log_before_exit(log.error, "the watchdog has failed", exc_info=error)
+    except Exception as error:  # noqa: BLE001 - the node restarts the watchdog after any error
+        log_before_exit(log.error, "watchdog crashed", exc_info=error)
     finally:
         os._exit(0)
 
 
 class Stall:
-    """What the loop's thread has done since its last tick.
+    """Tracks how long the event loop thread has been working or blocked since it missed a tick.
 
     It counts checks instead of reading a clock, so a pause of the whole machine does not count.
     """
@@ -191,11 +192,11 @@ class Stall:
     def __init__(self, usage: ThreadUsage) -> None:
         self._first = self._last = usage
         self._working_ns = self._waiting_ns = 0
-        #: True if the thread has worked between the last two checks.
+        #: True if the thread did any work between the last two checks.
         self.is_busy = False
 
     def add(self, usage: ThreadUsage, interval_ns: int) -> None:
-        """Count another check, `interval_ns` after the last one."""
+        """Add a sample of the thread's activity, taken `interval_ns` after the previous sample."""
         self.is_busy = not usage.is_stopped and usage.has_worked_since(self._last)
         self._last = usage
         if usage.is_stopped:
@@ -217,7 +218,7 @@ class Stall:
 
 
 def _leave_parent(kept: int) -> None:
-    """Ignore the signals that the parent handles, and close its files except for `kept` and the log."""
+    """Ignore the signals that the parent handles, and close all descriptors except `kept` and stderr."""
     for number in _IGNORED_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     for descriptor in open_descriptors():
@@ -227,7 +228,7 @@ def _leave_parent(kept: int) -> None:
 
 
 def _pop_setup(received: bytearray) -> WatchdogSetup | None:
-    """Remove and return the first setup. None if it has not arrived completely."""
+    """Remove and return the first `WatchdogSetup` in the buffer. Return None if it is incomplete."""
     if len(received) < _LENGTH.size:
         return None
     end = _LENGTH.size + _LENGTH.unpack_from(received)[0]
@@ -273,12 +274,12 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
             stall = None
             overdue_in_ns = due_ns + interval_ns // 2 - Clock.now_ns()
             if overdue_in_ns > 0:
-                sleep_ns = min(overdue_in_ns, IDLE_NS_MAX + interval_ns)  # the clock may have gone back
+                sleep_ns = min(overdue_in_ns, IDLE_NS_MAX + interval_ns)  # the clock may have jumped back
                 continue
         try:
             usage = ThreadUsage.of_main_thread(parent_id)
         except OSError:
-            return  # the parent has ended
+            return  # the parent has exited
         if stall is None:
             stall = Stall(usage)
             continue
@@ -289,7 +290,7 @@ async def _watch(parent_id: int, config: EngineConfig, memory: mmap.mmap, setups
                 log.critical,
                 "the event loop has been blocked for %.1f s%s, which exceeds %s: killing the process",
                 (Clock.now_ns() - due_ns) / 1e9,
-                f" in or after the script {name}" if name else "",
+                f" in or after script {name}" if name else "",
                 setting,
                 extra={"event": "fatal", "node": config.node_id},  # the fork came before the id was known
             )

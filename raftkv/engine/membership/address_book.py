@@ -1,8 +1,8 @@
-"""Keeps the members' addresses, from three sources: the log, the peers' announcements and the settings.
+"""Tracks member addresses from three sources: the Raft log, peer handshakes and the configuration.
 
-In the log each member has its addresses and the nonce of its data directory, which identifies a node that
-asks twice to be admitted. Clients are given these addresses. The initial members' addresses come from the
-settings, until the first leader has written them to the log.
+The log stores each member's addresses and its data directory nonce, which makes join requests idempotent.
+These are the addresses that clients receive. The addresses of the initial members come from the configuration
+until the first leader writes them to the log.
 
 Invariant: two members of one membership never have the same address, except that a node may have the address
 of the voter that it is replacing.
@@ -23,13 +23,13 @@ from raftkv.raft.types import NOBODY
 
 
 class _StoredAddress(msgspec.Struct, array_like=True):
-    """A member's address in the log."""
+    """A member's client and peer addresses, as stored in membership entries."""
 
     host: str
     port: int
     peer_host: str
     peer_port: int
-    #: Identifies its data directory; empty if unknown, as for initial members.
+    #: Identifies the member's data directory. Empty if unknown, as for initial members.
     nonce: bytes
     #: See `MemberStatus.replaced_ms`.
     replaced_ms: int = 0
@@ -39,26 +39,26 @@ _decoder = msgspec.msgpack.Decoder(_StoredAddress)
 
 
 def encode_address(member: Member, nonce: bytes, replaced_ms: int = 0) -> bytes:
-    """Encode a member's addresses for the membership in the log."""
+    """Encode a member's addresses and data directory nonce for a membership entry."""
     return msgspec.msgpack.encode(
         _StoredAddress(member.host, member.port, member.peer_host, member.peer_port, nonce, replaced_ms)
     )
 
 
 def decode_address(node_id: int, address: bytes) -> Member | None:
-    """Decode a member's addresses; None if there are none or they are in a newer format."""
+    """Decode the result of `encode_address`. Return None if it is empty or in an unknown format."""
     stored = _decode(address)
     return None if stored is None else Member(node_id, *msgspec.structs.astuple(stored)[:4])
 
 
 def nonce_in(address: bytes) -> bytes:
-    """Return the nonce of a member's encoded address; empty if unknown."""
+    """Return the data directory nonce in an encoded member address, or b"" if it is unknown."""
     stored = _decode(address)
     return b"" if stored is None else stored.nonce
 
 
 def replaced_ms_in(address: bytes) -> int:
-    """Return `MemberStatus.replaced_ms`, given the member's encoded address."""
+    """Return when a member automatically replaced another, in Unix ms, from its encoded address, or 0."""
     stored = _decode(address)
     return 0 if stored is None else stored.replaced_ms
 
@@ -69,12 +69,12 @@ def id_of(nonce: bytes, membership: Membership) -> int:
 
 
 def addresses_of(member: Member) -> tuple[Address, Address]:
-    """Return a member's addresses for clients and for peers."""
+    """Return a member's client address and peer address."""
     return (member.host, member.port), (member.peer_host, member.peer_port)
 
 
 def holders_of(membership: Membership, member: Member) -> dict[int, Address]:
-    """Return the other members that use an address of `member`, as node id -> that address."""
+    """Return the other members that share an address with `member`, as node id -> conflicting address."""
     others = (decode_address(*pair) for pair in membership.addresses if pair[0] != member.node_id)
     return {
         other.node_id: address
@@ -86,10 +86,10 @@ def holders_of(membership: Membership, member: Member) -> dict[int, Address]:
 
 
 def addresses_after_move(membership: Membership, moved_member: Member, nonce: bytes) -> dict[int, bytes]:
-    """Return the encoded addresses that change, as node id -> address, when `moved_member` gets its new address.
+    """Return the updates that record a member's new address, as node id -> encoded address.
 
-    A member whose address `moved_member` takes gets the old one of `moved_member`. That is right if two nodes have swapped
-    their ports. Otherwise the member reports its own address when it runs again.
+    If another member holds the new address, it is assigned the vacated one. This is correct if the two nodes
+    swapped ports. Otherwise that member reports its real address when it restarts.
     """
     old = decode_address(moved_member.node_id, membership.address_of(moved_member.node_id)) or moved_member
     before = addresses_of(old)
@@ -120,13 +120,13 @@ def _decode(address: bytes) -> _StoredAddress | None:
 
 
 class AddressBook:
-    """The members and their addresses, as this node knows them."""
+    """This node's view of the cluster members and their addresses."""
 
     def __init__(self, config: EngineConfig, membership: Callable[[], Membership]) -> None:
         """`membership()` returns the current membership."""
         self._config = config
         self._membership = membership
-        #: node id -> member. Removed members are kept: they may have to be told of their removal.
+        #: node id -> member. Removed members are kept, because they may need to be notified of the removal.
         self._known: dict[int, Member] = {}
         #: node id -> peer address that the node announced when it last connected to this one.
         self._heard: dict[int, Address] = {}
@@ -138,7 +138,7 @@ class AddressBook:
         self.refresh()
 
     def refresh(self) -> None:
-        """Update the members from the current membership."""
+        """Rebuild the member list and addresses from the current Raft membership."""
         membership = self._membership()
         addresses = dict(membership.addresses)
         initial_members = {member.node_id: member for member in self._config.members}
@@ -157,7 +157,7 @@ class AddressBook:
         return self._known.get(node_id)
 
     def recorded(self, node_id: int) -> Member | None:
-        """Return a member with the addresses that the log has for it; None if it has none."""
+        """Return a member with the addresses recorded in the Raft log, or None if none are recorded."""
         return decode_address(node_id, self._membership().address_of(node_id))
 
     def note_peer_address(self, node_id: int, address: Address) -> None:
@@ -170,11 +170,11 @@ class AddressBook:
         self._failures[node_id] += 1
 
     def peer_addresses(self, peers: frozenset[int]) -> dict[int, Address]:
-        """Return the addresses to dial for these peers, and for newer members that this node's log lacks.
+        """Return the addresses to dial for `peers`, and for newer members that are not in the local log yet.
 
-        There can be two: the one that the peer announced, and the one in the log. Each can be out of date: a
-        joining node replays old memberships, and a peer that moved while this node was down has not
-        announced its new address. So after a failure the other one is tried.
+        A peer can have two addresses: the one it announced and the one in the log. They are tried
+        alternately, because either can be stale: a joining node replays old memberships, and a peer that
+        moved while this node was down has not announced its new address.
         """
         newest_id = self._membership().newest_id
         addresses: dict[int, Address] = {}
@@ -189,7 +189,7 @@ class AddressBook:
         return addresses
 
     def unlisted_voters(self) -> list[Member]:
-        """Return the voters that this node's setting `members` lacks."""
+        """Return the voters that are missing from this node's `members` setting."""
         listed = {member.peer_address for member in self._config.members}
         voters = self._membership().voters
         return [each for each in self.members if each.node_id in voters and each.peer_address not in listed]
@@ -201,9 +201,9 @@ class AddressBook:
 
 
 def refusal_of(node_id: int, committed: Membership, newest: Membership) -> PeerRefusal | None:
-    """Return why a node of this cluster may not connect: it was removed. None if it may.
+    """Return the reason to refuse connections from a removed node, or None if the node may connect.
 
-    An id above all that this node knows passes: the node may have joined without this one knowing yet.
+    An id above all known ids is accepted, because this node may not have received its addition yet.
     """
     if node_id == NOBODY:
         return PeerRefusal(f"node {node_id} is not a member")

@@ -1,25 +1,25 @@
-"""Decides which nodes join the cluster. `join` is the other side of this protocol.
+"""Handles requests to join the cluster. `join` is the client side of this protocol.
 
-Knowing the secret is not enough. The leader admits a node only if its own setting `members` lists the node's
-peer address, a member has that address, or an operator has added the node. The node asks any member, and asks
-again until its addition as a learner is committed:
+Knowing the cluster secret is not enough. The leader admits a node only if the node's peer address is in the
+leader's `members` setting or belongs to a member, or if an operator added the node. The node contacts any
+member, and retries until its addition as a learner is committed:
 
-    newcomer                      member
-      Join(nonce, address)   ->   not the leader: "ask there"
-                             ->   leader: proposes AddMember         "wait"
-                             ->   the nonce is among the members     "you are node 4 of cluster ..."
+    joining node                  member
+      Join(nonce, address)   ->   not the leader                     Redirect
+                             ->   leader: proposes AddMember         RetryLater
+                             ->   a member has this nonce            Admitted(node id, cluster id)
 
-The nonce identifies the newcomer's data directory, so asking twice has the same effect as asking once.
+The nonce identifies the joining node's data directory, which makes the request idempotent.
 
-If a member has the newcomer's address, that member has lost its directory, and the newcomer replaces it under
-a new id. The leader first makes sure that the member is silent, and that the address leads to the newcomer.
-So a process with copied settings can't push out a member. A replacement is an ordinary change of the members:
-it needs a majority of the old voters without the newcomer, so it loses no write.
+If a member has the joining node's address, it has lost its data directory, and the joining node replaces it
+under a new id. The leader first verifies that the member is down and that the joining node responds at that
+address, so a process with a copied configuration cannot evict a member. A replacement loses no writes because
+it is an ordinary membership change, which needs a quorum of the old voters without the joining node.
 
-When an operator adds a node (`changes.add_member`), the leader invites it, and remembers its nonce and role:
+When an operator adds a node (`changes.add_member`), the leader invites it and records its nonce and role:
 
-    leader                        newcomer
-      Invite(address)        ->     asks at that address from now on, as above
+    leader                        joining node
+      Invite(address)        ->     starts sending Join to that address, as above
                              <-   InviteAccepted(nonce), or AlreadyMember(cluster id, node id, address)
 """
 
@@ -53,14 +53,14 @@ from raftkv.engine.version import FIRST_CLUSTER_VERSION, release_of
 from raftkv.raft.membership import AddMember, ChangeDeferred, ChangeRefused, MembershipChange, RemoveMember
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
 
-#: Maximum number of open invitations. The oldest one is dropped first.
+#: Maximum number of pending invitations. The oldest is dropped first.
 _INVITATIONS_MAX: Final = 64
-#: Ids have four bytes in messages and in the log.
+#: Node ids are encoded in four bytes, in messages and in the log.
 _NODE_ID_MAX: Final = (1 << 32) - 1
 #: How long the leader trusts the nonce that `_probe` has found at an address.
 _PROBE_NS: Final = 5_000_000_000
 _NO_LEADER: Final = (
-    "no leader is known; start a majority of the voters with their data. If that data is lost, use"
+    "no leader; start a majority of the voters with their data. If that data is lost, use"
     " `raftkv recover` or restore a backup"
 )
 
@@ -68,25 +68,25 @@ _NO_LEADER: Final = (
 class Join(msgspec.Struct, array_like=True):
     """A node's request to join the cluster."""
 
-    #: Identifies its data directory.
+    #: Identifies the node's data directory.
     nonce: bytes
     host: str
     port: int
     peer_host: str
     peer_port: int
-    #: The newest cluster version that it can apply.
+    #: The highest cluster version that the node supports.
     cluster_version: int = FIRST_CLUSTER_VERSION
-    #: The cluster that it wants to join. Empty if any will do.
+    #: The cluster to join, or empty for any cluster.
     cluster_id: bytes = b""
-    #: True if it has the files of a former id (`repair`). Being listed is not enough then, or a node that
-    #: is still listed would undo its removal.
+    #: True if the node has data from a former id (`rejoin`). Being in `members` is then not sufficient,
+    #: because a removed node that is still listed would undo its removal.
     was_member: bool = False
-    #: An entry in its old files that is known to be committed.
+    #: An entry in the node's old data that is known to be committed.
     committed: EntryId | None = None
 
 
 class Admitted(msgspec.Struct, array_like=True, tag="admitted"):
-    """Answer: the newcomer is a member."""
+    """Response to `Join`: the node is now a member, with the given id."""
 
     node_id: int
     cluster_id: bytes
@@ -95,23 +95,23 @@ class Admitted(msgspec.Struct, array_like=True, tag="admitted"):
 
 
 class Redirect(msgspec.Struct, array_like=True, tag="elsewhere"):
-    """Answer: another node leads; ask it."""
+    """Response to `Join` from a follower: retry at the leader, which has this peer address."""
 
     host: str
     peer_port: int
 
 
 class RetryLater(msgspec.Struct, array_like=True, tag="later"):
-    """Answer: the request is in progress or can't be handled now; ask again."""
+    """Response to `Join`: the request is in progress or cannot be handled yet, and should be retried."""
 
     reason: str
 
 
 class Rejected(msgspec.Struct, array_like=True, tag="never"):
-    """Answer: the request is refused."""
+    """Response to `Join`: the node is not allowed to join, for the given reason."""
 
     reason: str
-    #: The leader's id, if it has committed another entry in place of `Join.committed`. Otherwise NOBODY.
+    #: The leader's id if it committed a different entry in place of `Join.committed`, otherwise NOBODY.
     diverged_from: int = NOBODY
 
 
@@ -119,7 +119,7 @@ Answer = Admitted | Redirect | RetryLater | Rejected
 
 
 def decode_answer(payload: bytes) -> Answer:
-    """Decode an answer. Raises ProtocolError if it is impossible, since it may be saved or logged."""
+    """Decode and validate a response to `Join`, so that it is safe to save or log. Raises ProtocolError."""
     answer: Answer = decode_struct(Answer, payload)
     if isinstance(answer, Admitted):
         check_addresses(*((host, peer_port) for _, host, peer_port in answer.members))
@@ -135,26 +135,26 @@ def decode_answer(payload: bytes) -> Answer:
 
 
 class Invite(msgspec.Struct, array_like=True):
-    """A member's invitation to join the cluster."""
+    """An invitation to join the cluster, which the leader sends to a node that an operator added."""
 
-    #: Address of the member to ask.
+    #: The peer address to send `Join` to.
     host: str
     peer_port: int
 
 
 class InviteAccepted(msgspec.Struct, array_like=True, tag="coming"):
-    """Answer to an invitation: the node asks to join from now on."""
+    """Response to `Invite`: the node will start sending join requests."""
 
-    #: Identifies its data directory.
+    #: Identifies the node's data directory.
     nonce: bytes
 
 
 class AlreadyMember(msgspec.Struct, array_like=True, tag="belongs"):
-    """Answer to an invitation: the node is already a member of a cluster."""
+    """Response to `Invite`: the node is already a member of a cluster."""
 
     cluster_id: bytes
     node_id: int
-    #: The peer address that it announces. The operator may have used another name for it.
+    #: The node's announced peer address. The operator may have used a different host name.
     address: Address
 
 
@@ -172,17 +172,17 @@ class Invitation:
 
 @dataclass(slots=True)
 class _Vacancy:
-    """What the leader knows of a silent member whose address a newcomer claims."""
+    """The leader's probe results for an unreachable member whose address a joining node claims."""
 
-    #: When the address was first claimed. The member has not been found connected since.
+    #: When the address was first claimed. The member has been disconnected at every check since.
     since_ns: int
-    #: The nonce of the directory that answered at the address, or the reason why none did.
-    found: bytes | str = "no answer yet"
+    #: The nonce of the node that responded at the address, or the reason why the probe failed.
+    found: bytes | str = "no response yet"
     found_ns: int = 0
 
 
 class Admission:
-    """Answers join requests and invitations on one member."""
+    """Handles the join requests and invitations that this member receives."""
 
     def __init__(
         self,
@@ -195,7 +195,7 @@ class Admission:
         peers: Peers,
         moves: Moves,
     ) -> None:
-        assert identity.cluster_id is not None, "the cluster is not formed yet"
+        assert identity.cluster_id is not None, "the cluster is not bootstrapped yet"
         self._settings = settings
         #: True if this node took part in the bootstrap of its cluster.
         self.is_initial_member = bool(identity.agreed)
@@ -207,13 +207,13 @@ class Admission:
         self._moves = moves
         links.register_handler(ADMISSION, self.on_join)
         links.register_handler(INVITE, self.on_invited)
-        #: By the id of the silent member. Only the leader has any.
+        #: Keyed by the id of the unreachable member. Empty on followers.
         self._vacancies: dict[int, _Vacancy] = {}
-        #: By the nonce of the invited node, until it is added or rejected. Only the leader has any.
+        #: Keyed by the invited node's nonce, until the node is added or rejected. Empty on followers.
         self._invitations: dict[bytes, Invitation] = {}
 
     def _change(self, change: MembershipChange) -> RetryLater | Rejected:
-        """As the leader, start a membership change."""
+        """Propose a membership change, and return the response for the joining node. Leader only."""
         try:
             self.group.change_membership(change)
         except ChangeDeferred as refusal:
@@ -222,13 +222,13 @@ class Admission:
             return Rejected(str(refusal))
         except (NotLeader, ProposalDropped) as refusal:
             return RetryLater(str(refusal))
-        return RetryLater("the change is being written to the log")
+        return RetryLater("the membership change is being committed")
 
     def on_join(self, body: bytes) -> bytes:
-        """Answer a node that wants to join. Raises ProtocolError."""
+        """Handle an encoded `Join` request, and return the encoded response. Raises ProtocolError."""
         join = decode_struct(Join, body)
         if len(join.nonce) != NONCE_BYTES:  # initial members may have an empty nonce in the log
-            raise ProtocolError(f"join request with a nonce of {len(join.nonce)} bytes")
+            raise ProtocolError(f"invalid nonce length in join request: {len(join.nonce)} bytes")
         joiner = Member(NOBODY, join.host, join.port, join.peer_host, join.peer_port)
         check_addresses(*addresses_of(joiner))
         answer = self._answer(join, joiner)
@@ -239,16 +239,16 @@ class Admission:
         return msgspec.msgpack.encode(answer)
 
     def expect(self, nonce: bytes, invitation: Invitation) -> None:
-        """Admit the node with this nonce when it asks. It has accepted an invitation."""
+        """Record an accepted invitation, so that a join request with this nonce will be admitted."""
         self._invitations[nonce] = invitation
         if len(self._invitations) > _INVITATIONS_MAX:
             del self._invitations[next(iter(self._invitations))]
 
     def on_invited(self, body: bytes) -> bytes:
-        """Tell an inviting leader that this node is a member. Raises ProtocolError."""
+        """Reply to an encoded `Invite` with `AlreadyMember`. Raises ProtocolError."""
         invite = decode_struct(Invite, body)
         check_addresses((invite.host, invite.peer_port))
-        if not self._peers.has_leader():  # it may have moved, or missed its removal
+        if not self._peers.has_leader():  # this node may have moved, or missed its removal
             self._moves.report_to((invite.host, invite.peer_port))
         own = self._settings.config.member
         answer = AlreadyMember(self.cluster_id, own.node_id, (own.peer_host, own.peer_port))
@@ -265,13 +265,13 @@ class Admission:
         group = self.group
         if not group.is_leader:
             return self._redirect_to_leader()
-        if group.applier.awaits_snapshot:  # the newcomer may be about to set the only intact state aside
-            return RetryLater("the leader's state is damaged; start a node whose data is intact")
+        if group.applier.awaits_snapshot:  # the joining node may be about to discard the only intact state
+            return RetryLater("the leader's state is corrupt; start a node whose data is intact")
         cluster_version = group.machine.cluster_version
         if join.cluster_version < cluster_version:
             return Rejected(
                 f"the cluster is at version {cluster_version},"
-                f" which needs raftkv {release_of(cluster_version)} or newer"
+                f" which requires raftkv {release_of(cluster_version)} or newer"
             )
         core = group.core
         node_id = id_of(join.nonce, core.committed_membership)
@@ -279,15 +279,15 @@ class Admission:
             members = [(each.node_id, each.peer_host, each.peer_port) for each in self._address_book.members]
             return Admitted(node_id, self.cluster_id, members)
         if id_of(join.nonce, core.membership) != NOBODY:
-            return RetryLater("the change is being written to the log")
+            return RetryLater("the membership change is being committed")
         if self._address_book.unrecorded():
-            return RetryLater("the members' addresses are being written to the log")
+            return RetryLater("member addresses are being written to the log")
         if join.committed is not None and core.lacks_entry(join.committed):
-            # A deposed leader may lack the entry too, but has not committed that far.
+            # A deposed leader may be missing the entry too, but its commit index would be lower.
             is_proven = join.cluster_id and join.committed.index <= core.commit_index
             return Rejected(
-                f"the leader lacks entry {join.committed.index}, which this node knows to be committed, so it"
-                " may have the only copy of acknowledged writes. To join without them, move its files away",
+                f"the leader is missing committed entry {join.committed.index}, so this node may have the"
+                " only copy of acknowledged writes. To join without them, move this node's data aside",
                 diverged_from=config.node_id if is_proven else NOBODY,
             )
         invitation = self._invitations.get(join.nonce)
@@ -299,7 +299,7 @@ class Admission:
         return self._add(join, joiner, invitation)
 
     def _add(self, join: Join, joiner: Member, invitation: Invitation | None) -> RetryLater | Rejected:
-        """As the leader, add a newcomer in place of the members that have its address, if there are any.
+        """Propose adding a joining node, replacing any members that have its address. Leader only.
 
         There can be two: a voter, and a learner that lost its directory while it was replacing that voter.
         """
@@ -313,7 +313,7 @@ class Admission:
             taken = f"{join_address(*address)} is already the address of node {node_id}"
             holder = self._address_book.recorded(node_id)
             if node_id == named or holder is None:
-                continue  # an operator has decided
+                continue  # an operator requested this replacement
             if holder.peer_address != joiner.peer_address:
                 return Rejected(f"{taken}: use another port, or remove or replace that node")
             if reason := self._probe(holder, join.nonce):
@@ -327,7 +327,7 @@ class Admission:
                 replaced.add(staged.replaces)
         replaced.discard(NOBODY)
         if len(replaced) > 1:
-            return Rejected(f"{joiner.address} can't replace {name_nodes(replaced)} at once")
+            return Rejected(f"{joiner.address} cannot replace {name_nodes(replaced)} at the same time")
         if waits:
             return waits[0]
         was_learner = superseded != NOBODY and membership.staging_of(superseded) is None
@@ -342,14 +342,14 @@ class Admission:
         )
 
     def _probe(self, holder: Member, nonce: bytes) -> str:
-        """Check that `holder` is silent, and that the newcomer with this nonce answers at its address.
+        """Check that `holder` is down, and that the joining node with this nonce responds at its address.
 
-        Each call dials that address, and a later call uses the answer. Return "" if the newcomer may replace
+        Each call sends a probe, whose result a later call uses. Return "" if the joining node may replace
         `holder`. Otherwise return the reason, as a clause that follows "... the address of node N".
         """
         if self._peers.is_running(holder.node_id):
             self._vacancies.pop(holder.node_id, None)
-            return "which is running; give each node an address of its own"
+            return "which is running; each node must have a unique address"
         clock = self.group.clock
         vacancy = self._vacancies.setdefault(holder.node_id, _Vacancy(clock.now_ns()))
 
@@ -359,14 +359,14 @@ class Admission:
 
         self.links.send_request((holder.peer_host, holder.peer_port), DIRECTORY, b"", on_answer)
         if clock.now_ns() - vacancy.since_ns < self.group.core.election_timeout_ns:
-            return "which is replaced if it stays silent"
+            return "which will be replaced if it remains unreachable"
         if vacancy.found != nonce or clock.now_ns() - vacancy.found_ns > _PROBE_NS:
             failure = f" ({vacancy.found})" if isinstance(vacancy.found, str) else ""
-            return f"and the leader can't reach this node there{failure}; check the address and its name"
+            return f"and the leader cannot reach this node there{failure}; check the address and DNS"
         return ""
 
     def on_second(self) -> None:
-        """If a member is back with its old directory, remove the learner that was about to replace it."""
+        """Drop stale probe results, and cancel the replacement of any member that is back with its data."""
         if not self.group.is_leader:
             self._vacancies.clear()
             self._invitations.clear()

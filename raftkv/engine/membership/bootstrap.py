@@ -1,8 +1,8 @@
-"""Takes an empty node into a cluster: it bootstraps one with the listed nodes, or joins theirs.
+"""Makes an empty node a member, by bootstrapping a cluster with the nodes in `members` or joining theirs.
 
-`bootstrap_protocol` decides on each step. This module asks the listed nodes for their reports, answers their
-questions, saves each decision before it reports it, and says what it waits for. A member keeps answering. So
-a node that crashed half-way can finish, and an empty node learns that the cluster exists.
+`bootstrap_protocol` decides each step. This module exchanges *reports* (each node's `Identity`) with the
+listed nodes, persists each decision before reporting it, and logs the reason for any wait. Members keep
+responding, so that a node that crashed halfway can finish, and an empty node can discover the cluster.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
 
-#: Minimum and maximum seconds between two questions to a node. The pause doubles while nothing changes.
+#: Minimum and maximum interval for polling a node. The interval doubles while nothing changes.
 _PAUSE_SECONDS: Final = (0.05, 1.0)
-#: Maximum seconds that a starting node waits for an optional answer, since the other node may be down.
+#: How long a starting node waits for an optional response, since the other node may be down.
 _TIMEOUT_SECONDS: Final = 1.0
 
 
 def bootstrap_handler_of(identity: Identity) -> RequestHandler:
-    """Return the function that answers bootstrap questions on a formed node."""
-    assert identity.cluster_id is not None, "the cluster is not formed yet"
+    """Return the bootstrap request handler for a cluster member, which always replies with `identity`."""
+    assert identity.cluster_id is not None, "the cluster is not bootstrapped yet"
     answer = encode_report(identity)
 
     def on_request(body: bytes) -> bytes:
@@ -62,10 +62,10 @@ def bootstrap_handler_of(identity: Identity) -> RequestHandler:
 
 
 def open_identity(data_dir: DataDir, config: EngineConfig, *, nonce: bytes) -> Identity:
-    """Return the identity in the directory. A new directory gets one, with the 16 random bytes of `nonce`.
+    """Load the data directory's identity, or create one from the 16 random bytes of `nonce`.
 
-    The identity follows the setting `members` until the node has a cluster. Raises StorageFailure, and
-    DataDirRefused if `node_id` is set, and the directory is that of another initial member.
+    The identity tracks the `members` setting until the node belongs to a cluster. Raises StorageFailure, and
+    DataDirRefused if `node_id` is set and the directory belongs to a different initial member.
     """
     identity = data_dir.identity or Identity(NO_ID, (), nonce)
     if identity.agreed and config.other_members and config.node_id not in (NO_ID, identity.node_id):
@@ -92,16 +92,16 @@ async def become_member(
     random: random.Random,
     on_waiting: Callable[[str], None],
 ) -> Identity:
-    """Bootstrap or join a cluster unless the directory has one, however long it takes. Return the identity.
+    """Bootstrap or join a cluster, unless the node is already a member, and return its identity.
 
-    Call `open_identity` first. `transport` must listen, and answers as a member afterwards. `on_waiting` gets
-    the reason whenever the node waits for others. Raises StorageFailure.
+    Call `open_identity` first. `transport` must be listening, and keeps handling bootstrap requests. There is
+    no timeout: `on_waiting` is called with the reason for each wait. Raises StorageFailure.
     """
     identity = data_dir.identity
     assert identity is not None, "the node has no identity"
     if identity.cluster_id is None:
         identity = await _EmptyNode(config, data_dir, transport, random, WaitLog(on_waiting)).run()
-    # The file keeps the address of the admission; see `Hello.origin`. Reports have the current one.
+    # The file keeps the address at admission time (see `Hello.origin`), but reports use the current address.
     members = dict(identity.members) | {identity.node_id: config.member.peer_address}
     report = replace(identity, members=tuple(sorted(members.items())))
     transport.register_handler(BOOTSTRAP, bootstrap_handler_of(report))
@@ -115,11 +115,11 @@ async def agree_on_restore(
     wants_newest: bool,
     on_waiting: Callable[[str], None],
 ) -> bool:
-    """Wait until this empty node may restore the entry that it chose last. Return False if it must not.
+    """Agree with the other empty nodes on a restore point. Return False if this node must not restore.
 
-    `choose` gets `Choose.index`. It returns the entry's index and its value for `Identity.restored`, or None
-    if there is nothing to restore. Its exceptions pass through. Keep `survey` open during the restore, so
-    that slower nodes learn the choice.
+    `choose` is called with `Choose.index`, and returns the entry's index and its `Identity.restored` value,
+    or None if there is nothing to restore. Its last result is the agreed one, and its exceptions propagate.
+    Keep `survey` open during the restore, so that slower nodes can see the choice.
     """
     while not survey.seen_cluster_id:
         survey.changed.clear()
@@ -139,7 +139,7 @@ async def agree_on_restore(
 
 
 class _EmptyNode:
-    """A node without a cluster. It reports only identities that it has saved."""
+    """Runs the bootstrap or join protocol for a node without a cluster, persisting each step first."""
 
     def __init__(
         self,
@@ -153,7 +153,7 @@ class _EmptyNode:
         self._data_dir = data_dir
         self._survey = Survey(config, data_dir.identity, transport, random)
         self._wait_log = wait_log
-        #: Saved only with the admission. If the node asked with its saved nonce, a copy of the waiting
+        #: Saved only on admission. If the node joined with its saved nonce, a copy of the waiting
         #: directory could later get the same id, without that id's votes and entries.
         self._join_nonce = random.randbytes(NONCE_BYTES)
         self._joining = Joining(
@@ -166,7 +166,7 @@ class _EmptyNode:
         )
 
     async def run(self) -> Identity:
-        """Return the saved identity once it has a cluster."""
+        """Run until the node belongs to a cluster, and return its saved identity."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _TIMEOUT_SECONDS
         async with self._survey as survey:
@@ -175,13 +175,13 @@ class _EmptyNode:
         return survey.own
 
     async def _take_step(self, *, may_join: bool) -> None:
-        """Carry out one decision of `decide`.
+        """Perform the next step that `decide` returns: agree, bootstrap, try to join, or wait.
 
-        `may_join` is False until all listed nodes have had time to answer: they may be in different clusters.
+        `may_join` is False until all listed nodes have had time to reply, as their clusters may differ.
         """
         survey = self._survey
         survey.changed.clear()
-        # A restore is the operator's order to bootstrap, even if nodes of the old cluster still run.
+        # A restore is an explicit request to bootstrap, even if nodes of the old cluster are still running.
         if survey.seen_cluster_id and not (
             survey.own.seen_cluster_id or survey.own.agreed or survey.own.restored
         ):
@@ -190,10 +190,10 @@ class _EmptyNode:
         decision = decide(own, survey.listed_reports(), survey.unlisted_reports())
         if isinstance(decision, Agree):
             self._save(replace(own, agreed=decision.agreed, cluster_version=decision.cluster_version))
-            log.info("all members have reported, agreeing to form a cluster")
+            log.info("all initial members are up; agreeing to bootstrap a cluster")
         elif isinstance(decision, Bootstrap):
             self._save(replace(own, cluster_id=decision.cluster_id))
-            log.info("cluster %s is formed", decision.cluster_id.hex())
+            log.info("bootstrapped cluster %s", decision.cluster_id.hex())
         elif not isinstance(decision, JoinCluster):
             level = logging.WARNING if isinstance(decision, Blocked) else logging.INFO
             self._wait_log.note(decision.reason + survey.failures_text(), level)
@@ -210,27 +210,30 @@ class _EmptyNode:
 
 
 class Survey:
-    """Exchanges reports with the other nodes while its context lasts. It knows them by "host:peer port"."""
+    """An async context manager that polls other nodes for their bootstrap state, and reports this node's.
+
+    Nodes are keyed by peer address, as "host:port".
+    """
 
     def __init__(
         self, config: EngineConfig, own: Identity, transport: Transport, random: random.Random
     ) -> None:
         #: This node's report.
         self.own = own
-        #: The id of a cluster that has answered or dialed this node.
+        #: The id of an existing cluster that has responded to or dialed this node.
         self.seen_cluster_id = b""
-        #: Set when there may be something new to decide on.
+        #: Set when the reports or failures may have changed.
         self.changed = asyncio.Event()
         self._own_address = (config.member.peer_host, config.member.peer_port)
         self._transport = transport
         self._random = random
         #: address -> id in `members`, for the other listed nodes.
         self._listed = {address: node_id for node_id, address in own.members if node_id != own.node_id}
-        #: The newest report of each node.
+        #: The latest report from each node.
         self._reports: dict[str, Identity] = {}
-        #: Why the last question to a node failed; empty if it succeeded.
+        #: Why the last request to each node failed, or "" if it succeeded.
         self._failures: dict[str, str] = {}
-        #: For each node that is asked regularly: the event that triggers the next question at once.
+        #: For each polled node, an event that triggers the next request immediately.
         self._ask_now: dict[str, asyncio.Event] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -248,39 +251,39 @@ class Survey:
 
     @property
     def has_polled_all(self) -> bool:
-        """True once a question to each listed node has succeeded or failed."""
+        """True once a request to every node in `members` has either succeeded or failed."""
         return self._failures.keys() >= self._listed.keys()
 
     def listed_reports(self) -> dict[int, Identity]:
-        """Return the reports of the listed nodes, by their ids in `members`."""
+        """Return the latest identity reported by each node in `members`, keyed by its id there."""
         return {self._listed[at]: report for at, report in self._reports.items() if at in self._listed}
 
     def unlisted_reports(self) -> list[Identity]:
-        """Return the reports of other nodes, which have invited this one."""
+        """Return the identities reported by nodes that invited this node but are not in `members`."""
         return [report for at, report in self._reports.items() if at not in self._listed]
 
     def member_addresses(self) -> list[Address]:
-        """Return the addresses of the nodes that belong to a cluster."""
+        """Return the peer addresses of the polled nodes that already belong to a cluster."""
         return [split_address(at) for at, report in self._reports.items() if report.cluster_id]
 
     def failures_text(self) -> str:
-        """Return why nodes do not answer, as a suffix for the reason of a wait."""
+        """Return "; address: error" for each node whose last poll failed, to append to a status message."""
         return "".join(f"; {at}: {text}" for at, text in sorted(self._failures.items()) if text)
 
     def report(self, own: Identity) -> None:
-        """Replace this node's report, and send it to the other nodes."""
+        """Update the identity that this node reports, and send it to the other nodes immediately."""
         self.own = own
         for ask_now in self._ask_now.values():
             ask_now.set()
 
     def _on_hello(self, hello: Hello) -> None:
-        """Note that a cluster has a member at this node's address. That is no invitation to join it."""
+        """Record that an existing cluster expects a member at this address. This is not an invitation."""
         if hello.dialed == self._own_address:
             self.seen_cluster_id = hello.sender.cluster_id
             self.changed.set()
 
     def _on_request(self, body: bytes) -> bytes:
-        """Answer another empty node. Its question contains its own report."""
+        """Handle a bootstrap request: record the sender's identity, and reply with this node's."""
         report = decode_report(body)
         if report.peer_address in self._listed:
             self._on_report(report.peer_address, report)
@@ -294,7 +297,7 @@ class Survey:
             self._ask_now[address].set()
 
     def start_polling(self, peer: Address) -> None:
-        """Ask this node for its report regularly, also if it is not listed."""
+        """Start polling `peer` for its bootstrap state, even if it is not in `members`."""
         address = join_address(*peer)
         has_space = len(self._ask_now) < len(self._listed) + MEMBERS_MAX
         if address not in self._ask_now and has_space and self.own.cluster_id is None:
@@ -308,13 +311,13 @@ class Survey:
             ask_now.clear()
             failure = self._failures[address] = await self._ask(address)
             if failure and address in self._reports and self._reports[address].cluster_id:
-                del self._reports[address]  # only a cluster that answers can be joined
+                del self._reports[address]  # only a reachable cluster can be joined
             self.changed.set()
             await _wait(ask_now, pause * self._random.uniform(0.5, 1.0))
             pause = _PAUSE_SECONDS[0] if ask_now.is_set() else min(2 * pause, _PAUSE_SECONDS[1])
 
     async def _ask(self, address: str) -> str:
-        """Ask one node for its report. Return why that failed, or an empty text."""
+        """Exchange bootstrap reports with one node. Return an error message, or "" on success."""
         try:
             answer = await self._transport.request_from(split_address(address), encode_report(self.own))
             report = decode_report(answer)
@@ -322,18 +325,18 @@ class Survey:
             return failure_text(error)
         if _is_from_elsewhere(report, address):
             found = f"announces {report.peer_address!r}" if report.peer_address else "does not list itself"
-            return f"the node there {found}; `members` must have the addresses that the nodes announce"
+            return f"that node {found}; `members` must list the addresses that the nodes announce"
         self._on_report(address, report)
         return ""
 
 
 def _is_from_elsewhere(report: Identity, asked: str) -> bool:
-    """True if a node with another address has answered. An outdated name can lead into another cluster."""
+    """True if the responder's address is not `asked`. A stale DNS name can point into another cluster."""
     return report.peer_address != asked
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> None:
-    """Wait for an event, but at most for this time."""
+    """Wait until `event` is set or `seconds` have passed, without raising on timeout."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()

@@ -2,7 +2,7 @@
 
 Each change is an `Operation`: a function that the client's connection calls on every tick until it returns
 a result, so nothing here blocks. A membership change starts as soon as no other one is in progress.
-Requesting the same change twice has the same effect as once.
+Requests are idempotent.
 """
 
 from __future__ import annotations
@@ -33,23 +33,24 @@ from raftkv.raft.membership import (
 )
 from raftkv.raft.types import NOBODY, EntryId, NotLeader, ProposalDropped, ProtocolError
 
-_LEADERSHIP_LOST = Failed("this node lost leadership before the change began", is_temporary=True)
+_LEADERSHIP_LOST = Failed("this node lost leadership before the change started", is_temporary=True)
 _IS_CLONE = Failed(
     "the node at this address is a clone of a running member. To add a new member, empty the clone's data"
     " directory; to move the member, stop the original first"
 )
 _OTHER_CHANGE = Waiting("another membership change is in progress")
 _STILL_REMOVING = Waiting("the leader is still applying writes or removing expired keys")
-_NOT_SERVING = Waiting("the leader does not accept writes at the moment")
+_NOT_SERVING = Waiting("the leader is not currently accepting writes")
 
 
 def add_member(
     admission: Admission, moves: Moves, own: Member, address: Address, *, replaces: int, is_learner: bool
 ) -> Operation:
-    """Invite the node at this peer address: an empty or removed node, a learner, or a member that has moved.
+    """Return an operation that adds the node at this peer address to the cluster.
 
-    `own` is this member, which the node will ask. `replaces` is the id of a voter to remove when the node is
-    promoted, or NOBODY. The operation succeeds with the node's id once it is committed at that address.
+    The node may be empty, removed, a learner, or a member with a new address. `own` is the local member,
+    which the node will contact. `replaces` is the id of a voter to remove when the node is promoted, or
+    NOBODY. The operation succeeds with the node's id once its membership at that address is committed.
     """
     voters = admission.group.core.membership.voters
     if replaces != NOBODY and replaces not in voters:
@@ -75,7 +76,7 @@ def add_member(
 
 
 def _stage_learner(group: Group, node_id: int, replaces: int) -> Operation:
-    """Return an operation after which a member votes or will vote, in place of the voter `replaces`."""
+    """Return an operation that schedules a learner's promotion, in place of the voter `replaces`, if any."""
 
     def is_reached(target: Membership) -> bool:
         if staged := target.staging_of(node_id):
@@ -139,9 +140,9 @@ def _transfer_outcome(group: Group, own_id: int, wanted_id: int) -> Outcome | No
 
 
 def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
-    """Set the log time back to the majority's time. The result is its former lead in milliseconds.
+    """Return an operation that resets cluster time to the majority's clocks, yielding the correction in ms.
 
-    Writes wait meanwhile, for at most half of their timeout; see `Proposer.maybe_reset_clock`.
+    Writes are paused meanwhile, for at most half of their timeout; see `Proposer.maybe_reset_clock`.
     """
     lead_ms = group.log_clock.lead_ms()
     deadline_ns = group.deadline_clock.now_ns + request_timeout_ms * 1_000_000 // 2
@@ -167,12 +168,12 @@ def reset_clock(group: Group, *, request_timeout_ms: int) -> Operation:
 
 @dataclass(slots=True)
 class _Change:
-    """A change of existing members: a removal or a promotion."""
+    """Proposes the removal or promotion of a member, and tracks it until it is committed."""
 
     group: Group
     change: MembershipChange
     node_id: int
-    #: Returns True if a membership, or the target of a joint one, has the change.
+    #: Returns True if a membership, or the target of a joint membership, reflects the change.
     is_reached: Callable[[Membership], bool]
     #: The change's log entry, once it is proposed.
     entry_id: EntryId | None = None
@@ -211,7 +212,7 @@ class _Change:
 
 
 class _Addition:
-    """An invited node, until it is a member."""
+    """Tracks an invited node until it becomes a member or is rejected."""
 
     def __init__(self, admission: Admission, moves: Moves, invitation: Invitation) -> None:
         self._admission = admission
@@ -220,7 +221,7 @@ class _Addition:
         self._answer: InviteAccepted | AlreadyMember | Failed | None = None
 
     def on_answer(self, payload: bytes | str) -> None:
-        """Handle the node's answer, or the reason why there is none."""
+        """Handle the node's response to the invitation. A `str` payload is the error of a failed request."""
         if isinstance(payload, str):
             reason = f"no node is waiting to join at this address: {payload}"
             self._answer = _IS_CLONE if ISOLATED in payload else Failed(reason, code=ErrorCode.NOT_JOINING)
@@ -237,7 +238,7 @@ class _Addition:
             self._answer = Failed("the node at this address is a member of another cluster")
         elif answer.node_id not in self._admission.group.core.membership.member_ids:
             self._answer = Failed(
-                f"the node at this address has not noticed its removal as node {answer.node_id} yet",
+                f"the node at this address has not yet detected that it was removed as node {answer.node_id}",
                 is_temporary=True,
             )
         elif self._admission.links.running_address(answer.node_id) not in (None, answer.address):
@@ -247,7 +248,7 @@ class _Addition:
             self._moves.approve(answer.node_id, answer.address)
 
     def poll(self) -> Outcome | None:
-        """Return the result, or None while the node is not a member at its address yet."""
+        """Return the outcome of adding the node, or None until its membership and address are committed."""
         answer = self._answer
         committed = self._admission.group.core.committed_membership
         if isinstance(answer, AlreadyMember):

@@ -1,20 +1,20 @@
-"""Decides when a node may stop without costing its group the majority.
+"""Decides when a node is safe to stop without losing quorum.
 
-A node that is to stop *drains*: it asks the leader for a *grant*, and goes on voting and serving meanwhile.
-The leader gives a grant only if the available voters without a grant remain a majority. Grants are part of
-the membership in the log, so every later leader knows them, and they end with the removal of their node.
+Before stopping, a node *drains*: it requests a *drain permit* from the leader, and keeps voting and serving
+requests. The leader issues a permit only if the available voters without a permit remain a quorum. Permits
+are stored in the replicated membership, so they survive leader changes and are deleted with their member.
 
-Otherwise only the node itself ends its grant: when it has restarted and caught up, or when it has not been
-stopped for a minute. So no clock of another node decides whether a node may still stop.
+Otherwise only the node itself releases its permit: after it restarts and catches up, or if it is not stopped
+within a minute. The validity of a permit therefore never depends on another node's clock.
 
-Each attempt to drain has a random token, and each request names the token that it replaces. Without tokens,
-a late request could end a newer grant:
+Each drain attempt has a random token, and each request names the token that it replaces. Without tokens, a
+delayed request could release a newer permit:
 
-1. Node 2 restarts, and asks twice to end its grant. The first request is delayed.
-2. Node 2 drains again, and gets a grant.
-3. The delayed request ends that grant. Node 3 gets one, and both nodes stop.
+1. Node 2 restarts and sends two requests to release its permit. The first is delayed.
+2. Node 2 drains again and gets a new permit.
+3. The delayed request releases that permit. Node 3 gets one, and both nodes stop.
 
-If all running voters drain, the whole group is being shut down. Then all of them get a grant in one entry.
+If all running voters are draining, the whole group is shutting down, and all get a permit in a single entry.
 """
 
 from __future__ import annotations
@@ -39,31 +39,31 @@ from raftkv.raft.types import NOBODY, NotLeader, ProposalDropped, ProtocolError
 log = logging.getLogger(__name__)
 
 _SECOND_NS: Final = 1_000_000_000
-#: How long a node keeps its grant after it has said that it may stop.
+#: How long a node keeps its permit after reporting that it is safe to stop.
 PERMIT_SECONDS: Final = 60
-#: After this time without a leader, there is no majority to protect.
+#: After this long without a leader, there is no quorum left to protect.
 LEADERLESS_SECONDS: Final = 30
-#: A poll, or a request to the leader, counts for this long unless it is repeated.
+#: A poll, or a request to the leader, expires after this time unless it is repeated.
 _REQUEST_NS: Final = 3 * _SECOND_NS
 
 _Token = Annotated[int, msgspec.Meta(ge=NO_PERMIT, le=TOKEN_MAX)]
 
 
 class PermitRequest(msgspec.Struct, array_like=True):
-    """A member's request to the leader to give it a grant, or to end its grant."""
+    """A member's request to the leader to issue or release its drain permit."""
 
     cluster_id: bytes
     node_id: int
-    #: The token of the member's current grant, or NO_PERMIT. The leader ignores a request with another one.
+    #: The token of the member's current permit, or NO_PERMIT. The leader ignores the request on a mismatch.
     old_token: _Token
-    #: NO_PERMIT ends the grant.
+    #: NO_PERMIT releases the permit.
     new_token: _Token
 
 
 class PermitResponse(msgspec.Struct, array_like=True):
-    """The answer to a `PermitRequest`."""
+    """The leader's response to a `PermitRequest`: the committed permit, and the reason for any delay."""
 
-    #: The token of the member's committed grant, or NO_PERMIT.
+    #: The token of the member's committed permit, or NO_PERMIT.
     token: _Token
     #: Why the request is still pending. Meaningless once `token` is the requested one.
     reason: str
@@ -71,7 +71,7 @@ class PermitResponse(msgspec.Struct, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class DrainState:
-    """Whether a draining node may stop now, and why or why not."""
+    """Whether a draining node is safe to stop now, with a reason to show the operator."""
 
     may_stop: bool
     reason: str
@@ -79,17 +79,17 @@ class DrainState:
 
 @dataclass(slots=True)
 class _Attempt:
-    """One attempt of this node to get a grant."""
+    """The state of one attempt by this node to obtain a drain permit."""
 
     token: int
-    #: The leader's last answer. A node whose disk is full can't learn of its grant from its own log.
+    #: The leader's last response. A node with a full disk cannot receive its permit through the log.
     answer: PermitResponse
-    #: True once `Drain.poll` has said that the node may stop.
+    #: True once `Drain.poll` has reported that the node is safe to stop.
     is_complete: bool = False
 
 
 class Drain:
-    """Gets and ends the grants of one node. While that node leads, it also decides on those of the others."""
+    """Acquires and releases this node's drain permit. On the leader, also issues permits to all members."""
 
     def __init__(
         self, admission: Admission, address_book: AddressBook, leadership: Leadership, random: Random
@@ -102,23 +102,23 @@ class Drain:
         self._links = admission.links
         self._node_id = address_book.node_id
         self._links.register_handler(DRAIN, self.on_request)
-        #: None unless this node drains.
+        #: None unless this node is draining.
         self._attempt: _Attempt | None = None
         #: When this node stops draining, unless it is polled again.
         self._expiry_ns = 0
         self._is_asking = False
         self._had_leader_ns = self._group.clock.now_ns()
-        #: Until when the last transfer of leadership may still complete.
+        #: The deadline for the last leadership transfer.
         self._transfer_end_ns = 0
-        #: At the leader, by node id: the last request of each draining member, and when it arrived.
+        #: On the leader: node id -> the last request from each draining member, and its arrival time.
         self._requests: dict[int, tuple[PermitRequest, int]] = {}
 
-    # -- the node that drains ---------------------------------------------------------------
+    # -- the draining node ------------------------------------------------------------------
 
     def poll(self) -> DrainState:
-        """Begin or continue to drain this node. Call this at least once a second until it may stop.
+        """Start or continue draining this node. Call at least once a second until it is safe to stop.
 
-        The node must then stop within `PERMIT_SECONDS`. A call after that asks for a new grant.
+        The node must then stop within `PERMIT_SECONDS`. Any further call requests a new permit.
         """
         core = self._group.core
         now_ns = self._group.clock.now_ns()
@@ -128,55 +128,55 @@ class Drain:
         committed_token = core.committed_membership.drain_permit_of(self._node_id)
         attempt = self._attempt
         if attempt is None or attempt.is_complete:
-            answer = PermitResponse(committed_token, "the leader has not answered yet")
+            answer = PermitResponse(committed_token, "waiting for the leader to respond")
             attempt = self._attempt = _Attempt(self._random.randint(1, TOKEN_MAX), answer)
-            log.info("draining: asking the leader whether this node may stop", extra={"event": "drain"})
+            log.info("draining: requesting a drain permit from the leader", extra={"event": "drain"})
         self._expiry_ns = max(self._expiry_ns, now_ns + _REQUEST_NS)
         if attempt.token not in (committed_token, attempt.answer.token):
             self._ask_leader(attempt.answer.token, attempt.token)
-            reason = "no leader is known" if core.leader_id == NOBODY else attempt.answer.reason
+            reason = "no leader" if core.leader_id == NOBODY else attempt.answer.reason
             return DrainState(may_stop=False, reason=reason)
 
         self._transfer_leadership(now_ns)
         if core.leader_id in (NOBODY, self._node_id) and now_ns < self._transfer_end_ns:
-            return DrainState(may_stop=False, reason="leadership is being handed over")
+            return DrainState(may_stop=False, reason="leadership transfer in progress")
         attempt.is_complete = True
         self._expiry_ns = now_ns + PERMIT_SECONDS * _SECOND_NS
-        log.info("drained: this node may stop within %d s", PERMIT_SECONDS, extra={"event": "drain"})
-        return DrainState(may_stop=True, reason=f"the leader has granted that for {PERMIT_SECONDS} s")
+        log.info("drained: safe to stop within the next %d s", PERMIT_SECONDS, extra={"event": "drain"})
+        return DrainState(may_stop=True, reason=f"drain permit is valid for {PERMIT_SECONDS} s")
 
     def on_second(self) -> None:
-        """Tell the leader that this node still drains, or end a grant that it no longer needs."""
+        """Renew this node's drain request, or release a permit that it no longer needs."""
         core = self._group.core
         now_ns = self._group.clock.now_ns()
         if core.leader_id != NOBODY:
             self._had_leader_ns = now_ns
         if self._attempt is not None and now_ns >= self._expiry_ns:
             self._attempt = None
-            log.info("this node was not stopped, and no longer drains", extra={"event": "drain"})
+            log.info("drain expired because this node was not stopped", extra={"event": "drain"})
         if self._attempt is not None:
             self._ask_leader(self._attempt.answer.token, self._attempt.token)
         elif (token := core.membership.drain_permit_of(self._node_id)) and self._group.is_current:
             self._ask_leader(token, NO_PERMIT)
 
     def _why_no_permit_is_needed(self, now_ns: int) -> str:
-        """Return why waiting would protect no majority. Return "" if this node needs a grant."""
+        """Return the reason why this node can stop without a drain permit, or "" if it needs one."""
         core = self._group.core
         if self._node_id not in self._voting_ids():
-            return "it has no vote"
+            return "not a voter"
         if len(core.membership.voter_ids) < 3:
-            return "a group of fewer than three voters can never spare one"
+            return "a group with fewer than three voters loses quorum whenever one stops"
         if core.leader_id == NOBODY and now_ns - self._had_leader_ns >= LEADERLESS_SECONDS * _SECOND_NS:
-            return f"it has had no leader for {LEADERLESS_SECONDS} s"
+            return f"no leader for {LEADERLESS_SECONDS} s"
         return ""
 
     def _voting_ids(self) -> frozenset[int]:
-        """Return the voters, and the learners that may become voters at any moment."""
+        """Return the ids of the voters, and of the learners that are awaiting automatic promotion."""
         membership = self._group.core.membership
         return membership.voter_ids | {each.node_id for each in membership.staged}
 
     def _transfer_leadership(self, now_ns: int) -> None:
-        """If this node leads, transfer leadership to a voter that stays, if one can take it."""
+        """If this node is the leader, try to transfer leadership to a voter that has no drain permit."""
         core = self._group.core
         staying = core.peers - core.membership.drained_ids
         if now_ns >= self._transfer_end_ns and self._leadership.transfer_to_successor(staying):
@@ -200,33 +200,33 @@ class Drain:
         if attempt is None:
             return
         if isinstance(payload, str):
-            attempt.answer.reason = printable_reason(f"the leader does not answer: {payload}")
+            attempt.answer.reason = printable_reason(f"the leader is unreachable: {payload}")
             return
         try:
             answer = decode_struct(PermitResponse, payload)
         except ProtocolError as error:
-            answer = PermitResponse(attempt.answer.token, f"the leader's answer is invalid: {error}")
+            answer = PermitResponse(attempt.answer.token, f"invalid response from the leader: {error}")
         attempt.answer = PermitResponse(answer.token, printable_reason(answer.reason))
 
     # -- the leader -------------------------------------------------------------------------
 
     def on_request(self, body: bytes) -> bytes:
-        """Answer an encoded `PermitRequest`. Raises ProtocolError."""
+        """Handle an encoded `PermitRequest`, and return the encoded response. Raises ProtocolError."""
         request = decode_struct(PermitRequest, body)
         if request.cluster_id != self._admission.cluster_id:
-            raise ProtocolError("request for a grant from a node outside of this cluster")
+            raise ProtocolError("drain request from a node outside of this cluster")
         return msgspec.msgpack.encode(self._answer(request))
 
     def _answer(self, request: PermitRequest) -> PermitResponse:
-        reason = self._decide(request) or "the grant is being written to the log"
+        reason = self._decide(request) or "the drain permit is being committed"
         return PermitResponse(self._group.core.committed_membership.drain_permit_of(request.node_id), reason)
 
     def _decide(self, request: PermitRequest) -> str:
-        """Write the requested change to the log if that is possible. Return what prevents it, or ""."""
+        """Propose issuing or releasing the permit. Return the reason if that is not possible, else ""."""
         group = self._group
         membership = group.core.membership
         if not group.is_leader:
-            return "the leader is changing"
+            return "leader change in progress"
         if request.node_id not in membership.member_ids:
             return f"node {request.node_id} is not a member"
         now_ns = group.clock.now_ns()
@@ -253,12 +253,12 @@ class Drain:
         return ""
 
     def _is_pending(self, request: PermitRequest) -> bool:
-        """True if the request is neither outdated nor in the log already."""
+        """True if the request is neither stale nor already in the log."""
         token = self._group.core.membership.drain_permit_of(request.node_id)
         return token == request.old_token and token != request.new_token
 
     def _why_quorum_needs(self, node_id: int) -> str:
-        """Return why the majority needs this member. Return "" if it can be spared."""
+        """Return why stopping this member would lose quorum, or "" if it is safe to stop."""
         core = self._group.core
         membership = core.membership
         # A voter with a fault still counts if the draining member's fault is as bad. Otherwise, when all
@@ -277,13 +277,13 @@ class Drain:
             {node_id, *drained, *missing}
         ):
             return ""
-        reasons = [f"the majority needs node {node_id}"]
+        reasons = [f"node {node_id} is required for quorum"]
         if drained:
-            reasons.append(f"drained and not back yet: {name_nodes(drained)}")
+            reasons.append(f"already drained: {name_nodes(drained)}")
         if missing:
-            reasons.append(f"down, behind or unhealthy: {name_nodes(missing)}")
+            reasons.append(f"down, lagging or unhealthy: {name_nodes(missing)}")
         return "; ".join(reasons)
 
     def _running_ids(self) -> set[int]:
-        """Return this node and the connected voters. A busy node is silent, but stays connected."""
+        """Return the ids of this node and all connected voters, including any too busy to respond."""
         return {self._node_id, *filter(self._links.is_connected, self._voting_ids())}

@@ -1,7 +1,7 @@
-"""Joins a node to a running cluster: asks the members until the leader admits it.
+"""Joins a node to a running cluster by sending join requests until the leader admits it.
 
-This is the newcomer's side of `admission`. The node asks again after a refusal, because an operator can
-remove its cause meanwhile.
+This is the client side of `admission`. The node retries even after a rejection, because an operator may fix
+the cause in the meantime.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _LOG_SECONDS: Final = (1.0, 60.0)
 
 
 class WaitLog:
-    """Reports why a node is not a member yet: to a callback at once, and to the log if the wait lasts."""
+    """Reports why a node is not a member yet: to a callback immediately, and to the log with a rate limit."""
 
     def __init__(self, on_waiting: Callable[[str], None]) -> None:
         self._on_waiting = on_waiting
@@ -58,7 +58,7 @@ class WaitLog:
         self._logged_time = asyncio.get_running_loop().time()
 
     def note(self, reason: str, level: int = logging.INFO) -> None:
-        """Report the current reason. Call this regularly, also if it has not changed."""
+        """Report why the node is waiting. Call this regularly, even if the reason has not changed."""
         self._on_waiting(reason)
         now = asyncio.get_running_loop().time()
         if now - self._logged_time >= _LOG_SECONDS[reason == self._logged]:
@@ -68,13 +68,13 @@ class WaitLog:
 
 
 def admitted_identity(nonce: bytes, admitted: Admitted) -> Identity:
-    """Return the identity of the directory with this nonce, once a cluster has admitted it."""
+    """Build the identity to save in a data directory from the cluster's `Admitted` response."""
     members = tuple((node_id, join_address(host, port)) for node_id, host, port in admitted.members)
     return Identity(admitted.node_id, members, nonce, cluster_id=admitted.cluster_id)
 
 
 class Joining:
-    """Asks for the admission of one data directory. It does not touch that directory."""
+    """Sends join requests and accepts invitations for a node. The caller persists the resulting identity."""
 
     def __init__(
         self,
@@ -88,10 +88,10 @@ class Joining:
         was_member: bool = False,
         committed: EntryId | None = None,
     ) -> None:
-        """Make `transport` answer invitations, and the leader's question for the directory's `nonce`.
+        """Register handlers on `transport` for invitations, and for the leader's probe of `nonce`.
 
-        `on_invited` gets the peer address of an inviting member. `was_member` and `committed` describe a
-        directory that has old data; see `Join`.
+        `on_invited` is called with the inviting member's peer address. `was_member` and `committed` describe
+        a data directory with old data; see `Join`.
         """
         own = config.member
         self._join = Join(
@@ -113,27 +113,27 @@ class Joining:
         transport.register_handler(DIRECTORY, lambda _request: nonce)
 
     def _answer_invitation(self, body: bytes) -> bytes:
-        """Accept an invitation, and ask the inviting member from now on. Raises ProtocolError."""
+        """Accept an invitation, and pass the sender's address to `on_invited`. Raises ProtocolError."""
         invite = decode_struct(Invite, body)
         check_addresses((invite.host, invite.peer_port))
         self._on_invited((invite.host, invite.peer_port))
         return msgspec.msgpack.encode(InviteAccepted(self._join.nonce))
 
     async def attempt(self, cluster_id: bytes, contacts: Sequence[Address]) -> Admitted | None:
-        """Ask once for admission to this cluster. If that fails, report why, pause, and return None.
+        """Make one attempt to join the cluster. On failure, report the reason, back off, and return None.
 
-        `contacts` are peer addresses. They are tried in random order until one answers, so a member that is
-        cut off from its leader does not hold this node up. Raises HistoryDiverged if the cluster has lost the
-        entry `committed`.
+        `contacts` are peer addresses. They are tried in random order until one responds, so a member that is
+        partitioned from the leader cannot block the join. Raises HistoryDiverged if the cluster has lost the
+        `committed` entry.
         """
         self._join.cluster_id = cluster_id
-        reason = "it asks no member until an operator adds it"
+        reason = "an operator must add this node"
         level = logging.INFO
         for address in self._random.sample(contacts, len(contacts)):
             try:
                 answer = await self._ask_leader(address)
             except (OSError, Refused, ProtocolError) as error:
-                reason = f"no leader was reached through {join_address(*address)}: {failure_text(error)}"
+                reason = f"failed to reach the leader via {join_address(*address)}: {failure_text(error)}"
                 continue
             if isinstance(answer, Admitted):
                 log.info("joined cluster %s as node %d", answer.cluster_id.hex(), answer.node_id)
@@ -144,17 +144,17 @@ class Joining:
                     raise HistoryDiverged(answer.diverged_from, self._join.committed.index)
                 level = logging.WARNING
             break
-        self._wait_log.note(f"waiting for admission to cluster {cluster_id.hex()}: {reason}", level)
+        self._wait_log.note(f"waiting to join cluster {cluster_id.hex()}: {reason}", level)
         await asyncio.sleep(self._pause_seconds * self._random.uniform(0.5, 1.0))
         self._pause_seconds = min(2 * self._pause_seconds, _PAUSE_SECONDS[1])
         return None
 
     async def _ask_leader(self, address: Address) -> Admitted | RetryLater | Rejected:
-        """Ask a member, and then the leader that it names. Raises OSError, Refused, ProtocolError."""
+        """Send `Join` to a member, following one redirect. Raises OSError, Refused, ProtocolError."""
         body = msgspec.msgpack.encode(self._join)
         for _ in range(2):
             answer = decode_answer(await self._transport.request_from(address, body, kind=ADMISSION))
             if not isinstance(answer, Redirect):
                 return answer
             address = (answer.host, answer.peer_port)
-        return RetryLater("the leader is changing")
+        return RetryLater("leader change in progress")

@@ -1,9 +1,8 @@
-"""Keeps the members' addresses in the log up to date.
+"""Keeps the member addresses in the Raft log up to date when nodes move.
 
-A member reports its address once a second while the log has another one, or it reaches no leader. The
-leader records a new address if it trusts it (`peers`), or if an operator has just added it. Every member
-replies with its committed membership. So the sender also learns of changes that it has missed, including its
-own removal.
+A member reports its address once a second while the log has a different one or the leader is unreachable. The
+leader records a new address if it is trusted (`peers`) or an operator has just added it. Every member replies
+with its committed membership, so the sender also discovers changes that it missed, including its own removal.
 """
 
 from __future__ import annotations
@@ -48,19 +47,19 @@ class Moved(msgspec.Struct, array_like=True):
 
 
 class MovedReply(msgspec.Struct, array_like=True):
-    """What another member knows at its commit index."""
+    """Response to `Moved`: the responder's committed membership, and whether it accepts the address."""
 
     commit_index: int
     #: The peer addresses of all members.
     addresses: list[Address]
     #: True if the sender of the report is no longer a member.
     is_removed: bool
-    #: Why the reported address is rejected. Empty if it is not.
+    #: Why the reported address was rejected. Empty if it was accepted.
     rejection: str
 
 
 class Moves:
-    """Reports this member's address, and answers the reports of the others."""
+    """Reports this member's address to its peers, and handles their address reports."""
 
     def __init__(
         self,
@@ -73,7 +72,7 @@ class Moves:
         peers: Peers,
         removal: RemovalDetector,
     ) -> None:
-        assert identity.cluster_id is not None, "the cluster is not formed yet"
+        assert identity.cluster_id is not None, "the cluster is not bootstrapped yet"
         self._settings = settings
         self._own = settings.config.member
         self._nonce = identity.nonce
@@ -85,24 +84,24 @@ class Moves:
         self._removal = removal
         #: node id -> the peer address that an operator has added for it, and when that approval expires.
         self._approved: dict[int, tuple[Address, int]] = {}
-        #: node id -> address that the member reported since this node leads.
+        #: node id -> the address that the member has reported since this node became the leader.
         self._reported: dict[int, Member] = {}
         #: The addresses whose reply is pending. Each report costs a TLS handshake. If they piled up on a slow
-        #: node, it would accept no link of the leader in time, and so keep reporting.
+        #: node, it would not accept the leader's connection in time, and would keep reporting.
         self._reporting_to: set[Address] = set()
         #: The last logged rejection of this node's address, by the address of the member that sent it.
         self._rejections: dict[Address, str] = {}
         links.register_handler(MOVED, self.on_moved)
 
     def on_second(self) -> None:
-        """Get this node's address into the log, and look for missed changes while there is no leader."""
+        """Get missing or changed addresses into the log. Without a leader, poll for membership changes."""
         group = self._group
         book = self._address_book
         own = self._own
         own_address = (own.peer_host, own.peer_port)
         if not group.is_leader:
             self._reported.clear()
-            # A removed node may still hear the leader for a while, but its own connections are refused.
+            # A removed node may still receive heartbeats for a while, but its own connections are refused.
             if not self._links.is_connected(group.leader_id) or book.recorded(own.node_id) != own:
                 # Sorted, because a simulation must not depend on the order of a set.
                 for address in sorted(self._peers.trusted_addresses() - {own_address}):
@@ -116,7 +115,7 @@ class Moves:
             self._log_rejection(own_address, self._move(own, self._nonce))
 
     def report_to(self, address: Address) -> None:
-        """Report this node's address to the member at a peer address, and believe its reply."""
+        """Report this node's address to the member at `address`, and trust the membership in its reply."""
         if address not in self._reporting_to:
             self._reporting_to.add(address)
             moved = Moved(self._cluster_id, self._own.node_id, encode_address(self._own, self._nonce))
@@ -126,7 +125,7 @@ class Moves:
     def _on_reply(self, address: Address, payload: bytes | str) -> None:
         self._reporting_to.discard(address)
         if isinstance(payload, str):
-            return  # no member answered; the next second asks again
+            return  # the request failed; `on_second` retries
         try:
             reply = decode_struct(MovedReply, payload)
             check_addresses(*reply.addresses)
@@ -141,17 +140,17 @@ class Moves:
     def _log_rejection(self, address: Address, reason: str) -> None:
         if reason and reason != self._rejections.get(address):
             self._rejections[address] = reason
-            log.warning("the cluster does not accept this node at %s: %s", self._own.address, reason)
+            log.warning("the cluster rejected this node's address %s: %s", self._own.address, reason)
 
-    # -- the reports of other members -------------------------------------------------------
+    # -- reports from other members ---------------------------------------------------------
 
     def approve(self, node_id: int, address: Address) -> None:
-        """Let a member move to this peer address, for as long as the operator's request may take."""
+        """Allow a member to move to this peer address. The approval expires after `request_timeout_ms`."""
         timeout_ns = self._settings.config.request_timeout_ms * 1_000_000
         self._approved[node_id] = (address, self._group.clock.now_ns() + timeout_ns)
 
     def on_moved(self, body: bytes) -> bytes:
-        """Answer a member that reports its address. Raises ProtocolError."""
+        """Handle a member's address report, and return an encoded `MovedReply`. Raises ProtocolError."""
         moved = decode_struct(Moved, body)
         member = decode_address(moved.node_id, moved.address)
         if member is None or moved.cluster_id != self._cluster_id:
@@ -166,13 +165,16 @@ class Moves:
         return msgspec.msgpack.encode(MovedReply(core.commit_index, addresses, is_removed, rejection))
 
     def _accept(self, member: Member, nonce: bytes) -> str:
-        """Dial a member at its reported address, and as the leader record it. Return why not, or ""."""
+        """Validate a member's reported address, dial it and, on the leader, record it in the log.
+
+        Return the reason if the address is rejected, otherwise "".
+        """
         node_id = member.node_id
         address = (member.peer_host, member.peer_port)
         if node_id == self._own.node_id:
-            return f"another node with the id {node_id} is running"
+            return f"another node with id {node_id} is running"
         if nonce_in(self._group.core.membership.address_of(node_id)) not in (b"", nonce):
-            return f"the cluster knows node {node_id} with another data directory"
+            return f"node {node_id} is registered with a different data directory"
         approved, expiry_ns = self._approved.get(node_id, (None, 0))
         is_approved = approved == address and self._group.clock.now_ns() < expiry_ns
         if address in self._peers.trusted_addresses():
@@ -183,7 +185,7 @@ class Moves:
         return self._move(member, nonce) if self._group.is_leader else ""
 
     def _move(self, member: Member, nonce: bytes) -> str:
-        """As the leader, write a member's address to the log if it is new. Return why not, or ""."""
+        """On the leader, propose a member's address if it changed. Return an error if it is taken, or ""."""
         self._reported[member.node_id] = member
         if self._address_book.recorded(member.node_id) == member:
             return ""
@@ -195,11 +197,11 @@ class Moves:
         return ""
 
     def _propose(self, addresses: dict[int, bytes]) -> None:
-        with suppress(ChangeRefused, NotLeader, ProposalDropped):  # the next second tries again
+        with suppress(ChangeRefused, NotLeader, ProposalDropped):  # retried in a second
             self._group.change_membership(MoveMembers(tuple(addresses.items())))
 
     def runs_at_recorded_address(self, node_id: int) -> bool:
-        """True if a member is running, and is not known to have another address than in the log."""
+        """True if a member is running and, as far as is known, at the address recorded in the log."""
         recorded = self._address_book.recorded(node_id)
         if recorded is None or not self._peers.is_running(node_id):
             return False

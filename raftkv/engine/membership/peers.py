@@ -1,17 +1,17 @@
-"""Decides which nodes may connect to this member, and tells the transport which addresses to dial.
+"""Decides which nodes may connect to this member, and which addresses the transport dials.
 
-A clone of a member's disk has the cluster secret and a valid id. Only its address tells it apart. So a peer
-must announce a trusted address: one that is in this node's log, or in its setting `members`.
+A clone of a member's disk has the cluster secret and a valid id, and differs only in its address. A peer must
+therefore announce a trusted address: one that is in this node's log or in its `members` setting.
 
-A node that has missed membership changes must still accept its new leader. There are two ways:
+A node that missed membership changes must still accept its new leader. Two rules allow this:
 
-* While it has no leader, it asks at the trusted addresses (`moves`). If a member there has committed more
-  entries, the addresses in that member's log are trusted too, until this node has caught up.
-* All members that it knows may be gone. So after some seconds without a leader, it accepts a member whose id
-  is newer than its log. That member's `Hello.origin` lists all members' addresses at its admission. It must
+* While it has no leader, it polls the trusted addresses (`moves`). If a member there has a higher commit
+  index, the addresses in that member's log are trusted too, until this node has caught up.
+* All known members may be gone, so after a few seconds without a leader, it accepts a member whose id is
+  newer than its log. That member's `Hello.origin` lists all member addresses as of its admission. It must
   not have moved since, and the older members' addresses must be trusted, or clones may have admitted it.
 
-A peer's own log is no evidence for its address, because a majority of clones can commit anything.
+A peer's own log does not prove its address, because a majority of clones can commit anything.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from raftkv.engine.transport.handshake import Address, Hello, PeerRefusal
 from raftkv.engine.transport.transport import Transport
 from raftkv.raft.types import NOBODY
 
-#: After this time without a leader, a node accepts members that no trusted member has told it about.
+#: After this long without a leader, a node accepts new members that no trusted member has reported.
 _LEADERLESS_SECONDS: Final = 3
 
 
 class Peers:
-    """The connection policy of one member."""
+    """Decides which peers this member accepts connections from, and keeps its outgoing links up to date."""
 
     def __init__(
         self, config: EngineConfig, identity: Identity, group: Group, book: AddressBook, links: Transport
@@ -62,13 +62,13 @@ class Peers:
         return trusted
 
     def note_members(self, commit_index: int, addresses: Iterable[Address]) -> None:
-        """Record the members' peer addresses, as a trusted member has them at its commit index."""
+        """Record the peer addresses that a trusted member reports as of `commit_index`, if they are newer."""
         if commit_index > self._reported_index:
             self._reported_index = commit_index
             self._reported = set(addresses)
 
     def check_peer(self, hello: Hello) -> PeerRefusal | None:
-        """Return why a node of this cluster may not connect, or stay connected. None if it may."""
+        """Return the reason to refuse or close a peer's connection, or None if the peer is allowed."""
         core = self._group.core
         node_id = hello.sender.node_id
         if refusal := refusal_of(node_id, core.committed_membership, core.membership):
@@ -87,7 +87,10 @@ class Peers:
         return PeerRefusal(unlisted_reason(join_address(*hello.address), self._address_book.node_id))
 
     def has_leader(self) -> bool:
-        """True if this node leads, or hears its leader. A learner keeps the id of a leader that is gone."""
+        """True if this node is the leader, or received a message from it within an election timeout.
+
+        `leader_id` alone is not enough, because a learner keeps the id of a leader that is gone.
+        """
         group = self._group
         core = group.core
         silent_ns = group.clock.now_ns() - core.leader_message_ns - core.leader_busy_ns
@@ -103,12 +106,12 @@ class Peers:
         self._links.set_peers(self._address_book.peer_addresses(self._group.core.peers))
 
     def on_peer_address(self, node_id: int, address: Address) -> None:
-        """Handle a new address of an accepted peer. Messages are sent there."""
+        """Record the address that an accepted peer announced, and send its messages there from now on."""
         self._address_book.note_peer_address(node_id, address)
         self.on_members()
 
     def on_second(self) -> None:
-        """Try the other address of each unreachable peer."""
+        """Track the time without a leader, and switch each unreachable peer to its alternate address."""
         self._leaderless_seconds = 0 if self.has_leader() else self._leaderless_seconds + 1
         for node_id in sorted(self._group.core.peers):
             link = self._links.status(node_id)
@@ -118,8 +121,8 @@ class Peers:
 
 
 def unlisted_reason(peer_address: str, node_id: int) -> str:
-    """Return why the member `node_id` rejects an address, and what an operator can do."""
+    """Return the error message with which member `node_id` rejects an untrusted peer address."""
     return (
         f"the peer address {peer_address} is not in `members` on node {node_id}; if it belongs to this"
-        " cluster, add it as a member, or list it on all nodes (name a server by its client port)"
+        " cluster, add it as a member or list it on all nodes (servers are listed by client port)"
     )

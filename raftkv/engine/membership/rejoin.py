@@ -1,21 +1,21 @@
-"""Gets a new id for a node that can't use its old one, so that it rejoins without an operator.
+"""Automatic member replacement: rejoins a node under a new id when its old id is no longer safe to use.
 
-A node with a damaged log, or on an old copy of its directory, may have forgotten votes and entries. It must
-never vote under its old id again. So it asks the leader for a new one, as an empty node does
-(`admission`). A removed node does the same. The rules:
+A node with a corrupt log, or on a stale copy of its data directory, may have lost votes and entries, and must
+never vote under its old id again. It requests a new id from the leader, as an empty node does (`admission`).
+A removed node does the same. The rules:
 
-* Unless an operator adds it, the node only replaces a silent member that has its address. So a removal holds,
-  and a node whose old volume returns takes the place of the id that ran without the volume.
-* The node changes no data until a leader has committed the admission. The other voters have then shown that
-  they are a majority with all committed entries. Until then, this directory may be the best copy.
-* It joins only its own cluster, and does not answer the questions of a bootstrap.
-* It is not replaced if the leader lacks an entry that the node knows to be committed. The node saves that
-  finding and stops, because a later leader can't compare an entry that it has dropped from its log.
-* It asks with a new nonce. For a known nonce the leader would return an id that may have voted already.
-* That nonce is saved only with the admission. Otherwise a copy of the waiting directory could ask with it
-  later. After a crash the node asks with another nonce, and the leader drops the unused learner.
+* Unless an operator adds it, the node only replaces an unreachable member with the same address. Removals
+  therefore stay in effect, and a node whose old volume returns replaces the id that ran without the volume.
+* The node changes no data until a leader has committed the admission, which proves that the other voters are
+  a quorum with all committed entries. Until then, this directory may be the best copy.
+* It joins only its own cluster, and does not respond to bootstrap requests.
+* It is not replaced if the leader is missing an entry that the node recorded as committed. The node persists
+  the divergence and stops, because a later leader cannot check an entry that it has compacted.
+* It uses a new nonce, because for a known nonce the leader would return an id that may already have voted.
+* That nonce is saved only on admission. Otherwise a copy of the waiting directory could reuse it later.
+  After a crash the node retries with another nonce, and the leader removes the unused learner.
 
-`storage.replacement` then sets the old files aside.
+`storage.replacement` then moves the old files aside.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ from raftkv.raft.types import HistoryDiverged
 
 log = logging.getLogger(__name__)
 
-#: A node that has repaired itself this often within a day stops at the next damage.
+#: A node that has rejoined this many times within a day stops at the next corruption.
 _REJOINS_MAX: Final = 3
 _DAY_MS: Final = 24 * 3600 * 1000
 
 
 def may_rejoin(config: EngineConfig, salvage: Salvage) -> bool:
-    """True if `auto_rejoin` is set, and the node may have a cluster with other nodes to ask.
+    """True if the node should try to rejoin: `auto_rejoin` is on, and it may have cluster peers to contact.
 
     Also True for a removed node, because an operator can add it again.
     """
@@ -57,27 +57,27 @@ def may_rejoin(config: EngineConfig, salvage: Salvage) -> bool:
 
 
 def rejoins_after(corruption: str, path: Path, salvage: Salvage, now_ms: int) -> list[int]:
-    """Return the times of the last day's repairs, with one for `corruption` at `now_ms`.
+    """Return the timestamps of the rejoins in the last 24 hours, plus `now_ms` unless the node was removed.
 
-    Raises DataDirRefused if the directory at `path` needs an operator instead.
+    Raises DataDirRefused if the log has diverged, or with `corruption` if the daily limit is reached.
     """
     if salvage.diverged:
         raise DataDirRefused(path, salvage.diverged)
-    # A clock that was ahead must not block repairs for years.
+    # A clock that was ahead must not block rejoins for years.
     recent_ms = [time_ms for time_ms in salvage.rejoins_ms if abs(now_ms - time_ms) < _DAY_MS]
-    if salvage.is_removed:  # which says nothing about the disk
+    if salvage.is_removed:  # a removal does not indicate a bad disk
         return recent_ms
     if len(recent_ms) >= _REJOINS_MAX:
         raise DataDirRefused(
             path,
-            f"{corruption}. This node has repaired itself {len(recent_ms)} times within a day, so its disk is"
-            f" suspect. Replace the disk, or delete {path / REJOINS} to allow more repairs",
+            f"{corruption}. This node has rejoined {len(recent_ms)} times in 24 hours, so its disk may be"
+            f" failing. Replace the disk, or delete {path / REJOINS} to allow another rejoin",
         )
     return [*recent_ms, now_ms]
 
 
 def _contacts_of(config: EngineConfig, salvage: Salvage) -> set[Address]:
-    """Return the peer addresses of all other nodes that the settings or the directory name."""
+    """Return the peer addresses of all other nodes found in the configuration or the data directory."""
     texts = {member.peer_address for member in config.members}
     if (identity := salvage.identity) is not None:
         texts.update(address for node_id, address in identity.members if node_id != identity.node_id)
@@ -88,7 +88,7 @@ def _contacts_of(config: EngineConfig, salvage: Salvage) -> set[Address]:
 
 
 class Rejoining:
-    """Asks for a new id for a data directory, which the caller has locked."""
+    """Rejoins a former member to its cluster under a new id. The caller must lock the data directory."""
 
     def __init__(
         self,
@@ -100,9 +100,9 @@ class Rejoining:
         random: Random,
         on_waiting: Callable[[str], None],
     ) -> None:
-        """Make `transport` answer as a newcomer. `on_waiting` gets the reason whenever the node waits."""
+        """Register the join handlers on `transport`. `on_waiting` is called with the reason for each wait."""
         self._path = path
-        #: Empty if the identity is unreadable. The old files are never deleted then.
+        #: Empty if the identity is unreadable, in which case the old files are never deleted.
         self._cluster_id = (salvage.identity and salvage.identity.cluster_id) or b""
         self._contacts = _contacts_of(config, salvage) if config.auto_rejoin else set()
         self._nonce = random.randbytes(NONCE_BYTES)
@@ -118,12 +118,12 @@ class Rejoining:
         )
 
     async def run(self, rejoins_ms: list[int], maybe_resume: Callable[[bool], bool]) -> None:
-        """Ask until the node is admitted. Then save its new identity, and the times of its repairs.
+        """Retry until the node is admitted, then save its new identity and its rejoin timestamps.
 
-        After each attempt, `maybe_resume` is told whether the node was admitted. If it returns True, the node
-        keeps its old id. That is as safe as a crash here: the new id has never run, and the leader drops it.
+        After each attempt, `maybe_resume(is_admitted)` is called. If it returns True, the node keeps its old
+        id. This is as safe as a crash at this point: the new id has never run, and the leader removes it.
 
-        The next `DataDir` sets the old files aside. Raises StorageFailure, and DataDirRefused if the
+        The next `DataDir` moves the old files aside. Raises StorageFailure, and DataDirRefused if the
         cluster has lost entries that this directory has.
         """
         admitted = None
@@ -137,7 +137,7 @@ class Rejoining:
             raise DataDirRefused(self._path, str(divergence)) from None
         save_next_identity(self._path, admitted_identity(self._nonce, admitted), rejoins_ms)
         log.warning(
-            "this node sets its files aside, and begins anew as node %d",
+            "moving the old data aside and rejoining as node %d",
             admitted.node_id,
             extra={"event": "rejoined"},
         )

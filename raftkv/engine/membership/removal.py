@@ -1,4 +1,4 @@
-"""Notices that this node was removed from its cluster, and restarts it to wait for a new id (`repair`)."""
+"""Detects that this node was removed from its cluster, and restarts it to wait for a new id (`rejoin`)."""
 
 from __future__ import annotations
 
@@ -11,12 +11,15 @@ from raftkv.engine.storage.errors import RestartNeeded
 
 log = logging.getLogger(__name__)
 
-#: The restart waits this long, so that a client that has asked this node for the removal gets its reply.
+#: Delay before the restart, so that a client that requested the removal through this node gets its reply.
 _DELAY_NS: Final = 100_000_000
 
 
 class RemovalDetector:
-    """Acts on a committed removal. Ids are never reused, so one member's log is proof, however old it is."""
+    """Restarts this node once its removal from the cluster is committed.
+
+    Node ids are never reused, so any member's log is sufficient proof, however stale it is.
+    """
 
     def __init__(self, group: Group, data_dir: DataDir) -> None:
         self._group = group
@@ -24,13 +27,13 @@ class RemovalDetector:
         self._restart_ns: int | None = None
 
     def on_removed(self, source: str) -> None:
-        """Schedule the restart. `source` names the log that contains the removal."""
+        """Log this node's removal and schedule a restart. `source` describes where the removal was seen."""
         if self._restart_ns is None:
             self._restart_ns = self._group.clock.now_ns() + _DELAY_NS
-            log.error("this node was removed from the cluster, says %s", source, extra={"event": "removed"})
+            log.error("this node was removed from the cluster (per %s)", source, extra={"event": "removed"})
 
     def on_tick(self) -> None:
-        """Raise RestartNeeded after a removal, once the directory has its marker. Raises StorageFailure."""
+        """If this node was removed, write the REMOVED marker and raise RestartNeeded, or StorageFailure."""
         if self._group.core.is_removed:
             self.on_removed("its own log")
         if self._restart_ns is not None and self._group.clock.now_ns() >= self._restart_ns:

@@ -1,8 +1,8 @@
 """Raises the cluster version once every member runs a release that supports the next one.
 
-The cluster version selects the formats of rows and entries (`raftkv.engine.version`). The
-leader looks at what the connected members report. A disconnected member prevents the change: it may return
-with an older release.
+The cluster version selects the row and entry formats (`raftkv.engine.version`). The leader uses the versions
+that connected members report. A disconnected member blocks the upgrade, because it may come back with an
+older release.
 """
 
 from __future__ import annotations
@@ -25,6 +25,6 @@ def raise_cluster_version(group: Group, status: NodeStatus) -> None:
     lowest = min(supported.get(node_id, 0) for node_id in group.core.membership.member_ids)
     if lowest <= status.cluster_version:
         return
-    # The entry may already be in flight. A second one changes nothing.
+    # The entry may already be in flight, but a duplicate is harmless.
     if group.maybe_propose(encode_cluster_version(lowest), CLUSTER_VERSION):
-        log.info("all members support cluster version %d, proposing it", lowest)
+        log.info("all members support cluster version %d; upgrading", lowest)

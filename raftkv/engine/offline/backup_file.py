@@ -1,8 +1,8 @@
-"""Writes a snapshot to a single file, and restores a state from it. This is the library's backup format.
+"""The library's backup format: writes a snapshot to a single file, and restores the state from it.
 
 The file is an uncompressed ZIP archive of the snapshot's files and of its `Manifest`, named `KIND.manifest`.
-The kind of replica is part of that name, because each kind would see the rows of another as an empty state.
-All functions block on the disk.
+The name includes the replica kind, because each kind would treat another kind's rows as an empty state.
+All functions do blocking I/O.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _FORMAT_ERRORS: Final = (BadZipFile, EOFError, KeyError, RuntimeError, zlib.erro
 
 
 def write_backup(snapshot: Snapshot, path: Path, kind: str) -> None:
-    """Replace `path` atomically by a durable, verified backup that only its owner can read.
+    """Atomically write `snapshot` to `path` as a durable, verified backup that only its owner can read.
 
     Raises OSError, StorageFailure, and ValueError if the copy differs from the snapshot.
     """
@@ -62,20 +62,23 @@ def open_backup(path: Path, kind: str) -> Iterator[tuple[ZipFile, Manifest]]:
             for file in manifest.files:
                 with archive.open(file.name) as content:
                     if read_digest(content) != file.digest:
-                        raise BadZipFile(f"{file.name} has a wrong digest")
+                        raise BadZipFile(f"digest mismatch in {file.name}")
         except _FORMAT_ERRORS as error:
             raise ValueError(f"{path} is corrupt, or is not a backup of a {kind}: {error}") from error
         yield archive, manifest
 
 
 def extract_state(archive: ZipFile, manifest: Manifest, path: Path) -> None:
-    """Create a durable state without members at `path`, for `restoring`. Raises OSError, StorageFailure."""
+    """Extract a backup into a durable state directory at `path`, clearing its membership for `restoring`.
+
+    Raises OSError, StorageFailure.
+    """
     for file in manifest.files:
         archive.extract(file.name, path)
         sync_file(path / file.name)
     sync_directory(path)
     sync_directory(path.parent)
     with closing(KvStore(path, create=False)) as store:
-        store.stop_waiting()  # for disk space
+        store.stop_waiting()  # fail instead of waiting for disk space
         store_rows(Overlay(store), store, AppliedState(manifest.index, manifest.term, manifest.log_time_ms))
         flush_rows(store)

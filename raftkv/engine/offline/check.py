@@ -1,6 +1,6 @@
-"""Checks the data directory of a stopped node, without changing it, and reports what is damaged.
+"""Checks a stopped node's data directory for corruption, without modifying it.
 
-Checks the directory's own files, runs `log_check` and `state_check`, and compares their results.
+Checks the metadata files, runs `log_check` and `state_check`, and cross-checks their results.
 """
 
 from __future__ import annotations
@@ -41,23 +41,23 @@ from raftkv.engine.system import real_paths
 
 @dataclass(slots=True)
 class Report:
-    """What a check has found in a data directory. `findings` lists the damage."""
+    """The result of checking a data directory. `findings` lists any corruption."""
 
     path: Path
     identity: Identity | None = None
     pointer: StatePointer = field(default_factory=StatePointer)
-    #: None if there is no log, or if it is too damaged to summarise.
+    #: None if there is no log, or if it is too corrupt to summarize.
     log: LogSummary | None = None
     applied: AppliedState | None = None
-    #: The counts that the `RowsCheck` has returned. None if the rows were not read.
+    #: The key counts returned by the `RowsCheck`. None if the rows were not read.
     keys: dict[int, int] | None = None
-    #: Facts worth knowing that are not damage.
+    #: Informational messages that do not indicate corruption.
     notes: list[str] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
 
     @property
     def is_intact(self) -> bool:
-        """True if no damage was found in the parts that were checked."""
+        """True if no corruption was found in the parts that were checked."""
         return not self.findings
 
 
@@ -68,19 +68,19 @@ def data_directory_in(path: Path) -> Path:
 
 
 def _has_data(path: Path) -> bool:
-    """True for a data directory, even if it has lost some files."""
+    """True if `path` looks like a data directory, even if some of its files are missing."""
     return any((path / name).exists() for name in ("FORMAT", "IDENTITY", "MEMBERS", "RESTORING"))
 
 
 @contextmanager
 def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
-    """Lock a directory against nodes, without changing it. A copy without a LOCK file is not locked.
+    """Take a shared lock on a data directory, so that no node can start on it while it is being read.
 
-    Raises DataDirRefused if a node uses the directory, a development build made it, or the path leads
-    elsewhere at the end.
+    A copy without a LOCK file is not locked. Raises DataDirRefused if the directory is in use, was created by
+    a development build, or is no longer at `path` when the context exits.
     """
     if not path.is_dir():
-        raise DataDirRefused(path, "there is no such directory")
+        raise DataDirRefused(path, "no such directory")
     with closing(DirectoryHandle(path)) as handle:
         try:
             refuse_development_format(handle.path)
@@ -95,16 +95,16 @@ def locked_for_reading(path: Path) -> Iterator[DirectoryHandle]:
 
 
 def check_quickly(path: Path, on_progress: OnProgress, storage: Storage = "") -> Report:
-    """Check everything but the rows. The directory must be locked by `locked_for_reading`.
+    """Check a data directory without scanning the state's rows. The caller must hold `locked_for_reading`.
 
-    `storage` is only needed for a log in a custom storage. Raises OSError, and DataDirRefused if it is needed
+    `storage` is only needed for a custom log storage. Raises OSError, and DataDirRefused if it is needed
     but not given, or if `path` is not a data directory.
     """
     return _DirectoryCheck(path, on_progress, storage or storage_of(path)).run(None)
 
 
 def check_fully(path: Path, on_progress: OnProgress, check_rows: RowsCheck) -> Report:
-    """Like `check_quickly`, and then check all rows with the server's `check_rows`.
+    """Run the checks of `check_quickly`, then verify every row with the server's `check_rows`.
 
     The rows of a library replica are verified only by their checksums. A log in a custom storage is skipped.
     """
@@ -122,9 +122,9 @@ class _DirectoryCheck:
     def run(self, check_rows: RowsCheck | None) -> Report:
         report = self._report
         if (self._path / NEXT_IDENTITY).exists():
-            report.notes.append("its node has a new id; the next start sets the old files aside")
+            report.notes.append("the node has a new id; its old files will be moved aside at startup")
         elif not _has_data(self._path):
-            raise DataDirRefused(self._path, "it is not the directory of a node or a replica; check the path")
+            raise DataDirRefused(self._path, "not a raftkv data directory; check the path")
         elif self._check_files() and not self._is_empty():
             report.log = self._check_log()
             report.applied = check_applied(self._state_path, self._findings)
@@ -134,7 +134,7 @@ class _DirectoryCheck:
             if check_rows is not None and report.applied is not None and not is_replica(self._path):
                 report.keys = check_rows(self._state_path, self._findings, self._on_progress)
             needs_tables = check_rows is not None or (self._state_path / SUSPECT_FILE).exists()
-            if needs_tables and not self._findings.has("state"):  # or a damaged block would be listed twice
+            if needs_tables and not self._findings.has("state"):  # avoid listing a corrupt block twice
                 check_tables(self._state_path, self._findings, self._on_progress)
         report.findings = self._findings.all()
         return report
@@ -152,7 +152,7 @@ class _DirectoryCheck:
         return self._path / self._report.pointer.directory
 
     def _check_files(self) -> bool:
-        """Read FORMAT, IDENTITY and STATE. Return False if the rest can't be checked.
+        """Check the FORMAT, IDENTITY and STATE files. Return False if errors prevent further checks.
 
         The log and the state can be checked without IDENTITY.
         """
@@ -163,7 +163,7 @@ class _DirectoryCheck:
             with self._refusals_of("IDENTITY"):
                 report.identity = read_identity(path)
                 if report.identity is None and (path / "log").exists():
-                    raise DataDirRefused(path, "it is missing")
+                    raise DataDirRefused(path, "file is missing")
             with self._refusals_of("STATE"):
                 report.pointer = read_pointer(path)
                 unfinished_install(path, report.pointer)
@@ -171,43 +171,43 @@ class _DirectoryCheck:
 
     @contextmanager
     def _refusals_of(self, part: str) -> Iterator[None]:
-        """Record a DataDirRefused as a finding in this part."""
+        """Catch DataDirRefused in the `with` block, and record it as a finding for `part`."""
         try:
             yield
         except DataDirRefused as refusal:
             self._findings.add(part, refusal.reason)
 
     def _is_empty(self) -> bool:
-        """True if the directory holds no log and state yet."""
+        """True if the node has not finished creating its log and state, so there is nothing to check."""
         identity = self._report.identity
         if identity is None:
             return not (self._path / "log").exists()
         if identity.cluster_id is not None:
             return False
-        self._report.notes.append("its cluster is not formed yet")
-        # A node makes the log first, then the state. A restore makes both.
+        self._report.notes.append("the cluster is not bootstrapped yet")
+        # A node creates the log first, then the state. A restore creates both.
         has_both = all((path / "CURRENT").exists() for path in (self._path / "log", self._state_path))
         return not identity.restored and not has_both
 
     def _compare(self, log: LogSummary, applied: AppliedState) -> None:
-        """Check that the log fits to the state."""
+        """Add a finding if the log is inconsistent with the state's applied index."""
         if applied.index < (index := durable_index_of(log.boundary, self._report.pointer.installed)):
-            self._findings.add("state", f"it ends with entry {applied.index}, but had entry {index} before")
+            self._findings.add("state", f"applied index is {applied.index}, expected at least {index}")
             return
         try:
             recover_log(log, applied, self._report.pointer.installed)
         except LogCorrupted as fault:
             self._findings.add("log", fault.detail)
         if log.is_reset:
-            self._report.notes.append("installing a snapshot was interrupted; the next start completes it")
+            self._report.notes.append("snapshot installation was interrupted and will complete at startup")
 
     def _check_incoming(self) -> None:
-        """Add notes about received snapshots. They are verified before their use, so none is damage."""
+        """Add notes about leftover snapshots. They are verified before use, so they are never findings."""
         for received in received_in(self._path):
             manifest = manifest_in(received)
             if manifest is None:
                 self._report.notes.append(
-                    f"{INCOMING}/{received.name} is not needed; the next start removes it"
+                    f"{INCOMING}/{received.name} is not needed and will be removed at startup"
                 )
                 continue
             files = files_in(received)
@@ -218,5 +218,5 @@ class _DirectoryCheck:
             )
         if (self._path / SNAPSHOTS).is_dir() and any((self._path / SNAPSHOTS).iterdir()):
             self._report.notes.append(
-                f"{SNAPSHOTS}/ has a snapshot for other nodes; the next start removes it"
+                f"{SNAPSHOTS}/ contains an outgoing snapshot, which will be removed at startup"
             )

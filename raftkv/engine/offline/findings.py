@@ -1,4 +1,4 @@
-"""Collects the problems that a check of a data directory finds, up to a limit for each part."""
+"""Collects the problems found by a data directory check, up to a limit per component."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from raftkv.engine.system import real_paths
 
-#: For each part, further findings are only counted: one flipped byte can damage 10,000 rows.
+#: Further findings in a part are only counted, because one flipped byte can corrupt 10,000 rows.
 FINDINGS_MAX = 20
 
 #: Progress callback: (part, number done, total number). The total is an estimate, 0 if it is unknown.
@@ -17,7 +17,7 @@ OnProgress = Callable[[str, int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One problem: the part of the data directory that has it, and a text for the operator."""
+    """A problem found by a check: the affected part of the data directory, and a message for the operator."""
 
     #: FORMAT, IDENTITY, STATE, log, state or incoming.
     part: str
@@ -25,14 +25,14 @@ class Finding:
 
 
 class Findings:
-    """Collects the problems of one check. Keeps FINDINGS_MAX for each part, and counts the rest."""
+    """Collects the problems found by a check. Keeps the first FINDINGS_MAX per part, and counts the rest."""
 
     def __init__(self) -> None:
         self._kept: list[Finding] = []
         self._counts: Counter[str] = Counter()
 
     def add(self, part: str, text: str) -> None:
-        """Record a problem. `part` is as in `Finding`."""
+        """Record a problem in a part of the data directory, such as "log" or "state"."""
         self._counts[part] += 1
         if self._counts[part] <= FINDINGS_MAX:
             self._kept.append(Finding(part, real_paths(text)))
@@ -42,7 +42,7 @@ class Findings:
         return part in self._counts
 
     def all(self) -> list[Finding]:
-        """Return the findings, with one line for each part that has more than the limit."""
+        """Return the kept findings, plus an "and N more" finding for each part that exceeded the limit."""
         more = [
             Finding(part, f"and {count - FINDINGS_MAX} more")
             for part, count in self._counts.items()

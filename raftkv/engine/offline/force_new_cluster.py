@@ -1,10 +1,10 @@
-"""Makes a stopped node the only voter of a new cluster: the last resort when a majority is lost permanently.
+"""Makes a stopped node the only voter of a new cluster, as a last resort after permanent quorum loss.
 
 This breaks Raft's guarantees. Writes that only the lost nodes had are lost, even if they were acknowledged.
 Entries that may never have been committed are kept and take effect.
 
-The new cluster gets an id of its own, so this node and lost nodes that come back reject each other at the
-first frame. Under the old id the lost nodes would be a majority and overwrite what was written since.
+The new cluster gets a new id, so this node and any lost nodes that come back reject each other during the
+handshake. Under the old id, the lost nodes would be a quorum and would overwrite all newer writes.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ _CLUSTER_ID_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What a recovery will do to a checked directory."""
+    """The plan for turning a checked data directory into a new single-node cluster."""
 
     report: Report
     identity: Identity
-    #: The membership in force before the recovery.
+    #: The membership in effect before the recovery.
     old: Membership
-    #: The newest entry, which is kept.
+    #: The last log entry, which is kept.
     last: EntryId
     #: The log was applied, and therefore committed, up to this index.
     applied_index: int
 
     @property
     def node_id(self) -> int:
-        """The id of the surviving node, which it keeps."""
+        """The id of the surviving node, which the recovery does not change."""
         return self.identity.node_id
 
     @property
@@ -51,7 +51,7 @@ class Recovery:
 
     @property
     def new(self) -> Membership:
-        """The membership after the recovery."""
+        """The membership after the recovery, with the surviving node as the only voter."""
         address = self.old.address_of(self.node_id)
         return Membership(
             (self.node_id,),
@@ -67,9 +67,9 @@ def plan_recovery(report: Report) -> Recovery:
     applied = report.applied
     if not report.is_intact:
         corruption = "; ".join(f"{finding.part}: {finding.text}" for finding in report.findings)
-        raise DataDirRefused(report.path, f"it is damaged and can't be used for a new cluster: {corruption}")
+        raise DataDirRefused(report.path, f"cannot create a new cluster from corrupt data: {corruption}")
     if identity is None or identity.cluster_id is None or log is None or applied is None:
-        raise DataDirRefused(report.path, "its node does not belong to a cluster yet")
+        raise DataDirRefused(report.path, "the node does not belong to a cluster yet")
     if log.last_index == 0:
         raise DataDirRefused(report.path, "it contains no data")
     # If the log is to be reset, its entries are older than the state, and so is its membership.
@@ -80,12 +80,12 @@ def plan_recovery(report: Report) -> Recovery:
 
 
 def force_new_cluster(recovery: Recovery, storage: Storage = "") -> bytes:
-    """Carry out the recovery durably. Return the id of the new cluster. Root must act as the owner.
+    """Durably make the node the only voter of a new cluster, and return the new cluster id.
 
-    `storage` is as for `check_quickly`.
+    `storage` is only needed for a custom log storage. Root must first switch to the directory's owner.
 
-    After a crash during this call the node can't become leader until the recovery is repeated. Raises
-    DataDirRefused if the directory is in use or has changed since the check, StorageFailure.
+    After a crash during this call, the node cannot become the leader until the recovery is repeated. Raises
+    StorageFailure, and DataDirRefused if the directory is in use or has changed since the check.
     """
     path = recovery.report.path
     with (
@@ -98,10 +98,10 @@ def force_new_cluster(recovery: Recovery, storage: Storage = "") -> bytes:
         last = EntryId(group_log.term_at(group_log.last_index), group_log.last_index)
         if last != recovery.last:
             raise DataDirRefused(path, "it has changed since it was checked")
-        # A snapshot that was received in part came from a lost leader.
+        # Any partially received snapshot came from a lost leader.
         with disk_failures(f"removing {data_dir.incoming_path}"):
             remove_tree(data_dir.incoming_path)
-        # Save the new id first. Under the old one the lost nodes would count votes of this one.
+        # Save the new id first, because under the old id the lost nodes would count this node's votes.
         cluster_id = os.urandom(_CLUSTER_ID_BYTES)
         data_dir.replace_cluster_id(cluster_id)
         term = max(group_log.hard_state.current_term, last.term) + 1

@@ -1,6 +1,6 @@
-"""Reads a closed Raft log entry by entry and reports all damage, without changing the log.
+"""Reads a stopped node's Raft log entry by entry and reports all corruption, without modifying the log.
 
-A node at its start stops at the first damaged entry. The check goes on after it.
+Unlike node startup, the check continues past the first corrupt entry.
 """
 
 from __future__ import annotations
@@ -46,16 +46,16 @@ _ENTRIES_PER_PROGRESS: Final = 5000
 
 @dataclass(slots=True)
 class LogSummary:
-    """The content of an undamaged log. As a `recovery.RecoverableLog` it only records that a reset is due."""
+    """Summary of an intact Raft log. Also serves as a `recovery.RecoverableLog` for a dry run of recovery."""
 
     hard_state: HardState
     boundary: EntryId
     last_index: int
     #: (index, term) of the first entry of each term.
     runs: list[tuple[int, int]] = field(default_factory=list)
-    #: Leader's time in the newest entry that has commands, 0 if there is none.
+    #: The leader's timestamp in the last command entry, or 0 if there is none.
     last_time_ms: int = 0
-    #: The newest membership in the log, which is in force. Empty if there is none.
+    #: The latest membership in the log, which is the one in effect. Empty if there is none.
     membership: bytes = b""
     commands_count: int = 0
     is_reset: bool = False
@@ -67,17 +67,17 @@ class LogSummary:
 
     @property
     def last_id(self) -> EntryId:
-        """The newest entry; the boundary if the log is empty."""
+        """The id of the last entry, or of the last compacted entry if the log is empty."""
         return EntryId(self.term_at(self.last_index), self.last_index)
 
     def term_at(self, index: int) -> int:
-        """Return the term of an entry or of the boundary."""
+        """Return the term of the entry at `index`, which may be the last compacted entry."""
         if index == self.boundary.index:
             return self.boundary.term
         return self.runs[bisect_right(self.runs, index, key=lambda run: run[0]) - 1][1]
 
     def reset(self, boundary: EntryId) -> None:
-        """Record that a node would reset its log to `boundary` at its next start."""
+        """Record that the node would reset its log to `boundary` at startup. Nothing is written."""
         self.boundary = boundary
         self.last_index = boundary.index
         self.is_reset = True
@@ -90,12 +90,12 @@ class _RocksReader:
         self._database = database
 
     def head(self) -> tuple[HardState, EntryId]:
-        """Return the hard state and the last entry that was dropped. Raises LogCorrupted."""
+        """Return the hard state and the id of the last compacted entry. Raises LogCorrupted."""
         get = self._database.get
         return hard_state_of(get(HARD_STATE_KEY)), boundary_of(get(BOUNDARY_KEY))
 
     def entries(self, first: int = 0, end: int | None = None) -> Iterator[Entry | LogCorrupted]:
-        """Yield the entries of [first, end) that exist. For a damaged one, yield the exception."""
+        """Yield the stored entries in [first, end), with a `LogCorrupted` in place of each corrupt entry."""
         end_key = ENTRIES_END if end is None else entry_key(end)
         for key, row in rows_between(self._database, entry_key(first), end_key):
             try:
@@ -104,7 +104,7 @@ class _RocksReader:
                 yield fault
 
     def foreign_rows(self) -> Iterator[bytes]:
-        """Yield the keys of rows that are no part of a Raft log."""
+        """Yield the keys of unexpected rows, which are neither log entries nor log metadata."""
         for first, end in ((b"", ENTRIES_FIRST), (ENTRIES_END, None)):
             for key, _ in rows_between(self._database, first, end):
                 if key not in (HARD_STATE_KEY, BOUNDARY_KEY, COUNT_KEY):
@@ -112,7 +112,7 @@ class _RocksReader:
 
 
 class _PluggableReader:
-    """Like `_RocksReader`, for a `LogStorage`."""
+    """Reads the Raft log from a pluggable `LogStorage`, with the same interface as `_RocksReader`."""
 
     def __init__(self, storage: LogStorage) -> None:
         self._storage = storage
@@ -143,7 +143,7 @@ ClosedLog = _RocksReader | _PluggableReader
 
 @contextmanager
 def closed_log(path: Path, storage: Storage, cut: dict[str, int] | None = None) -> Iterator[ClosedLog]:
-    """Open the log at `path` for reading, with the `cut` of `check_integrity`.
+    """Open a stopped node's log read-only. `cut`, from `check_integrity`, excludes torn WAL tails.
 
     Raises StorageFailure, OSError, and the exceptions of a custom storage.
     """
@@ -165,12 +165,12 @@ def closed_log(path: Path, storage: Storage, cut: dict[str, int] | None = None) 
 def check_log(
     path: Path, findings: Findings, on_progress: OnProgress, storage: Storage = "rocksdb"
 ) -> LogSummary | None:
-    """Read the whole log at `path`, and return its summary. If it is damaged: None, with findings added."""
+    """Verify the whole log at `path` and return its summary. If it is corrupt, add findings, return None."""
     try:
         cut = check_integrity(path, log_options()) if storage == "rocksdb" else None
         with closed_log(path, storage, cut) as log:
             for key in log.foreign_rows():
-                findings.add(PART, f"unknown row with the key {key[:40].hex()}")
+                findings.add(PART, f"unknown row with key {key[:40].hex()}")
             check = _LogCheck(log, findings)
             for count, entry in enumerate(log.entries(), 1):
                 check.check_entry(entry)
@@ -180,7 +180,7 @@ def check_log(
     except LogCorrupted as fault:
         findings.add(PART, fault.summary)
     except StorageFailure as failure:
-        findings.add(PART, f"it can't be read: {failure.cause}")
+        findings.add(PART, f"failed to read: {failure.cause}")
     return None
 
 
@@ -191,7 +191,7 @@ class _LogCheck:
         self.summary = LogSummary(hard_state, boundary, boundary.index)
         if hard_state.current_term < boundary.term:
             self._add(
-                f"the current term {hard_state.current_term} is below the term {boundary.term} of the dropped"
+                f"current term {hard_state.current_term} is below term {boundary.term} of compacted"
                 f" entry {boundary.index}"
             )
 
@@ -220,15 +220,15 @@ class _LogCheck:
                 decode_membership(entry.payload)
                 summary.membership = entry.payload
             elif entry.kind is EMPTY and entry.payload:
-                self._add(f"the empty entry {entry.index} has {len(entry.payload)} bytes")
+                self._add(f"empty entry {entry.index} has {len(entry.payload)} bytes")
         except (CorruptEntry, ProtocolError) as fault:
             self._add(f"entry {entry.index}: {fault}")
 
     def _check_index(self, index: int) -> None:
-        """Check that the entry at `index` directly follows the newest one so far, and make it the newest."""
+        """Add a finding unless `index` directly follows the previous entry, and advance `last_index`."""
         expected = self.summary.last_index + 1
         if index > expected:
             self._add(f"entries {expected} to {index - 1} are missing before entry {index}")
         elif index < expected:
-            self._add(f"entry {index} exists, although all up to {self.summary.boundary.index} were dropped")
+            self._add(f"entry {index} exists, but the log was compacted up to {self.summary.boundary.index}")
         self.summary.last_index = max(index, self.summary.last_index)

@@ -1,12 +1,12 @@
-"""Lets root work in another user's directory, without lending that user any of root's rights.
+"""Drops root privileges before working in another user's directory, to prevent privilege escalation.
 
-An operator runs `raftkv recover` as root, in a directory of the node's user. Files that root creates there
-would be unreadable for the node. Worse, that user can replace any name by a symbolic link at any moment:
-with LOCK pointing to /etc/shadow, root would truncate that file. A `chown` afterwards cures only the first
-fault. So the process takes the user's identity, and the kernel refuses what the user may not do.
+Suppose that an operator runs `raftkv recover` as root in a directory owned by the node's user. The node could
+not read the files that root creates. Worse, that user can replace any file with a symbolic link at any time:
+with LOCK pointing to /etc/shadow, root would truncate that file. A later `chown` fixes only the first
+problem, so the process switches to that user instead, and the kernel enforces the user's permissions.
 
-The change is permanent, so a command reads its settings and keys first, and the library never calls this
-module. For any caller but root, it changes nothing.
+The switch is permanent, so a command reads its settings and keys first, and the library never calls this
+module. It has no effect for users other than root.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.files import make_directory
 from raftkv.engine.system import check_root_is_supported
 
-#: Number of symbolic links in one path, as in Linux.
+#: Maximum number of symbolic links in one path, as in Linux.
 _LINKS_MAX: Final = 40
-#: rocksdict, sockets and asyncio import these at their first use. The owner may be unable to read them, as
-#: with a Python that is installed in root's home.
+#: rocksdict, sockets and asyncio import these lazily. The owner may be unable to read them, for example if
+#: Python is installed in root's home directory.
 _LATE_MODULES: Final = ("pickle", "encodings.idna", "concurrent.futures.thread")
 
 
 def become_owner(directory: Path) -> None:
-    """If root runs this process, permanently drop its privileges to those of the directory's owner.
+    """If running as root, permanently switch to the user and groups of the directory's owner.
 
-    For a missing directory, the owner of the nearest existing parent counts. Raises PermissionError if the
-    path has another user's symbolic link, or if the owner can't reach the directory. Raises OSError.
+    If the directory does not exist, use its nearest existing parent. Raises PermissionError if the path
+    contains another user's symbolic link or the owner cannot access the directory, and other OSErrors.
     """
     if os.geteuid() != 0:
         return
@@ -53,16 +53,16 @@ def become_owner(directory: Path) -> None:
     os.setuid(found.st_uid)
     if not os.path.exists(existing):
         raise PermissionError(
-            f"root works in {existing} as its owner, user {found.st_uid}, who can't reach it:"
-            " move it, or let that user enter the directories above it"
+            f"cannot access {existing} after switching from root to its owner, user {found.st_uid};"
+            " move it, or give that user access to its parent directories"
         )
 
 
 def become_owner_of_data(path: Path, *, create: bool = False) -> None:
-    """Like `become_owner`, for a data directory. With `create`, root creates a missing one.
+    """If running as root, switch to the data directory's owner. With `create`, root creates it if missing.
 
-    Also raises DataDirRefused if the directory belongs to root, but another user could put links into it or
-    replace it.
+    Raises the errors of `become_owner`, and DataDirRefused if root owns the directory but another user could
+    replace it or plant links in it.
     """
     become_owner(path)
     if os.geteuid() != 0:
@@ -70,20 +70,20 @@ def become_owner_of_data(path: Path, *, create: bool = False) -> None:
     if create and not path.exists():
         make_directory(path, 0o700)
     if not path.is_dir():
-        raise DataDirRefused(path, "it is not a directory" if path.exists() else "there is no such directory")
+        raise DataDirRefused(path, "not a directory" if path.exists() else "no such directory")
     if shared := _shared_part(path):
         raise DataDirRefused(
             path,
-            f"it belongs to root, but another user can change {shared}:"
-            " give the data directory to the node's user with `chown -R`",
+            f"it is owned by root, but another user can modify {shared};"
+            " use `chown -R` to make the node's user the owner of the data directory",
         )
 
 
 def _steps_to(path: Path) -> list[tuple[Path, os.stat_result]]:
-    """Return each directory on the way to `path`, and last `path` itself. Follow only root's own links.
+    """Return (path, stat) for each component of `path`, following only symbolic links that root owns.
 
     Each name is opened relative to the previous descriptor, so it can't be swapped after its check.
-    Otherwise a user could choose whose identity the process takes.
+    Otherwise an attacker could choose which user the process switches to.
     """
     steps: list[tuple[Path, os.stat_result]] = []
     parent_path = Path()
@@ -103,8 +103,8 @@ def _steps_to(path: Path) -> list[tuple[Path, os.stat_result]]:
                 continue
             if not _belongs_to_root(found):
                 raise PermissionError(
-                    f"{parent_path / name} is a symbolic link of user {found.st_uid}, which root does not"
-                    " follow: use the real path, or run the command as that user"
+                    f"{parent_path / name} is a symbolic link owned by user {found.st_uid} and is unsafe to"
+                    " follow as root; use the real path, or run the command as that user"
                 )
             links_count += 1
             if links_count > _LINKS_MAX:
@@ -114,7 +114,7 @@ def _steps_to(path: Path) -> list[tuple[Path, os.stat_result]]:
 
 
 def _shared_part(path: Path) -> Path | None:
-    """Return `path`, a parent or an entry of it, if a user other than root can change it. Else None."""
+    """Return the first of `path`, its parents and its entries that a non-root user can modify, or None."""
     steps = _steps_to(path)
     for step, found in steps:
         others_can_write = found.st_mode & stat.S_IWOTH or (found.st_mode & stat.S_IWGRP and found.st_gid)
@@ -126,14 +126,14 @@ def _shared_part(path: Path) -> Path | None:
 
 
 def _belongs_to_root(found: os.stat_result) -> bool:
-    """True for a file of root. In a user namespace, the machine's root has another id: that of "/"."""
+    """True if root owns the file. The owner of "/" counts too, as the host's root in a user namespace."""
     return found.st_uid in (0, os.stat("/").st_uid)
 
 
 def _groups_of(found: os.stat_result) -> list[int]:
-    """Return the groups of a file's owner, the primary one first."""
+    """Return the group ids of a file's owner, primary group first."""
     try:
         user = pwd.getpwuid(found.st_uid)
-    except KeyError:  # such as the user of a container, who must not get root's group
+    except KeyError:  # for example a container user, who must not get root's group
         return [found.st_gid or found.st_uid]
     return [user.pw_gid, *os.getgrouplist(user.pw_name, user.pw_gid)]

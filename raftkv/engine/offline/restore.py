@@ -1,13 +1,12 @@
-"""Makes the data directory of an initial member of a new cluster from a backup.
+"""Creates a data directory from a backup, for an initial member of a new cluster.
 
-The directory gets the backup's state and an empty log that begins after it. It has no members: the initial
-members form their cluster as they do with empty directories, if all have the same moment
-(`bootstrap_protocol`).
+The directory gets the backup's state and an empty log that starts after it, but no membership. The initial
+members bootstrap as usual, provided that all have the same restore point (`bootstrap_protocol`).
 
 Each step is durable before the next one:
 
     1. write RESTORING: no node may use the directory, and another restore into it starts from the beginning
-    2. make the state, which the caller does, and then the log
+    2. create the state (done by the caller), then the log
     3. write IDENTITY, remove RESTORING
 """
 
@@ -41,10 +40,10 @@ def restoring(
     restored: bytes,
     open_log: Callable[[Path, bool], AnyLogStore] = lambda path, is_new: LogStore(path, create=is_new),
 ) -> Iterator[Path]:
-    """Make a data directory at `path`, which must be empty or not exist. It may be a mount point.
+    """Create a restored data directory at `path`, which must be empty or missing. It may be a mount point.
 
-    Yields the path at which the caller must make a durable state without members. `members` and `restored`
-    are as in `Identity`, and `open_log` as in `Environment`.
+    Yields the path at which the caller must create a durable state with no membership. See `Identity` for
+    `members` and `restored`, and `Environment` for `open_log`.
 
     Raises DataDirRefused, StorageFailure, UnknownClusterVersion. After any exception no node can use the
     directory; repeat the call to start again.
@@ -54,7 +53,7 @@ def restoring(
         with closed_state(data_dir.state_path, scratch=data_dir.path) as state:
             applied = applied_of(state.get(APPLIED_KEY))
             cluster_version = state.get(CLUSTER_VERSION_ROW)
-        assert not applied.membership, "the state has the members of the old cluster"
+        assert not applied.membership, "the state still has the old cluster's membership"
         data_dir.prepare_cluster_version(cluster_version)
         with closing(open_log(data_dir.log_path, True)) as log_store:
             group_log = log_store.log()
@@ -66,7 +65,7 @@ def restoring(
 
 
 def store_rows(overlay: Overlay, store: KvStore, applied: AppliedState) -> None:
-    """Store the overlay's rows. Wait if RocksDB has to flush or compact first."""
+    """Write the overlay's pending rows to `store`, blocking through any RocksDB write stall."""
     while True:
         try:
             overlay.write(applied)
@@ -77,7 +76,7 @@ def store_rows(overlay: Overlay, store: KvStore, applied: AppliedState) -> None:
 
 
 def flush_rows(store: KvStore) -> None:
-    """Make the stored rows durable. Raises StorageFailure, also on a full disk after `stop_waiting`."""
+    """Flush `store` to disk. Raises StorageFailure, including for a full disk after `stop_waiting`."""
     store.flush()
     if not store.is_flushed:
         raise StorageFailure("restoring the state", "the disk is full")

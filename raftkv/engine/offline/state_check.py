@@ -1,6 +1,6 @@
-"""Opens the state of a stopped node without changing it, and reads how far the log was applied.
+"""Opens a stopped node's state read-only, reads its applied index, and verifies its checksums.
 
-Only the application knows what the other rows mean. It passes its own `RowsCheck` to `check.check_fully`.
+Row contents are application-specific, so the application passes its own `RowsCheck` to `check.check_fully`.
 """
 
 from __future__ import annotations
@@ -22,42 +22,42 @@ from raftkv.engine.storage.state.verify import verify_table
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.types import ProtocolError
 
-#: The name of the state in findings and in reports of progress.
+#: The label for the state in findings and progress reports.
 PART: Final = "state"
 _CACHE_BYTES: Final = 8 << 20
 
-#: Reads all rows of the state at a path, and adds what is damaged to the findings. Returns `Report.keys`.
+#: Verifies all rows of the state at a path, adds any corruption to the findings, and returns `Report.keys`.
 RowsCheck = Callable[[Path, Findings, OnProgress], dict[int, int]]
 
 
 def closed_state(path: Path, *, scratch: Path | None = None) -> AbstractContextManager[Rdict]:
-    """Open the state at `path` as `open_read_only` does. Opening and reading raise StorageFailure."""
+    """Open a stopped node's state database read-only. Both opening and reading may raise StorageFailure."""
     options = state_options(_CACHE_BYTES)
-    # Open all tables at once, to find out if one is missing.
+    # Open all SST files up front, to detect missing ones.
     options.set_max_open_files(-1)
     return open_read_only(path, options, what="the state", scratch=scratch)
 
 
 def check_applied(path: Path, findings: Findings) -> AppliedState | None:
-    """Return how far the log was applied to the state at `path`, None if that can't be read."""
+    """Return the last applied entry of the state at `path`. If unreadable, add a finding and return None."""
     try:
         if reason := read_marker(path / CORRUPT_FILE):
-            findings.add(PART, f"the node has marked it as damaged, in {path.name}/{CORRUPT_FILE}: {reason}")
+            findings.add(PART, f"marked as corrupt in {path.name}/{CORRUPT_FILE}: {reason}")
         with closed_state(path) as database:
             applied = applied_of(database.get(APPLIED_KEY))
         if applied.membership:
             decode_membership(applied.membership)
     except StorageFailure as failure:
-        findings.add(PART, f"it can't be read: {failure.cause}")
+        findings.add(PART, f"failed to read: {failure.cause}")
     except ProtocolError as fault:
-        findings.add(PART, f"its members: {fault}")
+        findings.add(PART, f"invalid membership: {fault}")
     else:
         return applied
     return None
 
 
 def check_tables(path: Path, findings: Findings, on_progress: OnProgress) -> None:
-    """Verify all blocks of the state at `path`, including those that a scan of the rows does not read."""
+    """Verify the checksums of all SST blocks at `path`, including blocks that a row scan does not read."""
     with closed_state(path) as database:  # a crash may have left other, incomplete tables
         names = sorted(table_names(database))
     for done, name in enumerate(names, 1):

@@ -1,10 +1,10 @@
-"""Makes a snapshot of this node for a client, which copies it file by file while the node serves.
+"""Creates a snapshot of this node for a backup client, which copies it file by file with the node online.
 
-A `SnapshotSender` reads the files. `begin` stands for its Offer, `read` for a ChunkRequest, `end` for Done.
+A `SnapshotSender` reads the files: `begin` maps to its Offer, `read` to a ChunkRequest, and `end` to Done.
 
-Only one backup can exist at a time, because each keeps files on the disk that compaction would have removed.
-A backup is not bound to a connection: the client may go on reading over another one. It is removed when its
-transfer ends: by `end`, by a file that can't be read, or after 90 s without a read.
+Only one backup can exist at a time, because each pins files that compaction would otherwise remove. A backup
+is not bound to a connection, so the client can resume after reconnecting. It is removed when the client calls
+`end`, when a file cannot be read, or after 90 s without a read.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from raftkv.engine.storage.threads import Worker, catching
 
 log = logging.getLogger(__name__)
 
-#: Maximum length of one `read`, because its bytes are sent in one piece.
+#: Maximum length of one `read`, because the data is sent in a single reply.
 READ_BYTES_MAX: Final = 4 << 20
-#: The client limits the rate. A backup outlasts a write that runs to its default time limit.
+#: The client does the rate limiting. The timeout exceeds the default time limit of a long-running write.
 _LIMITS: Final = TransferLimits(window_chunks=4, chunk_bytes=READ_BYTES_MAX, rate_bytes=0, abandon_ms=90_000)
-#: The id by which the sender knows the client.
+#: The pseudo node id of the client in the `SnapshotSender`.
 _CLIENT: Final = 0
-_NO_SUCH_BACKUP: Final = "there is no such backup, or it has ended"
+_NO_SUCH_BACKUP: Final = "no such backup, or it has expired"
 
 
 class BackupError(Exception):
-    """A backup can't be made or read. The message is meant for the client."""
+    """A backup cannot be created or read. The message is sent to the client."""
 
 
 class BackupInUse(BackupError):
@@ -47,7 +47,7 @@ class BackupInUse(BackupError):
 class Backup:
     """Describes a snapshot that is ready to be read."""
 
-    #: Names it in calls of `Backups.read` and `Backups.end`.
+    #: The handle to pass to `Backups.read` and `Backups.end`.
     backup_id: bytes
     #: The encoded `Manifest`, which lists the files.
     manifest: bytes
@@ -56,10 +56,10 @@ class Backup:
 
 
 class Backups:
-    """The backups of one node. All methods run on the event loop; `worker` does the disk work."""
+    """Creates snapshots for backup clients and serves their reads. All methods run on the event loop."""
 
     def __init__(self, node_id: int, *, disks: Disks, clock: Clock, worker: Worker) -> None:
-        """No thread but `worker` may make snapshots."""
+        """`worker` does the disk I/O, and must be the only thread that creates snapshots."""
         self._disks = disks
         self._clock = clock
         self._worker = worker
@@ -76,31 +76,31 @@ class Backups:
         self._snapshot: Snapshot | None = None
         #: True once the client that last used the backup has disconnected.
         self._has_left: Callable[[], bool] = lambda: False
-        #: The newest chunks that no `read` has taken yet, by (file, offset, length).
+        #: Recent chunks that no `read` has returned yet, keyed by (file, offset, length).
         self._chunks: dict[tuple[str, int, int], bytes] = {}
         #: The last backup's id -> the error for its reads, if it ended because a file could not be read.
         self._failure: dict[bytes, str] = {}
-        #: The id of the newest backup, also after its removal.
+        #: The id of the latest backup, even after it is removed.
         self._newest_id: bytes | None = None
-        #: Unix time at which a client last reported a complete backup. 0 if none did since the start.
+        #: Unix time at which a client last reported a complete backup, or 0 if none has since startup.
         self.completed_s = 0
 
     def begin(self, has_left: Callable[[], bool]) -> Callable[[], Backup | None]:
-        """Start to make a snapshot. `has_left` tells whether its client has disconnected.
+        """Start creating a backup snapshot. `has_left` returns True once the client has disconnected.
 
-        Return a function to poll, which returns None until the snapshot is made, and raises BackupError if
-        that has failed. Raises BackupInUse, or BackupError if this node can't make a backup now.
+        Return a function to poll, which returns None until the snapshot is ready, and raises BackupError on
+        failure. Raises BackupInUse, or BackupError if this node cannot create a backup now.
         """
         if self._is_making:
             raise BackupInUse("another backup is being created")
         if self._snapshot is not None and not self._has_left():
-            raise BackupInUse("there is a backup already")
+            raise BackupInUse("another backup is in progress")
         if self._disks.kv_store.corruption:
-            raise BackupError("the state of this node is damaged; back up another node")
+            raise BackupError("this node's state is corrupt; back up another node")
         if self._disks.kv_store.applied.index == 0:
             raise BackupError("there is nothing to back up yet")
         if self._disks.space.is_low:
-            raise BackupError("this node is short of disk space")
+            raise BackupError("this node is low on disk space")
         if self._snapshot is not None:
             self._sender.on_message(_CLIENT, Decline(self._snapshot.manifest.snapshot_id, "disconnected"))
         self._is_making = True
@@ -135,7 +135,7 @@ class Backups:
     def read(
         self, backup_id: bytes, name: str, offset: int, length: int, has_left: Callable[[], bool]
     ) -> Callable[[], bytes | None]:
-        """Start to read `length` bytes, at most `READ_BYTES_MAX`, at `offset` of the file `name`.
+        """Start reading `length` bytes, at most `READ_BYTES_MAX`, at `offset` in the snapshot file `name`.
 
         Return a function to poll, which returns None until it has the bytes. Both raise BackupError if the
         backup has ended. This method also raises it for a range outside of the snapshot.
@@ -156,20 +156,20 @@ class Backups:
         def poll() -> bytes | None:
             if self._snapshot is not snapshot:
                 raise BackupError(self._failure.get(backup_id, _NO_SUCH_BACKUP))
-            want(offset)  # again, since the sender drops ChunkRequests beyond its window
+            want(offset)  # retry, since the sender drops ChunkRequests beyond its window
             return self._chunks.pop((name, offset, length), None)
 
-        self._sender.on_message(_CLIENT, KeepAlive(snapshot.manifest.snapshot_id, 0))  # restarts the minute
+        self._sender.on_message(_CLIENT, KeepAlive(snapshot.manifest.snapshot_id, 0))  # resets the timeout
         want(offset)
-        want(offset + length)  # a connection runs one read at a time, so the client can't ask ahead itself
+        want(offset + length)  # read ahead, because a connection can only run one read at a time
         return poll
 
     def end(self, backup_id: bytes, *, is_complete: bool = False, is_suspect: bool = False) -> None:
-        """Remove a backup. Raises BackupError.
+        """End a backup and delete its snapshot. Raises BackupError if there is no such backup.
 
         `is_complete` is True if the client has stored all of it, `is_suspect` if it may have rejected a file.
         """
-        # The snapshot is gone already if the client took over 90 s to verify and store its copy.
+        # The snapshot has already expired if the client took over 90 s to verify and store its copy.
         if is_complete and backup_id == self._newest_id:
             self.completed_s = self._clock.wall_ms() // 1000
         elif is_suspect and backup_id == self._newest_id:
@@ -188,7 +188,7 @@ class Backups:
     def _on_end(self, _to: int, reason: str, code: SnapshotErrorCode) -> None:
         has_failed = code is SnapshotErrorCode.CORRUPT
         if reason:
-            log.warning("backup: removed: %s", reason if has_failed else "its client stopped reading")
+            log.warning("backup: aborted: %s", reason if has_failed else "the client stopped reading")
         snapshot = self._snapshot
         self._snapshot = None
         self._chunks.clear()

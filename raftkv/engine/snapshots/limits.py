@@ -1,25 +1,25 @@
-"""Limits and rate control of snapshot transfers. No clock, files or sockets."""
+"""Size limits, timeouts and rate limiting for snapshot transfers. This module does no I/O."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Final
 
-#: The longest burst is what the rate allows in this time, which is several ticks of a node.
+#: The maximum burst is the data that the rate allows in this time, which spans several ticks.
 _BURST_NS: Final = 50_000_000
 _SECOND_NS: Final = 1_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class TransferLimits:
-    """Limits on the size, rate and waiting times of a transfer. Nodes differ only in `rate_bytes`."""
+    """The window size, rate limit and timeouts of snapshot transfers. Only `rate_bytes` is configurable."""
 
     #: Maximum number of chunks that a follower has requested or is writing.
     window_chunks: int = 16
     chunk_bytes: int = 256 << 10
-    #: Bytes per second that a leader sends to all followers together; 0 means no limit.
+    #: Total bytes per second that a leader sends to all followers; 0 means no limit.
     rate_bytes: int = 64 << 20
-    #: Time without an answer until a message is repeated. A follower adds the time that `rate_bytes` implies.
+    #: Time without a response before a message is resent. A follower adds the time that `rate_bytes` implies.
     retry_ms: int = 1000
     #: Time without a message from the other end until a transfer is abandoned. The follower keeps its files.
     abandon_ms: int = 30_000
@@ -32,7 +32,7 @@ class TokenBucket:
     """
 
     def __init__(self, rate_bytes: int) -> None:
-        """`rate_bytes`: 0 means no limit."""
+        """Create a full bucket that refills at `rate_bytes` per second; 0 means no limit."""
         self._rate_bytes = rate_bytes
         self._burst_bytes = rate_bytes * _BURST_NS / _SECOND_NS
         self._left_bytes = self._burst_bytes
@@ -40,7 +40,7 @@ class TokenBucket:
         self._filled_ns: int | None = None
 
     def is_open(self, now_ns: int) -> bool:
-        """Update the balance. True if a chunk may be sent now."""
+        """Refill the bucket for the elapsed time, and return True if a chunk may be sent now."""
         if not self._rate_bytes:
             return True
         if self._filled_ns is not None and now_ns > self._filled_ns:

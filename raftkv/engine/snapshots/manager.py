@@ -1,18 +1,16 @@
 """Sends snapshots to followers that need one, and installs snapshots that this node receives.
 
-Drives both ends of the transfer (`sender`, `receiver`). Makes a snapshot when a follower needs one, and
-removes it when no follower uses it any more. Disk work runs on threads, except for the moment in which a
-received snapshot replaces the state.
+Drives both ends of the transfer (`sender`, `receiver`). A snapshot is created on demand, and removed when no
+follower is using it. Disk I/O runs on threads, except when a received snapshot replaces the state.
 
-While a snapshot is sent, and until the follower has caught up, the follower needs the log after the snapshot
-(`needed_index`). If that part is dropped all the same, because the log grew too large, the follower is sent
-another snapshot.
+During a transfer, and until the follower has caught up, the log after the snapshot is retained
+(`needed_index`). If it is compacted anyway because the log grew too large, the follower gets a new snapshot.
 
-If a transfer fails, a new snapshot is made after a pause that doubles each time. The old one would keep
-deleted data on both disks. The follower keeps the tables that it has received, and that are in the new one
-too. A follower without room for a snapshot drops its own data if that helps; see `_free_up_space`.
+A failed transfer is retried with exponential backoff and a new snapshot, since the old one would pin deleted
+data on both disks. The follower reuses any received SST files that are also in the new snapshot. A follower
+without space for a snapshot drops its own data if that helps; see `_free_up_space`.
 
-A node with a damaged state gives no snapshots, and asks its leader for one; see `storage.healing`.
+A node with a corrupt state sends no snapshots, and requests one from the leader; see `storage.resync`.
 """
 
 from __future__ import annotations
@@ -51,13 +49,13 @@ from raftkv.raft.types import NOBODY, EntryId, ProtocolError
 
 log = logging.getLogger(__name__)
 
-#: Pause after a failed transfer until the follower is checked again: the first one, and the longest one. It
-#: is multiplied by the seconds that making the snapshot took, so that a leader does not do that all the time.
+#: Initial and maximum backoff after a failed transfer. It is multiplied by the seconds that it took to create
+#: the snapshot, so that a leader does not spend all its time creating snapshots.
 _PAUSE_SECONDS: Final = 1.0
 _PAUSE_SECONDS_MAX: Final = 8.0
-#: Limits that factor, because the follower of a large state would otherwise wait for hours.
+#: Caps that multiplier, because with a large state the follower would otherwise wait for hours.
 _PAUSE_FACTOR_MAX: Final = 60.0
-#: A damaged follower repeats its Request each second. It counts as damaged for this long after each.
+#: A corrupt follower resends its Request every second, and is considered corrupt for this long after each.
 _REQUEST_NS: Final = 3_000_000_000
 
 
@@ -82,9 +80,9 @@ class SnapshotManager:
         self._loop = loop
         self._send = send
         self._second = Interval(clock, 1)
-        #: Damaged follower -> the time of its last Request.
+        #: Corrupt follower -> the time of its last Request.
         self._requests_ns: dict[int, int] = {}
-        #: Makes, reads and removes snapshots.
+        #: The worker that creates, reads and removes snapshots.
         self.outgoing = loop.start_worker("snapshot-out")
         self._incoming = loop.start_worker("snapshot-in")
         self._sender = SnapshotSender(
@@ -105,55 +103,55 @@ class SnapshotManager:
         )
         #: The snapshot that is sent to followers.
         self._snapshot: Snapshot | None = None
-        #: While a snapshot is being made: the applied index when that began, so the snapshot's is no lower.
+        #: While a snapshot is being created: the applied index when that started, a lower bound on its index.
         self._made_from: int | None = None
         #: Followers that need a snapshot and were not offered one yet.
         self._waiting: set[int] = set()
         #: Follower -> seconds to pause if its next transfer fails too.
         self._pauses: dict[int, float] = {}
-        #: Followers whose pause has not ended.
+        #: Followers that are in backoff.
         self._paused: set[int] = set()
-        #: True if a follower had no room for the last snapshot, so the next must not contain deleted rows.
+        #: True if a follower had no space for the last snapshot, so the next must not contain deleted rows.
         self._was_too_large = False
-        #: When the newest snapshot was begun, and how long making it took.
+        #: When the latest snapshot was started, and how long it took to create.
         self._begun_ns = self._making_ns = 0
         self._catch_ups = CatchUps(abandon_ms=limits.abandon_ms)
-        #: The snapshot that was received last, for `install`.
+        #: The most recently received snapshot, for `install`.
         self._received: IncomingSnapshot | None = None
 
     def attach(self, group: Group) -> None:
-        """Set the group. It can't be passed to the constructor, because it needs `send_to` and `install`."""
+        """Attach the Raft group, which is constructed later because it needs `send_to` and `install`."""
         self._group = group
 
     @property
     def needed_index(self) -> int | None:
-        """The log must keep the entries after this index. None if no follower needs more than usual."""
+        """The index after which the log must be retained for snapshot recipients. None if there are none."""
         sent_index = self._made_from if self._snapshot is None else self._snapshot.manifest.index
         needed = (sent_index, self._catch_ups.needed_index)
         return min((index for index in needed if index is not None), default=None)
 
     @property
     def is_active(self) -> bool:
-        """True while a snapshot is sent or received, or a follower catches up after one."""
+        """True while a snapshot is being sent or received, or a follower is catching up after one."""
         return bool(self._snapshot or self._waiting or self._catch_ups or self._receiver.progress())
 
     @property
     def corrupt_followers(self) -> set[int]:
-        """The followers that have lately asked this node for a snapshot, because their state is damaged."""
+        """The ids of the followers that recently requested a snapshot because their state is corrupt."""
         since_ns = self._clock.now_ns() - _REQUEST_NS
         return {node_id for node_id, asked_ns in self._requests_ns.items() if asked_ns > since_ns}
 
     def progress(self) -> dict[int, TransferStatus]:
-        """Return the state of the current transfers, by the receiving node."""
+        """Return the progress of all active transfers, keyed by the id of the receiving node."""
         incoming = self._receiver.progress()
         return self._sender.progress() | ({self._node_id: incoming} if incoming is not None else {})
 
     def on_tick(self) -> None:
-        """Retry and repeat what is due, and drop what is not needed any more."""
+        """Run retries and timeouts, remove an unused snapshot, and request one if the state is corrupt."""
         self._receiver.on_tick()
         leader_id = self._group.leader_id if self._disks.kv_store.corruption else NOBODY
         if leader_id not in (NOBODY, self._node_id) and self._second.maybe_advance():
-            # Only the leader answers. The other nodes learn that they must send no clients here.
+            # Only the leader responds. The other nodes use the request to stop sending clients here.
             for node_id in sorted(self._group.core.peers | {leader_id}):
                 self._send(node_id, encode(Request()))
         if not (self._snapshot or self._waiting or self._catch_ups):
@@ -172,7 +170,7 @@ class SnapshotManager:
         self._sender.on_tick()
 
     def on_frame(self, sender: int, body: bytes) -> None:
-        """Handle a message from a peer. Raises ProtocolError."""
+        """Decode and dispatch a snapshot message from the peer `sender`. Raises ProtocolError."""
         message = decode(body)
         if isinstance(message, Offer) and message.term < self._group.core.current_term:
             return  # there is a new leader, which will check if this node still needs a snapshot
@@ -188,21 +186,21 @@ class SnapshotManager:
     # -- sending ----------------------------------------------------------------------------
 
     def send_to(self, node_id: int) -> None:
-        """Send a snapshot to a follower. Makes a new one if the log no longer continues after the last."""
+        """Send a snapshot to a follower, reusing the current one unless the log was compacted past it."""
         self._waiting.add(node_id)
         if self._disks.space.is_full:
-            log.warning("node %d needs a snapshot, which must wait for free disk space", node_id)
+            log.warning("cannot create a snapshot for node %d until disk space is freed", node_id)
         self._serve_waiting()
 
     def maybe_send_to(self, node_id: int) -> bool:
-        """Call `send_to`, unless a transfer to this follower is under way or has just failed."""
+        """Send a snapshot to a follower. Return False if a transfer to it is in progress or in backoff."""
         if node_id in self._waiting | self._paused or node_id in self._sender.progress():
             return False
         self.send_to(node_id)
         return True
 
     def _serve_waiting(self) -> None:
-        """Offer the snapshot to the followers that wait for one. Make a new one if necessary and possible."""
+        """Offer the current snapshot to the waiting followers, or start creating one if necessary."""
         if not self._waiting or self._made_from is not None or self._disks.kv_store.corruption:
             return
         group = self._group
@@ -239,14 +237,14 @@ class SnapshotManager:
             self.outgoing.submit(partial(make_snapshot, self._disks.kv_store, path), self._on_made)
 
     def _on_made(self, snapshot: Snapshot) -> None:
-        assert self._snapshot is None, "there is a snapshot already"
+        assert self._snapshot is None, "a snapshot already exists"
         self._made_from = None
         self._snapshot = snapshot
         self._making_ns = self._clock.now_ns() - self._begun_ns
         self._serve_waiting()
 
     def _on_end(self, node_id: int, reason: str, code: SnapshotErrorCode) -> None:
-        """Handle the end of a transfer; see `SnapshotSender`."""
+        """Report a finished transfer to Raft. A non-empty `reason` means failure, and starts a backoff."""
         group = self._group
         snapshot = self._snapshot
         assert snapshot is not None, "the snapshot was removed during a transfer"
@@ -262,7 +260,7 @@ class SnapshotManager:
             group.on_snapshot_sent(node_id, index)
             return
         fields = {"event": "snapshot_failed", "to": [node_id]}
-        log.info("could not send the snapshot to node %d: %s", node_id, reason, extra=fields)
+        log.info("failed to send snapshot to node %d: %s", node_id, reason, extra=fields)
         pause = self._pauses.get(node_id, _PAUSE_SECONDS)
         self._pauses[node_id] = min(2 * pause, _PAUSE_SECONDS_MAX)
         self._was_too_large = code is SnapshotErrorCode.NO_SPACE
@@ -284,7 +282,7 @@ class SnapshotManager:
     # -- receiving --------------------------------------------------------------------------
 
     def _check_offer(self, offer: Offer) -> Callable[[], IncomingSnapshot]:
-        """Check an offered snapshot. Return a job that opens its files; see `SnapshotReceiver`."""
+        """Validate an offered snapshot, and return a job that opens its files. Raises SnapshotRefused."""
         try:
             manifest = Manifest.decode(offer.manifest)
             if manifest.membership:
@@ -292,13 +290,13 @@ class SnapshotManager:
         except ProtocolError as garbage:
             raise SnapshotRefused(str(garbage)) from None
         if manifest.snapshot_id != offer.snapshot_id:
-            raise SnapshotRefused("its manifest names another snapshot")
+            raise SnapshotRefused("the manifest belongs to another snapshot")
         disks = self._disks
         index_min = (
             disks.kv_store.applied.index if disks.kv_store.corruption else self._group.commit_index + 1
         )
         if manifest.index < index_min:
-            raise SnapshotRefused(f"the receiver has entry {manifest.index} already")
+            raise SnapshotRefused(f"the receiver already has entry {manifest.index}")
 
         def open_files() -> IncomingSnapshot:
             try:
@@ -312,7 +310,7 @@ class SnapshotManager:
             except NoSpaceForSnapshot as refusal:
                 if disks.data_dir.has_replaced_files():
                     log.warning(
-                        "deleting the files of this node's former id to make room for a snapshot",
+                        "deleting data from this node's former id to free space for a snapshot",
                         extra={"event": "state_dropped"},
                     )
                     disks.data_dir.remove_replaced_files()
@@ -321,9 +319,9 @@ class SnapshotManager:
                         partial(self._free_up_space, manifest.entry_id, refusal.shortfall_bytes)
                     )
                 elif refusal.shortfall_bytes <= directory_bytes(disks.data_dir.state_path):
-                    # The leader has verified its snapshot, so a sound copy exists.
+                    # The leader has verified its snapshot, so an intact copy exists.
                     log.warning(
-                        "deleting the damaged state to make room for a snapshot",
+                        "deleting the corrupt state to free space for a snapshot",
                         extra={"event": "state_dropped"},
                     )
                     disks.data_dir.remove_corrupt_tables()
@@ -332,7 +330,10 @@ class SnapshotManager:
         return open_files
 
     def remove_replaced_files(self) -> None:
-        """Delete the files of this node's former ids, on the thread that would delete them to make room."""
+        """Delete the data left over from before this node rejoined.
+
+        This runs on the receiving thread, which may also delete that data to free space.
+        """
         self._incoming.submit(self._disks.data_dir.remove_replaced_files)
 
     def _free_up_space(self, offered: EntryId, shortfall_bytes: int) -> None:
@@ -340,21 +341,21 @@ class SnapshotManager:
 
         `offered` is the last entry of the snapshot that did not fit.
 
-        The log, the term and the vote stay, so the node votes as before, and keeps every promise of an
-        acknowledgement. It can't apply entries or serve reads until it has a snapshot. That is safe:
+        The log, term and vote are kept, so the node votes as before and honors all its acknowledgments. It
+        cannot apply entries or serve reads until it has a snapshot. This is safe because:
 
-        1. `offered` is committed, because a snapshot has only applied entries. So a majority has it and all
-           before it, and that majority does not include this node. No data is lost.
-        2. A node that lacks a committed entry can't be elected (Raft §5.4). So this node neither leads nor
-           is needed as a leader, as long as its log does not grow.
-        3. Its log does not grow, because it takes no entries (see `Engine`). It reports a full disk, which
+        1. `offered` is committed, since a snapshot contains only applied entries. A majority that does not
+           include this node therefore has it and all earlier entries, so no data is lost.
+        2. A node that is missing a committed entry cannot be elected (Raft §5.4), so this node neither
+           becomes the leader nor is needed as one, as long as its log does not grow.
+        3. Its log does not grow, because it accepts no entries (see `Engine`). It reports a full disk, which
            makes any leader offer snapshots, even one that still has the entries (`health.disk_space`).
-        4. Nothing is applied or read, because the node runs on a placeholder (`storage.healing`).
+        4. Nothing is applied or read, because the node runs on a placeholder (`storage.resync`).
 
-        The next start deletes the tables. So after a crash the node finds its whole old state, or the marker.
+        The SST files are deleted at startup, so a crash leaves either the complete old state or the marker.
 
-        The price: until it has a snapshot, this node helps no leader to commit. A new leader that has no
-        newer snapshot to offer can't commit until another node returns.
+        The tradeoff is that this node does not count toward commits until it has a snapshot. A new leader
+        with no newer snapshot to offer cannot commit until another node returns.
         """
         group = self._group
         kv_store = self._disks.kv_store
@@ -366,7 +367,7 @@ class SnapshotManager:
         self._disks.data_dir.draw_on_reserve(SLACK_BYTES)
         kv_store.recorder.mark(DROPPED_TEXT)
         log.warning(
-            "dropped the outdated data of this node, %d MB, to make room for a snapshot",
+            "dropped %d MB of stale data to free space for a snapshot",
             kv_store.table_bytes() >> 20,
             extra={"event": "state_dropped"},
         )
@@ -381,7 +382,7 @@ class SnapshotManager:
             self._incoming.submit(received.discard)
 
     def install(self, entry_id: EntryId) -> None:
-        """Durably replace the state by the received snapshot, which must end with `entry_id` (Raft §7).
+        """Durably replace the state with the received snapshot, which must end at `entry_id` (Raft §7).
 
         The group calls this when a Ready asks for it. Blocks the event loop; the old state is deleted later,
         on a thread. Raises StorageFailure, and UnknownClusterVersion if the snapshot needs a newer release.
@@ -389,10 +390,10 @@ class SnapshotManager:
         received = self._received
         disks = self._disks
         assert received is not None, "no snapshot was received"
-        assert received.manifest.entry_id == entry_id, f"received another snapshot than {entry_id}"
+        assert received.manifest.entry_id == entry_id, f"the received snapshot does not end at {entry_id}"
         disks.data_dir.install_state(received)
         if disks.kv_store.corruption:
-            log.info("a snapshot has replaced the damaged state", extra={"event": "state_resynced"})
+            log.info("resynced the corrupt state from a snapshot", extra={"event": "state_resynced"})
         close_old = disks.kv_store.switch_to(disks.data_dir.state_path)
         disks.data_dir.save_members(disks.kv_store.applied)
         disks.space.sample()
@@ -413,10 +414,10 @@ class _CatchUp:
 
 
 class CatchUps:
-    """Tracks the followers that catch up after a snapshot, and the part of the log that they need."""
+    """Tracks followers that are catching up after a snapshot, so that the entries they need are retained."""
 
     def __init__(self, *, abandon_ms: int) -> None:
-        """A follower that makes no progress for `abandon_ms` is dropped."""
+        """`abandon_ms` is how long a follower may make no progress before it is no longer tracked."""
         self._abandon_ns = abandon_ms * 1_000_000
         self._catch_ups: dict[int, _CatchUp] = {}
 
@@ -425,7 +426,7 @@ class CatchUps:
 
     @property
     def needed_index(self) -> int | None:
-        """The log must keep the entries after this index. None if no follower is catching up."""
+        """The index after which the log must be retained. None if no follower is catching up."""
         return min((each.has_index for each in self._catch_ups.values()), default=None)
 
     def begin(self, node_id: int, *, has_index: int, goal_index: int, now_ns: int) -> None:
@@ -433,7 +434,7 @@ class CatchUps:
         self._catch_ups[node_id] = _CatchUp(has_index, goal_index, now_ns)
 
     def update(self, match_indexes: Mapping[int, int], now_ns: int) -> None:
-        """Take the followers' match indexes, by node id. Drop those that are missing, stuck or caught up."""
+        """Record each follower's match index. Stop tracking followers that are gone, stuck or caught up."""
         for node_id, catch_up in list(self._catch_ups.items()):
             match_index = match_indexes.get(node_id)
             if match_index is not None and match_index > catch_up.has_index:

@@ -1,17 +1,17 @@
 """The messages of a snapshot transfer, and their encoding.
 
     leader                                          follower
-                                               <-   Request        its state is damaged (optional)
+                                               <-   Request        its state is corrupt (optional)
       Offer     the files, with their digests  ->
                                                <-   ChunkRequest   a range of one file
       Chunk     the bytes of that range        ->
                                                <-   KeepAlive      it is busy, and has nothing to request
       Refuse    the snapshot is gone           ->
-                                               <-   Decline        it does not want the snapshot
+                                               <-   Decline        it rejects the snapshot
                                                <-   Done           it has the whole snapshot, durably
 
-In a backup, any node has the part of the leader, and `backups` stands in for the follower.
-Between nodes, each is the body of one frame on the snapshot channel. All numbers are big-endian and unsigned.
+For a backup, any node can play the leader's role, and `backups` stands in for the follower. Between nodes,
+each message is the body of one frame on the snapshot channel. All numbers are big-endian and unsigned.
 
     all          +---------+----------------+-----
                  | kind u8 | snapshot id 16 | ...
@@ -41,7 +41,7 @@ from raftkv.engine.transport.handshake import REASON_CHARS_MAX, printable_reason
 from raftkv.raft.types import ProtocolError
 
 SNAPSHOT_ID_BYTES: Final = 16
-#: Maximum length of a file's name.
+#: Maximum length of a file name.
 NAME_BYTES_MAX: Final = 255
 
 _HEAD: Final = struct.Struct(f">B{SNAPSHOT_ID_BYTES}s")
@@ -58,11 +58,11 @@ class Offer:
     snapshot_id: bytes
     term: int
     leader_id: int
-    #: Increases with each offer of this leader in this term. The follower ignores all but the newest offer.
+    #: Increases with each offer from this leader in this term. The follower ignores all but the latest.
     number: int
-    #: Bytes per second that the leader sends to all followers together; 0 means no limit.
+    #: Total bytes per second that the leader sends to all followers; 0 means no limit.
     rate_bytes: int
-    #: Maximum number of chunks that the follower may have requested and not received.
+    #: Maximum number of outstanding chunk requests from the follower.
     window_chunks: int
     #: Maximum length of a chunk.
     chunk_bytes: int
@@ -83,7 +83,7 @@ class ChunkRequest:
 
 @dataclass(slots=True)
 class Chunk:
-    """The leader's answer to a ChunkRequest."""
+    """A checksummed range of a snapshot file, sent in response to a `ChunkRequest`."""
 
     snapshot_id: bytes
     name: str
@@ -100,7 +100,7 @@ class Chunk:
 
 @dataclass(slots=True)
 class KeepAlive:
-    """The follower is busy with the snapshot and has nothing to request now."""
+    """Keeps a transfer from timing out while the follower is busy and has no chunks to request."""
 
     snapshot_id: bytes
     bytes_done: int
@@ -108,7 +108,7 @@ class KeepAlive:
 
 @dataclass(slots=True)
 class Refuse:
-    """The leader does not offer this snapshot to the follower, or can't read it any more."""
+    """The leader's error response to a `ChunkRequest`: the snapshot is not on offer or is unreadable."""
 
     snapshot_id: bytes
     reason: str
@@ -125,14 +125,14 @@ class Decline:
 
 @dataclass(slots=True)
 class Done:
-    """The follower has the complete snapshot, durably."""
+    """The follower confirms that it has durably stored the complete snapshot."""
 
     snapshot_id: bytes
 
 
 @dataclass(slots=True)
 class Request:
-    """The follower needs a snapshot whatever its log has, because its state is damaged."""
+    """The follower requests a snapshot regardless of its log position, because its state is corrupt."""
 
     snapshot_id: bytes = bytes(SNAPSHOT_ID_BYTES)
 
@@ -143,12 +143,12 @@ Send = Callable[[int, SnapshotMessage], bool]
 
 
 def make_chunk(snapshot_id: bytes, name: str, offset: int, data: bytes) -> Chunk:
-    """Build the answer to a ChunkRequest from the data that was read."""
+    """Build a `Chunk` message for `data`, including its checksum."""
     return Chunk(snapshot_id, name, offset, crc32(data), data)
 
 
 def encode(message: SnapshotMessage) -> bytes:
-    """Return the body of the frame for a message. A reason is cut off at REASON_CHARS_MAX characters."""
+    """Encode a message as a frame body. Reasons are truncated to REASON_CHARS_MAX characters."""
     rest: tuple[bytes | memoryview, ...]
     match message:
         case Offer(_, term, leader_id, number, rate, window, chunk, manifest):
@@ -180,7 +180,7 @@ def encode(message: SnapshotMessage) -> bytes:
 
 
 def decode(body: bytes) -> SnapshotMessage:
-    """Decode the body of a frame. Raises ProtocolError."""
+    """Decode a frame body into a snapshot message. Raises ProtocolError."""
     if len(body) < _HEAD.size:
         raise ProtocolError("truncated snapshot message")
     kind, snapshot_id = _HEAD.unpack_from(body)
@@ -219,12 +219,12 @@ def _decode_rest(kind: int, snapshot_id: bytes, rest: memoryview) -> SnapshotMes
             return Done(snapshot_id)
         case 8 if not rest:
             return Request(snapshot_id)
-    raise ProtocolError(f"snapshot message of unknown kind {kind} or of a wrong length")
+    raise ProtocolError(f"snapshot message has unknown kind {kind} or an invalid length")
 
 
 def _name_of(encoded: memoryview) -> str:
     if not 0 < len(encoded) <= NAME_BYTES_MAX:
-        raise ProtocolError(f"snapshot file name of {len(encoded)} bytes")
+        raise ProtocolError(f"invalid snapshot file name length: {len(encoded)} bytes")
     return bytes(encoded).decode()
 
 

@@ -1,17 +1,16 @@
-"""Receives a snapshot for a follower: accepts an offer and requests what is missing.
+"""Receives a snapshot on a follower: accepts an offer and requests the missing chunks.
 
     Offer -> open the files -> ChunkRequest -> Chunk -> write -> ... -> verify the files -> Done
                                 ^                                              |
-                                '------------ some are damaged ----------------'
+                                '------------ some are corrupt ----------------'
 
-There is one transfer at a time, that of the newest offer. The worker runs all disk jobs in order, so those of
-a newer transfer begin after those of the last one.
+Only the latest offer has an active transfer. The worker runs all disk jobs in order, so the jobs of two
+transfers never overlap.
 
-Each file is written from its beginning to its end, and its size tells how much of it was received. So a chunk
-that overtook another one, which was lost and is requested again, waits in memory.
+Each file is written sequentially, so that its size shows how much of it was received. A chunk that arrives
+out of order is buffered in memory until the lost chunk before it has been resent.
 
-Invariant: the chunks that were requested, wait in memory or are being written are at most as many as the
-window allows.
+Invariant: the number of chunks that are requested, buffered or being written never exceeds the window.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ from raftkv.raft.types import ProtocolError
 
 log = logging.getLogger(__name__)
 
-#: The pause before a repeated request doubles at most so many times.
+#: The retry delay doubles at most this many times.
 _DOUBLINGS_MAX: Final = 4
 _MS: Final = 1_000_000
 _Result = TypeVar("_Result")
@@ -50,23 +49,23 @@ _Result = TypeVar("_Result")
 
 @dataclass(slots=True)
 class _Requested:
-    """A chunk that was requested or is to be requested."""
+    """A chunk in the receive window, from its request until it is queued for writing."""
 
     chunk: FileRange
     #: None if the request must be sent (again).
     asked_ns: int | None = None
-    #: The content, if it arrived before that of an earlier chunk.
+    #: The chunk's data, if it arrived out of order.
     data: bytes | None = None
 
 
 @dataclass(slots=True, eq=False)
 class _Receiving:
     offer: Offer
-    #: When the leader last sent something, or when no request was open.
+    #: The last time that the leader sent a message, or that no request was outstanding.
     heard_ns: int
     #: None until the files are open.
     files: IncomingSnapshot | None = None
-    #: True while the files are opened or verified.
+    #: True while the files are being opened or verified.
     is_busy: bool = True
     #: Missing chunks that were not requested yet.
     chunks: Iterator[FileRange] = field(default_factory=lambda: iter(()))
@@ -75,7 +74,7 @@ class _Receiving:
     #: Number of chunks that are being written.
     writing_count: int = 0
     bytes_done: int = 0
-    #: How often requests were repeated since the last chunk arrived.
+    #: Number of retries since the last chunk arrived.
     repeats: int = 0
 
 
@@ -92,9 +91,9 @@ class SnapshotReceiver:
         check_offer: Callable[[Offer], Callable[[], IncomingSnapshot]],
         on_complete: Callable[[IncomingSnapshot], None],
     ) -> None:
-        """`check_offer` returns a job that opens the files. Both may raise SnapshotRefused.
+        """`check_offer` validates an offer and returns a job that opens the snapshot's files.
 
-        `on_complete` takes over a snapshot that is complete, verified and durable.
+        Both may raise SnapshotRefused. `on_complete` takes ownership of the verified, durable snapshot.
         """
         self._limits = limits
         self._send = send
@@ -103,13 +102,13 @@ class SnapshotReceiver:
         self._check_offer = check_offer
         self._on_complete = on_complete
         self._transfer: _Receiving | None = None
-        #: (term, number) of the newest offer.
+        #: (term, number) of the latest offer.
         self._newest = (0, 0)
-        #: True if the newest offer's snapshot was received. Repeated offers of it are answered by Done.
+        #: True if the latest offer's snapshot was received, so that a repeated offer gets Done as the reply.
         self._is_newest_complete = False
 
     def progress(self) -> TransferStatus | None:
-        """Return the state of the transfer, None if there is none."""
+        """Return the progress of the current transfer, or None if there is none."""
         if self._transfer is None:
             return None
         files = self._transfer.files
@@ -123,7 +122,7 @@ class SnapshotReceiver:
         transfer = self._transfer
         if isinstance(message, Offer):
             if message.leader_id != sender:
-                raise ProtocolError(f"node {sender} offers a snapshot of node {message.leader_id}")
+                raise ProtocolError(f"node {sender} offered a snapshot on behalf of node {message.leader_id}")
             self._on_offer(message)
         elif transfer is None or transfer.offer.snapshot_id != message.snapshot_id:
             return
@@ -170,7 +169,7 @@ class SnapshotReceiver:
         if asked is None or asked.data is not None:
             return  # a duplicate
         if len(chunk.data) != asked.chunk.length or not chunk.is_intact:
-            return  # requested again after a pause, since the damage may be permanent
+            return  # retried only after a delay, since the corruption may be permanent
         asked.data = bytes(chunk.data)
         transfer.heard_ns = self._now_ns()
         transfer.repeats = 0
@@ -185,7 +184,7 @@ class SnapshotReceiver:
             self._run(transfer, write, partial(self._on_written, transfer, each.chunk.length))
 
     def on_tick(self) -> None:
-        """Repeat requests without an answer. Abandon the transfer if the leader is silent for too long."""
+        """Resend overdue chunk requests, and abandon the transfer if the leader stays unresponsive."""
         transfer = self._transfer
         if transfer is None:
             return
@@ -195,7 +194,7 @@ class SnapshotReceiver:
             transfer.heard_ns = now_ns
             return
         offer = transfer.offer
-        # The leader needs so long to send a whole window at its rate.
+        # Allow for the time that the leader needs to send a full window at its rate limit.
         window_bytes = self._window_chunks(offer) * offer.chunk_bytes
         window_ns = window_bytes * 1_000_000_000 // offer.rate_bytes if offer.rate_bytes else 0
         if now_ns - transfer.heard_ns >= self._limits.abandon_ms * _MS + window_ns:
@@ -231,7 +230,7 @@ class SnapshotReceiver:
         self._worker.submit(catching(run, SnapshotRefused), on_done)
 
     def _fetch(self, transfer: _Receiving, files: IncomingSnapshot) -> None:
-        """Begin to request what is missing. If nothing is, verify the files."""
+        """Start requesting the missing chunks, or verify the files if none are missing."""
         transfer.files = files
         transfer.is_busy = False
         transfer.heard_ns = self._now_ns()
@@ -240,7 +239,7 @@ class SnapshotReceiver:
         self._pump(transfer)
 
     def _pump(self, transfer: _Receiving) -> None:
-        """Send as many requests as the window allows. If everything is written, have the files verified."""
+        """Send as many chunk requests as the window allows. Once all are written, verify the files."""
         if transfer.files is None or transfer.is_busy:
             return
         offer = transfer.offer
@@ -267,7 +266,7 @@ class SnapshotReceiver:
 
     def _on_verified(self, transfer: _Receiving, files: IncomingSnapshot, corrupt: list[str]) -> None:
         if corrupt:
-            log.warning("received damaged files, requesting them again: %s", ", ".join(corrupt))
+            log.warning("received corrupt files, requesting them again: %s", ", ".join(corrupt))
             self._fetch(transfer, files)
             return
         self._transfer = None
@@ -283,9 +282,9 @@ class SnapshotReceiver:
         self._stop(refusal.reason)
 
     def _stop(self, reason: str) -> None:
-        """End the transfer, if there is one. Its files are kept, and a later offer of them resumes it."""
+        """Abort the current transfer, if any. Its files are kept, so that a later offer can resume it."""
         if self._transfer is not None:
-            log.info("receiving the snapshot from node %d failed: %s", self._transfer.offer.leader_id, reason)
+            log.info("failed to receive snapshot from node %d: %s", self._transfer.offer.leader_id, reason)
             self._transfer = None
 
     def _reply(self, offer: Offer, message: SnapshotMessage) -> bool:

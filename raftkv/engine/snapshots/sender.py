@@ -1,12 +1,12 @@
-"""Offers a snapshot to followers, or to the client of a backup, and sends the parts that they request.
+"""Offers a snapshot to followers or to a backup client, and sends the chunks that they request.
 
-    offer()      -> Offer, repeated while the follower is silent
-    ChunkRequest -> the follower's queue -> (rate limit) -> read on the worker -> (room on the link) -> Chunk
+    offer()      -> Offer, repeated until the follower responds
+    ChunkRequest -> the follower's queue -> (rate limit) -> read on the worker -> (backpressure) -> Chunk
 
-Only the follower knows which bytes are missing. It requests lost chunks again.
+The follower tracks which bytes are missing, and requests lost chunks again.
 
 Invariants, for each follower: at most `window_chunks` ChunkRequests are queued, and at most
-`_AHEAD_CHUNKS_MAX` of their chunks are being read or wait for the link. Followers take turns.
+`_AHEAD_CHUNKS_MAX` of their chunks are being read or waiting to be sent. Followers are served round-robin.
 """
 
 from __future__ import annotations
@@ -44,21 +44,21 @@ _MS: Final = 1_000_000
 
 @dataclass(slots=True, eq=False)
 class _Sending:
-    """The transfer to one follower."""
+    """The state of a snapshot transfer to one follower."""
 
     to: int
     snapshot: Snapshot
     offer: Offer
-    #: When the follower last sent a message or was sent a chunk; at first, when the transfer began.
+    #: When the follower last sent a message or was sent a chunk. Initially the start of the transfer.
     alive_ns: int
     #: When the link accepted the offer, None if it has not yet.
     offered_ns: int | None = None
     bytes_done: int = 0
     #: Requested chunks that were not sent yet, (name, offset) -> length, in the order of the requests.
     wants: dict[tuple[str, int], int] = field(default_factory=dict)
-    #: So many of the first `wants` are being read or wait for the link.
+    #: How many of the first `wants` are being read or waiting to be sent.
     ahead_chunks: int = 0
-    #: The chunks that wait for the link.
+    #: Chunks that were read and are waiting for the link to accept them.
     ready: deque[Chunk] = field(default_factory=deque)
 
     def read(self, name: str, offset: int, length: int) -> Chunk:
@@ -66,7 +66,7 @@ class _Sending:
 
 
 class SnapshotSender:
-    """Sends one group's snapshots to all followers. The owner makes and removes the snapshots."""
+    """Sends snapshots to followers under a shared rate limit. The caller creates and removes them."""
 
     def __init__(
         self,
@@ -78,9 +78,9 @@ class SnapshotSender:
         now_ns: Callable[[], int],
         on_end: Callable[[int, str, SnapshotErrorCode], None],
     ) -> None:
-        """`on_end` gets the follower, why it does not have the snapshot ("" if it does), and an error code.
+        """`on_end(follower_id, reason, code)` is called when a transfer ends. `reason` is "" on success.
 
-        The code is also CORRUPT if this node can't read the snapshot any more.
+        The code is also CORRUPT if this node can no longer read the snapshot.
         """
         self._node_id = node_id
         self._limits = limits
@@ -89,12 +89,12 @@ class SnapshotSender:
         self._now_ns = now_ns
         self._on_end = on_end
         self._bucket = TokenBucket(limits.rate_bytes)
-        #: By follower. The order is that of their turns.
+        #: Keyed by follower, in round-robin order.
         self._transfers: dict[int, _Sending] = {}
         self._newest_number = 0
 
     def offer(self, to: int, snapshot: Snapshot, *, term: int) -> None:
-        """Begin to send a snapshot to a follower, instead of any other one that it was offered.
+        """Start sending a snapshot to follower `to`, replacing any earlier offer.
 
         Only the leader of `term` may call this. A repeated call lets the current transfer continue.
         """
@@ -117,12 +117,12 @@ class SnapshotSender:
         self._send_offer(transfer)
 
     def keep_only(self, followers: Set[int]) -> None:
-        """Stop sending to all other nodes, without a call of `on_end`. Their next ChunkRequest is refused."""
+        """Cancel the transfers to all nodes that are not in `followers`, without calling `on_end`."""
         for to in self._transfers.keys() - followers:
             del self._transfers[to]
 
     def progress(self) -> dict[int, TransferStatus]:
-        """Return the state of all transfers, by follower."""
+        """Return the progress of all transfers, keyed by follower id."""
         return {
             to: TransferStatus(each.bytes_done, each.snapshot.manifest.size_bytes)
             for to, each in self._transfers.items()
@@ -136,7 +136,7 @@ class SnapshotSender:
     def on_message(self, sender: int, message: SnapshotMessage) -> None:
         """Handle a ChunkRequest, KeepAlive, Decline or Done. Ignore messages that are meant for a follower.
 
-        Raises ProtocolError for a ChunkRequest that no correct follower sends.
+        Raises ProtocolError for a ChunkRequest that is out of range or too large.
         """
         transfer = self._transfers.get(sender)
         if transfer is None or transfer.offer.snapshot_id != message.snapshot_id:
@@ -163,14 +163,14 @@ class SnapshotSender:
                 self._end(transfer, "")
 
     def on_tick(self) -> None:
-        """Retry messages that the links did not accept, repeat offers, abandon followers that are silent."""
+        """Retry unsent messages, resend offers, and abandon transfers to unresponsive followers."""
         now_ns = self._now_ns()
         for transfer in list(self._transfers.values()):
             if now_ns - transfer.alive_ns >= self._limits.abandon_ms * _MS:
                 self._end(transfer, f"node {transfer.to} stopped responding")
                 continue
             self._send_ready(transfer)
-            # A follower that waits for chunks has the offer.
+            # A follower with pending chunk requests has already received the offer.
             heard_ns = now_ns if transfer.wants else transfer.alive_ns
             offered_ns = transfer.offered_ns
             if offered_ns is None or now_ns - max(heard_ns, offered_ns) >= self._limits.retry_ms * _MS:
@@ -178,7 +178,7 @@ class SnapshotSender:
         self._pump()
 
     def _pump(self) -> None:
-        """Have chunks read, as far as the rate limit and the number of chunks waiting for the links allow."""
+        """Queue disk reads for requested chunks, up to the rate limit and the read-ahead limit."""
         while self._transfers and self._bucket.is_open(self._now_ns()):
             for transfer in self._transfers.values():
                 if transfer.ahead_chunks < min(len(transfer.wants), _AHEAD_CHUNKS_MAX):

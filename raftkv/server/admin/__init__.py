@@ -1,10 +1,10 @@
-"""The commands for operators, such as RAFT, ACL, COMMAND, SAVE and SHUTDOWN.
+"""Administrative commands, such as RAFT, ACL, COMMAND, SAVE and SHUTDOWN.
 
 Most modules are named after their command, and end with its specs. Start with `raft`, which changes the
-members and the leader. `server` has ROLE, WAIT, SAVE and SHUTDOWN. `unsupported` refuses the commands that
+membership and the leader. `server` has ROLE, WAIT, SAVE and SHUTDOWN. `unsupported` rejects the commands that
 would conflict with Raft.
 
-The handlers keep no state. A spec names with `Needs` the part of the server that its handler gets as the
-first argument. Only the leader begins a membership change. Once a change has begun, no error reply claims
-that nothing was done.
+The handlers are stateless. A spec uses `Needs` to declare the server component that its handler receives as
+the first argument. Only the leader starts a membership change. Once a change has started, no error reply
+claims that it had no effect.
 """

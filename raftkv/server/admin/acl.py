@@ -1,7 +1,7 @@
-"""ACL: changes and describes users.
+"""The ACL command, which manages users and their permissions.
 
-Users are replicated. So the handlers of SETUSER and DELUSER only check the request, and return an internal
-write command instead of a reply. Their caller submits that write to the leader.
+Because users are replicated, the SETUSER and DELUSER handlers only validate the request, and return an
+internal write command instead of a reply. The caller submits that write to the leader.
 """
 
 from __future__ import annotations

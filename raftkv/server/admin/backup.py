@@ -1,4 +1,4 @@
-"""RAFT BACKUP: the server's side of `raftkv backup`, on top of the engine's `Backups` and `LogHolds`."""
+"""RAFT BACKUP: the server side of `raftkv backup`, built on the engine's `Backups` and `LogHolds`."""
 
 from __future__ import annotations
 
@@ -22,34 +22,34 @@ from raftkv.server.monitoring.probe import NodeProbe
 
 log = logging.getLogger(__name__)
 
-_CANCELLED: Final = Error("ERR the backup was cancelled")
+_CANCELLED: Final = Error("ERR the backup was canceled")
 _NAME_BYTES_MAX: Final = 64
 _FAILURE_BYTES_MAX: Final = 1000
 
 
 class SourceState(Struct):
-    """The reply to RAFT BACKUP STATE: what `raftkv backup` needs to choose the node that it reads from."""
+    """The reply to RAFT BACKUP STATE, which `raftkv backup` uses to choose a node to read from."""
 
-    #: The id of the node's Raft group, in hex digits.
+    #: The id of the node's Raft group, in hex.
     cluster_id: str
     node_id: int
     #: 0 in a cluster without shards.
     shard: int
     term: int
     has_leader: bool
-    #: True if the node leads, and has applied all entries of earlier terms.
+    #: True if the node is the leader and has applied all entries from earlier terms.
     is_leader: bool
     applied_index: int
-    #: The hosts and ports of the members, for clients.
+    #: The client (host, port) of each member.
     members: list[tuple[str, int]]
-    #: The members whose data differs from that of others, or is damaged. Only the leader knows the latter.
+    #: Members with mismatched or corrupt data. Corrupt members are reported only by the leader.
     corrupt_ids: list[int]
     #: The size of the data on disk.
     state_bytes: int = 0
 
 
 async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
-    """Let a client copy a consistent state of this node, file by file, and its log, while the node serves.
+    """RAFT BACKUP: let a client copy a consistent snapshot and the log while the node stays online.
 
         RAFT BACKUP BEGIN [STALE]                  ->  [id, manifest, cluster id, node id]
         RAFT BACKUP READ id file offset length     ->  the bytes
@@ -60,17 +60,16 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
         RAFT BACKUP HEALTH cluster name [failure]  ->  OK
         RAFT BACKUP MARK cluster                   ->  the index of a new entry without changes
 
-    A node keeps one backup at a time. It removes a backup that no client has read for 90 s. If the client
-    has left, the next BEGIN removes its backup. A node without a leader refuses BEGIN, because it may have
-    been removed from the cluster long ago, and its data would be old. With STALE it makes the backup anyway.
-    Without STALE, a follower first catches up, so the backup has all writes that were acknowledged before.
-    COMPLETE tells the node that the client has verified and stored the backup. The metrics show when.
-    DISCARD says that the files were intact, but will not be kept. With neither, the node verifies its files.
+    A node holds one backup at a time, and removes it after 90 s without a read, or on the next BEGIN if its
+    client has disconnected. A node without a leader rejects BEGIN, because it may have been removed from the
+    cluster long ago. A follower first catches up, so that the backup includes all acknowledged writes. STALE
+    skips both precautions. COMPLETE reports that the client verified and stored the backup, which updates the
+    metrics. DISCARD means that the files were intact but not kept. With neither, the node verifies its files.
 
-    HOLD keeps the log from `first` on; see `LogHolds`. With `time`, it also reports that the archive ends
-    with that entry, which has this log time. MARK lets an idle leader show that its log has reached the
-    present. `cluster` is the expected cluster id, because another cluster may have taken over the address.
-    HEALTH reports why the backup is broken, for the status and the metrics, or that it works again.
+    HOLD retains the log from index `first`; see `LogHolds`. With `time`, it also reports that the archive
+    ends at that entry, with that timestamp. MARK makes an idle leader log the current time. `cluster` is the
+    expected cluster id, because another cluster may have taken over the address. HEALTH sets or clears the
+    backup failure that is shown in the status and the metrics.
     """
     backups = probe.backups
     word = args[2].lower()
@@ -91,11 +90,11 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
             return json.encode(_state_of(probe, session))
         if word == b"mark":
             entry_id = engine.group.proposer.maybe_log_time()
-            return try_again("this node can't log an entry now") if entry_id is None else entry_id.index
+            return try_again("this node cannot append an entry now") if entry_id is None else entry_id.index
         if word == b"log":
             return _read_log(engine, args)
         if len(args[4]) > _NAME_BYTES_MAX:
-            return Error(f"ERR the name must have at most {_NAME_BYTES_MAX} bytes")
+            return Error(f"ERR name must be at most {_NAME_BYTES_MAX} bytes")
         return _hold(engine, args) if word == b"hold" else _note_health(engine, args)
     try:
         if word == b"begin" and [arg.lower() for arg in args[3:]] in ([], [b"stale"]):
@@ -107,7 +106,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
             backups.end(args[3], is_complete=b"complete" in outcome, is_suspect=not outcome)
             return OK
     except BackupInUse as error:
-        return Error(f"{ErrorCode.BACKUP_BUSY} {error}; a node sends one at a time")
+        return Error(f"{ErrorCode.BACKUP_BUSY} {error}; a node serves only one backup at a time")
     except BackupError as error:
         return Error(f"ERR {error}")
     except TimeoutError:
@@ -117,7 +116,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
 
 async def _begin(backups: Backups, session: Session, *, may_be_stale: bool) -> Reply:
     if not (session.node.status().has_leader or may_be_stale):
-        return cluster_down("this node has no contact to a leader, so its data may be old; use another node")
+        return cluster_down("this node cannot reach a leader, so its data may be stale; use another node")
     if refusal_of_all(session.node.keyspace.ownership) is NO_TABLE:  # it may have lost all its data
         return NO_TABLE
     if not (may_be_stale or session.node.is_corrupt):  # a follower may lack acknowledged writes
@@ -153,7 +152,10 @@ def _state_of(probe: NodeProbe, session: Session) -> SourceState:
 
 
 def _read_log(engine: Engine, args: list[bytes]) -> Reply:
-    """Return only applied entries. They are committed, and so equal on all nodes."""
+    """RAFT BACKUP LOG: return encoded log entries, or None if the first is compacted or any is corrupt.
+
+    Only applied entries are returned, because they are committed and therefore identical on all nodes.
+    """
     core = engine.group.core
     first = integer_of(args[4], least=1)
     bytes_max = min(integer_of(args[5], least=0), READ_BYTES_MAX)
@@ -179,6 +181,6 @@ def _hold(engine: Engine, args: list[bytes]) -> Reply:
 
 def _note_health(engine: Engine, args: list[bytes]) -> Reply:
     failure = args[5][:_FAILURE_BYTES_MAX].decode(errors="replace") if len(args) == 6 else ""
-    # The text reaches operators' terminals.
+    # Strip control characters, because the text is shown in operators' terminals.
     engine.retention.holds.on_health(args[4], "".join(filter(str.isprintable, failure)) or None)
     return OK

@@ -1,7 +1,7 @@
-"""RAFT: changes the members and the leader, and shows the state of Raft on this node.
+"""The RAFT command, which changes the membership and the leader, and shows this node's Raft state.
 
-ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK need the leader; see `core.membership`. DRAIN, SNAPSHOT and
-COMPACT act on the node that receives them.
+ADD, REMOVE, PROMOTE, REPLACE, TRANSFER and CLOCK run on the leader; see `core.membership`. DRAIN, SNAPSHOT
+and COMPACT act on the node that receives them.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from raftkv.server.monitoring.reporter import node_report
 
 _KEEP_NEGATIVE = Error("ERR value is out of range, must be positive")
 _FLUSHING = try_again("the flush to disk is still in progress")
-_RESET_UNCONFIRMED = unknown_outcome("no majority confirmed the reset in time; it is safe to repeat it")
+_RESET_UNCONFIRMED = unknown_outcome("timed out waiting for a quorum to confirm the reset; safe to retry")
 #: Election timeouts to wait for a transfer. The leader gives up after one.
 _TRANSFER_ELECTION_TIMEOUTS = 2
 
@@ -76,7 +76,7 @@ def _address_in(words: list[bytes]) -> list[bytes]:
 
 
 async def on_remove(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """Remove a member. Reply once the removal is committed."""
+    """RAFT REMOVE: remove a member. Reply once the removal is committed."""
     return await _change_member(session, args[2], engine.remove_member)
 
 
@@ -100,22 +100,22 @@ async def on_transfer(engine: Engine, session: Session, args: list[bytes]) -> Re
     node_id = node_id_of(args[2]) if len(args) == 3 else NOBODY
     check_leader(session)
     to = "another node" if node_id == NOBODY else f"node {node_id}"
-    late = try_again(f"{to} did not take over in time; RAFT MEMBERS shows the leader")
+    late = try_again(f"timed out transferring leadership to {to}; check RAFT MEMBERS for the current leader")
     timeout_ms = _TRANSFER_ELECTION_TIMEOUTS * session.node.settings.config.election_timeout_ms
     operation = engine.transfer_leadership(node_id)
     return await complete(session, operation, late=late, timeout_ms=timeout_ms)
 
 
 def on_drain(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
-    """RAFT DRAIN: prepare this node to stop. Return why it may stop, or TRYAGAIN with what it waits for."""
+    """RAFT DRAIN: prepare this node to stop. Reply with TRYAGAIN and a reason until it is safe to stop."""
     state = engine.drain.poll()
     return Simple(state.reason) if state.may_stop else try_again(state.reason)
 
 
 async def on_clock(engine: Engine, session: Session, args: list[bytes]) -> Reply:
-    """RAFT CLOCK RESET: set the cluster's time back to what the clocks of a majority show.
+    """RAFT CLOCK RESET: reset cluster time to the wall-clock time of a majority of the nodes.
 
-    Otherwise the time in the log never goes back, even after a leader's clock was far ahead. The reply is the
+    Cluster time never goes backward otherwise, even after a leader's clock was far ahead. The reply is the
     size of the correction in milliseconds.
     """
     if args[2].lower() != b"reset":
@@ -144,7 +144,7 @@ async def on_compact(engine: Engine, session: Session, args: list[bytes]) -> Rep
 
 
 def on_info(probe: NodeProbe, session: Session, args: list[bytes]) -> Reply:
-    """Return INFO's section on Raft, then the membership, the log and the snapshot transfers.
+    """RAFT INFO: return the Raft section of INFO, plus sections on membership, the log and snapshots.
 
     With JSON, return the node's `NodeReport` instead.
     """
@@ -230,9 +230,9 @@ def on_members(session: Session, _args: list[bytes]) -> Reply:
 
 
 def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | int | None]:
-    """Return a member's role, address and replication progress, by their names in RAFT MEMBERS.
+    """Return a member's role, address and replication progress, keyed by their RAFT MEMBERS field names.
 
-    Only the leader knows the match index and lag of other members. On other nodes both are None.
+    Only the leader tracks the match index and lag of other members. On other nodes both are None.
     """
     match_index = member.match_index if status.is_leader else None
     state = member.replication or (None if status.is_leader else "connected")
@@ -249,7 +249,7 @@ def _described(status: NodeStatus, member: MemberStatus) -> dict[bytes, str | in
         b"port": member.port,
         b"peer-port": member.peer_port,
         b"match-index": match_index,
-        # How many committed entries the member lacks.
+        # Replication lag, in committed entries.
         b"lag": None if match_index is None else max(0, status.raft.commit_index - match_index),
         b"heard-ms-ago": heard_ms_ago,
         b"state": state,

@@ -1,7 +1,7 @@
-"""Commands about the server as a whole, such as ROLE, WAIT, SAVE and SHUTDOWN.
+"""Server-wide commands, such as ROLE, WAIT, SAVE and SHUTDOWN.
 
-SAVE, BGSAVE and BGREWRITEAOF flush this node's state to disk. No data depends on that, because acknowledged
-writes are in the log on a majority's disks already. It shortens what a node replays after a crash.
+SAVE, BGSAVE and BGREWRITEAOF flush this node's state to disk, which shortens log replay after a crash.
+Durability does not depend on them, because acknowledged writes are already fsynced to the log on a majority.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def on_time(session: Session, _args: list[bytes]) -> Reply:
 
 
 def on_role(session: Session, _args: list[bytes]) -> Reply:
-    """Return the node's role in replication (redis ROLE). `Session.is_at_master` has the rules."""
+    """ROLE: return the node's replication role. See `Session.is_at_master` for when it reports master."""
     status = session.node.status()
     if session.is_at_master:
         replicas = [
@@ -85,13 +85,13 @@ async def on_wait(engine: Engine, session: Session, args: list[bytes]) -> Reply:
 def _replicas_with(engine: Engine, session: Session, index: int, least: int) -> Reply:
     """Return how many replicas have synced the log up to `index`.
 
-    The leader returns None while they are fewer than `least`, so that WAIT keeps waiting. Other nodes can't
-    count: they answer with the guaranteed minimum, or on the cluster port with an error.
+    The leader returns None while there are fewer than `least`, so that WAIT keeps waiting. Followers do not
+    track replicas, so they return the guaranteed minimum, or an error on the cluster port.
     """
     reached = engine.replicas_at(index)
     if reached is not None:
         return reached if reached >= least else None
-    # A node that does not lead learns nothing more by waiting. Acknowledged writes are on a majority.
+    # Waiting is pointless on a follower, but acknowledged writes are always on a majority.
     return len(session.node.status().membership.voters) // 2 if session.is_standalone else _NO_LONGER_LEADER
 
 
@@ -158,17 +158,16 @@ _SAVING_STARTED = Simple("Background saving started")
 _SAVING_SCHEDULED = Simple("Background saving scheduled")
 _REWRITE_STARTED = Simple("Background append only file rewriting started")
 _REWRITE_SCHEDULED = Simple("Background append only file rewriting scheduled")
-_NO_SPACE = Error("ERR this node is short of disk space, nothing was saved")
+_NO_SPACE = Error("ERR this node is low on disk space, nothing was saved")
 _NOT_STOPPING = Error("ERR No shutdown in progress.")
 
-_TOO_LATE_TO_ABORT = Error("ERR this shutdown can't be cancelled any more; start the node again")
+_TOO_LATE_TO_ABORT = Error("ERR the shutdown can no longer be aborted; restart the node")
 
 
 async def on_save(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
-    """Flush the state, and reply when that is done. Other connections are served meanwhile.
+    """SAVE: flush this node's data to disk, and reply when done. Other clients are not blocked.
 
-    If the client does not wait, because it was unblocked or has closed its sending side, it gets the reply of
-    BGSAVE.
+    A client that is unblocked or half-closes its connection gets the BGSAVE reply instead.
     """
     if engine.health.status().is_low_on_space:
         return _NO_SPACE
@@ -216,7 +215,7 @@ def on_lastsave(engine: Engine, _session: Session, _args: list[bytes]) -> Reply:
 
 
 async def on_shutdown(server: CoreServer, _session: Session, args: list[bytes]) -> Reply:
-    """Stop this node cleanly (redis SHUTDOWN). Its connections are closed, this one without a reply.
+    """SHUTDOWN: stop this node gracefully. All connections are closed, and the caller gets no reply.
 
     The state is always flushed and nothing is lost. NOSAVE, SAVE, NOW and FORCE are accepted without effect.
     """
@@ -236,7 +235,7 @@ async def on_shutdown(server: CoreServer, _session: Session, args: list[bytes]) 
 
 
 def on_rewrite(session: Session, _args: list[bytes]) -> Reply:
-    """Write the current settings to the node's configuration file. The event loop waits for the disk."""
+    """CONFIG REWRITE: write the current settings to the configuration file. Blocks the event loop."""
     settings = session.node.settings
     if settings.path is None:
         return Error("ERR The server is running without a config file")

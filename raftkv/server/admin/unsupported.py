@@ -1,7 +1,7 @@
-"""Refuses Redis commands that would conflict with what Raft does by itself, and tells what to do instead.
+"""Rejects Redis commands that would conflict with Raft, with errors that suggest an alternative.
 
-They are in the table so that clients learn the reason, instead of getting an error for an unknown command.
-`raftkv.server.core.unsupported` has the commands of later releases and of modules.
+They are in the command table so that clients get an explanation instead of an "unknown command" error. See
+`raftkv.server.core.unsupported` for commands from later Redis releases and from modules.
 """
 
 from __future__ import annotations
@@ -15,20 +15,20 @@ from raftkv.server.core.resp.replies import Reply
 from raftkv.server.core.session.session import Session
 
 _REPLICATION = (
-    "every node follows the elected leader by itself. Add a node with RAFT ADD, and make a node the leader "
-    "with CLUSTER FAILOVER. To follow a Redis, run `raftkv import --follow`"
+    "nodes follow the elected leader automatically. Use RAFT ADD to add a node, and CLUSTER FAILOVER to "
+    "change the leader. To replicate from a Redis server, run `raftkv import --follow`"
 )
 _FAILOVER = "send CLUSTER FAILOVER to the node that should become the leader"
 _MIGRATE = (
-    "single keys can't be moved between nodes. "
+    "individual keys cannot be moved between nodes. "
     "To copy them to another cluster, use a client that reads all keys with SCAN"
 )
 _DEBUG = (
-    "it could make a node hang or differ from the others. Examine a node with RAFT DIGEST, INFO, SLOWLOG "
+    "it could make a node hang or diverge from its peers. Inspect a node with RAFT DIGEST, INFO, SLOWLOG "
     "and LATENCY, and stop it with SHUTDOWN"
 )
-_HYPERLOGLOG = "it serves the tests of Redis's own code. GET returns the registers of a HyperLogLog"
-_MODULES = "raftkv can't load modules"
+_HYPERLOGLOG = "it is an internal Redis testing command. Use GET to read the registers of a HyperLogLog"
+_MODULES = "raftkv cannot load modules"
 
 
 def _on_module_list(_session: Session, _args: list[bytes]) -> Reply:

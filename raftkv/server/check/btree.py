@@ -1,4 +1,4 @@
-"""Checks the pages and nodes of collections; see `keyspace.pages` for their format."""
+"""Verifies the B+ trees that store collections; see `keyspace.pages` for their format."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from raftkv.server.core.types.collections import entry_of, expiry_entry, field_e
 from raftkv.server.core.types.stream_records import ID_BYTES, Delivery, StreamCounters
 from raftkv.server.json import documents
 
-#: What rows of the wrong form raise.
+#: The exceptions that decoding a malformed row can raise.
 _MALFORMED = (
     msgspec.DecodeError,
     ValueError,
@@ -51,7 +51,7 @@ _TAG_BYTES = {0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 class TreeCheck:
     """Verifies the B+ trees of stored collections, and counts the rows that they refer to.
 
-    The public methods return a description of the damage, or "" if there is none.
+    The public methods return a description of the corruption, or "" if there is none.
     """
 
     def __init__(self, get: Callable[[bytes], bytes | None]) -> None:
@@ -66,7 +66,7 @@ class TreeCheck:
         return self._get(layout.page_row_key(self._physical_db, page_key)) or b""
 
     def check_value(self, row_key: bytes, row: bytes) -> str:
-        """Check the value of a key that is not a plain string. Describe its damage, or return "" if intact.
+        """Check the value of a key that is not a plain string. Return an error message, or "" if intact.
 
         For a collection this covers the element counts, the order, the size, and the index by score or
         expiry.
@@ -98,24 +98,24 @@ class TreeCheck:
                     if type(head.roots[0]) is Node:
                         checksum += sum(map(hash, map(expiry_entry, expiries.values(), expiries)))
             self._check_values(head, targets)
-            _require(min(first_times, default=0) == first_expiry_of(kind, value), "its first expiry is wrong")
-            _require(bool(first_times) == bool(value[0] & EXPIRING), "its flag for expiring fields is wrong")
+            _require(min(first_times, default=0) == first_expiry_of(kind, value), "first expiry mismatch")
+            _require(bool(first_times) == bool(value[0] & EXPIRING), "field expiry flag mismatch")
             for root in head.roots[1:]:
                 checksum -= sum(hash(entry) for page in self._pages(head, root, BY_BYTES) for entry in page)
-            _require(checksum == 0, "its members and their order differ")
-            _require(self._size_bytes == head.size_bytes, "its size is wrong")
+            _require(checksum == 0, "members do not match their index")
+            _require(self._size_bytes == head.size_bytes, "size mismatch")
         except _MALFORMED as fault:
-            return f"its {_NOUNS.get(kind, 'collection')} is damaged: {fault}"
+            return f"corrupt {_NOUNS.get(kind, 'collection')}: {fault}"
         return ""
 
     def _check_values(self, head: Head, targets: list[tuple[int, int]]) -> None:
-        """Check the rows of all long values of a key. `targets` has the number and the length of each."""
-        _require(len(targets) == len(dict(targets)) == head.values_count, "its count of long values is wrong")
+        """Check the rows that hold a key's large values. `targets` lists (row number, length) for each."""
+        _require(len(targets) == len(dict(targets)) == head.values_count, "large value count mismatch")
         for number, length in targets:
             row = self._get_page(page_row(head.prefix, number))
             _require(row and 0 < -number <= head.last_number, f"row {number} is missing")
             self.reached_count += 1
-            _require(len(row) == length, f"row {number} has a wrong length")
+            _require(len(row) == length, f"row {number} has the wrong length")
             self._size_bytes += length
 
     def _check_string(self, head: StringHead) -> None:
@@ -124,10 +124,10 @@ class TreeCheck:
             return
         for _, number in head.children():
             row = self._get_page(page_row(head.prefix, number))
-            _require(len(row) == CHUNK_BYTES, f"chunk {number} is missing or has a wrong length")
+            _require(len(row) == CHUNK_BYTES, f"chunk {number} is missing or has the wrong length")
             self.reached_count += 1
             used_bytes = head.size_bytes - number * CHUNK_BYTES
-            _require(used_bytes > 0 and not any(row[used_bytes:]), "it has data behind its end")
+            _require(used_bytes > 0 and not any(row[used_bytes:]), "data past the end of the string")
 
     def _check_stream(self, head: Head) -> None:
         """Check the trees of a stream, its last id, and that each pending entry has its consumer."""
@@ -138,23 +138,23 @@ class TreeCheck:
         )
         last_id = StreamCounters(*unpack(cast(bytes, counters))).last_id
         for entry in entries:
-            _require(entry[:ID_BYTES] <= last_id, "an entry is behind the last id")
+            _require(entry[:ID_BYTES] <= last_id, "an entry id is greater than the last id")
             _require(len(unpack(entry[ID_BYTES:])) % 2 == 0, "an entry has a field without a value")
-        _require(all(b"\0\0" in name for name in names), "a name has no end")
+        _require(all(b"\0\0" in name for name in names), "unterminated name")
         checksum = sum(map(hash, owned))
         for element in pending:
             untagged = element[_TAG_BYTES.get(element[0], 1) :]
             owner_tag = Delivery(*unpack(untagged[ID_BYTES:])).consumer_tag
             checksum -= hash(owner_tag + untagged[:ID_BYTES] + pack([]))
-        _require(checksum == 0, "its groups and their consumers have different pending entries")
+        _require(checksum == 0, "groups and consumers have different pending entries")
         counts = [sum(1 for _ in tree) for tree in optional]
-        _require(sum(counts[1:]) % 3 == 0, "a message of a producer is incomplete")
-        _require(self._size_bytes == head.size_bytes, "its size is wrong")
+        _require(sum(counts[1:]) % 3 == 0, "incomplete producer message")
+        _require(self._size_bytes == head.size_bytes, "size mismatch")
 
     def check_lazy_free(self, row_key: bytes, row: bytes) -> str:
-        """Walk a deleted collection that waits for lazy free, and add its rows to `reached_count`.
+        """Walk a deleted collection that is queued for lazy free, and add its rows to `reached_count`.
 
-        Return a description of its damage, or "" if it is intact.
+        Return a description of the corruption, or "" if the collection is intact.
         """
         try:
             lowest_height, children = unpack(row)
@@ -168,7 +168,7 @@ class TreeCheck:
                     if height > lowest_height:
                         children += children_in(child, height)
         except _MALFORMED as fault:
-            return f"its deleted collection is damaged: {fault}"
+            return f"corrupt deleted collection: {fault}"
         return ""
 
     def _pages(
@@ -200,7 +200,7 @@ class TreeCheck:
             for page in self._pages(head, child, order, *bound):
                 count -= len(page)
                 yield page
-            _require(count == 0, f"row {number} has another number of elements than its parent says")
+            _require(count == 0, f"element count of row {number} does not match its parent")
 
 
 def _require(condition: object, fault: str) -> None:

@@ -1,4 +1,4 @@
-"""Reads every row in the RocksDB of a stopped node, and reports damaged and contradictory rows.
+"""Reads every row in a stopped node's RocksDB database, and reports corrupt and inconsistent rows.
 
 Checks the layout that `keyspace.layout` defines, and the trees of collections. RocksDB verifies the checksum
 of each block that is read.
@@ -37,7 +37,7 @@ from raftkv.server.scripting.stored_scripts import script_fault
 from raftkv.server.sharding.state.relocation import Relocation, decode_relocation, stray_prefix
 from raftkv.server.sharding.state.table import decode_position, decode_table, slots_text
 
-#: After so many rows, the rows that must belong to them are looked up in one call.
+#: Cross-references are looked up in one batch after this many rows.
 _LOOKUPS_PER_ITERATION: Final = 1000
 _KEYS_VALUE_BYTES: Final = layout.VALUE_OFFSET
 _EXPIRES_KEY_BYTES_MIN: Final = 16
@@ -58,12 +58,12 @@ def check_rows(path: Path, findings: Findings, on_progress: OnProgress) -> dict[
             check.run(lambda done: on_progress(PART, done, total))
             return dict(check.keys)
     except StorageFailure as failure:
-        findings.add(PART, f"it can't be read any further: {failure.cause}")
+        findings.add(PART, f"failed to read the remaining rows: {failure.cause}")
     return {}
 
 
 def shard_notes(path: Path) -> list[str]:
-    """Return report lines on the shard stored at `path`: its number, its slots, and moves in progress.
+    """Return report lines on the shard stored at `path`: its number, its slots, and any slot migrations.
 
     The list is empty without sharding. The data must have passed `check_rows`. Raises StorageFailure.
     """
@@ -74,9 +74,9 @@ def shard_notes(path: Path) -> list[str]:
         return []
     table = decode_table(table_row)
     owned = decode_ranges(owned_row)
-    notes = [f"it belongs to shard {table.shard}, and serves the slots {slots_text(owned) or '(none)'}"]
+    notes = [f"shard {table.shard}, serving slots {slots_text(owned) or '(none)'}"]
     for move in filter(None, (table.outgoing.move if table.outgoing else None, table.incoming)):
-        notes.append(f"the slots {slots_text(move.slots)} move from shard {move.source} to {move.target}")
+        notes.append(f"migrating slots {slots_text(move.slots)} from shard {move.source} to {move.target}")
     return notes
 
 
@@ -144,10 +144,10 @@ class _StateCheck:
         for count, (row_key, row) in enumerate(rows_between(self._database), 1):
             if row_key not in single:
                 check = self._checks.get(row_key[0]) if row_key else None
-                fault = "its kind is unknown" if check is None else check(row_key, row)
+                fault = "unknown row kind" if check is None else check(row_key, row)
                 if fault:
                     self._has_corrupt_key |= row_key[:1] == layout.KEYS_FIRST
-                    self._add(f"the row {_shown(row_key)}: {fault}")
+                    self._add(f"row {_shown(row_key)}: {fault}")
             if count % _LOOKUPS_PER_ITERATION == 0:
                 self._look_up()
                 on_progress(count)
@@ -155,19 +155,19 @@ class _StateCheck:
         self._compare_counts()
         if (reached_count := self._trees.reached_count) != self._elements_count:
             self._add(
-                f"there are {self._elements_count} pages and nodes, but collections have {reached_count}"
+                f"found {self._elements_count} pages and nodes, but collections reference {reached_count}"
             )
         if len(set(self._database_map.values())) != DATABASE_COUNT:
             self._add(f"several databases use the same physical database: {self._database_map}")
 
     def _check_key(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) < layout.KEY_OFFSET:
-            return "its key is too short"
+            return "key is too short"
         if row_key != layout.key_row(row_key[1], layout.key_of(row_key)):
-            return "its slot or hash does not match its key"
+            return "slot or hash does not match the key"
         self.keys[row_key[1]] += 1
         if len(row) < _KEYS_VALUE_BYTES:
-            return f"it has {len(row)} bytes, expected at least {_KEYS_VALUE_BYTES}"
+            return f"value has {len(row)} bytes, expected at least {_KEYS_VALUE_BYTES}"
         kind, expires_ms, version = layout.unpack_value(row)
         if expires_ms:
             self._expiring[row_key[1]] += 1
@@ -177,17 +177,17 @@ class _StateCheck:
             self._expiring_hashes[row_key[1]] += 1
             self._expect_expiry(layout.FIELDS, first_ms, row_key)
         if kind not in TYPE_NAMES:
-            return f"its type {kind} is unknown"
+            return f"unknown type {kind}"
         if expires_ms > _TIME_MS_MAX:
-            return f"its expiry time {expires_ms} is out of range"
+            return f"expiry time {expires_ms} is out of range"
         is_served = not self._is_hidden(row_key)
         if is_served and version > self._version_max:
-            return f"its version {version} is above the state's, {self._version_max}"
+            return f"version {version} exceeds the state version {self._version_max}"
         if is_served and kind != layout.STRING and (fault := self._trees.check_value(row_key, row)):
             return fault
         self._sizes[row_key[1]] += size_of(row_key, kind, expires_ms, row[layout.VALUE_OFFSET :])
         if is_served and self._is_untracked_stray(row_key, row):
-            return "its pages are in another slot, so a move would separate them from it"
+            return "pages are in another slot, so a slot migration would separate them from the key"
         return ""
 
     def _is_untracked_stray(self, row_key: bytes, row: bytes) -> bool:
@@ -209,7 +209,7 @@ class _StateCheck:
 
     def _expect_expiry(self, table: int, expires_ms: int, row_key: bytes) -> None:
         def fault_of(found: bytes | None) -> str:
-            return "" if found is not None else f"the key {_shown(row_key)} has no expiry row"
+            return "" if found is not None else f"key {_shown(row_key)} has no expiry row"
 
         self._expected.append((layout.expires_row(expires_ms, row_key, table), fault_of))
 
@@ -226,39 +226,37 @@ class _StateCheck:
 
     def _check_expiry(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) < _EXPIRES_KEY_BYTES_MIN:
-            return "its key is too short"
+            return "key is too short"
         if row:
-            return f"it has {len(row)} bytes, expected none"
+            return f"value has {len(row)} bytes, expected none"
         expires_ms, physical_db, key = layout.expiry_of(row_key)
 
         def fault_of(found: bytes | None) -> str:
             if found is None or len(found) < _KEYS_VALUE_BYTES:
-                return f"the expiry {_shown(row_key)} has no key"
+                return f"expiry {_shown(row_key)} has no key"
             key_expires_ms = _expiry_in(row_key[0], found)
-            return (
-                "" if key_expires_ms == expires_ms else f"the expiry {_shown(row_key)} differs from its key's"
-            )
+            return "" if key_expires_ms == expires_ms else f"expiry {_shown(row_key)} does not match its key"
 
         key_row = layout.key_row(physical_db, key)
         if layout.expires_row(expires_ms, key_row, row_key[0]) != row_key:
-            return "its slot or hash does not match its key"
+            return "slot or hash does not match the key"
         self._expected.append((key_row, fault_of))
         return ""
 
     def _check_counts(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) != 2:
-            return "it has a wrong length"
+            return "invalid length"
         try:
             self._counts[row_key[1]] = layout.unpack_counts(row)
         except DecodeError:
-            return "it does not hold four counters"
+            return "expected four counters"
         return ""
 
     def _check_db_map(self, row_key: bytes, row: bytes) -> str:
         if len(row_key) != 2 or len(row) != 1:
-            return "it has a wrong length"
+            return "invalid length"
         if row_key[1] >= DATABASE_COUNT or row[0] >= DATABASE_COUNT:
-            return f"it names a database above {DATABASE_COUNT - 1}"
+            return f"database number exceeds {DATABASE_COUNT - 1}"
         self._database_map[row_key[1]] = row[0]
         return ""
 
@@ -284,7 +282,7 @@ class _StateCheck:
                 )
             if (hashes_count := self._expiring_hashes[physical_db]) != stored[2]:
                 self._add(
-                    f"physical database {physical_db} has {hashes_count} hashes whose fields expire,"
+                    f"physical database {physical_db} has {hashes_count} hashes with expiring fields,"
                     f" but its counter is {stored[2]}"
                 )
             if found != stored[:2]:
@@ -308,7 +306,7 @@ def _expiry_in(table: int, row: bytes) -> int:
 
 
 def _shown(row_key: bytes) -> str:
-    """Return the first 48 bytes of `row_key` in hex, so that a damage report reveals little user data."""
+    """Return the first 48 bytes of `row_key` in hex, so that a report reveals little user data."""
     return row_key[:48].hex() + ("..." if len(row_key) > 48 else "")
 
 
@@ -323,11 +321,11 @@ def _check_slots(row_key: bytes, row: bytes) -> str:
     if row_key.startswith(layout.STRAYS_FIRST):
         decoders[row_key] = msgpack.Decoder(bytes).decode
     if row_key not in decoders:
-        return "its kind is unknown"
+        return "unknown row kind"
     try:
         decoders[row_key](row)
     except DecodeError:
-        return "it does not describe slots"
+        return "invalid slot metadata"
     return ""
 
 
@@ -338,4 +336,4 @@ def _check_user(row_key: bytes, row: bytes) -> str:
         )
     except DecodeError:
         is_right = False
-    return "" if is_right else "it does not hold this user"
+    return "" if is_right else "invalid user record"

@@ -205,7 +205,7 @@ async def test_a_failed_backup_keeps_the_previous_one(
         with pytest.raises(FileNotFoundError):
             await replica.backup(backups / "missing/a")
         monkeypatch.setattr(Snapshot, "read", lambda _self, _name, _offset, length: bytes(length))
-        with pytest.raises(NotDone, match="wrong digest"):
+        with pytest.raises(NotDone, match="digest mismatch"):
             await replica.backup(backups / "a")
         assert files_in(backups) == before
         assert await increment(replica) == 1

@@ -85,7 +85,7 @@ async def test_a_node_is_wiped_during_the_bootstrap(world: World, step: str) -> 
     start_empty(a)
     await asyncio.sleep(3)
     if not any(each.id for each in group):
-        await check_waiting(world, group, "move the directories of all members away")
+        await check_waiting(world, group, "move the data directories of all members aside")
         start_empty(*group)
     await check_whole(world, group)
 
@@ -170,7 +170,7 @@ async def test_wiped_nodes_with_an_outdated_list_bootstrap_no_second_cluster(wor
     crash(*group)
     for machine in wiped:
         machine.start(members="abc")
-    await check_waiting(world, wiped, "but no listed member answers; start the members")
+    await check_waiting(world, wiped, "but no listed member is reachable; start its members")
 
 
 # -- an old volume returns --
@@ -202,7 +202,7 @@ async def test_an_old_volume_keeps_its_files_until_its_node_is_added(world: Worl
         await world.cli("member", "remove", node.id, node=leader)
     start_on(node, volume)
     await check_waiting(
-        world, [node], "add it as a member again" if case == "removed" else "operator adds it"
+        world, [node], "add it as a member again" if case == "removed" else "operator must add this node"
     )
     assert node.identity == identity
     await world.cli("member", "add", node.address, node=leader)
@@ -461,7 +461,9 @@ async def test_a_new_cluster_at_a_reused_address_waits(world: World) -> None:
     reused.settings["members"] = names = reused.name + "xy"
     start_empty(reused)
     await asyncio.sleep(3)
-    await check_waiting(world, [reused, *world.start("xy", names)], "remove this address from that one")
+    await check_waiting(
+        world, [reused, *world.start("xy", names)], "remove this address from the old cluster"
+    )
     await world.cli("member", "add", reused.address, node=leader)
     await check_waiting(world, [world["x"], world["y"]], UNLISTED)
     await check_whole(world, [leader, other, reused])
@@ -472,7 +474,7 @@ async def test_a_second_process_does_not_replace_a_running_member(world: World) 
     _, member, _ = group = await bootstrap(world)
     (second,) = world.start("x", "abc", announce_host=member.name)
     world.network.names[member.name] = second.ip
-    await check_waiting(world, [second], "which is running; give each node an address of its own")
+    await check_waiting(world, [second], "which is running; each node must have a unique address")
     world.network.names[member.name] = member.ip
     await check_whole(world, group)
 
@@ -482,7 +484,7 @@ async def test_a_replacement_waits_until_its_name_resolves_to_it(world: World) -
     leader, lost, other = await bootstrap(world)
     lost.crash()
     (new,) = world.start("x", "abc", announce_host=lost.name)
-    await check_waiting(world, [new], "check the address and its name")
+    await check_waiting(world, [new], "check the address and DNS")
     world.network.names[lost.name] = new.ip
     await check_whole(world, [leader, new, other])
 
@@ -497,7 +499,7 @@ async def test_stale_names_do_not_lead_a_node_into_another_cluster(world: World)
     x.start()
     await asyncio.sleep(QUIET_SECONDS)
     assert not x.identity.seen_cluster_id, "x has heard of the wrong cluster"
-    assert world.logged(text=f"the node there announces '{leader.name}:17001'")
+    assert world.logged(text=f"that node announces '{leader.name}:17001'")
     world.network.names["y"] = y.ip
     y.start()
     await world.until_healthy([x, y])
@@ -526,7 +528,7 @@ async def test_a_restored_directory_joins_no_existing_cluster(world: World) -> N
     (a,) = await bootstrap(world, "a")
     a.restart(members="ab")
     b.start()
-    await check_waiting(world, [b], "would drop the data that was restored")
+    await check_waiting(world, [b], "would discard the restored data")
 
 
 # -- the lists differ --

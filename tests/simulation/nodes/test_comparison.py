@@ -61,7 +61,7 @@ async def test_a_corrupt_node_is_resynced_once(world: World, position: int) -> N
     await world.until_healthy(group)
     await world.check_equal(group)
     assert [line.host for line in world.logged("state_resynced")] == [group[position]]
-    assert world.logged("data_differ", text="will be replaced")
+    assert world.logged("data_differ", text="will be resynced")
     assert world.logged("data_same")
 
 

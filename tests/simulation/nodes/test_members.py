@@ -191,7 +191,7 @@ async def test_a_drain_waits_for_the_previous_node_unless_all_drain(world: World
     """`tests/simulation/test_drain.py` has the races."""
     first, second, third = group = await world.bootstrap()
     result = await world.cli("drain", node=first)
-    assert result.stdout == f"{first.address} is safe to stop: the leader has granted that for 60 s\n"
+    assert result.stdout == f"{first.address} is safe to stop: drain permit is valid for 60 s\n"
     await until_status_says(world, first, "follower, drained")
     first.crash()
     await world.cli("drain", node=first, code=1)

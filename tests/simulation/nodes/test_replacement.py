@@ -15,7 +15,7 @@ from tests.unit.engine.storage.states import flip_bit, largest_table
 
 pytestmark = pytest.mark.slow
 
-RESYNCED = "has replaced the damaged state"
+RESYNCED = "resynced the corrupt state"
 NO_MAJORITY = "start a majority of the voters"
 
 

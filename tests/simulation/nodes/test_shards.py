@@ -293,7 +293,7 @@ async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world
     assert "\nshard 2 is down: no nodes are reachable; " in text
     assert "\nshard 1 is migrating slots 0-9 to shard 2: " in text
     checked = await world.cli("check", leader.data_dir, on=leader)
-    assert "it belongs to shard 2, and serves the slots 8192-16383" in checked.stdout
+    assert "shard 2, serving slots 8192-16383" in checked.stdout
 
 
 @scenario

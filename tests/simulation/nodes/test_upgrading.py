@@ -137,4 +137,4 @@ async def test_the_cluster_version_waits_for_a_stopped_node_and_for_older_joinin
     assert await cluster_versions([*group, d]) == {NEWER_VERSION}
     await world.check_equal([*group, d])
     (late,) = world.start("e", "abc")
-    await until_logged(world, late, f"needs raftkv {NEWER_RELEASE}")
+    await until_logged(world, late, f"requires raftkv {NEWER_RELEASE}")

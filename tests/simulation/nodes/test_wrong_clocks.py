@@ -31,7 +31,7 @@ async def test_a_wrong_clock_of_the_leader_is_reported_and_has_no_effect(world: 
     assert await leader.call("SET", "session", "v", "EX", 3600) == b"OK"
     leader.clock.error_seconds = DAY
     await check_right_time(leader)
-    await world.event(text=f"the clock of node {leader.id} is 86400.0 s ahead of those of the majority")
+    await world.event(text=f"clock skew: node {leader.id} is 86400.0 s ahead of the majority")
     await until_status_says(world, leader, "+86400")
     world.heal()
     await check_right_time(leader)

@@ -95,7 +95,7 @@ async def test_the_advice_for_a_wrong_time_names_the_method(caplog: pytest.LogCa
     async with Replica(Bank) as bank:
         await bank.ready()
         bank._engine.skew._note_lead(60_000)
-    assert "if these are right, call reset_clock() on a replica" in caplog.text
+    assert "if the clocks are correct, call reset_clock() on a replica" in caplog.text
 
 
 @on_a_loop

@@ -86,6 +86,6 @@ def test_an_abandoned_backup_is_released(tmp_path: Path) -> None:
             read = ("RAFT", "BACKUP", "READ", backup_id, "CURRENT", 0, 8)
             assert await call(port, *read) == b"MANIFEST"
             skip_seconds(node, 90)
-            assert str(await call(port, *read)) == "ERR there is no such backup, or it has ended"
+            assert str(await call(port, *read)) == "ERR no such backup, or it has expired"
 
     asyncio.run(run())

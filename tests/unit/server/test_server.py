@@ -146,7 +146,7 @@ def test_shutdown_stops_the_node_without_a_reply() -> None:
     cluster.run(30)
     assert cluster[2].was_told_to_stop
     assert client.take() == b""
-    assert b"can't be cancelled" in cluster[2].ask("SHUTDOWN ABORT")[0].args[0].encode()
+    assert b"can no longer be aborted" in cluster[2].ask("SHUTDOWN ABORT")[0].args[0].encode()
 
 
 def test_time_has_microseconds() -> None:

@@ -20,7 +20,7 @@ from tests.unit.engine.offline.closed_node import (
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory in which no damage found."""
+    """A directory in which no corruption found."""
     return make_closed_node(tmp_path_factory.mktemp("closed") / "data")
 
 
@@ -31,7 +31,7 @@ def test_check_of_a_whole_directory(whole: Path, tmp_path: Path) -> None:
     assert (told.returncode, told.stderr) == (0, "")
     assert f"node 2 of cluster {b'c'.hex() * 16}" in told.stdout
     assert f"applied up to entry {APPLIED_INDEX} of term 3" in told.stdout
-    assert told.stdout.endswith("no damage found\n")
+    assert told.stdout.endswith("no corruption found\n")
     assert fingerprint(whole) == before
 
 

@@ -188,7 +188,7 @@ def test_link_of_the_user_leads_to_no_directory_of_root(public: Path, tmp_path: 
     link = plant_link(home / "link", tmp_path)
     before = fingerprint(tmp_path)
     for path in (link, link / "new"):
-        assert "symbolic link of user 10001" in restore(backup, path)
+        assert "symbolic link owned by user 10001" in restore(backup, path)
     assert fingerprint(tmp_path) == before
 
 
@@ -196,8 +196,10 @@ def test_link_of_the_user_leads_to_no_directory_of_root(public: Path, tmp_path: 
 def test_directory_of_root_is_refused_if_the_user_could_plant_a_link_later(public: Path, name: str) -> None:
     path = make_closed_node(public / "home/data")
     shutil.chown(public / name, USER)
-    assert f"another user can change {public / name}:" in recover(path)
+    assert f"another user can modify {public / name};" in recover(path)
 
 
 def test_directory_that_its_owner_cannot_reach_is_refused(tmp_path: Path) -> None:
-    assert "user 10001, who can't reach it" in errors_of("check", given_to_user(tmp_path / "data"))
+    assert "after switching from root to its owner, user 10001" in errors_of(
+        "check", given_to_user(tmp_path / "data")
+    )

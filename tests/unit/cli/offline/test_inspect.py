@@ -48,7 +48,7 @@ def test_log_shows_entries_in_words(whole: Path) -> None:
     assert lines[:4] == [
         "node 2",
         "current term 3, voted for 3",
-        "dropped up to entry 20 of term 2",
+        "compacted up to entry 20 of term 2",
         f"applied up to entry {APPLIED_INDEX}",
     ]
     assert lines[4] == "21 term 2 2023-11-14 22:13:20.019+00:00 1 commands, 3 rows, 338 bytes"
@@ -106,7 +106,7 @@ def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json:
     assert run_log(copy, output, is_json=is_json) == 1
     last = output.getvalue().splitlines()[-1]
     reason = f"{copy} was synced up to write 9, but ends at 3"
-    assert last == (json.dumps({"corrupt": reason}) if is_json else f"DAMAGED: {reason}")
+    assert last == (json.dumps({"corrupt": reason}) if is_json else f"CORRUPT: {reason}")
 
 
 @pytest.mark.slow

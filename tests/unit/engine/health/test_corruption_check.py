@@ -59,7 +59,7 @@ def test_any_wrong_row_is_found(cluster: Cluster, fault: str, position: int) -> 
     key = [key for key, _ in node.rows.scan(b"\x01", None)][position]
     key = {"before": key[:-1], "after": key + b"\0"}.get(fault, key)
     node.rows.write({key: None if fault == "missing" else b"wrong"}, (), node.rows.applied)
-    with pytest.raises(StateCorrupted, match="differ from those of the majority"):
+    with pytest.raises(StateCorrupted, match="differs from the majority"):
         cluster.run(10_000)
     assert [each for each in cluster.nodes.values() if each.rows.recorder.found] == [node]
 

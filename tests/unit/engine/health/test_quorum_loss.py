@@ -57,17 +57,17 @@ def test_no_majority_is_repeated_calmly_until_it_is_back(
 ) -> None:
     cluster[2].is_stopped = cluster[3].is_stopped = True
     cluster.run_seconds(37)
-    assert cluster[1].engine.summary == "no majority: waiting for nodes 2 and 3"
+    assert cluster[1].engine.summary == "no quorum: waiting for nodes 2 and 3"
     cluster[2].is_stopped = False
     cluster.run_seconds(3)
     *lost, back = lines(caplog, "step_down", "no_majority", "no_leader", "majority_back")
-    refused = "reads and writes are refused"
+    refused = "rejecting reads and writes"
     assert lost == [
         "WARNING no contact with nodes 2 and 3 for 500 ms: stepped down as leader in term 1",
-        f"ERROR no majority: no answer from nodes 2 and 3, no leader for 5 s; {refused}",
-        f"ERROR no majority: no answer from nodes 2 and 3, no leader for 35 s; {refused}",
+        f"ERROR no quorum: no response from nodes 2 and 3, no leader for 5 s; {refused}",
+        f"ERROR no quorum: no response from nodes 2 and 3, no leader for 35 s; {refused}",
     ]
-    assert back == "INFO a majority answers again after 37 s"
+    assert back == "INFO quorum restored after 37 s"
 
 
 @pytest.mark.slow
@@ -95,7 +95,7 @@ def test_nobody_is_called_missing_if_no_node_may_lead(
         node.engine.health.on_stopping()
         node.core.step_down(node.clock.ns)
     cluster.run_seconds(8)
-    expected = "WARNING no leader for 5 s; reads and writes are refused"
+    expected = "WARNING no leader for 5 s; rejecting reads and writes"
     assert lines(caplog, "no_majority", "no_leader") == [expected] * 3
 
 

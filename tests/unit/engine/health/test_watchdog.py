@@ -87,7 +87,7 @@ def test_a_watchdog_that_died_is_replaced() -> None:
         f"tick()\nselect.select((), (), (), {SECONDS_MAX})"
     )
     assert done.returncode == -9
-    assert "the watchdog has ended with signal 9: starting another" in done.stderr
+    assert "watchdog exited with signal 9; restarting it" in done.stderr
     assert "which exceeds loop_stall_ms: killing the process" in done.stderr
 
 
@@ -101,7 +101,7 @@ def test_a_process_that_hangs_while_idle_is_killed() -> None:
 def test_a_process_that_computes_forever_is_killed_and_its_script_is_named() -> None:
     done = run("tick()\ndog.on_script(b'e0e1f9fa')\nwhile True:\n    pass")
     assert done.returncode == -9
-    assert "in or after the script e0e1f9fa, which exceeds busy_ms_max" in done.stderr
+    assert "in or after script e0e1f9fa, which exceeds busy_ms_max" in done.stderr
 
 
 @pytest.mark.slow

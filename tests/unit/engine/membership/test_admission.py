@@ -112,7 +112,7 @@ def test_an_address_of_a_member_is_denied_to_joining_nodes() -> None:
     )
     assert cluster[1].core.membership.learners == ()
     assert answer_at(cluster, 1, join(**at_third), replaces=3) == RetryLater(
-        "the change is being written to the log"
+        "the membership change is being committed"
     )
 
 
@@ -140,7 +140,7 @@ def test_a_node_that_does_not_know_the_cluster_version_is_refused_with_the_relea
 def test_nobody_is_taken_in_before_the_members_addresses_are_told() -> None:
     """The log must have the addresses that the new node needs to find the others."""
     cluster = three_nodes()
-    expected = RetryLater("the members' addresses are being written to the log")
+    expected = RetryLater("member addresses are being written to the log")
     assert answer_at(cluster, 1, join()) == expected
     assert cluster[1].core.membership.learners == ()
 

@@ -261,7 +261,7 @@ def test_another_list_of_members_stops_the_bootstrap_with_the_reason(with_cluste
         await cluster.prepare()
         cluster.configured[3] = ((1, "elsewhere:1"), *cluster.members()[1:])
         await cluster.launch(1, 2, 3)
-        reason = "node 3 has a different list of members"
+        reason = "node 3 has a different member list"
         await eventually(lambda: any(f"{reason} than node 1:" in text for text in cluster.reasons))
         await eventually(lambda: any(f"{reason} than node 2:" in text for text in cluster.reasons))
         assert [disk.saved.agreed for disk in cluster.disks.values()] == [(), (), ()]

@@ -120,14 +120,14 @@ def test_a_single_member_needs_nobody() -> None:
     ("changes", "peers", "reason"),
     [
         ({}, ("bootstrapped", "formed before"), "stop the nodes of the wrong cluster"),
-        ({"restored": bytes(16)}, ("bootstrapped", "bootstrapped"), "would drop the data that was restored"),
+        ({"restored": bytes(16)}, ("bootstrapped", "bootstrapped"), "would discard the restored data"),
         (
             {"seen_cluster_id": bytes(16)},
             ("empty", "empty"),
-            "but no listed member answers; start the members",
+            "but no listed member is reachable; start its members",
         ),
         ({"node_id": 0}, ("empty", "empty"), "this node is not in `members`"),
-        ({"agreed": AGREED}, ("formed before", "empty"), "has agreed to form another one"),
+        ({"agreed": AGREED}, ("formed before", "empty"), "is bootstrapping another one"),
     ],
 )
 def test_a_node_that_can_neither_join_nor_bootstrap_says_why(
@@ -152,8 +152,7 @@ def test_another_list_of_members_is_named() -> None:
     decision = decide(identity(1, "empty"), {2: identity(2, "other address")})
     assert isinstance(decision, Blocked)
     assert (
-        "node 2 has a different list of members than node 1: only node 1 lists node 1 at 'a:1'"
-        in decision.reason
+        "node 2 has a different member list than node 1: only node 1 lists node 1 at 'a:1'" in decision.reason
     )
 
 
@@ -203,7 +202,7 @@ def test_garbage_raises_nothing_but_protocol_error(body: bytes) -> None:
 )
 def test_a_report_that_no_node_makes_is_refused(report: Identity) -> None:
     """It would be saved as part of what was agreed to."""
-    with pytest.raises(ProtocolError, match="bootstrap report with a"):
+    with pytest.raises(ProtocolError, match="invalid bootstrap report: "):
         decode_report(encode_report(report))
 
 
@@ -359,7 +358,7 @@ def test_initial_members_hold_the_same_data_or_bootstrap_no_cluster() -> None:
         }
         decision = decide(directories[1], {2: directories[2], 3: directories[3]})
         assert isinstance(decision, Blocked)
-        assert "restore the same moment for every initial member" in decision.reason
+        assert "from the same backup and restore point" in decision.reason
 
 
 def test_initial_members_of_one_backup_bootstrap_a_cluster() -> None:
@@ -393,10 +392,10 @@ def restored(node_id: int, index: int) -> Identity:
         (restoring(3, 6), False, "waiting for node 3 to choose entry 7"),
         (restoring(3, 8), True, "waiting for node 3 to choose entry 7"),
         (restoring(3), True, "waiting for node 3 to choose entry 7"),
-        (restored(3, 6), True, "node 3 has restored another moment"),
-        (identity(3, "empty"), True, "node 3 has started without a restore"),
-        (identity(3, "other members"), True, "a different list of members"),
-        (dataclasses.replace(identity(3, "empty"), seen_cluster_id=bytes(16)), True, "has heard of cluster"),
+        (restored(3, 6), True, "node 3 was restored to a different point"),
+        (identity(3, "empty"), True, "node 3 was started without a restore"),
+        (identity(3, "other members"), True, "a different member list"),
+        (dataclasses.replace(identity(3, "empty"), seen_cluster_id=bytes(16)), True, "has seen cluster"),
     ],
 )
 def test_a_node_restores_only_the_entry_of_all_nodes(

@@ -239,7 +239,7 @@ def test_a_change_that_could_not_begin_was_not_made() -> None:
     cluster.isolate(1)
     begin(cluster[1], "RAFT REMOVE 3")
     waiting = begin(cluster[1], "RAFT REMOVE 2")
-    assert str(reply_of(cluster, waiting)) == "TRYAGAIN this node lost leadership before the change began"
+    assert str(reply_of(cluster, waiting)) == "TRYAGAIN this node lost leadership before the change started"
 
 
 def test_a_change_that_waited_for_another_for_too_long_was_not_made() -> None:
@@ -319,7 +319,9 @@ def test_leadership_goes_to_nobody_who_cannot_lead() -> None:
         "ERR leadership can only be transferred to another voter"
     )
     cluster.isolate(3)
-    assert ask(cluster[1], "RAFT TRANSFER 3").startswith("TRYAGAIN node 3 did not take over in time")
+    assert ask(cluster[1], "RAFT TRANSFER 3").startswith(
+        "TRYAGAIN timed out transferring leadership to node 3"
+    )
     assert cluster.leader is cluster[1]
     assert ask(single_node(), "RAFT TRANSFER") == "ERR there is no other voter to transfer leadership to"
 

@@ -80,7 +80,7 @@ def test_two_redirects_end_the_attempt() -> None:
     """Two nodes may each believe the other to be the leader."""
     members = ScriptedMembers(Redirect(*SECOND), Redirect(*FIRST), ADMITTED)
     members.run(FIRST)
-    assert members.reasons == [f"waiting for admission to cluster {CLUSTER_ID.hex()}: the leader is changing"]
+    assert members.reasons == [f"waiting to join cluster {CLUSTER_ID.hex()}: leader change in progress"]
 
 
 @pytest.mark.parametrize("failure", [ConnectionRefusedError("refused"), ProtocolError("garbage")])

@@ -228,7 +228,7 @@ def test_a_report_that_no_member_makes_is_refused() -> None:
     joined = join(cluster, 7004)
     moved = Member(joined, "127.0.0.1", 7009)
     assert report(cluster, 1, moved, b"another").rejection == (
-        f"the cluster knows node {joined} with another data directory"
+        f"node {joined} is registered with a different data directory"
     )
     for broken in (Member(2, "a\nb", 7009), Member(2, "h", 70000)):
         with pytest.raises(ProtocolError):

@@ -239,7 +239,7 @@ def test_log_with_a_gap_is_found(copy: Path) -> None:
 def test_entry_below_the_boundary_is_found(copy: Path) -> None:
     """All entries up to the boundary were dropped."""
     change_log(copy, e7=entry_row(Entry(2, 7, COMMAND, b"")))
-    assert ("log", "entry 7 exists, although all up to 20 were dropped") in found_in(copy)
+    assert ("log", "entry 7 exists, but the log was compacted up to 20") in found_in(copy)
 
 
 def test_falling_term_is_found(copy: Path) -> None:
@@ -257,7 +257,7 @@ def test_term_above_the_current_one_is_found(copy: Path) -> None:
 def test_boundary_of_a_term_above_the_current_one_is_found(copy: Path) -> None:
     """Raft Figure 2: dropped entries were part of the log, too."""
     change_log(copy, hard_state=hard_state_row(HardState(1, 1)))
-    assert ("log", "the current term 1 is below the term 2 of the dropped entry 20") in found_in(copy)
+    assert ("log", "current term 1 is below term 2 of compacted entry 20") in found_in(copy)
 
 
 def test_entry_that_is_no_batch_is_found(copy: Path) -> None:
@@ -300,7 +300,7 @@ def test_key_in_a_wrong_slot_is_found(copy: Path) -> None:
     row_key, row = key_of_place(copy, layout.KEYS)
     wrong = row_key[:2] + bytes((row_key[2] ^ 1,)) + row_key[3:]
     change_state(copy, {row_key: None, wrong: row})
-    assert any("its slot or hash does not match its key" in text for _, text in found_in(copy))
+    assert any("slot or hash does not match the key" in text for _, text in found_in(copy))
 
 
 def test_lost_key_is_found_by_the_counters(copy: Path) -> None:
@@ -327,7 +327,7 @@ def test_expiry_without_its_key_and_key_without_its_expiry_are_found(copy: Path)
     change_state(copy, {row_key: None, moved: b""})
     texts = [text for _, text in found_in(copy)]
     assert any("has no expiry row" in text for text in texts)
-    assert any("differs from its key's" in text for text in texts)
+    assert any("does not match its key" in text for text in texts)
 
 
 @pytest.mark.slow
@@ -346,27 +346,27 @@ def test_faults_of_a_hash_whose_fields_expire_are_found(copy: Path) -> None:
     assert "has no expiry row" in texts_with({layout.expires_row(50, key_row, layout.FIELDS): None})
     assert "but its counter is 0" in texts_with({layout.counts_row(9): layout.pack_counts(1, 0, 0, 0)})
     later = texts_with({key_row: rows[key_row].replace((50).to_bytes(8), (51).to_bytes(8), 1)})
-    assert "its first expiry is wrong" in later
-    assert "differs from its key's" in later
+    assert "first expiry mismatch" in later
+    assert "does not match its key" in later
     page_key, page = next(row for row in rows.items() if row[0][0] == layout.ELEMENTS and b"\x92" in row[1])
-    assert "and their order differ" in texts_with({page_key: page[:-1] + b"\x33"})
+    assert "do not match their index" in texts_with({page_key: page[:-1] + b"\x33"})
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("row_key", "row", "text"),
     [
-        (b"\x03\x00", b"", "1 pages and nodes, but collections have 0"),
-        (b"\x00other", b"", "its kind is unknown"),
-        (b"\x09", b"", "its kind is unknown"),
-        (b"\x02\x00", b"", "its key is too short"),
+        (b"\x03\x00", b"", "1 pages and nodes, but collections reference 0"),
+        (b"\x00other", b"", "unknown row kind"),
+        (b"\x09", b"", "unknown row kind"),
+        (b"\x02\x00", b"", "key is too short"),
         (layout.key_row(9, b"k"), b"", "it has 0 bytes, expected at least 17"),
-        (layout.key_row(9, b"k"), layout.pack_value(99, 0, 1, b""), "its type 99 is unknown"),
-        (layout.key_row(9, b"k"), layout.pack_value(1, 0, 10**6, b""), "its version 1000000 is above"),
-        (b"\x04\x00", b"", "its key is too short"),
-        (b"\x05\x00", b"1", "it does not hold four counters"),
-        (b"\x05\x00\x00", b"1", "it has a wrong length"),
-        (b"\x0d\x01", b"\x99", "it names a database above 15"),
+        (layout.key_row(9, b"k"), layout.pack_value(99, 0, 1, b""), "unknown type 99"),
+        (layout.key_row(9, b"k"), layout.pack_value(1, 0, 10**6, b""), "version 1000000 exceeds"),
+        (b"\x04\x00", b"", "key is too short"),
+        (b"\x05\x00", b"1", "expected four counters"),
+        (b"\x05\x00\x00", b"1", "invalid length"),
+        (b"\x0d\x01", b"\x99", "database number exceeds 15"),
         (b"\x0d\x01", b"\x02", "several databases use the same physical database"),
     ],
 )
@@ -411,7 +411,7 @@ def test_beginning_that_was_cut_off_is_no_damage(tmp_path: Path) -> None:
     """The log is created before the state. Nothing can be lost before the cluster is formed."""
     report = check_fully(without_cluster(tmp_path / "data", restored=b""), nobody, check_rows)
     assert report.findings == []
-    assert report.notes == ["its cluster is not formed yet"]
+    assert report.notes == ["the cluster is not bootstrapped yet"]
 
 
 @pytest.mark.parametrize("lost", ["log", "state"])

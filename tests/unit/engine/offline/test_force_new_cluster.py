@@ -236,7 +236,7 @@ def test_damaged_directory_is_refused(copy: Path) -> None:
     content = bytearray(wal.read_bytes())
     content[50] ^= 1
     wal.write_bytes(content)
-    with pytest.raises(DataDirRefused, match="it is damaged"):
+    with pytest.raises(DataDirRefused, match="from corrupt data"):
         planned(copy)
 
 

@@ -119,7 +119,7 @@ def test_what_can_not_be_read_is_told(bench: Bench) -> None:
 def test_no_backup_is_made_while_the_disk_is_short(bench: Bench) -> None:
     """A backup needs space, and a node with a full disk stops."""
     bench.space.is_low = True
-    with pytest.raises(BackupError, match="is short of disk space"):
+    with pytest.raises(BackupError, match="is low on disk space"):
         bench.backups.begin(stays)
     bench.space.is_low = False
     assert bench.begun()
@@ -146,7 +146,7 @@ def test_backup_that_nobody_reads_is_removed(bench: Bench) -> None:
 def test_backup_is_one_at_a_time(bench: Bench) -> None:
     """Until it is ended with its id."""
     backup_id = bench.begun()
-    with pytest.raises(BackupError, match="there is a backup already"):
+    with pytest.raises(BackupError, match="another backup is in progress"):
         bench.backups.begin(stays)
     with pytest.raises(BackupError, match="no such backup"):
         bench.backups.end(b"other")
@@ -200,7 +200,7 @@ def test_a_backup_whose_client_has_left_makes_way_for_the_next(bench: Bench) -> 
     """After `raftkv backup` was killed, the next backup was refused for a minute."""
     is_gone = False
     bench.begun(lambda: is_gone)
-    with pytest.raises(BackupError, match="there is a backup already"):
+    with pytest.raises(BackupError, match="another backup is in progress"):
         bench.backups.begin(stays)
     is_gone = True
     bench.begun()
@@ -210,7 +210,7 @@ def test_a_backup_whose_client_has_left_makes_way_for_the_next(bench: Bench) -> 
 def test_a_client_may_go_on_with_its_backup_over_another_connection(bench: Bench) -> None:
     """The backup belongs to the connection that has read it last."""
     bench.read(bench.begun(lambda: True))
-    with pytest.raises(BackupError, match="there is a backup already"):
+    with pytest.raises(BackupError, match="another backup is in progress"):
         bench.backups.begin(stays)
 
 

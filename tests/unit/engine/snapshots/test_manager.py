@@ -293,9 +293,9 @@ def test_useless_snapshot_is_declined(sides: tuple[Side, Side]) -> None:
     old = replace(manifest, index=5)
     offers = {
         "checksum": replace(offer, manifest=b"garbage"),
-        "names another snapshot": replace(offer, snapshot_id=b"?" * 16),
+        "belongs to another snapshot": replace(offer, snapshot_id=b"?" * 16),
         "invalid membership": replace(offer, snapshot_id=strange.snapshot_id, manifest=strange.encode()),
-        "the receiver has entry": replace(offer, snapshot_id=old.snapshot_id, manifest=old.encode()),
+        "the receiver already has entry": replace(offer, snapshot_id=old.snapshot_id, manifest=old.encode()),
     }
     for number, (reason, useless) in enumerate(offers.items(), 2):
         follower.manager.on_frame(1, encode(replace(useless, number=number)))

@@ -334,7 +334,7 @@ def test_the_next_leader_with_the_same_snapshot_is_asked_for_the_rest() -> None:
 
 def test_an_offer_in_another_nodes_name_raises() -> None:
     """STYLE 7."""
-    with pytest.raises(ProtocolError, match="node 3 offers a snapshot of node 1"):
+    with pytest.raises(ProtocolError, match="node 3 offered a snapshot on behalf of node 1"):
         Follower().hear(an_offer(), leader=3)
 
 

@@ -25,7 +25,7 @@ def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> Non
     """The node could have been removed long ago. Daily backups of it would then all be the same."""
     replies = node_without_leader().ask("RAFT BACKUP BEGIN", "RAFT BACKUP BEGIN stale")
     assert list(map(str, replies)) == [
-        "CLUSTERDOWN this node has no contact to a leader, so its data may be old; use another node",
+        "CLUSTERDOWN this node cannot reach a leader, so its data may be stale; use another node",
         "ERR this node can't make backups",
     ]
 
@@ -92,7 +92,7 @@ def test_the_log_has_only_committed_entries() -> None:
 def test_only_the_leader_marks_the_time() -> None:
     cluster = three_nodes()
     cluster.run(500)
-    assert str(ask(cluster[2], "MARK")) == "TRYAGAIN this node can't log an entry now"
+    assert str(ask(cluster[2], "MARK")) == "TRYAGAIN this node cannot append an entry now"
     (mark,) = payloads_after(cluster[1], ask(cluster[1], "MARK") - 1)
     assert (mark.time_ms, mark.changes.puts) == (cluster[1].group.now_ms(), {})
 

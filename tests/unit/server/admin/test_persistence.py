@@ -52,7 +52,7 @@ def test_nothing_is_saved_to_a_full_disk(line: str) -> None:
     node.disk_usage = DiskUsage(free_bytes=1 << 20, disk_bytes=200 << 30)
     node.cluster.run_until(lambda: node.engine.health.status().is_low_on_space)
     before = flushes_of(node)
-    assert str(node.ask(line)[0]) == "ERR this node is short of disk space, nothing was saved"
+    assert str(node.ask(line)[0]) == "ERR this node is low on disk space, nothing was saved"
     assert flushes_of(node) == before
 
 
@@ -80,4 +80,4 @@ def test_an_end_can_not_be_called_off() -> None:
     node = single_node()
     assert str(node.ask("SHUTDOWN ABORT")[0]) == "ERR No shutdown in progress."
     node.ask("SHUTDOWN")
-    assert "can't be cancelled" in str(node.ask("SHUTDOWN ABORT")[0])
+    assert "can no longer be aborted" in str(node.ask("SHUTDOWN ABORT")[0])

@@ -17,7 +17,15 @@ from tests.unit.server.core.executor.large_collections import filled
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "fault",
-    ["", "is missing", "corrupt", "out of order", "another number", "order differ", "pages and nodes"],
+    [
+        "",
+        "is missing",
+        "corrupt",
+        "out of order",
+        "element count",
+        "do not match their index",
+        "pages and nodes",
+    ],
 )
 def test_each_kind_of_damage_is_found(tmp_path: Path, fault: str) -> None:
     """The pages of the deleted hash are not cleared yet, which is no damage."""
@@ -32,8 +40,8 @@ def test_each_kind_of_damage_is_found(tmp_path: Path, fault: str) -> None:
         "is missing": {row_key: None},
         "corrupt": {row_key: b"\xc1"},
         "out of order": {row_key: pack(page | {b"stranger": 1.0})},
-        "another number": {row_key: pack({b"name 7": 7.0})},
-        "order differ": {row_key: pack(page | {b"name 7": 8.0})},
+        "element count": {row_key: pack({b"name 7": 7.0})},
+        "do not match their index": {row_key: pack(page | {b"name 7": 8.0})},
         "pages and nodes": {row_key + b"x": pack(page)},
     }
     store, findings = KvStore(tmp_path / "state", create=True), Findings()

@@ -197,7 +197,7 @@ def test_check_accepts_a_relocation_under_way_and_finds_forgotten_strays(tmp_pat
     twins.run_into_the_copy()
     assert findings_in(twins, tmp_path / "during", {}) == ""
     found = findings_in(twins, tmp_path / "broken", {layout.RELOCATION_ROW: None})
-    assert found.count("its pages are in another slot") == len(found.splitlines()) == 2
+    assert found.count("pages are in another slot") == len(found.splitlines()) == 2
 
 
 def test_a_cluster_does_not_become_a_shard_during_an_import() -> None:

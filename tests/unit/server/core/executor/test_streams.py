@@ -157,7 +157,7 @@ def test_the_check_finds_a_pending_entry_without_a_consumer() -> None:
     stream.save()
     rows = dict(replica.all_rows())
     fault = TreeCheck(rows.get).check_value(key_row(0, b"s"), rows[key_row(0, b"s")])
-    assert fault == "its collection is damaged: its groups and their consumers have different pending entries"
+    assert fault == "corrupt collection: groups and consumers have different pending entries"
 
 
 @pytest.mark.slow
