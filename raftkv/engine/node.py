@@ -352,7 +352,7 @@ class Node:
             log.error(
                 "local data cannot be trusted, requesting member replacement; check the disk: %s",
                 self._open_error,
-                extra={"event": "repair"},
+                extra={"event": "rejoin"},
             )
 
         def report(reason: str) -> None:

@@ -56,7 +56,7 @@ _ELECTION_SECONDS = 5.0
 _WRITES_COUNT = 40
 #: How often the victim may stop, or be found damaged, in one round.
 _ATTEMPTS_MAX = 4
-_ALARM = re.compile(r".*(\[(state_corrupt|state_lost|verified|repair|fatal)\]|Traceback).*")
+_ALARM = re.compile(r".*(\[(state_corrupt|state_lost|verified|rejoin|fatal)\]|Traceback).*")
 
 
 class Round:
@@ -141,7 +141,7 @@ class Round:
         if scenario == "stopped":
             self._start_victim()
             self._wait_for(
-                lambda: self._has_logged("repair") or bool(self._victim.raft()), "the victim starts"
+                lambda: self._has_logged("rejoin") or bool(self._victim.raft()), "the victim starts"
             )
         # The first copy may reveal the damage, so the backup and the snapshot take turns.
         for step in self._source.sample([self._back_up, self._absent.start], 2):
@@ -164,7 +164,7 @@ class Round:
                 return True
             # A victim with a damaged state can't help if the absent node needs a snapshot.
             is_corrupt = self._has_logged("state_corrupt")
-            return (is_corrupt and time.monotonic() > deadline) or self._has_logged("repair")
+            return (is_corrupt and time.monotonic() > deadline) or self._has_logged("rejoin")
 
         self._cluster.wait_for(is_decided, "the two nodes serve, or the victim asks for a new id")
         self._partner.start()
@@ -185,7 +185,7 @@ class Round:
 
     def _expose_corruption(self) -> None:
         """Restart the victim until its directory is sound, so that no damage is left for the next round."""
-        if self._has_logged("repair"):
+        if self._has_logged("rejoin"):
             return
         for _ in range(_ATTEMPTS_MAX):
             self._victim.close()
@@ -194,10 +194,10 @@ class Round:
             self._wait_for(self._is_whole, "the victim is back")
             if not findings:
                 # Only its leader can notice that it has lost writes within the lag of log/SYNCED.
-                is_sound = self._has_logged("state_lost") or not self._has_logged("repair")
+                is_sound = self._has_logged("state_lost") or not self._has_logged("rejoin")
                 assert is_sound, "the check has missed what the start found"
                 return
-            if self._has_logged("repair"):
+            if self._has_logged("rejoin"):
                 return
             assert all(each.part == "state" for each in findings), f"the start has missed {findings}"
             self._back_up()  # reads all tables, sooner than the background check would

@@ -2,7 +2,7 @@
 
     @scenario
     async def test_a_wiped_node_is_replaced(world: World) -> None:
-        leader, victim, _ = group = await world.form("abc")
+        leader, victim, _ = group = await world.bootstrap("abc")
         await leader.call("SET", "key", "value")
         victim.wipe()
         victim.start()

@@ -61,7 +61,7 @@ async def test_a_node_that_waits_for_a_rejoin_exits(world: World) -> None:
     (victim.data_dir / "FORMAT").write_bytes(b"")
     world.isolate(victim)
     victim.start()
-    await world.event("repair")
+    await world.event("rejoin")
     await mount_and_check_exit(world, victim, world.new_disk())
 
 

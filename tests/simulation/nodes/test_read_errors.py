@@ -207,7 +207,7 @@ async def test_an_unreadable_state_does_not_hide_that_the_log_lost_entries(world
     for machine in group:
         machine.kill()
     victim.start()
-    await world.event("repair", on=victim)
+    await world.event("rejoin", on=victim)
     victim.disk.make_unreadable(max(victim.data_dir.glob("state/*.sst")))
     await asyncio.sleep(3)
     assert victim.server is None, "it votes with an old log"
@@ -236,7 +236,7 @@ async def test_the_only_intact_state_is_not_set_aside(world: World) -> None:
     for machine in group:
         machine.kill()
         machine.start()
-    await world.event("repair", on=intact)
+    await world.event("rejoin", on=intact)
     await asyncio.sleep(3)
     world.heal()
     await check_recovery(world, group, {1, 2, 3})

@@ -91,7 +91,7 @@ async def test_corruption_in_the_retained_log_reaches_no_follower(world: World) 
         file.seek(table.stat().st_size // 2)
         file.write(bytes(100))
     absent.start()
-    await world.event("repair", on=leader)
+    await world.event("rejoin", on=leader)
     await world.until_healthy(group)
     await world.check_equal(group)
     assert world.logged("snapshot_installed", on=absent) == []
