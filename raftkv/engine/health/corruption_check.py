@@ -344,6 +344,6 @@ class CorruptionCheck:
         else:
             summary = "no known data mismatches remain"
         index = self.comparison.index
-        event = "data_differ" if names else "data_same"
+        event = "data_mismatch" if names else "data_match"
         fields = {"event": event, "index": index, "differing": sorted(state.differing)}
         log.log(logging.ERROR if names else logging.INFO, "entry %d: %s", index, summary, extra=fields)

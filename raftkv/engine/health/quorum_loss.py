@@ -59,7 +59,7 @@ class QuorumLossDetector:
             self._missing = self._group.transitions.missing_voters(now_ns - self._grace_ns)
         seconds = waited_ns // _SECOND_NS
         if was_missing and not self._missing:
-            fields: dict[str, object] = {"event": "majority_back", "seconds": seconds}
+            fields: dict[str, object] = {"event": "quorum_restored", "seconds": seconds}
             log.info("quorum restored after %d s", seconds, extra=fields)
             self._next_line_ns = now_ns + self._grace_ns
         if has_leader:
@@ -74,7 +74,7 @@ class QuorumLossDetector:
                 "no quorum: no response from %s, no leader for %d s; rejecting reads and writes",
                 name_nodes(self._missing),
                 seconds,
-                extra={"event": "no_majority", "missing": self._missing, "seconds": seconds},
+                extra={"event": "no_quorum", "missing": self._missing, "seconds": seconds},
             )
         else:
             fields = {"event": "no_leader", "seconds": seconds}

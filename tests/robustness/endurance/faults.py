@@ -34,7 +34,7 @@ _GAP_KIND = "data fills disks"
 #: After more repairs in a day, a node asks its operator for another disk.
 _REJOINS_MAX = 3
 _BUSY_WRITES_COUNT = 5000
-_ALARM = re.compile(r"\[(state_corrupt|state_lost|verified|rejoin|data_differ)\]|Traceback")
+_ALARM = re.compile(r"\[(state_corrupt|state_lost|verified|rejoin|data_mismatch)\]|Traceback")
 
 
 class EnduranceFaults(PowerFaults, Nemeses):

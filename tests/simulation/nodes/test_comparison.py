@@ -61,15 +61,15 @@ async def test_a_corrupt_node_is_resynced_once(world: World, position: int) -> N
     await world.until_healthy(group)
     await world.check_equal(group)
     assert [line.host for line in world.logged("state_resynced")] == [group[position]]
-    assert world.logged("data_differ", text="will be resynced")
-    assert world.logged("data_same")
+    assert world.logged("data_mismatch", text="will be resynced")
+    assert world.logged("data_match")
 
 
 @scenario
 async def test_a_wrong_diagnosis_resyncs_nothing(world: World) -> None:
     leader, victim, _ = await in_mid_pass(world)
     corrupt(victim, LAST_ROW)
-    await world.event("data_differ")
+    await world.event("data_mismatch")
     corrupt(victim, LAST_ROW, None)
     assert (await next_pass(world, leader)).verified == {1, 2, 3}
     assert not state(leader).differing
@@ -137,7 +137,7 @@ async def test_a_suspect_serves_nothing_even_after_a_crash(world: World) -> None
             assert await rejects_reads(victim)
         assert victim.server.unready_reason() == "quarantined"
         await until_status_says(world, victim, "INCONSISTENT")
-    await world.until(lambda: world.logged("data_same"), seconds=20)
+    await world.until(lambda: world.logged("data_match"), seconds=20)
     assert await victim.call("GET", "k") == b"good"
 
 
@@ -245,7 +245,7 @@ async def test_a_pass_ends_despite_writes_and_frequent_elections(
     assert counts == sorted(counts)
     assert node.engine.group.core.current_term > 2 * state(node).last_ranges_count
     assert state(node).verified == {1, 2, 3}
-    assert not world.logged("data_differ")
+    assert not world.logged("data_mismatch")
 
 
 @scenario
@@ -274,4 +274,4 @@ async def test_an_absent_node_is_verified_only_if_it_returns_soon(world: World, 
     absent.start()
     result = await next_pass(world, leader)
     assert result.verified == ({leader.id, other.id} if is_long else {1, 2, 3})
-    assert not world.logged("data_differ")
+    assert not world.logged("data_mismatch")

@@ -60,7 +60,7 @@ def test_no_majority_is_repeated_calmly_until_it_is_back(
     assert cluster[1].engine.summary == "no quorum: waiting for nodes 2 and 3"
     cluster[2].is_stopped = False
     cluster.run_seconds(3)
-    *lost, back = lines(caplog, "step_down", "no_majority", "no_leader", "majority_back")
+    *lost, back = lines(caplog, "step_down", "no_quorum", "no_leader", "quorum_restored")
     refused = "rejecting reads and writes"
     assert lost == [
         "WARNING no contact with nodes 2 and 3 for 500 ms: stepped down as leader in term 1",
@@ -78,13 +78,13 @@ def test_a_follower_only_names_the_voters_that_do_not_answer(caplog: pytest.LogC
     cluster[1].is_stopped = cluster[2].is_stopped = cluster[3].is_stopped = True
     cluster.run_seconds(7)
     errors = [vars(record) for record in caplog.records if record.levelno == logging.ERROR]
-    assert [(error["event"], error["missing"]) for error in errors] == [("no_majority", [1, 2, 3])] * 2
+    assert [(error["event"], error["missing"]) for error in errors] == [("no_quorum", [1, 2, 3])] * 2
 
 
 def test_a_failover_is_no_error(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     cluster[1].is_stopped = True
     cluster.run_seconds(8)
-    assert lines(caplog, "no_majority", "no_leader", "majority_back") == []
+    assert lines(caplog, "no_quorum", "no_leader", "quorum_restored") == []
 
 
 @pytest.mark.slow
@@ -96,7 +96,7 @@ def test_nobody_is_called_missing_if_no_node_may_lead(
         node.core.step_down(node.clock.ns)
     cluster.run_seconds(8)
     expected = "WARNING no leader for 5 s; rejecting reads and writes"
-    assert lines(caplog, "no_majority", "no_leader") == [expected] * 3
+    assert lines(caplog, "no_quorum", "no_leader") == [expected] * 3
 
 
 def test_a_change_of_voters_is_logged_but_no_new_address(
