@@ -102,7 +102,7 @@ class Secrets:
             log.info("cluster_secret_file is not set: only nodes on this machine can connect")
         self._exchange(self._contents)
 
-    def read_again(self) -> None:
+    def reload_files(self) -> None:
         """Reload all files. If any is invalid, log an error and keep the current secrets and certificates."""
         self._versions = _file_versions(self._config)
         try:
@@ -121,7 +121,7 @@ class Secrets:
         while True:
             await asyncio.sleep(interval_s)
             if self.has_reload_failed or _file_versions(self._config) != self._versions:
-                self.read_again()
+                self.reload_files()
 
     def _read_all(self) -> Contents:
         return Contents(read_secrets(self._config), load_certificates(self._config))

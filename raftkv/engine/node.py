@@ -392,7 +392,7 @@ class Node:
             return failure
         return RestartNeeded(str(error))
 
-    def _forget_verification(self) -> None:
+    def _clear_verified_markers(self) -> None:
         """Remove the VERIFIED markers, so that the next failed read does not count as a repeat failure."""
         with disk_failures(f"removing the marker {VERIFIED_FILE}"):
             for path in (self._data_dir.path, self._data_dir.state_path):
@@ -409,7 +409,7 @@ class Node:
         admission = engine.admission
         own = self.config.member
         self._stack.callback(engine.group.stop)
-        self._stack.callback(self.loop.call_later(RELAPSE_SECONDS, self._forget_verification).cancel)
+        self._stack.callback(self.loop.call_later(RELAPSE_SECONDS, self._clear_verified_markers).cancel)
         log.info(
             "cluster %s, term %d, last index %d, applied index %d",
             admission.cluster_id.hex(),

@@ -191,7 +191,7 @@ class SaveStatus:
     #: Duration of the last flush. None if there was none.
     last_took_s: int | None = None
     #: Time since the current flush began. None if there is none.
-    under_way_s: int | None = None
+    in_progress_s: int | None = None
     #: Number of key changes that are not flushed yet.
     changes_count: int = 0
 
@@ -270,17 +270,17 @@ class NodeStatus:
         return next(member for member in self.members if member.node_id == self.node_id)
 
     @property
-    def connected_others(self) -> list[MemberStatus]:
+    def connected_peers(self) -> list[MemberStatus]:
         """The members that this node is connected to."""
         return [each for each in self.members if each.is_reachable and each.node_id != self.node_id]
 
-    def heard_others(self, timeout_ms: int) -> list[MemberStatus]:
+    def responsive_peers(self, timeout_ms: int) -> list[MemberStatus]:
         """Return the connected members that sent data within `timeout_ms`. A hung node stays connected."""
-        others = self.connected_others
+        others = self.connected_peers
         return [each for each in others if each.heard_ms_ago is not None and each.heard_ms_ago < timeout_ms]
 
     @property
-    def held_back_by(self) -> str:
+    def upgrade_blockers(self) -> str:
         """A description of the members that block a cluster version upgrade. Empty if there are none."""
         newest = max(member.cluster_version for member in self.members)
         if newest <= self.cluster_version:

@@ -81,9 +81,9 @@ def tick_due_ns(state: RaftState) -> int:
             return 0
         if progress.match_index < log.last_index:
             skipped_ns = 0
-        heard[node_id] = silent_since_ns(leader, progress)
+        heard[node_id] = inactive_since_ns(leader, progress)
     heartbeat_due_ns = leader.heartbeat_sent_ns + interval_ns + skipped_ns
-    return min(heartbeat_due_ns, joint_value(heard, state.halves) + silence_ns_max)
+    return min(heartbeat_due_ns, joint_value(heard, state.voter_sets) + silence_ns_max)
 
 
 def on_busy_leader(state: RaftState, msg: Busy) -> None:
@@ -97,16 +97,16 @@ def on_busy_follower(state: RaftState, msg: Busy) -> None:
     leader = state.leading()
     progress = leader.progresses.get(msg.sender)
     if progress is not None and state.now_ns - _heard_ns(leader, progress) < state.busy_ns_max:
-        progress.excused_ns = state.heard_busy_ns = state.now_ns
+        progress.busy_until_ns = state.heard_busy_ns = state.now_ns
 
 
-def excuse_followers(state: RaftState, stalled_ns: int) -> None:
+def discount_stall(state: RaftState, stalled_ns: int) -> None:
     """Leader: give each follower `stalled_ns` more to respond, because no heartbeats were sent meanwhile."""
     if not stalled_ns:
         return
     leader = state.leading()
     for progress in leader.progresses.values():
-        progress.excused_ns = min(silent_since_ns(leader, progress) + stalled_ns, state.now_ns)
+        progress.busy_until_ns = min(inactive_since_ns(leader, progress) + stalled_ns, state.now_ns)
 
 
 def is_responsive(state: RaftState, progress: Progress) -> bool:
@@ -115,9 +115,9 @@ def is_responsive(state: RaftState, progress: Progress) -> bool:
     return heard_ns is not None and state.now_ns - heard_ns < state.election_timeout_ns
 
 
-def silent_since_ns(leader: LeaderState, progress: Progress) -> int:
+def inactive_since_ns(leader: LeaderState, progress: Progress) -> int:
     """Return the time since which check-quorum considers a follower inactive."""
-    return max(_heard_ns(leader, progress), progress.excused_ns)
+    return max(_heard_ns(leader, progress), progress.busy_until_ns)
 
 
 def awaits_busy_peer(state: RaftState) -> bool:
@@ -129,7 +129,7 @@ def awaits_busy_peer(state: RaftState) -> bool:
         return True
     heard = {node_id: _heard_ns(leader, progress) for node_id, progress in leader.progresses.items()}
     heard[state.node_id] = state.now_ns
-    return state.now_ns - joint_value(heard, state.halves) > 2 * state.heartbeat_interval_ns
+    return state.now_ns - joint_value(heard, state.voter_sets) > 2 * state.heartbeat_interval_ns
 
 
 def announce_busy(state: RaftState) -> None:

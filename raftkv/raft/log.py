@@ -180,7 +180,7 @@ class RaftLog:
         conflict truncates the log (Raft Figure 2, AppendEntries 3).
         """
         if entries and entries[0].index <= self.last_index:
-            entries = self._cut_at_conflict(entries)
+            entries = self._truncate_at_conflict(entries)
         for entry in entries:
             self.append(entry)
         return entries
@@ -273,17 +273,17 @@ class RaftLog:
         if self._cache_bytes > self._cache_bytes_max:
             self._trim(index)
 
-    def _cut_at_conflict(self, entries: list[Entry]) -> list[Entry]:
+    def _truncate_at_conflict(self, entries: list[Entry]) -> list[Entry]:
         """Truncate the log at the first conflict with `entries`. Return the entries that are missing here."""
         for position, entry in enumerate(entries):
             if entry.index > self.last_index:
                 return entries[position:]
             if self.term_at(entry.index) != entry.term:
-                self._cut(entry.index)
+                self._truncate(entry.index)
                 return entries[position:]
         return []
 
-    def _cut(self, index: int) -> None:
+    def _truncate(self, index: int) -> None:
         """Remove the entry at `index` and all later ones."""
         assert index > self.commit_index, f"cannot truncate at {index}, committed up to {self.commit_index}"
         kept = max(0, index - self._cache_first)

@@ -32,14 +32,14 @@ def check_heartbeat(state: RaftState, msg: Heartbeat) -> None:
     """
     log = state.log
 
-    def is_outdated(index: int) -> bool:
+    def is_stale(index: int) -> bool:
         return 0 < msg.term_start_index <= index and log.term_at(index) < msg.term
 
-    if is_outdated(log.commit_index):
+    if is_stale(log.commit_index):
         raise HistoryDiverged(msg.sender, log.commit_index)
     acknowledged_index = msg.leader_commit
     if acknowledged_index > log.commit_index and (
-        acknowledged_index > log.last_index or is_outdated(acknowledged_index)
+        acknowledged_index > log.last_index or is_stale(acknowledged_index)
     ):
         raise StateLost(msg.sender, acknowledged_index)
 
@@ -68,7 +68,7 @@ def _payload_at(log: RaftLog, index: int) -> bytes:
     return log.entries(index, index + 1, 0)[0].payload
 
 
-def is_from_outdated_leader(state: RaftState, msg: AppendEntries) -> bool:
+def is_from_stale_leader(state: RaftState, msg: AppendEntries) -> bool:
     """True if the sender's log conflicts with entries committed here, which means that it was deposed.
 
     A later leader committed different entries, and this node received them in a snapshot without any contact

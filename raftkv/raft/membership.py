@@ -112,8 +112,8 @@ class Membership:
 
     def has_majority_without(self, absent: set[int]) -> bool:
         """True if a quorum remains without `absent` (in a joint membership, of both old and new voters)."""
-        halves = filter(None, (self.voters, self.outgoing))
-        return all(2 * len(absent.intersection(half)) < len(half) for half in halves)
+        voter_sets = filter(None, (self.voters, self.outgoing))
+        return all(2 * len(absent.intersection(voters)) < len(voters) for voters in voter_sets)
 
     def is_sole_voter(self, node_id: int) -> bool:
         """True if this node is the only voter, and so forms a quorum on its own."""
@@ -293,11 +293,11 @@ def _trimmed(membership: Membership) -> Membership:
     )
 
 
-def _with_addresses(old: Membership, *told: tuple[int, bytes]) -> tuple[tuple[int, bytes], ...]:
-    for _, address in told:
+def _with_addresses(old: Membership, *updates: tuple[int, bytes]) -> tuple[tuple[int, bytes], ...]:
+    for _, address in updates:
         if len(address) > ADDRESS_BYTES_MAX:
             raise ChangeRefused(f"address of {len(address)} bytes exceeds the maximum of {ADDRESS_BYTES_MAX}")
-    return tuple(sorted({**dict(old.addresses), **dict(told)}.items()))
+    return tuple(sorted({**dict(old.addresses), **dict(updates)}.items()))
 
 
 def _check_is_learner(membership: Membership, node_id: int) -> None:

@@ -32,22 +32,23 @@ def vote_result(votes: Collection[bool], voter_count: int) -> VoteResult:
     return LOST if voter_count - denied < majority else PENDING
 
 
-def joint_value(values: Mapping[int, int], halves: Collection[tuple[int, ...]]) -> int:
-    """Return the largest value that a majority of each voter set in `halves` has reached (Raft §6).
+def joint_value(values: Mapping[int, int], voter_sets: Collection[tuple[int, ...]]) -> int:
+    """Return the largest value that a majority of each voter set in `voter_sets` has reached (Raft §6).
 
-    `values` maps each voter's id to a number, such as its match index. `halves` holds the voters and, in a
+    `values` maps each voter's id to a number, such as its match index. `voter_sets` holds the voters and, in a
     joint membership, the outgoing voters. Neither set may be empty.
     """
-    return min([sorted(map(values.__getitem__, voters))[(len(voters) - 1) // 2] for voters in halves])
+    return min([sorted(map(values.__getitem__, voters))[(len(voters) - 1) // 2] for voters in voter_sets])
 
 
-def joint_vote_result(votes: Mapping[int, bool], halves: Collection[tuple[int, ...]]) -> VoteResult:
-    """Return the state of an election that needs a majority of each voter set in `halves` (Raft §6).
+def joint_vote_result(votes: Mapping[int, bool], voter_sets: Collection[tuple[int, ...]]) -> VoteResult:
+    """Return the state of an election that needs a majority of each voter set in `voter_sets` (Raft §6).
 
-    `votes` holds the replies so far by voter id, True if granted. `halves` is as in `joint_value`.
+    `votes` holds the replies so far by voter id, True if granted. `voter_sets` is as in `joint_value`.
     """
     results = [
-        vote_result([votes[voter] for voter in voters if voter in votes], len(voters)) for voters in halves
+        vote_result([votes[voter] for voter in voters if voter in votes], len(voters))
+        for voters in voter_sets
     ]
     if LOST in results:
         return LOST

@@ -87,7 +87,7 @@ def read_index(state: RaftState, context: int) -> None:
     elif state.leader_id == NOBODY:
         raise NotLeader(NOBODY)
     else:
-        _ask_leader(state, context)
+        _request_from_leader(state, context)
 
 
 def on_read_index_request(state: RaftState, msg: ReadIndexRequest) -> None:
@@ -119,7 +119,7 @@ def on_read_index_reply(state: RaftState, msg: ReadIndexReply) -> None:
 def refuse_leader_reads(state: RaftState) -> None:
     """Reject all pending reads when the leader steps down."""
     for read in state.leading().reads:
-        _answer(state, read.asker, read.context, 0)
+        _answer(state, read.requester, read.context, 0)
 
 
 def refuse_follower_reads(state: RaftState) -> None:
@@ -128,7 +128,7 @@ def refuse_follower_reads(state: RaftState) -> None:
     state.follower_reads.clear()
 
 
-def _ask_leader(state: RaftState, context: int) -> None:
+def _request_from_leader(state: RaftState, context: int) -> None:
     """Send a ReadIndexRequest to the leader."""
     waiting = state.follower_reads
     if len(waiting) >= state.config.pending_reads_max:
@@ -141,11 +141,11 @@ def _ask_leader(state: RaftState, context: int) -> None:
     state.outbox.messages.append(request)
 
 
-def _add_read(state: RaftState, asker: int, context: int) -> None:
+def _add_read(state: RaftState, requester: int, context: int) -> None:
     """Leader: queue a read until a quorum acknowledges a round that was first sent after the request."""
     leader = state.leading()
     if len(leader.reads) >= state.config.pending_reads_max:
-        _answer(state, asker, context, 0)
+        _answer(state, requester, context, 0)
         return
     if leader.is_round_carried:
         begin_round(state)
@@ -153,7 +153,7 @@ def _add_read(state: RaftState, asker: int, context: int) -> None:
     # Until an entry of this term is committed, `commit_index` may not cover entries that earlier leaders
     # committed. They all precede the first entry of this term, so waiting for that one is enough.
     index = max(state.log.commit_index, leader.term_start_index)
-    leader.reads.append(PendingRead(asker, context, index, leader.round))
+    leader.reads.append(PendingRead(requester, context, index, leader.round))
     if state.is_sole_voter:
         _release_reads(state, leader)
 
@@ -162,7 +162,7 @@ def _advance_quorum_round(state: RaftState, leader: LeaderState) -> None:
     """Extend the lease and release reads, up to the latest round that a quorum has acknowledged."""
     acked = {node_id: progress.acked_round for node_id, progress in leader.progresses.items()}
     acked[state.node_id] = leader.round
-    quorum_round = joint_value(acked, state.halves)
+    quorum_round = joint_value(acked, state.voter_sets)
     if quorum_round <= leader.quorum_round:
         return
     leader.quorum_round = quorum_round
@@ -184,19 +184,19 @@ def _release_reads(state: RaftState, leader: LeaderState) -> None:
     reads = leader.reads
     while reads and reads[0].round <= leader.quorum_round:
         read = reads.popleft()
-        _answer(state, read.asker, read.context, read.read_index)
+        _answer(state, read.requester, read.context, read.read_index)
 
 
-def _answer(state: RaftState, asker: int, context: int, index: int) -> None:
+def _answer(state: RaftState, requester: int, context: int, index: int) -> None:
     """Return a read index to the driver, or send it to the requesting follower. 0 rejects the read."""
-    if asker == state.node_id:
+    if requester == state.node_id:
         state.outbox.read_states.append(ReadState(context, index))
         return
     leader_commit = 0
-    if state.leader is not None and index > 0 and asker in state.leader.progresses:
-        progress = state.leader.progresses[asker]
+    if state.leader is not None and index > 0 and requester in state.leader.progresses:
+        progress = state.leader.progresses[requester]
         leader_commit = min(progress.match_index, state.log.commit_index)
         if leader_commit < index:
             progress.awaited_commit = max(progress.awaited_commit, index)
-    reply = ReadIndexReply(state.current_term, state.node_id, asker, context, index, leader_commit)
+    reply = ReadIndexReply(state.current_term, state.node_id, requester, context, index, leader_commit)
     state.outbox.messages.append(reply)

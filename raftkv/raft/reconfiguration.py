@@ -67,13 +67,13 @@ def memberships_in(entries: Iterable[Entry]) -> list[MembershipAt]:
     ]
 
 
-def on_appended(state: RaftState, first_index: int, brought: list[MembershipAt]) -> None:
+def on_appended(state: RaftState, first_index: int, added: list[MembershipAt]) -> None:
     """Follower: update the membership after entries from `first_index` on were appended or overwritten."""
     known = state.memberships
-    if known[-1].index < first_index and not brought:
+    if known[-1].index < first_index and not added:
         return
-    state.memberships = [at for at in known if at.index < first_index] + brought
-    forget_superseded(state)
+    state.memberships = [at for at in known if at.index < first_index] + added
+    drop_superseded(state)
     state.adopt_newest_membership()
 
 
@@ -83,7 +83,7 @@ def on_restored(state: RaftState, index: int, membership: Membership) -> None:
     state.adopt_newest_membership()
 
 
-def forget_superseded(state: RaftState) -> None:
+def drop_superseded(state: RaftState) -> None:
     """Drop memberships that can never take effect again, because a later one is committed."""
     memberships = state.memberships
     while len(memberships) > 1 and memberships[1].index <= state.log.commit_index:
@@ -92,7 +92,7 @@ def forget_superseded(state: RaftState) -> None:
 
 def committed_membership(state: RaftState) -> Membership:
     """Return the latest membership known to be committed."""
-    forget_superseded(state)
+    drop_superseded(state)
     return state.memberships[0].membership
 
 
@@ -109,7 +109,7 @@ def may_campaign(state: RaftState) -> bool:
     node_id = state.node_id
     if node_id in state.membership.voter_ids:
         return True
-    forget_superseded(state)
+    drop_superseded(state)
     return any(node_id in at.membership.voter_ids for at in state.memberships[:-1])
 
 
@@ -141,7 +141,7 @@ def change_membership(state: RaftState, change: MembershipChange) -> EntryId:
 
 def on_committed(state: RaftState) -> None:
     """Leader: take the next step of a membership change after the commit index has advanced."""
-    forget_superseded(state)
+    drop_superseded(state)
     if not state.membership.is_joint and state.node_id in state.membership.voters:
         return
     leader = state.leading()
@@ -208,17 +208,17 @@ def _check_majority_is_active(state: RaftState, leader: LeaderState, membership:
     Raise ChangeDeferred if the quorum depends on a node that holds a drain permit.
     """
     voters = membership.voters
-    silent = [
+    unreachable = [
         voter
         for voter in voters
         if voter != state.node_id and not is_responsive(state, leader.progresses[voter])
     ]
-    if 2 * (len(voters) - len(silent)) <= len(voters):
+    if 2 * (len(voters) - len(unreachable)) <= len(voters):
         raise ChangeRefused(
-            f"the new voters {_names(voters)} would have no quorum (unreachable: {_names(silent)})"
+            f"the new voters {_names(voters)} would have no quorum (unreachable: {_names(unreachable)})"
         )
     stopping = membership.drained_ids.intersection(voters)
-    if 2 * len(stopping.union(silent)) >= len(voters):
+    if 2 * len(stopping.union(unreachable)) >= len(voters):
         raise ChangeDeferred(
             f"the new voters {_names(voters)} would have no quorum (drained: {_names(sorted(stopping))})"
         )

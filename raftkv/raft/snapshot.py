@@ -57,10 +57,10 @@ def restore(state: RaftState, snapshot: EntryId, membership: Membership) -> bool
     log = state.log
     if snapshot.term > state.current_term or state.role is LEADER:
         return False
-    is_news = snapshot.index > log.commit_index
-    is_missing = is_news and not log.has_entry(index=snapshot.index, term=snapshot.term)
+    is_newer = snapshot.index > log.commit_index
+    is_missing = is_newer and not log.has_entry(index=snapshot.index, term=snapshot.term)
     replaces_only_state = not log.is_applying and log.last_applied <= snapshot.index <= log.accepted_index
-    if is_news:
+    if is_newer:
         state.is_commit_confirmed = False
     if is_missing:
         log.restore(snapshot)

@@ -126,7 +126,7 @@ class _NodeProcess(RunningNode):
         for signal_number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(signal_number, self._on_stop_signal)
             signal.siginterrupt(signal_number, False)
-        self._loop.add_signal_handler(signal.SIGHUP, self.secrets.read_again)
+        self._loop.add_signal_handler(signal.SIGHUP, self.secrets.reload_files)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)
 
     def _on_stop_signal(self, *_: object) -> None:

@@ -1,6 +1,6 @@
 """Tracks flushes of the state to disk, whether requested by an operator or automatically.
 
-Invariant: `_done` <= `_asked`. The flush with number n is done once `_done` >= n.
+Invariant: `_done` <= `_requested`. The flush with number n is done once `_done` >= n.
 """
 
 from __future__ import annotations
@@ -31,32 +31,34 @@ class Flushes:
         self._on_flushed = on_flushed
         self._flusher = loop.start_writer("flush", flush, self._on_done)
         self._clock = clock
-        self._asked = self._done = 0
+        self._requested = self._done = 0
         self._count_changes = count_changes
         #: The number of changes when the latest flush was requested, and how many of them are flushed.
-        self._asked_changes = self._done_changes = 0
+        self._requested_changes = self._done_changes = 0
         self._began_ns = 0
         self._ended_s = clock.wall_ms() // 1000
         self._took_ns: int | None = None
 
     def begin(self) -> Callable[[], bool]:
         """Request a flush of everything applied so far. The returned function tells whether it is done."""
-        if self._done == self._asked:
+        if self._done == self._requested:
             self._began_ns = self._clock.now_ns()
-        self._asked += 1
-        self._asked_changes = self._count_changes()
-        number = self._asked
+        self._requested += 1
+        self._requested_changes = self._count_changes()
+        number = self._requested
         self._flusher.request(number)
         return lambda: self._done >= number
 
     def status(self) -> SaveStatus:
         """Return the flush statistics, such as the time and duration of the last flush."""
-        is_under_way = self._done < self._asked
+        is_in_progress = self._done < self._requested
         return SaveStatus(
             last_time_s=self._ended_s,
             count=self._done,
             last_took_s=None if self._took_ns is None else self._took_ns // 1_000_000_000,
-            under_way_s=(self._clock.now_ns() - self._began_ns) // 1_000_000_000 if is_under_way else None,
+            in_progress_s=(self._clock.now_ns() - self._began_ns) // 1_000_000_000
+            if is_in_progress
+            else None,
             changes_count=self._count_changes() - self._done_changes,
         )
 
@@ -67,6 +69,6 @@ class Flushes:
         self._began_ns = now_ns  # start of the next flush, if one is pending
         self._ended_s = self._clock.wall_ms() // 1000
         self._done = number
-        if number == self._asked:
-            self._done_changes = self._asked_changes
+        if number == self._requested:
+            self._done_changes = self._requested_changes
         self._on_flushed()

@@ -77,7 +77,7 @@ class Forwarder:
                 self._suspect_until_ns = core.leader_message_ns + core.election_timeout_ns
             else:
                 self._suspect_until_ns = -NEVER_NS
-            for forward in self.outbox.repeat(term=core.current_term, to=core.leader_id, now_ns=now_ns):
+            for forward in self.outbox.resend(term=core.current_term, to=core.leader_id, now_ns=now_ns):
                 self._send(forward)
             if keepalive := self.outbox.keep_alive(to=core.leader_id, real_ns=self._clock.now_ns()):
                 self._send(keepalive)
@@ -90,10 +90,10 @@ class Forwarder:
                 batch.mark_suspect()
         return lost
 
-    def give_up(self) -> list[PendingBatch]:
+    def cancel_in_flight(self) -> list[PendingBatch]:
         """Cancel the in-flight batches. Return those whose clients still need a reply from the caller."""
         core = self._core
-        forwarded = self.outbox.give_up()
+        forwarded = self.outbox.cancel_in_flight()
         if forwarded and core.role is not LEADER and core.leader_id != NOBODY:
             self._send(self.outbox.cancellation(core.leader_id))
         return forwarded

@@ -52,10 +52,10 @@ _SILENCE_NS_MAX: Final = 1_000_000_000
 #: One tick counts at most this much toward the timeout, because a busy leader may have unread messages.
 _SILENCE_PER_TICK_NS_MAX: Final = 250_000_000
 
-#: Maximum number of bytes in the first retransmission. For the rest, see `ForwardOutbox.repeat`.
-_REPEATED_BYTES_MAX: Final = 1 << 20
+#: Maximum number of bytes in the first retransmission. For the rest, see `ForwardOutbox.resend`.
+_RESEND_BYTES_MAX: Final = 1 << 20
 
-#: The payload that cancels all earlier batches; see `ForwardOutbox.give_up`.
+#: The payload that cancels all earlier batches; see `ForwardOutbox.cancel_in_flight`.
 CANCELLATION: Final = encode_batch(ForwardedBatch())
 
 _count_of: Final = itemgetter(2)
@@ -83,7 +83,7 @@ class ForwardOutbox:
         self._open: dict[int, _Open] = {}
         self._progress_ns = 0
         self._keepalive_ns = 0
-        #: Number of the first batch that the last `repeat` omitted. 0 if it sent all of them.
+        #: Number of the first batch that the last `resend` omitted. 0 if it sent all of them.
         self._left_out_number = 0
         #: Total size of the in-flight batches.
         self.size_bytes = 0
@@ -104,7 +104,7 @@ class ForwardOutbox:
     def forward(self, batch: PendingBatch, *, term: int, to: int, now_ns: int) -> Forward:
         """Track a batch as in flight, and return the message that forwards it."""
         assert self.may_forward(term), "a batch from an earlier term is still in flight"
-        assert batch.count or batch.left_ids, "an empty batch would cancel the in-flight batches"
+        assert batch.count or batch.disconnected_ids, "an empty batch would cancel the in-flight batches"
         if term != self._term:
             self._term = term
             self._newest_number = self._left_out_number = 0
@@ -112,12 +112,12 @@ class ForwardOutbox:
             self._progress_ns = now_ns
         self._newest_number += 1
         waiters = [(sink.client_id, first_seq, count) for sink, first_seq, count in batch.waiters]
-        payload = encode_batch(ForwardedBatch(batch.sub_batches, waiters, batch.left_ids))
+        payload = encode_batch(ForwardedBatch(batch.sub_batches, waiters, batch.disconnected_ids))
         waiting = self._open[self._newest_number] = _Open(self._newest_number, batch, payload)
         self.size_bytes += len(payload)
         return self._message(waiting, to)
 
-    def repeat(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
+    def resend(self, *, term: int, to: int, now_ns: int) -> list[Forward]:
         """Return messages that resend the oldest in-flight batches, if there was no progress for a while.
 
         If the leader runs those and then stalls again, resend all remaining batches together. The leader
@@ -140,7 +140,7 @@ class ForwardOutbox:
         size = 0
         for waiting in self._open.values():
             size += len(waiting.payload)
-            if messages and size > _REPEATED_BYTES_MAX and not is_rest_lost:
+            if messages and size > _RESEND_BYTES_MAX and not is_rest_lost:
                 self._left_out_number = waiting.number
                 break
             messages.append(self._message(waiting, to))
@@ -184,8 +184,8 @@ class ForwardOutbox:
                     batch = batch.take(counts)
                 if batch is waiting.batch:
                     self._close(waiting)
-                if batch.left_ids:
-                    results += self._drop_clients(set(batch.left_ids))
+                if batch.disconnected_ids:
+                    results += self._drop_clients(set(batch.disconnected_ids))
             results.append(BatchResult(batch, replies_in(answer), answer.side_effects))
         return results
 
@@ -218,7 +218,7 @@ class ForwardOutbox:
             each.batch.deadline_ns <= now_ns and not each.batch.is_answered for each in self._open.values()
         )
 
-    def give_up(self) -> list[PendingBatch]:
+    def cancel_in_flight(self) -> list[PendingBatch]:
         """Cancel the in-flight batches. Return those whose clients still need a reply from the caller."""
         if not self._open:
             return []
@@ -230,7 +230,7 @@ class ForwardOutbox:
         return unanswered
 
     def cancellation(self, to: int) -> Forward:
-        """Return the message that cancels the batches on the leader. Call this right after `give_up`."""
+        """Return the message that cancels the batches on the leader. Call this right after `cancel_in_flight`."""
         return self._message(self._open[self._newest_number], to)
 
     def _message(self, waiting: _Open, to: int) -> Forward:
@@ -294,7 +294,7 @@ class ForwardInbox:
         sender.has_gap = False
         return batch
 
-    def on_heard(self, forward: Forward, queue: WriteQueue) -> None:
+    def on_contact(self, forward: Forward, queue: WriteQueue) -> None:
         """Mark the sender as responsive, and requeue its parked batches. Call this after `take`.
 
         A batch that was never accepted does not count, because it may follow a lost cancellation.
@@ -306,7 +306,7 @@ class ForwardInbox:
                 queue.resume(sender.parked)
                 sender.parked = []
 
-    def park_silent(self, queue: WriteQueue, now_ns: int) -> None:
+    def park_unresponsive(self, queue: WriteQueue, now_ns: int) -> None:
         """Move the commands of unresponsive followers out of the write queue. Call this on every tick."""
         elapsed_ns = min(max(0, now_ns - self._ticked_ns), _SILENCE_PER_TICK_NS_MAX)
         self._ticked_ns = now_ns

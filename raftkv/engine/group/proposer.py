@@ -110,12 +110,12 @@ class Proposer:
         self._wake_blocked: Callable[[], None] | None = None
         #: The term of the last `take_lost`.
         self.recovered_term = 0
-        self.limit_to_space(may_add=True, takes_forwards=True, write_bytes_max=sys.maxsize)
+        self.limit_to_space(may_add=True, accepts_forwards=True, write_bytes_max=sys.maxsize)
 
-    def limit_to_space(self, *, may_add: bool, takes_forwards: bool, write_bytes_max: int) -> None:
+    def limit_to_space(self, *, may_add: bool, accepts_forwards: bool, write_bytes_max: int) -> None:
         """Set the write limits for the current free disk space. Unless `may_add`, adding data fails."""
         self._may_add = may_add
-        self._takes_forwards = takes_forwards
+        self._accepts_forwards = accepts_forwards
         self._write_bytes_max = write_bytes_max
 
     def pause(self, until_ns: int) -> None:
@@ -151,15 +151,15 @@ class Proposer:
         A batch that doesn't fit into the queue is ignored; its origin sends it again.
         """
         is_full = self._queue.forwarded_bytes >= self._settings.config.uncommitted_bytes_max
-        if (is_full or not self._takes_forwards) and forward.payload != CANCELLATION:
-            self._inbox.on_heard(forward, self._queue)
+        if (is_full or not self._accepts_forwards) and forward.payload != CANCELLATION:
+            self._inbox.on_contact(forward, self._queue)
             return
         try:
             batch = self._inbox.take(forward)
         except CorruptEntry as error:
             log.warning("ignoring an invalid batch forwarded by node %d: %s", forward.sender, error)
             return
-        self._inbox.on_heard(forward, self._queue)
+        self._inbox.on_contact(forward, self._queue)
         if batch is not None:
             origin = Origin(forward.sender, forward.incarnation, forward.number)
             self._queue.add_forwarded(forward.term, origin, batch, size_bytes=len(forward.payload))
@@ -169,7 +169,7 @@ class Proposer:
         config = self._settings.config
         wait_ms_max = 2 * config.busy_ms_max + config.request_timeout_ms
         inbox = self._inbox
-        inbox.park_silent(self._queue, self._clock.now_ns())
+        inbox.park_unresponsive(self._queue, self._clock.now_ns())
         inbox.limit_parked(silence_ns_max=wait_ms_max * 1_000_000, bytes_max=config.uncommitted_bytes_max)
 
     def on_new_term(self) -> None:
@@ -195,7 +195,7 @@ class Proposer:
             if self._iteration_ns >= FULL_ENTRY_NS:  # messages and reads come first
                 self._wake()
                 return
-            if self._removal.comes_first:
+            if self._removal.blocks_writes:
                 self._run_cleanup()
                 continue
             now_ns = self._clock.now_ns()
@@ -259,7 +259,7 @@ class Proposer:
     def may_make_entry(self) -> bool:
         """True if this node is the leader, is ready for writes, and is not under backpressure."""
         core = self._core
-        if not (core.is_serving and core.takes_entries and self.recovered_term == core.current_term):
+        if not (core.is_serving and core.accepts_proposals and self.recovered_term == core.current_term):
             return False
         self._batcher.on_applied(core.last_applied)
         return not self._batcher.is_backed_up
@@ -417,8 +417,8 @@ class Proposer:
         """Propose an entry that removes expired data, if there is any. At most one is in flight."""
         self._is_expiry_wanted = False
         core = self._core
-        is_under_way = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
-        if is_under_way or not self.may_make_entry() or self._is_stalled():
+        is_in_progress = self._expiry.term == core.current_term and self._expiry.index > core.last_applied
+        if is_in_progress or not self.may_make_entry() or self._is_stalled():
             return
         if self._machine.needs_cleanup(self._log_clock.now_ms()) and not self._is_quarantined:
             self._expiry = self._run_cleanup()

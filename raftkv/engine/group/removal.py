@@ -42,7 +42,7 @@ class RemovalBudget:
         return min(self._slice_count + self._owed_count // _ROWS_PER_ITEM, CLEANUP_COUNT_MAX)
 
     @property
-    def comes_first(self) -> bool:
+    def blocks_writes(self) -> bool:
         """True if expiry is so far behind that commands must wait for it."""
         return self._owed_count >= CLEANUP_COUNT_MAX * _ROWS_PER_ITEM
 

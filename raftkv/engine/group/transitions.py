@@ -30,7 +30,7 @@ class Transitions:
         #: By node id: the time of its last Raft message. Followers only contact each other in elections.
         self.heard_ns: dict[int, int] = {}
 
-    def on_heard(self, node_id: int, now_ns: int) -> None:
+    def on_contact(self, node_id: int, now_ns: int) -> None:
         """Record that a Raft message from `node_id` arrived."""
         self.heard_ns[node_id] = now_ns
 
@@ -50,10 +50,12 @@ class Transitions:
             fields = {"event": "leader", "leader": core.leader_id}
             text = f"{'this node' if core.role is LEADER else f'node {core.leader_id}'} is the leader"
         elif core.role is PRE_CANDIDATE and was_following:
-            silent_ms = self.heard_ms_ago(former_leader_id, now_ns)
+            no_contact_ms = self.heard_ms_ago(former_leader_id, now_ns)
             level = logging.WARNING
-            fields = fields | {"missing": [former_leader_id], "silent_ms": silent_ms}
-            text = f"lost leader (node {former_leader_id}, no contact for {silent_ms} ms): starting pre-vote"
+            fields = fields | {"missing": [former_leader_id], "no_contact_ms": no_contact_ms}
+            text = (
+                f"lost leader (node {former_leader_id}, no contact for {no_contact_ms} ms): starting pre-vote"
+            )
         elif core.role is PRE_CANDIDATE:
             text = "no known leader: starting pre-vote"
         elif core.role is CANDIDATE and was_following:
@@ -81,8 +83,8 @@ class Transitions:
         """Return the voters with no contact after `since_ns`. Empty if there is a quorum without them."""
         membership = self._core.membership
         others = membership.voter_ids - {self._node_id}
-        silent = {node_id for node_id in others if self.heard_ns.get(node_id, since_ns) <= since_ns}
-        return [] if membership.has_majority_without(silent) else sorted(silent)
+        unreachable = {node_id for node_id in others if self.heard_ns.get(node_id, since_ns) <= since_ns}
+        return [] if membership.has_majority_without(unreachable) else sorted(unreachable)
 
     def on_members(self, former: Membership) -> None:
         """Log a membership change, unless the voters and learners are the same as in `former`."""

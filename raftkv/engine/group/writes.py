@@ -79,7 +79,7 @@ class Writes:
         self._outbox = forwarder.outbox
         self._reads = reads
         #: The clients whose writes the next iteration drops; see `drop_writes`.
-        self._left_ids: set[int] = set()
+        self._disconnected_ids: set[int] = set()
         #: The term of the latest applied entry.
         self._applied_term = 0
         #: When the leader last changed, in `DeadlineClock` time.
@@ -134,15 +134,15 @@ class Writes:
 
     def drop_writes(self, client_id: int) -> None:
         """Reject a client's writes that have not started yet. The client must not submit any more."""
-        self._left_ids.add(client_id)
+        self._disconnected_ids.add(client_id)
         self._wake()
 
-    def _drop_left(self) -> None:
+    def _drop_disconnected(self) -> None:
         """Drop the writes of all clients that disconnected in this iteration, in one pass over the queue."""
-        client_ids = self._left_ids
-        self._left_ids = set()
+        client_ids = self._disconnected_ids
+        self._disconnected_ids = set()
         if forwarded_ids := client_ids & self._outbox.client_ids():
-            self.queue.add_left(forwarded_ids)
+            self.queue.add_disconnected(forwarded_ids)
         for batch in self.queue.drop_clients(None, client_ids):
             batch.reject()
 
@@ -151,8 +151,8 @@ class Writes:
         queue = self.queue
         if self._proposer.recovered_term != self._applied_term:
             self._recover_lost()
-        if self._left_ids:
-            self._drop_left()
+        if self._disconnected_ids:
+            self._drop_disconnected()
         if not queue.has_any:
             return
         core = self._core
@@ -226,12 +226,12 @@ class Writes:
             repeated += queued
 
         for batch in repeated:
-            batch.take_back()
+            batch.detach_entry()
         # Empty batches only measure entries; see `Proposer.make_entry`.
-        self.queue.put_back([batch for batch in repeated if batch.count or batch.left_ids])
+        self.queue.put_back([batch for batch in repeated if batch.count or batch.disconnected_ids])
         sinks = [waiter[0] for batch in repeated for waiter in batch.waiters]
-        left_ids = {sink.client_id for sink in sinks if self._callbacks.has_left(sink)}
-        rejected += self.queue.drop_clients(None, left_ids)
+        disconnected_ids = {sink.client_id for sink in sinks if self._callbacks.has_left(sink)}
+        rejected += self.queue.drop_clients(None, disconnected_ids)
         for batch in rejected:
             batch.reject()
 
@@ -284,7 +284,7 @@ class Writes:
 
     def _give_up(self) -> None:
         """Time out the writes that were proposed or forwarded, and reject the writes queued after them."""
-        sent = self._pending.unanswered() + self._forwarder.give_up()
+        sent = self._pending.unanswered() + self._forwarder.cancel_in_flight()
         queued = self.queue.pop_all() if sent else []  # first, because clients may resubmit immediately
         for batch in sent:
             batch.time_out()
@@ -303,9 +303,9 @@ class Writes:
         While `queue_bytes_max` is 0, the queue counts as full, which applies backpressure to the senders.
         """
         self.disk_pressure = pressure
-        takes_forwards = pressure is not DiskPressure.FULL and queue_bytes_max != 0
+        accepts_forwards = pressure is not DiskPressure.FULL and queue_bytes_max != 0
         self._proposer.limit_to_space(
-            may_add=not pressure, takes_forwards=takes_forwards, write_bytes_max=write_bytes_max
+            may_add=not pressure, accepts_forwards=accepts_forwards, write_bytes_max=write_bytes_max
         )
         self._queue_bytes_max = min(queue_bytes_max, self._settings.config.uncommitted_bytes_max)
         self.pipelines_bytes_max = self._queue_bytes_max // _PIPELINES_DIVISOR

@@ -171,7 +171,7 @@ async def on_save(engine: Engine, _session: Session, _args: list[bytes]) -> Repl
     """
     if engine.health.status().is_low_on_space:
         return _NO_SPACE
-    if engine.flushes.status().under_way_s is not None:
+    if engine.flushes.status().in_progress_s is not None:
         return _SAVE_IN_PROGRESS
     try:
         await wait_until(engine.flush())
@@ -190,7 +190,7 @@ def on_bgsave(engine: Engine, _session: Session, args: list[bytes]) -> Reply:
         return refused_option(args[0], args[1]) if args[1].lower() == b"cancel" else SYNTAX_ERROR
     if engine.health.status().is_low_on_space:
         return _NO_SPACE
-    is_under_way = engine.flushes.status().under_way_s is not None
+    is_under_way = engine.flushes.status().in_progress_s is not None
     if is_under_way and not is_scheduled:
         return _SAVE_IN_PROGRESS
     engine.flush()
@@ -201,7 +201,7 @@ def on_bgrewriteaof(engine: Engine, _session: Session, _args: list[bytes]) -> Re
     """BGREWRITEAOF: start flushing this node's data to disk, or queue a flush if one is already running."""
     if engine.health.status().is_low_on_space:
         return _NO_SPACE
-    is_under_way = engine.flushes.status().under_way_s is not None
+    is_under_way = engine.flushes.status().in_progress_s is not None
     engine.flush()
     return _REWRITE_SCHEDULED if is_under_way else _REWRITE_STARTED
 

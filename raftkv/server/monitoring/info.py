@@ -109,7 +109,7 @@ def _server(report: InfoReport) -> Fields:
 
 def _clients(report: InfoReport) -> Fields:
     yield "connected_clients", report.probe.clients.connected_count
-    yield "cluster_connections", len(report.status.connected_others)
+    yield "cluster_connections", len(report.status.connected_peers)
     yield "maxclients", report.config.clients_max
     yield "client_recent_max_input_buffer", report.probe.clients.buffers.input_bytes_max
     yield "client_recent_max_output_buffer", report.probe.clients.buffers.output_bytes_max
@@ -163,7 +163,7 @@ def _persistence(report: InfoReport) -> Fields:
     process = report.process
     saves = report.probe.engine.flushes.status()
     health = report.probe.engine.health.status()
-    is_saving = saves.under_way_s is not None
+    is_saving = saves.in_progress_s is not None
     yield "loading", int(report.is_standalone and report.node.reports_loading)
     yield "async_loading", 0
     yield "rdb_changes_since_last_save", saves.changes_count
@@ -171,7 +171,7 @@ def _persistence(report: InfoReport) -> Fields:
     yield "rdb_last_save_time", saves.last_time_s
     yield "rdb_last_bgsave_status", "ok"
     yield "rdb_last_bgsave_time_sec", -1 if saves.last_took_s is None else saves.last_took_s
-    yield "rdb_current_bgsave_time_sec", saves.under_way_s if is_saving else -1
+    yield "rdb_current_bgsave_time_sec", saves.in_progress_s if is_saving else -1
     yield "rdb_saves", saves.count
     yield "aof_enabled", 1
     yield "aof_rewrite_in_progress", 0
@@ -347,7 +347,7 @@ def _raft(report: InfoReport) -> Fields:
         if member is not status.myself:
             yield f"raft_node{member.node_id}", _raft_node(status, member)
     yield "raft_cluster_version", status.cluster_version
-    yield "raft_cluster_version_held_back_by", status.held_back_by
+    yield "raft_cluster_version_held_back_by", status.upgrade_blockers
     yield "raft_cluster_secret", status.cluster_secret
     yield "raft_tls_cluster", report.config.tls_cluster
     yield "raft_plaintext_links", status.plain_links_count

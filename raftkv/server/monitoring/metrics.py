@@ -41,7 +41,7 @@ class Scrape:
         self.status = probe.node.status()
         self.raft = self.status.raft
         self.others = [member for member in self.status.members if member.node_id != self.status.node_id]
-        self.heard = self.status.heard_others(probe.node.settings.config.election_timeout_ms)
+        self.heard = self.status.responsive_peers(probe.node.settings.config.election_timeout_ms)
         #: The other members if this node is the leader, otherwise empty.
         self.followers = self.others if self.status.is_leader else []
         self.health = probe.engine.health.status()

@@ -46,7 +46,7 @@ def node_report(probe: NodeProbe, requester: Session | None = None) -> NodeRepor
     config = node.settings.config
     health = probe.engine.health.status()
     process = probe.process()
-    heard = [status.myself, *status.heard_others(config.election_timeout_ms)] if status.is_leader else []
+    heard = [status.myself, *status.responsive_peers(config.election_timeout_ms)] if status.is_leader else []
     members = [
         MemberReport(
             member.node_id,
@@ -83,7 +83,7 @@ def node_report(probe: NodeProbe, requester: Session | None = None) -> NodeRepor
         quorums=[ids for ids in (status.membership.voters, status.membership.outgoing) if ids],
         drained_ids=sorted(status.membership.drained_ids),
         cluster_version=status.cluster_version,
-        cluster_version_held_back_by=_truncated(status.held_back_by),
+        cluster_version_held_back_by=_truncated(status.upgrade_blockers),
         time_lead_ms=status.time_lead_ms,
         corruption=_truncated(health.corruption),
         disk=health.disk_state,

@@ -130,7 +130,7 @@ MUTANTS = (
         "every_conflict_is_blamed_on_an_outdated_leader",
         replaced(
             lost_state,
-            "is_from_outdated_leader",
+            "is_from_stale_leader",
             lambda state, msg: lost_state._conflicts(state.log, msg, state.log.commit_index),
         ),
         killed_by=f"{_LOST_STATE}::test_only_copy_is_kept_after_another_election",

@@ -28,10 +28,10 @@ from tests.mutants.mutant import Mutant, replaced, returning, wrapped
 from tests.mutants.raft_simulator import ROUGH_RUNS, scenario, violation
 
 
-def _persist_only_the_term(carry_out: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
+def _persist_only_the_term(process_ready: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
     if ready.hard_state is not None:
         ready.hard_state = HardState(ready.hard_state.current_term, NOBODY)
-    return carry_out(driver, ready)
+    return process_ready(driver, ready)
 
 
 def _forget_the_vote(step: Callable[..., None], core: RaftCore, msg: Message, now_ns: int) -> None:
@@ -44,11 +44,11 @@ def _win_with_half(votes: Collection[bool], voter_count: int) -> quorum.VoteResu
     return quorum.WON if sum(votes) >= voter_count // 2 else quorum.PENDING
 
 
-def _request_votes_at_once(carry_out: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
+def _request_votes_at_once(process_ready: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
     held = ready.messages_after_persist
     ready.messages += [each for each in held if isinstance(each, RequestVote)]
     ready.messages_after_persist = [each for each in held if not isinstance(each, RequestVote)]
-    return carry_out(driver, ready)
+    return process_ready(driver, ready)
 
 
 def _assume_a_durable_vote(function: Callable[..., object], *args: object) -> object:
@@ -77,7 +77,7 @@ MUTANTS = (
     # Raft §5.2: a vote is durable before it is sent.
     Mutant(
         "vote_is_not_persisted",
-        wrapped(Driver, "carry_out", _persist_only_the_term),
+        wrapped(Driver, "process_ready", _persist_only_the_term),
         killed_by=scenario("elections", "test_a_vote_survives_a_crash"),
         failure=violation("HardStateNeverForgotten"),
     ),
@@ -105,7 +105,7 @@ MUTANTS = (
     # Raft §5.2: the candidate's own vote is durable before it requests others.
     Mutant(
         "candidate_requests_votes_before_its_sync",
-        wrapped(Driver, "carry_out", _request_votes_at_once),
+        wrapped(Driver, "process_ready", _request_votes_at_once),
         killed_by=scenario("elections", "test_a_candidate_requests_no_vote_before_its_own_is_durable"),
         failure=violation("HardStateNeverForgotten"),
     ),
@@ -133,7 +133,7 @@ MUTANTS = (
     # A node in a higher term than the leader's can't follow it, so the leader must learn the term.
     Mutant(
         "older_terms_get_no_answer",
-        returning(election, "answer_old_term", None),
+        returning(election, "reply_to_stale_term", None),
         killed_by=scenario("elections", "test_the_target_of_a_failed_transfer_rejoins"),
         failure=violation("liveness"),
     ),

@@ -45,7 +45,7 @@ def _lift_the_busy_limit(tick: Callable[..., None], core: RaftCore, now_ns: int,
 _LEASE_BY_OWN_SETTINGS = replaced(
     read_index, "_lease_ns", lambda state: state.election_timeout_ns * 95 // 100
 )
-_TRUST_ANY_CLOCK = edited(election._has_heard_leader, "state.is_clock_trusted", "True")
+_TRUST_ANY_CLOCK = edited(election._has_recent_leader_contact, "state.is_clock_trusted", "True")
 
 MUTANTS = (
     # Thesis §6.4.1: a lease starts when its round is sent, not when the reply arrives.
@@ -99,7 +99,7 @@ MUTANTS = (
     # The quiet start also covers a node's vote for itself.
     Mutant(
         "restarted_node_campaigns_at_once",
-        replaced(election, "_is_own_vote_promised", election._has_heard_leader),
+        replaced(election, "_is_own_vote_promised", election._has_recent_leader_contact),
         killed_by=scenario("leases", "test_a_restarted_voter_does_not_campaign_during_the_lease"),
         failure=violation("LinearizableReads"),
     ),

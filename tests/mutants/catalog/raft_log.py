@@ -27,10 +27,10 @@ from tests.mutants.raft_simulator import ROUGH_RUNS, scenario, violation
 from tests.simulation.raft.disk import SyncWriter
 
 
-def _send_before_the_sync(carry_out: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
+def _send_before_the_sync(process_ready: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
     ready.messages += ready.messages_after_persist
     ready.messages_after_persist = []
-    return carry_out(driver, ready)
+    return process_ready(driver, ready)
 
 
 def _report_the_newest_write(
@@ -55,7 +55,7 @@ def _persist_by_position(log: RaftLog, entry_id: EntryId) -> bool:
 def _always_truncate(log: RaftLog, entries: list[Entry]) -> list[Entry]:
     new = [entry for entry in entries if entry.index > log.commit_index]
     if new and new[0].index <= log.last_index:
-        log._cut(new[0].index)
+        log._truncate(new[0].index)
     for entry in new:
         log.append(entry)
     return new
@@ -71,18 +71,18 @@ def _limit_the_commit_to_the_log(state: RaftState, msg: Heartbeat) -> None:
     msg.leader_commit = min(msg.leader_commit, state.log.last_index)
 
 
-def _always_report_success(carry_out: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
+def _always_report_success(process_ready: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
     for message in ready.messages:
         if isinstance(message, AppendEntriesReply):
             message.is_success = True
-    return carry_out(driver, ready)
+    return process_ready(driver, ready)
 
 
 def _overwrite_the_last_entry(tick: Callable[..., None], core: RaftCore, now_ns: int, **options: int) -> None:
     tick(core, now_ns, **options)
     log = core._state.log
     if core.role is LEADER and log.accepted_index == log.last_index > log.commit_index + 1:
-        log._cut(log.last_index)
+        log._truncate(log.last_index)
         log.append(Entry(core.current_term, log.last_index + 1, EMPTY, b""))
 
 
@@ -104,13 +104,13 @@ MUTANTS = (
     # Raft Figure 2: persistent state is updated on stable storage before responding to RPCs.
     Mutant(
         "replies_are_sent_before_the_sync",
-        wrapped(Driver, "carry_out", _send_before_the_sync),
+        wrapped(Driver, "process_ready", _send_before_the_sync),
         killed_by=scenario("replication", "test_a_follower_acknowledges_only_synced_entries"),
         failure=violation("AcknowledgedWrites"),
     ),
     Mutant(
         "replies_are_sent_before_the_sync_in_random_runs",
-        wrapped(Driver, "carry_out", _send_before_the_sync),
+        wrapped(Driver, "process_ready", _send_before_the_sync),
         killed_by=ROUGH_RUNS,
         failure=violation("AcknowledgedWrites"),
     ),
@@ -193,7 +193,7 @@ MUTANTS = (
     # Raft §5.3: a follower's match is an entry that was compared with the leader's log.
     Mutant(
         "rejection_is_sent_as_a_match",
-        wrapped(Driver, "carry_out", _always_report_success),
+        wrapped(Driver, "process_ready", _always_report_success),
         killed_by=ROUGH_RUNS,
         failure=violation("AcknowledgedWrites"),
     ),

@@ -20,12 +20,12 @@ from tests.mutants.raft_simulator import CHURN_RUNS, scenario, violation
 from tests.simulation.raft.process import Process
 
 
-def _only_new_voters(count: Callable[..., object], values: object, halves: Iterable[object]) -> object:
-    return count(values, [*halves][:1])
+def _only_new_voters(count: Callable[..., object], values: object, voter_sets: Iterable[object]) -> object:
+    return count(values, [*voter_sets][:1])
 
 
-def _only_old_voters(count: Callable[..., object], values: object, halves: Iterable[object]) -> object:
-    return count(values, [*halves][-1:])
+def _only_old_voters(count: Callable[..., object], values: object, voter_sets: Iterable[object]) -> object:
+    return count(values, [*voter_sets][-1:])
 
 
 def _leave_joint_at_once(tick: Callable[..., None], core: RaftCore, now_ns: int, **options: int) -> None:
@@ -35,9 +35,9 @@ def _leave_joint_at_once(tick: Callable[..., None], core: RaftCore, now_ns: int,
         reconfiguration._append(state, state.leading(), leave_joint(state.membership))
 
 
-def _keep_truncated_memberships(state: RaftState, _first_index: int, brought: list[MembershipAt]) -> None:
-    state.memberships += brought
-    reconfiguration.forget_superseded(state)
+def _keep_truncated_memberships(state: RaftState, _first_index: int, added: list[MembershipAt]) -> None:
+    state.memberships += added
+    reconfiguration.drop_superseded(state)
     state.adopt_newest_membership()
 
 
@@ -58,8 +58,8 @@ def _adopt_after_each_message(step: Callable[..., None], core: RaftCore, msg: Me
 def _counting_as_voters(extra_ids: Callable[[RaftState], Iterable[int]]) -> Patch:
     def add_voters(adopt: Callable[..., None], state: RaftState) -> None:
         adopt(state)
-        state.halves = tuple(
-            tuple(sorted({*half, *extra_ids(state)})) if half else () for half in state.halves
+        state.voter_sets = tuple(
+            tuple(sorted({*half, *extra_ids(state)})) if half else () for half in state.voter_sets
         )
 
     return wrapped(RaftState, "adopt_newest_membership", add_voters)

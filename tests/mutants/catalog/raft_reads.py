@@ -27,15 +27,15 @@ def _refuse_pending_writes(begin_iteration: Callable[..., None], process: Proces
         process._pending_writes.clear()
 
 
-def _answer_at_once(state: RaftState, asker: int, context: int) -> None:
+def _answer_at_once(state: RaftState, requester: int, context: int) -> None:
     index = max(state.log.commit_index, state.leading().term_start_index)
-    read_index._answer(state, asker, context, index)
+    read_index._answer(state, requester, context, index)
 
 
-def _join_the_current_round(state: RaftState, asker: int, context: int) -> None:
+def _join_the_current_round(state: RaftState, requester: int, context: int) -> None:
     leader = state.leading()
     index = max(state.log.commit_index, leader.term_start_index)
-    leader.reads.append(PendingRead(asker, context, index, leader.round))
+    leader.reads.append(PendingRead(requester, context, index, leader.round))
     read_index._release_reads(state, leader)
 
 

@@ -20,7 +20,7 @@ def _truncate_on_an_old_append(step: Callable[..., None], core: RaftCore, msg: M
     if isinstance(msg, AppendEntries) and msg.prev_log_index < log.boundary_index:
         first_index = max(log.commit_index, log.boundary_index) + 1
         if msg.term == core.current_term and first_index <= log.last_index:
-            log._cut(first_index)
+            log._truncate(first_index)
     step(core, msg, now_ns)
 
 
@@ -29,10 +29,10 @@ def _start_as_confirmed(init: Callable[..., None], core: RaftCore, *args: object
     core._state.is_commit_confirmed = True
 
 
-def _reset_the_log_first(carry_out: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
+def _reset_the_log_first(process_ready: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
     if ready.snapshot is not None:
         driver._log.reset(ready.snapshot)
-    return carry_out(driver, ready)
+    return process_ready(driver, ready)
 
 
 MUTANTS = (
@@ -64,7 +64,7 @@ MUTANTS = (
     # A leader of an old term may contradict the state from a snapshot.
     Mutant(
         "outdated_leader_is_trusted",
-        returning(lost_state, "is_from_outdated_leader", False),
+        returning(lost_state, "is_from_stale_leader", False),
         killed_by=scenario("snapshots", "test_an_outdated_leader_cannot_overrule_a_snapshot"),
         failure="AssertionError: .*committed entry .* conflicts with the leader's log",
     ),
@@ -98,14 +98,14 @@ MUTANTS = (
     # The term is durable before the state. Otherwise the log could end in a later term than the node's.
     Mutant(
         "snapshot_is_installed_before_its_term_is_durable",
-        edited(Driver.carry_out, "self._log.sync()", "pass"),
+        edited(Driver.process_ready, "self._log.sync()", "pass"),
         killed_by=scenario("snapshots", "test_a_follower_recovers_from_a_crash_after_the_installation"),
         failure="LogCorrupted: .*entry 10 of term 2 was installed, but .* current term is 1",
     ),
     # The log is discarded only after the new state is durable.
     Mutant(
         "log_is_reset_before_the_installation",
-        wrapped(Driver, "carry_out", _reset_the_log_first),
+        wrapped(Driver, "process_ready", _reset_the_log_first),
         killed_by=scenario("snapshots", "test_a_follower_recovers_from_a_crash_before_the_installation"),
         failure=violation("AppliedWithinLog"),
     ),

@@ -54,7 +54,7 @@ MUTANTS = (
     ),
     Mutant(
         "new_leader_proposes_before_it_has_applied_a_reset",
-        replaced(Proposer, "may_make_entry", lambda self: self._core.takes_entries),
+        replaced(Proposer, "may_make_entry", lambda self: self._core.accepts_proposals),
         killed_by=f"{_CLOCK}::test_reset_lasts_although_the_next_leader_has_not_applied_it",
         failure="AssertionError: assert .* == ",
     ),

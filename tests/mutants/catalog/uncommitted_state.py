@@ -51,7 +51,7 @@ def _after(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, then: Callab
 
 def _run_before_serving(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RaftCore, "is_serving", property(lambda self: self.role is LEADER))
-    monkeypatch.setattr(Proposer, "may_make_entry", lambda self: self._core.takes_entries)
+    monkeypatch.setattr(Proposer, "may_make_entry", lambda self: self._core.accepts_proposals)
 
 
 def _put_own_batches_first(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -206,7 +206,7 @@ MUTANTS = (
     ),
     Mutant(
         "commands_run_during_a_transfer",
-        replaced(RaftCore, "takes_entries", property(lambda _: True)),
+        replaced(RaftCore, "accepts_proposals", property(lambda _: True)),
         killed_by=f"{_TESTS}::test_commands_wait_during_a_transfer",
         failure=": ProposalDropped: ",
     ),

@@ -10,13 +10,13 @@ from tests.mutants.mutant import Mutant, edited
 MUTANTS = [
     Mutant(
         "repeated_append_is_acknowledged_before_the_fsync",
-        edited(Driver.carry_out, "elif self._unsynced:", "elif False:"),
+        edited(Driver.process_ready, "elif self._unsynced:", "elif False:"),
         killed_by="unit/raft/test_driver.py::test_answers_without_a_write_wait_for_the_newest_write_before",
     ),
     # After a power loss, the state is of a later term than the hard state.
     Mutant(
         "snapshot_is_installed_before_the_log_is_synced",
-        edited(Driver.carry_out, "self._log.sync()", "pass"),
+        edited(Driver.process_ready, "self._log.sync()", "pass"),
         killed_by="unit/raft/test_driver.py::test_a_snapshot_replaces_the_state_between_the_term_and_the_log",
     ),
     Mutant(
@@ -48,7 +48,7 @@ MUTANTS = [
     ),
     Mutant(
         "follower_with_a_fast_clock_votes_during_the_lease",
-        edited(election._has_heard_leader, " * (1 if state.is_clock_trusted else 2)", ""),
+        edited(election._has_recent_leader_contact, " * (1 if state.is_clock_trusted else 2)", ""),
         killed_by=(
             "unit/raft/test_health.py::test_a_clock_of_a_wrong_rate_gives_no_lease_and_doubles_the_promise"
         ),

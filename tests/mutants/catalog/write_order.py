@@ -113,7 +113,7 @@ MUTANTS = (
     ),
     Mutant(
         "only_the_oldest_write_is_given_up",
-        replaced(ForwardOutbox, "give_up", _give_up_the_oldest),
+        replaced(ForwardOutbox, "cancel_in_flight", _give_up_the_oldest),
         killed_by=f"{_OUTAGES}::test_a_write_behind_one_that_is_given_up_is_not_done",
         failure=r"AssertionError: assert \[None, b'1'\] == ",
     ),

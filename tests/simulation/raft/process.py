@@ -232,14 +232,14 @@ class Process:
         if not self.is_restoring:
             self._apply()
         while self.core.has_ready():
-            yield from self.carry_out(self.core.ready())
+            yield from self.process_ready(self.core.ready())
         yield "applied"
         self._answer_reads()
         self.driver.request_sync()
 
-    def carry_out(self, ready: Ready) -> Iterator[StopPoint]:
+    def process_ready(self, ready: Ready) -> Iterator[StopPoint]:
         """Carry out one Ready."""
-        for point in self.driver.carry_out(ready):
+        for point in self.driver.process_ready(ready):
             if point == "log written":
                 self.observer.on_log_written(self.node_id, ready.entries)
             yield point

@@ -43,9 +43,9 @@ class Recorder:
     def persisted(self, entry_id: EntryId) -> None:
         self.told.append(("persisted", entry_id.index))
 
-    def carry_out(self, ready: Ready) -> list[object]:
+    def process_ready(self, ready: Ready) -> list[object]:
         """Carry out a Ready, and return the recorded calls."""
-        for _ in self.driver.carry_out(ready):
+        for _ in self.driver.process_ready(ready):
             pass
         self.driver.request_sync()
         return self.take()
@@ -64,7 +64,7 @@ def test_answers_wait_for_the_sync_of_their_write() -> None:
     ready = Ready(
         hard_state=HardState(2, 0), entries=entries_of(2), messages=to(2), messages_after_persist=to(3)
     )
-    assert node.carry_out(ready) == [("write", 2, 1), ("send", 2), ("request", 1)]
+    assert node.process_ready(ready) == [("write", 2, 1), ("send", 2), ("request", 1)]
     node.driver.on_synced(1)
     assert node.take() == [("hard state", 2), ("send", 3), ("persisted", 1)]
 
@@ -72,7 +72,7 @@ def test_answers_wait_for_the_sync_of_their_write() -> None:
 def test_entries_are_sent_before_they_are_written_but_answers_are_not() -> None:
     node = Recorder()
     ready = Ready(entries=entries_of(2), messages=to(2), messages_after_persist=to(3))
-    assert node.carry_out(ready) == [("send", 2), ("write", None, 1), ("request", 1)]
+    assert node.process_ready(ready) == [("send", 2), ("write", None, 1), ("request", 1)]
     node.driver.on_synced(1)
     assert node.take() == [("send", 3), ("persisted", 1)]
 
@@ -80,10 +80,13 @@ def test_entries_are_sent_before_they_are_written_but_answers_are_not() -> None:
 def test_answers_without_a_write_wait_for_the_newest_write_before() -> None:
     """These replies may depend on that write. They need no sync of their own."""
     node = Recorder()
-    assert node.carry_out(Ready(messages=to(2), messages_after_persist=to(3))) == [("send", 2), ("send", 3)]
-    node.carry_out(Ready(entries=entries_of(2)))
-    node.carry_out(Ready(entries=entries_of(2, first=2)))
-    assert node.carry_out(Ready(messages_after_persist=to(3))) == []
+    assert node.process_ready(Ready(messages=to(2), messages_after_persist=to(3))) == [
+        ("send", 2),
+        ("send", 3),
+    ]
+    node.process_ready(Ready(entries=entries_of(2)))
+    node.process_ready(Ready(entries=entries_of(2, first=2)))
+    assert node.process_ready(Ready(messages_after_persist=to(3))) == []
     node.driver.on_synced(1)
     assert node.take() == [("persisted", 1)]
     node.driver.on_synced(2)
@@ -97,6 +100,12 @@ def test_a_snapshot_replaces_the_state_between_the_term_and_the_log() -> None:
     """
     node = Recorder()
     ready = Ready(snapshot=EntryId(3, 9), hard_state=HardState(3, 0), messages_after_persist=to(2))
-    assert node.carry_out(ready) == [("write", 3, 0), "sync", ("install", 9), ("reset", 9), ("request", 1)]
+    assert node.process_ready(ready) == [
+        ("write", 3, 0),
+        "sync",
+        ("install", 9),
+        ("reset", 9),
+        ("request", 1),
+    ]
     node.driver.on_synced(1)
     assert node.take() == [("hard state", 3), ("send", 2)]

@@ -39,20 +39,20 @@ def test_an_election_is_won_or_lost_as_soon_as_it_is_certain(votes: list[bool], 
 
 @given(REACHED, HALVES)
 def test_a_joint_value_is_the_largest_that_each_half_reached(
-    reached: dict[int, int], halves: tuple[tuple[int, ...], ...]
+    reached: dict[int, int], voter_sets: tuple[tuple[int, ...], ...]
 ) -> None:
     """Raft §6: agreement requires separate majorities of the old and of the new voters."""
-    assert joint_value(reached, halves) == defined_value(reached, halves)
+    assert joint_value(reached, voter_sets) == defined_value(reached, voter_sets)
 
 
 @given(ANSWERS, HALVES)
 def test_a_joint_election_is_won_or_lost_as_soon_as_it_is_certain(
-    answers: dict[int, bool | None], halves: tuple[tuple[int, ...], ...]
+    answers: dict[int, bool | None], voter_sets: tuple[tuple[int, ...], ...]
 ) -> None:
     """Raft §6: each half must be won separately. Votes of other nodes don't count."""
     votes = {node_id: answer for node_id, answer in answers.items() if answer is not None}
-    ours = {node_id: vote for node_id, vote in votes.items() if any(node_id in half for half in halves)}
-    assert joint_vote_result(votes, halves) is defined_vote_result(ours, halves)
+    ours = {node_id: vote for node_id, vote in votes.items() if any(node_id in half for half in voter_sets)}
+    assert joint_vote_result(votes, voter_sets) is defined_vote_result(ours, voter_sets)
 
 
 def test_two_equal_halves_count_as_one() -> None:
@@ -64,7 +64,7 @@ def test_two_equal_halves_count_as_one() -> None:
 
 def test_a_half_that_is_lost_loses_the_election_whatever_the_other_says() -> None:
     """Raft §6."""
-    halves = ((1, 2), (3, 4))
-    assert joint_vote_result({1: True, 2: True}, halves) is PENDING
-    assert joint_vote_result({1: True, 2: True, 3: False}, halves) is LOST
-    assert joint_vote_result({1: True, 2: True, 3: True, 4: True}, halves) is WON
+    voter_sets = ((1, 2), (3, 4))
+    assert joint_vote_result({1: True, 2: True}, voter_sets) is PENDING
+    assert joint_vote_result({1: True, 2: True, 3: False}, voter_sets) is LOST
+    assert joint_vote_result({1: True, 2: True, 3: True, 4: True}, voter_sets) is WON

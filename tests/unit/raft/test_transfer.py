@@ -37,9 +37,9 @@ def test_a_target_that_has_all_is_told_at_once() -> None:
 
 def test_a_follower_that_asks_for_leadership_gets_it() -> None:
     """redis CLUSTER FAILOVER: on request of the follower, the leader starts an ordinary transfer."""
-    asker = follower([1])
-    asker.core.request_leadership(asker.now_ns)
-    assert asker.take() == Ready(messages=[TransferRequest(1, 1, 2)])
+    requester = follower([1])
+    requester.core.request_leadership(requester.now_ns)
+    assert requester.take() == Ready(messages=[TransferRequest(1, 1, 2)])
     node = leader()
     node.step(TransferRequest(1, 3, 1))
     assert node.take() == Ready(messages=[TimeoutNow(1, 1, 3)])

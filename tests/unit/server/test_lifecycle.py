@@ -23,7 +23,7 @@ def test_the_password_file_applies_at_startup_and_after_a_reload(tmp_path: Path)
             assert error_prefix(await call(port, "GET", "a")) == "NOAUTH"
             assert await call(port, "AUTH", "old") == b"OK"
             write_private(file, "new")
-            node.secrets.read_again()
+            node.secrets.reload_files()
             assert error_prefix(await call(port, "AUTH", "old")) == "WRONGPASS"
             assert await call(port, "AUTH", "new") == b"OK"
 

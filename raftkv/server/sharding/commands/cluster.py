@@ -412,7 +412,7 @@ def on_links(session: Session, _args: list[bytes]) -> Reply:
             b"send-buffer-allocated": 0,
             b"send-buffer-used": 0,
         }
-        for member in status.connected_others
+        for member in status.connected_peers
         for way, events in ((b"to", b"rw"), (b"from", b"r"))
     ]
 

@@ -18,7 +18,7 @@ def test_a_flush_is_done_when_it_has_ended() -> None:
     is_done = saves.begin()
     clock.advance(3000)
     assert not is_done()
-    assert saves.status() == SaveStatus(last_time_s=started_s, under_way_s=3)
+    assert saves.status() == SaveStatus(last_time_s=started_s, in_progress_s=3)
     clock.advance(2000)
     loop.writers["flush"].finish()
     assert is_done()
@@ -34,7 +34,7 @@ def test_one_that_waits_for_another_ends_after_it() -> None:
     loop.writers["flush"].finish()
     assert (first(), second()) == (True, False)
     clock.advance(2000)
-    assert saves.status().under_way_s == 2
+    assert saves.status().in_progress_s == 2
     loop.writers["flush"].finish()
     assert second()
     assert saves.status().last_took_s == 2

@@ -98,7 +98,7 @@ def test_the_messages_of_a_script_that_was_given_up_are_still_published() -> Non
     outbox, messages = ForwardOutbox(2, INCARNATION), [Publication(b"channel", b"text", is_shard=False)]
     forward(outbox, batch_of(b"a"))
     forward(outbox, batch_of(b"b"))
-    outbox.give_up()
+    outbox.cancel_in_flight()
     (results,) = answered(outbox, Answer(Origin(2, INCARNATION, 1), [b"a"], messages))
     assert results.side_effects == messages
 
@@ -135,28 +135,28 @@ def test_open_batches_are_sent_again_when_nothing_was_heard_of_them() -> None:
     outbox = ForwardOutbox(2, INCARNATION)
     first = forward(outbox, batch_of(b"a"))
     second = outbox.forward(batch_of(b"b"), term=5, to=1, now_ns=150_000_000)
-    assert outbox.repeat(term=5, to=1, now_ns=199_999_999) == []
-    assert outbox.repeat(term=6, to=3, now_ns=200_000_000) == [], "not to another leader"
-    assert outbox.repeat(term=5, to=1, now_ns=200_000_000) == [first, second]
-    assert outbox.repeat(term=5, to=1, now_ns=200_000_001) == []
+    assert outbox.resend(term=5, to=1, now_ns=199_999_999) == []
+    assert outbox.resend(term=6, to=3, now_ns=200_000_000) == [], "not to another leader"
+    assert outbox.resend(term=5, to=1, now_ns=200_000_000) == [first, second]
+    assert outbox.resend(term=5, to=1, now_ns=200_000_001) == []
     applied(outbox, first)
     outbox.on_applied(5, [], lambda answer: answer.replies, 300_000_000)
-    assert outbox.repeat(term=5, to=1, now_ns=400_000_000) == [second]
+    assert outbox.resend(term=5, to=1, now_ns=400_000_000) == [second]
 
 
 def test_a_large_batch_gets_time_to_arrive_before_it_is_sent_again() -> None:
     """Copies of 15 MB, five times a second, overloaded links: most writes were answered -UNKNOWN."""
     outbox = ForwardOutbox(2, INCARNATION)
     first = forward(outbox, batch_of(bytes(15 << 20)))
-    assert outbox.repeat(term=5, to=1, now_ns=3_199_999_999) == []
-    assert outbox.repeat(term=5, to=1, now_ns=3_200_000_000) == [first]
+    assert outbox.resend(term=5, to=1, now_ns=3_199_999_999) == []
+    assert outbox.resend(term=5, to=1, now_ns=3_200_000_000) == [first]
 
 
 def test_a_repetition_is_bounded() -> None:
     """About a megabyte, but at least one batch."""
     outbox = ForwardOutbox(2, INCARNATION)
     forwards = [forward(outbox, batch_of(bytes(600_000))) for _ in range(4)]
-    assert outbox.repeat(term=5, to=1, now_ns=1_000_000_000) == forwards[:1]
+    assert outbox.resend(term=5, to=1, now_ns=1_000_000_000) == forwards[:1]
 
 
 @pytest.mark.parametrize(("applied_count", "repeated_count"), [(0, 0), (1, 9), (2, 0)])
@@ -165,11 +165,11 @@ def test_all_batches_are_sent_again_if_only_the_repeated_one_was_applied(
 ) -> None:
     outbox = ForwardOutbox(2, INCARNATION)
     forwards = [forward(outbox, batch_of(bytes(600_000))) for _ in range(10)]
-    assert outbox.repeat(term=5, to=1, now_ns=2_000_000_000) == forwards[:1]
+    assert outbox.resend(term=5, to=1, now_ns=2_000_000_000) == forwards[:1]
     answers = [Answer(Origin(2, INCARNATION, each.number), [b"OK"]) for each in forwards[:applied_count]]
     outbox.on_applied(5, answers, lambda answer: answer.replies, 2_000_000_000)
-    assert outbox.repeat(term=5, to=1, now_ns=2_200_000_000) == forwards[1 : 1 + repeated_count]
-    assert outbox.repeat(term=5, to=1, now_ns=2_400_000_000) == [], "they get time to arrive"
+    assert outbox.resend(term=5, to=1, now_ns=2_200_000_000) == forwards[1 : 1 + repeated_count]
+    assert outbox.resend(term=5, to=1, now_ns=2_400_000_000) == [], "they get time to arrive"
 
 
 def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
@@ -178,14 +178,14 @@ def test_an_empty_batch_takes_the_place_of_those_that_are_given_up() -> None:
     batches = [batch_of(bytes(1000), deadline_ns=100), batch_of(b"a", deadline_ns=200)]
     originals = [forward(outbox, batch) for batch in batches]
     assert (outbox.is_overdue(99), outbox.is_overdue(100)) == (False, True)
-    assert outbox.give_up() == batches
+    assert outbox.cancel_in_flight() == batches
     for batch in batches:
         batch.time_out()
     assert not outbox.is_overdue(200)
     assert outbox.size_bytes < 100
-    assert outbox.repeat(term=5, to=1, now_ns=1_000_000_000) == [], "no client waits for them"
+    assert outbox.resend(term=5, to=1, now_ns=1_000_000_000) == [], "no client waits for them"
     third = forward(outbox, batch_of(b"b"))
-    empty, *rest = outbox.repeat(term=5, to=1, now_ns=1_000_000_000)
+    empty, *rest = outbox.resend(term=5, to=1, now_ns=1_000_000_000)
     assert rest == [third]
     assert inbox.take(empty) == ForwardedBatch([], [], [])
     assert [inbox.take(original) for original in originals] == [None, None]

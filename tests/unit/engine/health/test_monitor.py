@@ -261,7 +261,7 @@ def test_a_leader_that_is_short_transfers_leadership_to_no_member_that_needs_a_s
     fill(cluster[1], cluster[2])
     for _ in range(50):
         cluster.run(100)
-        assert cluster[1].core.takes_entries, "no transfer is in progress"
+        assert cluster[1].core.accepts_proposals, "no transfer is in progress"
     assert str(cluster[1].ask("SET a 1")[0]).startswith("MISCONF ")
     cluster[1].copies.is_slow = False
     cluster.run_until(lambda: cluster.leader is cluster[3], ms_max=15_000)

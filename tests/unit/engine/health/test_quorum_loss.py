@@ -32,12 +32,12 @@ def test_an_election_names_the_silent_leader(cluster: Cluster, caplog: pytest.Lo
     cluster[1].is_stopped = cluster[3].is_stopped = True
     while not caplog.records:
         cluster.run(1)
-    silent_ms = (cluster[2].clock.ns - heard_ns) // 1_000_000
-    assert 500 <= silent_ms <= 1010
+    no_contact_ms = (cluster[2].clock.ns - heard_ns) // 1_000_000
+    assert 500 <= no_contact_ms <= 1010
     assert lines(caplog, "election") == [
-        f"WARNING lost leader (node 1, no contact for {silent_ms} ms): starting pre-vote in term 1"
+        f"WARNING lost leader (node 1, no contact for {no_contact_ms} ms): starting pre-vote in term 1"
     ]
-    assert vars(caplog.records[0])["silent_ms"] == silent_ms
+    assert vars(caplog.records[0])["no_contact_ms"] == no_contact_ms
 
 
 def test_a_transfer_is_no_warning(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:

@@ -59,7 +59,7 @@ def test_a_member_that_is_away_holds_the_cluster_version_back() -> None:
     """It may return with the older release."""
     cluster = cluster_at_version_1(node2=0)
     assert tick(cluster) == [1, 1, 1]
-    assert cluster[1].server.status().held_back_by == "node 2 (not connected)"
+    assert cluster[1].server.status().upgrade_blockers == "node 2 (not connected)"
 
 
 def test_a_learner_holds_the_cluster_version_back() -> None:

@@ -332,7 +332,7 @@ def test_snapshot_that_came_takes_the_place_of_state_and_log(
         request_sync=lambda _: None,
     )
     with recorded(tmp_path / "follower") as calls:
-        for _ in driver.carry_out(Ready(snapshot=snapshot)):
+        for _ in driver.process_ready(Ready(snapshot=snapshot)):
             pass
     assert (calls[0], calls[1].split()[0]) == ("LogStore.sync", "rename")
     assert calls[-6:] == replaced("STATE") + replaced("MEMBERS")

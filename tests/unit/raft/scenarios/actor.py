@@ -103,7 +103,7 @@ class Actor:
         """Carry out one Ready and describe it. Return the messages to send."""
         ready = self.running.ready()
         lines += self._ready_words(ready)
-        for _ in self._driver.carry_out(ready):
+        for _ in self._driver.process_ready(ready):
             pass
         self._driver.request_sync()
         if self.is_slow and (ready.hard_state is not None or ready.entries):

@@ -31,68 +31,68 @@ class QuorumPlayer:
         if verb not in ("committed", "votes") or "with" not in arguments:
             raise ScriptError(f"unknown command {verb}")
         place = arguments.index("with")
-        halves = _halves(arguments[:place])
+        voter_sets = _halves(arguments[:place])
         answers = dict(pair.split("=") for pair in arguments[place + 1 :])
         if verb == "votes":
-            return _votes(halves, {int(voter): _ANSWERS[answer] for voter, answer in answers.items()})
-        return _committed(halves, {int(voter): int(index) for voter, index in answers.items()})
+            return _votes(voter_sets, {int(voter): _ANSWERS[answer] for voter, answer in answers.items()})
+        return _committed(voter_sets, {int(voter): int(index) for voter, index in answers.items()})
 
 
 def _halves(words: list[str]) -> Halves:
-    halves: list[list[int]] = [[]]
+    voter_sets: list[list[int]] = [[]]
     for word in words:
         if word == "and":
-            halves.append([])
+            voter_sets.append([])
         else:
-            halves[-1].append(int(word))
-    return tuple(tuple(voters) for voters in halves)
+            voter_sets[-1].append(int(word))
+    return tuple(tuple(voters) for voters in voter_sets)
 
 
-def _committed(halves: Halves, told: dict[int, int]) -> list[str]:
+def _committed(voter_sets: Halves, told: dict[int, int]) -> list[str]:
     """Return a table of the indexes. The last one with majorities of all halves is marked."""
-    reached = {voter: told.get(voter, 0) for voters in halves for voter in voters}
-    committed = joint_value(reached, halves)
-    assert committed == defined_value(reached, halves), f"{committed} is not what the definition says"
-    heads = "   ".join(" ".join(str(voter) for voter in voters) for voters in halves)
+    reached = {voter: told.get(voter, 0) for voters in voter_sets for voter in voters}
+    committed = joint_value(reached, voter_sets)
+    assert committed == defined_value(reached, voter_sets), f"{committed} is not what the definition says"
+    heads = "   ".join(" ".join(str(voter) for voter in voters) for voters in voter_sets)
     lines = [f"index  {heads}"]
     for index in sorted(set(reached.values()), reverse=True):
         agreeing = {voter for voter in reached if reached[voter] >= index}
         cells = "   ".join(
             " ".join(("#" if voter in agreeing else ".").ljust(len(str(voter))) for voter in voters)
-            for voters in halves
+            for voters in voter_sets
         )
         counts = " and ".join(
             f"{len(agreeing.intersection(voters))} of {len(voters)}"
             + ("" if has_majority(voters, agreeing) else " (too few)")
-            for voters in halves
+            for voters in voter_sets
         )
         mark = f"  <- {'committed' if index else 'nothing is committed'}" if index == committed else ""
         lines.append(f"{index:5}  {cells}   {counts}{mark}")
     return lines
 
 
-def _votes(halves: Halves, votes: dict[int, bool]) -> list[str]:
+def _votes(voter_sets: Halves, votes: dict[int, bool]) -> list[str]:
     lines = []
-    for voters in halves:
+    for voters in voter_sets:
         answers = ", ".join(f"{voter} {_MARKS[votes.get(voter)]}" for voter in voters)
         result = _vote_result(votes, (voters,))
         lines.append(f"{answers}: {result}")
-    if len(halves) > 1:
-        lines.append(f"together: {_vote_result(votes, halves)}")
+    if len(voter_sets) > 1:
+        lines.append(f"together: {_vote_result(votes, voter_sets)}")
     return lines
 
 
-def _elections(halves: Halves) -> list[str]:
-    voters = sorted({voter for half in halves for voter in half})
+def _elections(voter_sets: Halves) -> list[str]:
+    voters = sorted({voter for half in voter_sets for voter in half})
     lines = ["".join(f"{voter:<5}" for voter in voters).rstrip()]
     for answers in product((True, False, None), repeat=len(voters)):
         votes = {voter: answer for voter, answer in zip(voters, answers, strict=True) if answer is not None}
         cells = "".join(_MARKS[answer].ljust(5) for answer in answers)
-        lines.append(cells + _vote_result(votes, halves))
+        lines.append(cells + _vote_result(votes, voter_sets))
     return lines
 
 
-def _vote_result(votes: dict[int, bool], halves: Halves) -> str:
-    result = joint_vote_result(votes, halves)
-    assert result is defined_vote_result(votes, halves), f"{result} is not what the definition says"
+def _vote_result(votes: dict[int, bool], voter_sets: Halves) -> str:
+    result = joint_vote_result(votes, voter_sets)
+    assert result is defined_vote_result(votes, voter_sets), f"{result} is not what the definition says"
     return result.name.lower()

@@ -36,12 +36,12 @@ def test_one_wrong_file_keeps_all_as_they_are(
     write_private(tmp_path / "password", "second password")
     right = (tmp_path / wrong).read_bytes()
     write_private(tmp_path / wrong, "")
-    secrets.read_again()
+    secrets.reload_files()
     assert (secrets.has_reload_failed, settings.config.requirepass) == (True, "first password")
     assert secrets.certificates is before
     assert f"keeping the current ones: {tmp_path / wrong}: " in caplog.text
     write_private(tmp_path / wrong, right)
-    secrets.read_again()
+    secrets.reload_files()
     assert (secrets.has_reload_failed, settings.config.requirepass) == (False, "second password")
     assert secrets.certificates.peers.listener.certificate != before.peers.listener.certificate
 
@@ -50,14 +50,14 @@ def test_an_expired_certificate_starts_a_node_but_replaces_none(tmp_path: Path) 
     ca = Authority(tmp_path)
     secrets, settings = running(ca)
     ca.issue(not_after=datetime(2020, 1, 1, tzinfo=UTC))
-    secrets.read_again()
+    secrets.reload_files()
     assert secrets.has_reload_failed
     with pytest.raises(SettingRefused, match="expired on 2020-01-01"):
         settings.set("tls-cert-file", settings.config.tls_cert_file)
     restarted = ServerSecrets(
         ServerConfig(tls_cert_file=f"{tmp_path}/node.crt", tls_key_file=f"{tmp_path}/node.key")
     )
-    restarted.read_again()
+    restarted.reload_files()
     assert not restarted.has_reload_failed
 
 
@@ -78,7 +78,7 @@ def test_a_file_that_is_not_valid_now_replaces_none(
     secrets, settings = running(ca)
     other = Path(Authority(tmp_path / "other").path).read_bytes()
     write_private(tmp_path / name, ca.redated(name, *years) + other * has_other_ca)
-    secrets.read_again()
+    secrets.reload_files()
     assert secrets.has_reload_failed
     with pytest.raises(SettingRefused, match=reason):
         settings.set("tls-cert-file", settings.config.tls_cert_file)
@@ -88,7 +88,7 @@ def test_an_expired_ca_may_stay_next_to_its_successor(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     secrets, _ = running(ca)
     write_private(tmp_path / "ca.crt", ca.redated("ca.crt", 2019, 2020) + Path(ca.path).read_bytes())
-    secrets.read_again()
+    secrets.reload_files()
     assert not secrets.has_reload_failed
 
 
@@ -115,7 +115,7 @@ def test_config_set_loads_certificates_or_changes_nothing(tmp_path: Path) -> Non
     assert settings.config is before
     settings.set("tls-cert-file", new["tls_cert_file"], "tls-key-file", new["tls_key_file"])
     assert secrets.certificates.expiries.keys() == {new["tls_cert_file"], ca.path}
-    secrets.read_again()
+    secrets.reload_files()
     assert secrets.certificates.expiries.keys() == {new["tls_cert_file"], ca.path}
 
 
