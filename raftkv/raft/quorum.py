@@ -35,7 +35,7 @@ def vote_result(votes: Collection[bool], voter_count: int) -> VoteResult:
 def joint_value(values: Mapping[int, int], voter_sets: Collection[tuple[int, ...]]) -> int:
     """Return the largest value that a majority of each voter set in `voter_sets` has reached (Raft §6).
 
-    `values` maps each voter's id to a number, such as its match index. `voter_sets` holds the voters and, in a
+    `values` maps voter ids to numbers, such as match indexes. `voter_sets` holds the voters and, in a
     joint membership, the outgoing voters. Neither set may be empty.
     """
     return min([sorted(map(values.__getitem__, voters))[(len(voters) - 1) // 2] for voters in voter_sets])

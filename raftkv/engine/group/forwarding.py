@@ -230,7 +230,7 @@ class ForwardOutbox:
         return unanswered
 
     def cancellation(self, to: int) -> Forward:
-        """Return the message that cancels the batches on the leader. Call this right after `cancel_in_flight`."""
+        """Return the message that cancels the batches on the leader. Call it after `cancel_in_flight`."""
         return self._message(self._open[self._newest_number], to)
 
     def _message(self, waiting: _Open, to: int) -> Forward:
