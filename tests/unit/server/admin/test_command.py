@@ -244,14 +244,14 @@ def test_help_is_written_from_the_docs() -> None:
     first = lines.index(Simple("DIGEST"))
     assert lines[first : first + 4] + lines[-2:] == [
         Simple("DIGEST"),
-        Simple("    Returns a digest of all data, and the log index that it belongs to."),
+        Simple("    Returns a digest of all data and the corresponding log index."),
         Simple(
             "BACKUP (BEGIN [STALE]|READ <id> <file> <offset> <length>|END <id> [COMPLETE|DISCARD]"
             "|STATE [<cluster>]"
             "|LOG <cluster> <first> <max-bytes>|HOLD <cluster> <name> <first> [<time>]"
             "|HEALTH <cluster> <name> [<failure>]|MARK <cluster>)"
         ),
-        Simple("    Transfers a consistent copy of the state, and the log."),
+        Simple("    Transfers a consistent snapshot and log entries for a backup."),
         Simple("HELP"),
         Simple("    Lists the subcommands."),
     ]

@@ -23,7 +23,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.replies import SYNTAX_ERROR, CommandError, Error, Reply
 from raftkv.server.core.types.chunked_strings import StringValue
 
-#: A long string is processed in chunks of this size, each as one integer.
+#: A large string is processed in chunks of this size, each as one integer.
 _CHUNK_BYTES: Final = 64 << 10
 _OPERAND_COUNTS: Final = {b"get": 2, b"set": 3, b"incrby": 3, b"overflow": 1}
 _WIDTHS: Final = {b"%c%d" % (sign, width): width for sign in b"iu" for width in range(1, 65)}

@@ -165,7 +165,7 @@ def test_the_password_reaches_all_nodes_only_as_a_digest(caplog: pytest.LogCaptu
     client = cluster[2].connect()
     client.ask("AUTH old")
     replies = client.ask("CONFIG SET requirepass sesame", "RAFT CONFIG LOCAL requirepass sesame")
-    assert (replies[0], str(replies[1])[:16]) == (b"OK", "ERR cannot set the password")
+    assert (replies[0], str(replies[1])[:27]) == (b"OK", "ERR cannot set the password")
     cluster.run(300)
     for node in cluster.nodes.values():
         old, new, *shown = node.ask("AUTH old", "AUTH sesame", "RAFT CONFIG", "CONFIG GET *", "SLOWLOG GET")

@@ -17,7 +17,7 @@ from tests.support.executor import Replica, check_cache, check_rows
 from tests.support.memory_rows import MemoryRows
 from tests.unit.server.core.commands.data.random_commands import use_tiny_pages
 
-LONG = b"x" * (INLINE_BYTES_MAX + 1)
+LARGE = b"x" * (INLINE_BYTES_MAX + 1)
 _KEYS = [b"a", b"b", b"c"]
 _COMMAND_BYTES_MAX = 4 << 20
 #: Runs the commands in ARGV, each of which is preceded by its length.
@@ -36,11 +36,11 @@ for number = 1, 5 do redis.call('SET', 'filler' .. number, string.rep(string.rep
 
 
 def words(request: str) -> list[bytes]:
-    return [word.replace(b"LONG", LONG) for word in request.encode().split()]
+    return [word.replace(b"LARGE", LARGE) for word in request.encode().split()]
 
 
 def large_rows(replica: Replica) -> dict[bytes, bytes]:
-    return {row_key: row for row_key, row in replica.all_rows() if row_key[0] == layout.LONG}
+    return {row_key: row for row_key, row in replica.all_rows() if row_key[0] == layout.LARGE_VALUES}
 
 
 class Model:
@@ -54,7 +54,7 @@ class Model:
         self._last_id = 0
 
     def _value(self) -> bytes:
-        length = self.random.choice([1, 1, 30, 3000, INLINE_BYTES_MAX, len(LONG), len(LONG), 20_000])
+        length = self.random.choice([1, 1, 30, 3000, INLINE_BYTES_MAX, len(LARGE), len(LARGE), 20_000])
         return self.random.choice([b"p", b"q", b"r"]) * length
 
     def pass_time(self) -> list[bytes]:
@@ -122,7 +122,7 @@ class Model:
         fields = held[1]
         count = self.random.choice([1, 1, 5, 20])
         if not fields or self.random.random() < 0.5:
-            names = self.random.choices([LONG, *[b"f%d" % number for number in range(30)]], k=count)
+            names = self.random.choices([LARGE, *[b"f%d" % number for number in range(30)]], k=count)
             pairs = [(name, self._value()) for name in names]
             fields.update({name: (value, 0) for name, value in pairs})
             return [b"HSET", *[word for pair in pairs for word in pair]]
@@ -251,7 +251,7 @@ def test_no_row_is_ever_orphaned_or_missing(seed: int, monkeypatch: pytest.Monke
             assert wrong == []
         for row_key, row in leader.all_rows():
             if row_key[0] in layout.PAGE_TABLES:
-                assert (row_key[0] == layout.LONG) == (len(row) > INLINE_BYTES_MAX)
+                assert (row_key[0] == layout.LARGE_VALUES) == (len(row) > INLINE_BYTES_MAX)
     assert leader.digest() == follower.digest()
     leader.cleanup_count = 100_000
     apply([b"DEL", *_KEYS])
@@ -290,12 +290,12 @@ _OF_A_HASH = """HLEN k; HKEYS k; HINCRBY k n 1; HSET k m 1; HGET k n; HMGET k m 
     HEXISTS k f; HSETNX k f 1; HRANDFIELD k -99; HSCAN k 0 COUNT 999 NOVALUES; HSCAN k 0 COUNT 999 MATCH n;
     HEXPIRE k 9 FIELDS 2 f n; HTTL k FIELDS 1 f; HPERSIST k FIELDS 1 f; HSET k g 1; HDEL k h"""
 _UNCONCERNED = {
-    "SET k LONG": "STRLEN k",
-    'JSON.SET k $ "LONG"': "DBSIZE",
-    "HSET k f LONG g LONG h LONG": _OF_A_HASH,
-    "HMSET k f LONG g LONG h LONG " + " ".join(map(str, range(400))): _OF_A_HASH,
-    "RPUSH k LONG": "LLEN k; RPUSH k a b; LPUSH k c; LINDEX k 0; LSET k -1 d; LPOP k; RPOP k 2",
-    "XADD k 1 f LONG": "XLEN k; XADD k 2 f v; XRANGE k 2 +; XDEL k 2",
+    "SET k LARGE": "STRLEN k",
+    'JSON.SET k $ "LARGE"': "DBSIZE",
+    "HSET k f LARGE g LARGE h LARGE": _OF_A_HASH,
+    "HMSET k f LARGE g LARGE h LARGE " + " ".join(map(str, range(400))): _OF_A_HASH,
+    "RPUSH k LARGE": "LLEN k; RPUSH k a b; LPUSH k c; LINDEX k 0; LSET k -1 d; LPOP k; RPOP k 2",
+    "XADD k 1 f LARGE": "XLEN k; XADD k 2 f v; XRANGE k 2 +; XDEL k 2",
 }
 
 
@@ -317,7 +317,7 @@ def test_commands_neither_read_nor_write_a_large_value_that_they_do_not_need(fir
 
 
 @pytest.mark.parametrize(
-    ("first", "second"), [("SADD k LONG", "SADD k a b c"), ("RPUSH k LONG", "LINSERT k BEFORE LONG a")]
+    ("first", "second"), [("SADD k LARGE", "SADD k a b c"), ("RPUSH k LARGE", "LINSERT k BEFORE LARGE a")]
 )
 def test_an_insertion_beside_a_long_element_does_not_write_it_again(first: str, second: str) -> None:
     replica, rows = restarted_after(first)
@@ -328,20 +328,20 @@ def test_an_insertion_beside_a_long_element_does_not_write_it_again(first: str, 
 @pytest.mark.parametrize(("length", "rows_count"), [(INLINE_BYTES_MAX, 1), (INLINE_BYTES_MAX + 1, 2)])
 def test_get_reads_one_row_for_a_short_value_and_two_for_a_long_one(length: int, rows_count: int) -> None:
     replica, rows = restarted_after("SET k " + "x" * length)
-    assert replica.read(b"GET", b"k") == replica.read(b"GET", b"k") == LONG[:length]
+    assert replica.read(b"GET", b"k") == replica.read(b"GET", b"k") == LARGE[:length]
     assert len(rows.read_lengths) == rows_count
 
 
-@pytest.mark.parametrize("write", ["SET KEY LONG", 'JSON.SET KEY $ "LONG"', "HSET KEY f LONG"])
+@pytest.mark.parametrize("write", ["SET KEY LARGE", 'JSON.SET KEY $ "LARGE"', "HSET KEY f LARGE"])
 def test_large_values_count_towards_maxmemory_and_are_evicted(write: str) -> None:
-    replica = Replica(maxmemory=100 * len(LONG), maxmemory_policy="allkeys-lru")
+    replica = Replica(maxmemory=100 * len(LARGE), maxmemory_policy="allkeys-lru")
     for number in range(150):
         replica.write(*words(write.replace("KEY", str(number))))
     assert 80 < len(large_rows(replica)) <= 101
     check_rows(replica)
 
 
-@pytest.mark.parametrize("write", ["SET k LONG", 'JSON.SET k $ "LONG"', "HSET k f LONG", "RPUSH k LONG"])
+@pytest.mark.parametrize("write", ["SET k LARGE", 'JSON.SET k $ "LARGE"', "HSET k f LARGE", "RPUSH k LARGE"])
 @pytest.mark.parametrize("length", [0, INLINE_BYTES_MAX])
 def test_check_finds_a_large_row_that_is_missing_or_cut(write: str, length: int) -> None:
     replica, rows = restarted_after(write)
