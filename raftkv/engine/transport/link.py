@@ -406,7 +406,12 @@ class Link:
             self.on_secrets()  # they may have changed during the handshake
             self.conn_oks += 1
             self.last_error = ""
-            self._context.limited_log.warn(f"up {hello.to}", f"{self._name} is up", logging.INFO)
+            self._context.limited_log.warn(
+                f"up {hello.to}",
+                f"{self._name} is up",
+                logging.INFO,
+                extra={"event": "link_up", "peer": hello.to},
+            )
             self._on_failure(await connection.ended)
             if connection.has_timed_out:
                 self.on_timed_out()
@@ -428,7 +433,11 @@ class Link:
             return
         self.conn_errors += 1
         self.last_error = reason
-        self._context.limited_log.warn(f"down {self._hello.to} {reason}", f"{self._name} is down: {reason}")
+        self._context.limited_log.warn(
+            f"down {self._hello.to} {reason}",
+            f"{self._name} is down: {reason}",
+            extra={"event": "link_down", "peer": self._hello.to},
+        )
 
     async def _pause(self, delay_ms: int) -> bool:
         """Wait before the next attempt, with jitter. Return True if the peer has connected to this node."""

@@ -260,8 +260,16 @@ class _Site:
             )
             status["node_id"] = caller.server.settings.config.node_id
             status["user"] = caller.session.user.name.decode(errors="replace")
+            status["can_list_keys"] = caller.is_allowed(b"scan", b"0")
             status["activity"] = [
-                {"id": each.node_id, "time_ms": each.time_ms, "samples": each.samples} for each in activities
+                {
+                    "id": each.node_id,
+                    "time_ms": each.time_ms,
+                    "samples": each.samples,
+                    "uptime_s": each.uptime_s,
+                    "cpu_percent": each.cpu_percent,
+                }
+                for each in activities
             ]
             if may_see_requests and caller.is_allowed(
                 b"slowlog", b"get"

@@ -10,7 +10,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from raftkv.engine.transport.handshake import REPORT, Address, Refused, decode_struct
@@ -55,6 +55,19 @@ class _CachedFetch(Generic[_Result]):
             self._task.cancel()
 
 
+@dataclass(slots=True)
+class LogEvent:
+    """One row in the console's event list."""
+
+    time_ms: int
+    level: str
+    text: str
+    #: The event name and the peer's node id, for "link_up" and "link_down" events only.
+    link: tuple[str, int] | None = None
+    #: When the event was last repeated, or None if it was logged only once.
+    repeated_ms: int | None = None
+
+
 class StatusCollector(logging.Handler):
     """Fetches and caches status reports from all nodes for the HTTP server.
 
@@ -63,7 +76,7 @@ class StatusCollector(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)
-        self._events: deque[dict[str, object]] = deque(maxlen=_EVENTS_MAX)
+        self._events: deque[LogEvent] = deque(maxlen=_EVENTS_MAX)
         self._group: _CachedFetch[GroupStatus] = _CachedFetch()
         self._shards: _CachedFetch[tuple[ClusterView, dict[int, GroupStatus]]] = _CachedFetch()
         self._activities: _CachedFetch[list[Activity]] = _CachedFetch()
@@ -76,10 +89,26 @@ class StatusCollector(logging.Handler):
         super().close()
 
     def emit(self, record: logging.LogRecord) -> None:
-        text = record.getMessage()[:_EVENT_CHARS_MAX].encode(errors="replace").decode()
-        self._events.append({"time_ms": int(record.created * 1000), "level": record.levelname, "text": text})
+        """Add a log record to the console's event list.
 
-    def events(self) -> list[dict[str, object]]:
+        Only the latest "up" and "down" events of each peer link are kept, so that an unreachable or flapping
+        peer cannot push other events, such as an election, out of view.
+        """
+        text = record.getMessage()[:_EVENT_CHARS_MAX].encode(errors="replace").decode()
+        event = LogEvent(int(record.created * 1000), record.levelname, text)
+        fields = vars(record)
+        if fields.get("event") in ("link_up", "link_down"):
+            event.link = (fields["event"], fields["peer"])
+            earlier = [each for each in self._events if each.link and each.link[1] == fields["peer"]]
+            if earlier and earlier[-1].link == event.link:  # no state change, so the row keeps its position
+                earlier[-1].text = text
+                earlier[-1].repeated_ms = event.time_ms
+                return
+            if len(earlier) > 1:
+                self._events.remove(earlier[0])
+        self._events.append(event)
+
+    def events(self) -> list[LogEvent]:
         """Return the recent log lines, oldest first."""
         return list(self._events)
 

@@ -28,6 +28,7 @@ from raftkv.server.sharding.state.table import count_slots, shared_version
 _BOUNDS: Final = (*(f"{bound_ns / 1e9:g}" for bound_ns in BOUNDS_NS), "+Inf")
 #: Maximum number of time series whose formatted names are cached. A node has fewer than 1000.
 _SERIES_COUNT_MAX: Final = 2048
+_HEALTH_VALUES: Final = {"failed": 0, "degraded": 1, "ok": 2}
 #: Error prefixes that indicate a server-side failure of a valid request.
 _FAILURES: Final = ("UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING", "MISCONF")
 
@@ -76,6 +77,11 @@ def _requests(scrape: Scrape) -> dict[str, Histogram]:
     return {"read": durations.read, "write": durations.write, "forwarded": durations.forwarded}
 
 
+def _corrupt_members(scrape: Scrape) -> dict[int, bool]:
+    nodes = scrape.group_status.nodes if scrape.group_status else []
+    return {node.id: is_corruption(node.corruption) for node in nodes}
+
+
 def _served_slots_count(scrape: Scrape) -> int:
     ownership = scrape.keyspace.ownership
     return 0 if ownership is None else count_slots(ownership.ranges)
@@ -102,7 +108,7 @@ METRICS: Final = {
         Metric(
             "raftkv_health", "gauge",
             "Health as reported by `raftkv status`: 2 is ok, 1 is degraded, 0 is failed. Leader only.",
-            lambda s: None if s.group_status is None else ("failed", "degraded", "ok").index(s.group_status.health),
+            lambda s: _HEALTH_VALUES[s.group_status.health] if s.group_status else None,
         ),
         Metric(
             "raftkv_failure_tolerance", "gauge",
@@ -285,8 +291,7 @@ METRICS: Final = {
         Metric(
             "raftkv_member_corrupt", "gauge",
             "1 if the member's state is corrupt. Leader only.",
-            lambda s: {n.id: is_corruption(n.corruption) for n in s.group_status.nodes} if s.group_status else None,
-            ("member",),
+            _corrupt_members, ("member",),
         ),
         Metric(
             "raftkv_commit_duration_seconds", "histogram",

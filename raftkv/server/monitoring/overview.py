@@ -96,8 +96,8 @@ def overview_of(
 ) -> Overview:
     """Combine the health of all shards in one node's `view` into the health of the cluster.
 
-    `groups` maps each shard number to its health. `leader_views` maps shard numbers to their leaders' views, where
-    available, because only a shard's leader can report the progress of its slot migration.
+    `groups` maps each shard number to its health. `leader_views` maps shard numbers to their leaders' views,
+    where available, because only a shard's leader can report the progress of its slot migration.
     """
     states = [_latest_state(each, leader_views) for each in view.shards]
     latest = next((each.shared for each in states if each.number == FIRST_SHARD), None)
@@ -211,7 +211,7 @@ def _outgoing_migration(shard: ShardState, leader_view: ClusterView | None) -> l
     verb = "has released" if shard.outgoing.is_released else "is migrating"
     text = f"{verb} slots {slots_text(move.slots)} to shard {move.target}"
     if leader_view is not None:
-        text += f": {leader_view.obstacle or f'{leader_view.sent_rows_count:,} rows sent'}"
+        text += f": {leader_view.blocker or f'{leader_view.sent_rows_count:,} rows sent'}"
     return [text]
 
 

@@ -63,6 +63,9 @@ class NodeProbe:
         self.statistics.rates.sample(self.clock.now_ns(), totals)
         self.engine.retention.holds.on_second()
 
+    def uptime_s(self) -> int:
+        return (self.clock.now_ns() - self._started_ns) // 1_000_000_000
+
     def backup_lag_ms(self) -> int | None:
         """Return how far continuous backup lags behind this node, or None if no backup agent reports."""
         group = self.engine.group
@@ -119,7 +122,7 @@ class NodeProbe:
         return ProcessStatus(
             pid=os.getpid(),
             run_id=self._run_id,
-            uptime_s=(self.clock.now_ns() - self._started_ns) // 1_000_000_000,
+            uptime_s=self.uptime_s(),
             memory_bytes=memory_bytes,
             # The kernel updates the peak with a delay.
             memory_peak_bytes=max(peak_resident_bytes(usage), memory_bytes),

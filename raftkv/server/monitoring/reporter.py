@@ -7,6 +7,7 @@ protocol response, which is limited to 16 KB.
 from __future__ import annotations
 
 import os
+import time
 from bisect import bisect_left
 from collections import deque
 from contextlib import suppress
@@ -39,7 +40,7 @@ _TEXT_CHARS_MAX: Final = 300
 
 
 def node_report(probe: NodeProbe, requester: Session | None = None) -> NodeReport:
-    """Return this node's status report. `requester` is the requesting client, or None if a node requested it."""
+    """Return this node's status report. `requester` is the client's session, or None for internal use."""
     node = probe.node
     status = node.status() if requester is None else requester.cluster_status()
     raft = status.raft
@@ -141,6 +142,9 @@ class Activity(msgspec.Struct):
     time_ms: int
     samples: list[Sample]
     slow: list[SlowRequest]
+    uptime_s: int = 0
+    #: CPU usage of all threads during the latest sample, where 100 is one core. None before the first sample.
+    cpu_percent: int | None = None
 
 
 class SampleFile:
@@ -189,6 +193,8 @@ class Reporter:
             # Each sample covers the time since the previous one, so add an empty sample for the downtime.
             self._samples.append(Sample(now_ms, probe.engine.group.core.current_term, 0, 0, 0, 0))
         self._sampled_ns = probe.clock.now_ns()
+        self._sampled_cpu_s = time.process_time()
+        self._cpu_percent: int | None = None
         #: The cumulative latency histograms of reads and writes at the last sample.
         self._reads = self._writes = [0] * (len(BOUNDS_NS) + 1)
         probe.engine.links.register_handler(REPORT, self._on_request)
@@ -197,7 +203,7 @@ class Reporter:
         return msgspec.msgpack.encode(self.activity() if body == ACTIVITY else node_report(self.probe))
 
     def on_second(self) -> None:
-        """Record the rates and latencies of the client requests since the last call."""
+        """Record the request rates, request latencies and CPU usage since the last call."""
         durations = self.probe.statistics.durations
         clock = self.probe.clock
         reads = durations.read.cumulated()
@@ -212,6 +218,9 @@ class Reporter:
         self._reads = reads
         self._writes = writes
         self._sampled_ns = now_ns
+        cpu_s = time.process_time()
+        self._cpu_percent = round(100 * (cpu_s - self._sampled_cpu_s) / seconds)
+        self._sampled_cpu_s = cpu_s
         self._samples.append(
             Sample(
                 clock.wall_ms(),
@@ -240,6 +249,8 @@ class Reporter:
                 )
                 for each in probe.statistics.slowlog.newest(_SLOW_COUNT_MAX)
             ],
+            uptime_s=probe.uptime_s(),
+            cpu_percent=self._cpu_percent,
         )
 
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
+import pytest
 from msgspec.structs import replace
 
 from raftkv.engine.transport.limits import TransportLimits
 from raftkv.raft.membership import MEMBERS_MAX
 from raftkv.server.core.stats import Histogram
+from raftkv.server.monitoring.collector import StatusCollector
 from raftkv.server.monitoring.reporter import Reporter, node_report, quantile_us
 from tests.integration.http.client import fetch
 from tests.support.cluster import Cluster
@@ -76,3 +80,38 @@ def test_report_on_the_most_members_with_long_names_fits_into_an_answer() -> Non
     report.members = [member] * MEMBERS_MAX
     report.corruption = report.repair_advice = report.import_source = "x" * 400
     assert len(msgspec.msgpack.encode(report)) + 1000 < TransportLimits().handshake_bytes_max
+
+
+def test_activity_has_the_uptime_and_the_cpu_usage_of_the_latest_sample(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = three_nodes()
+    monkeypatch.setattr("time.process_time", iter([10.0, 13.0, 13.5]).__next__)
+    reports = Reporter(cluster[1].server.probe)
+    first = reports.activity()
+    assert first.cpu_percent is None
+    for percent in (150, 25):
+        cluster.run(2000)
+        reports.on_second()
+        assert reports.activity().cpu_percent == percent
+    assert reports.activity().uptime_s == first.uptime_s + 4
+
+
+def test_unreachable_or_flapping_peer_does_not_push_out_other_events() -> None:
+    with closing(StatusCollector()) as collector:
+
+        def log(second: int, text: str, **fields: object) -> None:
+            collector.emit(logging.makeLogRecord({"created": second, "msg": text, **fields}))
+
+        log(1, "2 closed", event="link_down", peer=2)
+        log(2, "elected", event="leader")
+        for second in range(3, 100):
+            log(second, "3 closed", event="link_down", peer=3)
+            log(second, "2 refused", event="link_down", peer=2)
+            log(second, "3 up", event="link_up", peer=3)
+        assert [(each.time_ms, each.text, each.repeated_ms) for each in collector.events()] == [
+            (1000, "2 refused", 99_000),
+            (2000, "elected", None),
+            (99_000, "3 closed", None),
+            (99_000, "3 up", None),
+        ]

@@ -70,6 +70,7 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
         expect(page.locator("#status")).to_have_text("Healthy: 3/3 voters up, can tolerate 1 failure")
         expect(page.locator("#sharded")).to_be_hidden()
         expect(page.locator("#throughput figcaption")).to_contain_text(re.compile(r"writes \d"))
+        expect(page.locator("#found")).to_have_text("0 keys")
         old.kill()
         expect(page.locator("#status")).to_have_text("Degraded: 2/3 voters up, cannot tolerate any failures")
         expect(page.locator("#problems")).to_have_text(f"Node {old.node_id} is unreachable.")
@@ -78,6 +79,10 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
         expect(rows.filter(has_text="leader")).to_have_count(1)
         expect(page.locator("#throughput .election")).not_to_have_count(0)
         expect(page.locator("#events")).to_contain_text("term")
+        link_down = page.locator("#events tr").filter(
+            has_text=re.compile(f"link to node {old.node_id} .* is down")
+        )
+        expect(link_down).to_have_count(1)
         for scheme in ("light", "dark"):
             for width in (1280, 400):
                 page.emulate_media(color_scheme=scheme)
@@ -93,6 +98,7 @@ def test_new_leader_is_shown_without_a_reload(page: Page, tmp_path: Path) -> Non
 
 
 def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None:
+    document = {"text": [HOSTILE, 'a\\",:[{'], "2": 2**63 - 1, "1": {"empty": [[], {}]}}
     shown = {
         "string": (["SET", "k:string", HOSTILE, "EX", 9000], f"string · {len(HOSTILE)} B · expires in"),
         "hash": (["HSET", "k:hash", HOSTILE, "v"], "hash · 1 field · no expiry"),
@@ -100,7 +106,7 @@ def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None
         "set": (["SADD", "k:set", HOSTILE, "b"], "set · 2 members"),
         "zset": (["ZADD", "k:zset", 1.5, HOSTILE], "zset · 1 member"),
         "stream": (["XADD", "k:stream", "*", "f", HOSTILE], "stream · 1 record"),
-        "json": (["JSON.SET", "k:json", "$", json.dumps([HOSTILE])], "ReJSON-RL · "),
+        "json": (["JSON.SET", "k:json", "$", json.dumps(document)], "JSON · "),
         HOSTILE: (["SET", f"k:{HOSTILE}", ""], "string · 0 B"),
     }
     with Cluster(tmp_path, node_count=1, settings={"slowlog_slower_than_us": 0}, with_http=True) as cluster:
@@ -111,6 +117,7 @@ def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None
             assert fetch(node.http_port, "POST", "/v1/commands", command).status == 200
         visit = Visit(page, node)
         expect(page.locator("#slow")).to_contain_text("<script>")
+        expect(page.locator("#found")).to_have_text(re.compile(r"\d+ keys so far"))
         page.get_by_label("Pattern").fill("k:*")
         page.keyboard.press("Enter")
         expect(page.locator("#found")).to_have_text("9 keys")
@@ -118,6 +125,8 @@ def test_keys_of_all_types_are_shown_as_text(page: Page, tmp_path: Path) -> None
             page.get_by_role("button", name=f"k:{name}", exact=True).click()
             expect(page.locator("#value .note")).to_contain_text(summary)
             expect(page.locator("#value")).to_contain_text(HOSTILE)
+        page.get_by_role("button", name="k:json").click()
+        expect(page.locator("#value td")).to_have_js_property("textContent", json.dumps(document, indent=2))
         page.get_by_role("button", name="k:\\xff").click()
         expect(page.locator("#value td")).to_have_text("\\x00\\xff")
         page.get_by_label("Pattern").fill("")
@@ -150,6 +159,7 @@ def test_addresses_usage_and_escaped_slow_commands_are_shown(page: Page, tmp_pat
         headers = [text.strip() for text in page.locator("thead:has(+ #nodes) th").all_text_contents()]
         with socket.create_connection(("127.0.0.1", node.standalone_port)):
             shown = {"Keys": "2", "Data on disk": r"[\d.]+ [KM]B", "Memory": r"\d+ MB", "Clients": r"[1-9]"}
+            shown |= {"CPU": r"\d+%", "Uptime": r"\d+ s"}
             for header, pattern in shown.items():
                 cell = page.locator("#nodes td").nth(headers.index(header))
                 expect(cell).to_have_text(re.compile(f"^{pattern}$"))
@@ -203,6 +213,7 @@ def test_login(page: Page, tmp_path: Path) -> None:
         page.get_by_label("Password").fill("sésame")
         page.keyboard.press("Enter")
         expect(page.locator("#status")).to_have_text("Healthy: 1/1 voters up, cannot tolerate any failures")
+        expect(page.locator("#found")).to_have_text("0 keys")
         assert page.context.cookies() == []
         page.get_by_role("button", name="Log out").click()
         expect(page.get_by_label("Password")).to_be_visible()

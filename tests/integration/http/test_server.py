@@ -83,6 +83,7 @@ def test_user_has_the_rights_of_the_same_commands(call: Any) -> None:
     ):
         assert as_ann(*request.split()).status == 403, request
     assert as_ann("GET", "/v1/console").json.keys() & {"user", "slow", "events"} == {"user"}
+    assert as_ann("GET", "/v1/console").json["can_list_keys"] is False
     call("POST", "/v1/commands", ["ACL", "SETUSER", "ann", "off"], login=ADMIN)
     assert as_ann("GET", "/v1/keys/ann:1").status == 401
 

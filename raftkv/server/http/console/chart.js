@@ -44,12 +44,12 @@ export function drawChart(figure, series, elections, scale, show) {
     const place = { x: x(age), y: HEIGHT - 3, "text-anchor": age ? "middle" : "end" };
     shapes.push(shape("text", place, age ? `−${age / 60} min` : "now"));
   }
-  let labelled = Infinity;
+  let labeled = Infinity;
   for (const { age, term } of elections) {
     const title = shape("title", {}, `election for term ${term}`);
     shapes.push(shape("line", { class: "election", x1: x(age), x2: x(age), y1: 2, y2: BOTTOM }, title));
-    if (labelled - x(age) > 60) shapes.push(shape("text", { x: x(age) - 4, y: 11, "text-anchor": "end" }, "election"));
-    labelled = x(age);
+    if (labeled - x(age) > 60) shapes.push(shape("text", { x: x(age) - 4, y: 11, "text-anchor": "end" }, "election"));
+    labeled = x(age);
   }
   const legend = entries.map(([name, values], number) => {
     // An isolated value is drawn as a short dash.

@@ -1,5 +1,5 @@
 // The key browser: lists keys and previews their values, using only read commands.
-import { ask, byId, escaped, make, row, showBytes } from "./shared.js";
+import { api, byId, escaped, fill, make, row, showBytes, showSeconds } from "./shared.js";
 
 const KEYS_PER_PAGE = 100, SCANS_PER_PAGE = 100, ITEMS_MAX = 100, CHARS_MAX = 4096, JSON_BYTES_MAX = 4 << 20;
 
@@ -27,11 +27,22 @@ function asText(value) {
   return text.length > CHARS_MAX ? `${shown}…` : shown;
 }
 
-function showTtl(ms) {
-  if (ms < 0) return "no expiry";
-  const [size, unit] = [[86400e3, "d"], [3600e3, "h"], [60e3, "min"]].find(([size]) => ms >= 2 * size) ?? [1e3, "s"];
-  return `expires in ${Math.round(ms / size)} ${unit}`;
+/** Indent compact JSON. JSON.parse would round large integers, reorder numeric keys and reject truncated text. */
+function indented(json) {
+  let depth = 0;
+  const newline = () => `\n${"  ".repeat(depth)}`;
+  return json.replace(/"(?:\\.|[^"\\])*"?|\{\}|\[\]|[{}[\],:]/g, (token) => {
+    switch (token) {
+      case "{": case "[": depth++; return token + newline();
+      case "}": case "]": depth--; return newline() + token;
+      case ",": return token + newline();
+      case ":": return ": ";
+      default: return token;
+    }
+  });
 }
+
+const showTtl = (ms) => (ms < 0 ? "no expiry" : `expires in ${showSeconds(ms / 1000)}`);
 
 /** The current search and the selected key. Responses for earlier ones are discarded. */
 let search = null, chosen = null;
@@ -48,8 +59,9 @@ async function showKey(button, run, key) {
     const rows = all.slice(0, ITEMS_MAX);
     let amount = element ? `${size.toLocaleString("en")} ${element}${size === 1 ? "" : "s"}` : showBytes(size);
     if (size > (element ? rows.length : CHARS_MAX)) amount += `, ${element ? rows.length : showBytes(CHARS_MAX)} shown`;
-    const table = make("table", "", ...rows.map((cells) => row(...cells.map((cell) => ["data", asText(cell)]))));
-    shown.push(make("p", "note", `${type} · ${amount} · ${showTtl(ttl)}`), make("div", "scroll", table));
+    const isJson = type === "ReJSON-RL", show = isJson ? (cell) => indented(asText(cell)) : asText;
+    const table = make("table", "", ...rows.map((cells) => row(...cells.map((cell) => ["data", show(cell)]))));
+    shown.push(make("p", "note", `${isJson ? "JSON" : type} · ${amount} · ${showTtl(ttl)}`), make("div", "scroll", table));
   } catch (error) {
     shown.push(make("p", "failed", error.message));
   }
@@ -89,16 +101,28 @@ export function clearKeys() {
   byId("more").hidden = true;
 }
 
-byId("more").onclick = findMore;
-byId("search").onsubmit = (event) => {
-  event.preventDefault();
-  const { pattern, db } = event.target.elements, path = `v1/commands?db=${db.valueAsNumber}`;
+function startSearch() {
+  const { pattern, db } = byId("search").elements, path = `v1/commands?db=${db.valueAsNumber}`;
   clearKeys();
   const run = async (...args) => {
-    const answer = await ask(path, args);
-    own.shard = answer.shard;
-    return answer.result;
+    const json = await api(path, args);
+    own.shard = json.shard;
+    return json.result;
   };
   const own = (search = { run, pattern: pattern.value || "*", cursor: "0", seen: new Set() });
   findMore();
+}
+
+/** List the first page of keys as soon as this node's group is available, unless a search was already started. */
+export function showFirstKeys({ can_list_keys, outage }) {
+  if (search) return;
+  if (outage) fill(byId("found"), "Waiting for the cluster to become available.");
+  else if (!can_list_keys) fill(byId("found"), "Requires permission to run SCAN.");
+  else startSearch();
+}
+
+byId("more").onclick = findMore;
+byId("search").onsubmit = (event) => {
+  event.preventDefault();
+  startSearch();
 };

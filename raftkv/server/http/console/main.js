@@ -1,7 +1,7 @@
 // Polls the cluster status once per second while the page is visible, and renders it.
 import { SECONDS, drawChart, linear, logarithmic } from "./chart.js";
-import { clearKeys } from "./keys.js";
-import { ask, byId, escaped, fill, login, make, row, showBytes, showCount, showMicroseconds } from "./shared.js";
+import { clearKeys, showFirstKeys } from "./keys.js";
+import { api, byId, escaped, fill, login, make, row, showBytes, showCount, showMicroseconds, showSeconds } from "./shared.js";
 
 const main = document.querySelector("main");
 const sentences = (texts) => texts.map((text) => `${text[0].toUpperCase()}${text.slice(1)}.`).join(" ");
@@ -60,6 +60,7 @@ function showShards({ shard: own, shards = [], moves = [] }) {
 
 function showNodes(view) {
   const rows = view.nodes.map((node) => {
+    const activity = view.activity.find(({ id }) => id === node.id);
     const isOut = !node.reachable || node.corruption || node.is_partitioned;
     return row(
       ["kind", `${node.id} `, make("small", "", node.id === view.node_id ? "this node" : "")],
@@ -70,7 +71,9 @@ function showNodes(view) {
       !node.reachable ? ["number", "–"]
         : [node.disk === "low" ? "number failed" : "number", showBytes(node.disk_free_bytes)],
       ["number extra", node.reachable ? showBytes(node.memory_bytes) : "–"],
+      ["number extra", activity?.cpu_percent == null ? "–" : `${activity.cpu_percent}%`],
       ["number extra", node.clients_count?.toLocaleString("en") ?? "–"],
+      ["number extra", activity ? showSeconds(activity.uptime_s) : "–"],
       ["extra", node.address],
       ["number extra", node.term ?? "–"],
       ["number extra", node.applied_index?.toLocaleString("en") ?? "–"],
@@ -124,15 +127,18 @@ function showLogs({ slow, events }) {
     .map(({ id, time_s, duration_us, text }) =>
       row(["time", timeOf(time_s * 1000)], ["time", `node ${id}`], ["number", showMicroseconds(duration_us)], ["data rest", escaped(text)]));
   fill(byId("slow"), ...(commands.length ? commands : [row(["note", "No slow commands."])]));
-  fill(byId("events"), ...events.toReversed().map(({ time_ms, level, text }) => row(["time", timeOf(time_ms)], [`rest ${level}`, text])));
+  fill(byId("events"), ...events.toReversed().map(({ time_ms, level, text, repeated_ms }) => {
+    const repeated = make("small", "", repeated_ms ? ` last seen ${timeOf(repeated_ms)}` : "");
+    return row(["time", timeOf(time_ms)], [`rest ${level}`, text, repeated]);
+  }));
 }
 
-function askForLogin(complaint) {
+function askForLogin(message) {
   login.clear();
   clearKeys();
   main.hidden = byId("logout").hidden = true;
   byId("about").textContent = "";
-  byId("login-error").textContent = complaint;
+  byId("login-error").textContent = message;
   byId("login").hidden = false;
   byId("login").elements.password.focus();
 }
@@ -142,7 +148,7 @@ let round = 0;
 
 async function refresh() {
   const own = ++round, began = performance.now();
-  const [view, error] = await ask("v1/console").then((answer) => [answer], (failure) => [null, failure]);
+  const [view, error] = await api("v1/console").then((json) => [json], (failure) => [null, failure]);
   if (own !== round) return;
   if (error?.status === 401) return askForLogin(login.get() ? "Invalid username or password." : "");
   main.hidden = false;
@@ -160,6 +166,7 @@ async function refresh() {
   showAddresses(view);
   showNodes(view);
   showCharts(view);
+  showFirstKeys(view);
   showLogs(view);
 }
 

@@ -29,6 +29,11 @@ export const showCount = (count) => scaled(count, 1000, ["", "k", "M"]);
 export const showBytes = (bytes) => scaled(bytes, 1024, [" B", " KB", " MB", " GB", " TB"]);
 export const showMicroseconds = (us) => scaled(us, 1000, [" µs", " ms", " s"]);
 
+export function showSeconds(seconds) {
+  const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
+  return `${Math.round(seconds / size)} ${unit}`;
+}
+
 /** Escape each character that matches `pattern` as \xNN. The default pattern matches control characters. */
 export const escaped = (text, pattern = /\p{Cc}/gu) =>
   text.replace(pattern, (char) => `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`);
@@ -43,7 +48,7 @@ export const login = {
 };
 
 /** Call an API endpoint and return its JSON. A thrown error has a `status` if the node responded. */
-export async function ask(path, body) {
+export async function api(path, body) {
   const response = await fetch(path, {
     method: body ? "POST" : "GET",
     body: body && JSON.stringify(body),
@@ -52,7 +57,7 @@ export async function ask(path, body) {
     redirect: body ? "manual" : "follow", // the content security policy blocks requests to other shards
   });
   if (response.type === "opaqueredirect") throw new Error("This data is in another shard. Use that shard's console.");
-  const answer = await response.json();
-  if (!response.ok) throw Object.assign(new Error(answer.error), { status: response.status });
-  return answer;
+  const json = await response.json();
+  if (!response.ok) throw Object.assign(new Error(json.error), { status: response.status });
+  return json;
 }

@@ -360,6 +360,8 @@ def test_links_come_and_go_in_the_log_with_their_nodes(
         await second.transport.close()
         await eventually(lambda: any("is down" in text for text in caplog.messages))
         assert f"link to node 2 at {HOST}:{port} is up" in caplog.messages
+        events = {(vars(each).get("event"), vars(each).get("peer")) for each in caplog.records}
+        assert {("link_up", 2), ("link_down", 2)} <= events
 
     with_any_net(body)
 

@@ -210,7 +210,7 @@ def test_different_timing_is_only_a_note(healthy: list[NodeReport]) -> None:
         ([(1, 4, 5), (1, 2, 3)], (2, 3), (), None),
     ],
 )
-def test_survivable_failures_need_each_majority_and_a_sound_voter(
+def test_failure_tolerance_requires_each_majority_and_an_intact_voter(
     healthy: list[NodeReport],
     quorums: list[tuple[int, ...]],
     down: tuple[int, ...],

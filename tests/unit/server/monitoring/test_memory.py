@@ -69,7 +69,9 @@ def test_the_doctor_has_something_to_say_when_something_is_wrong() -> None:
     assert ask(open_session(), "MEMORY", "DOCTOR").text.endswith(b".\n")
     gigabyte = 1 << 30
     assert "little memory" in diagnosis()
-    assert diagnosis(memory_bytes=gigabyte, memory_peak_bytes=gigabyte).endswith("No memory issues detected")
+    assert diagnosis(memory_bytes=gigabyte, memory_peak_bytes=gigabyte).endswith(
+        "No memory issues detected on this node."
+    )
     assert "Memory usage peaked at" in diagnosis(memory_bytes=gigabyte, memory_peak_bytes=2 * gigabyte)
     assert "Lower the `memory` setting" in diagnosis(
         memory_bytes=7 * gigabyte, memory_peak_bytes=7 * gigabyte
