@@ -116,4 +116,4 @@ def test_clients_that_do_not_read_are_closed_to_serve_one_that_does(node: NodePr
             stack.enter_context(connect(node)).send(("GET", "large"), ("GET", "large"))
         wait_until(lambda: b"waiting_for_memory:0" not in node.ask("INFO", "clients"), "clients wait")
         together(node, 1, lambda wire: wire.call("GET", "large") == VALUE)
-    assert "memory that other clients need" in node.log_text()
+    assert "reclaiming its buffer memory" in node.log_text()

@@ -83,7 +83,7 @@ def test_beyond_the_limit_nothing_changes_and_the_error_says_what_to_do(wire: Wi
     value = bytes(200)
     error = str(wire.call("MSET", *[word for number in range(320_000) for word in (number, value)]))
     assert "command-bytes-max" in error
-    assert "in parts" in error
+    assert "smaller requests" in error
     assert wire.call("EXISTS", 0, 1, 319_999) == 0
 
 

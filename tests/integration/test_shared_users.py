@@ -28,7 +28,7 @@ def test_a_change_at_one_node_holds_in_all_shards(tmp_path: Path) -> None:
         first, second, third = cluster.nodes
         second.start()
         wait_until(
-            lambda: "new shard has not copied" in redis_cli(second, "ACL", "LIST"), "shard 2 to listen"
+            lambda: "new shard is still waiting" in redis_cli(second, "ACL", "LIST"), "shard 2 to listen"
         )
         status = raftkv("status", "--json", "--port", str(second.port), cwd=tmp_path)
         assert [node["reachable"] for node in json.loads(status.stdout)["nodes"]] == [True]

@@ -18,7 +18,7 @@ from tests.support.wire import request_bytes
 
 TOO_LARGE = (
     b"-ERR the request is larger than command-bytes-max, nothing was done;"
-    b" send it in parts, or give the nodes more memory\r\n"
+    b" split it into smaller requests, or give the nodes more memory\r\n"
 )
 
 

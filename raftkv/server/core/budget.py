@@ -1,26 +1,27 @@
-"""Bounds the memory of the requests and replies of all clients, by backpressure.
+"""Uses backpressure to bound the memory used by the requests and replies of all clients.
 
-A connection asks the budget before it reads more of a request, and a read asks before it keeps a large reply.
-If the memory is not available, the client waits, and TCP slows it down. The budget has four parts:
+A connection needs a grant from the budget before it reads more input, and a read needs one before it keeps a
+large reply. If no memory is available, the client waits, and TCP flow control slows it down. The budget has
+four parts:
 
     1/3   shared by all requests and replies
-    1/3   only for the oldest request, so that it can finish when half-received ones have used up the first
-    1/6   only for small requests, so that they never queue behind large ones
-    1/6   spare, for memory that can't wait: the replies to executed writes, and published messages
+    1/3   reserved for the oldest request, so that it can finish when partial requests fill the shared part
+    1/6   reserved for small requests, so that they never queue behind large ones
+    1/6   headroom for allocations that cannot wait: replies to executed writes, and published messages
 
-No single request or reply may exceed a third, so the oldest one always fits. The memory of the connections
-themselves is taken from the first two parts, down to half of their size. Clients that have not logged in
-never wait, and have a separate limit.
+No single request or reply may exceed a third of the budget, so the oldest one always fits. Per-connection
+overhead is deducted from the first two parts, down to half their size. Unauthenticated clients never wait,
+and have a separate limit.
 
-Memory is taken away from a client in three cases:
+Memory is reclaimed from a client in three cases:
 
-* It has stalled: it has hardly sent or read anything for seconds, while other clients wait for its memory.
-* Nothing can proceed, because the waiting clients hold the memory themselves. For example, each of them sends
-  a long pipeline before it reads any reply. The largest one fails.
-* Memory that can't wait exceeds the whole budget.
+* The client is stalled: it has sent or read almost nothing for seconds, while others wait for its memory.
+* The waiting clients are deadlocked, because they hold the memory themselves. For example, each one sends
+  a long pipeline before reading any reply. The largest client fails.
+* Allocations that cannot wait exceed the whole budget.
 
-Clients don't report small changes. The budget measures a client when it asks, or when `update` is called. At
-each tick it measures the clients that it knows to hold memory.
+Clients do not report small changes. The budget measures a client when it requests a grant, when `update` is
+called, and on every tick while the client is known to hold memory.
 """
 
 from __future__ import annotations
@@ -34,22 +35,22 @@ from typing import Final, Literal, Protocol
 from raftkv.engine.group.log_clock import DeadlineClock
 from raftkv.server.core.config.runtime import ServerSettings
 
-#: A client may hold this much without being counted. Its connection takes more than that anyway.
+#: A client may hold this much without being counted. The connection overhead is larger anyway.
 UNCOUNTED_BYTES_MAX: Final = 4 << 10
 #: The largest request or reply that counts as small.
 SMALL_BYTES_MAX: Final = 64 << 10
 
-#: A client has stalled if it has transferred less than `_PROGRESS_BYTES_MIN` in this time.
+#: A client is stalled if it transfers less than `_PROGRESS_BYTES_MIN` within this time.
 _STALL_NS: Final = 3_000_000_000
-#: The same for a client with unsent replies. TCP shows the progress of a slow reader only in large steps.
+#: The stall timeout for a client with unsent replies. TCP reports a slow reader's progress in large steps.
 _READER_STALL_NS: Final = 10_000_000_000
 _PROGRESS_BYTES_MIN: Final = 16 << 10
 #: If the client of the oldest request sends nothing for this long, the next request counts as the oldest.
 _SILENCE_NS: Final = 1_000_000_000
-#: A client that never stops sending would stay the oldest. So it becomes the newest once it has transferred
-#: this many times the memory that it has held.
+#: A client moves to the back of the queue once it has transferred this multiple of its peak memory usage.
+#: Otherwise a client that never stops sending would remain the oldest.
 _TURNOVER_MAX: Final = 4
-#: No more replies are granted in a tick once they have this size. Building them would delay small requests.
+#: Maximum total size of the replies granted per tick. Building more would delay small requests.
 _REPLY_BYTES_PER_TICK: Final = 8 << 20
 #: Time between two measurements of all counted clients, per client. Measuring one takes about 5 us, so this
 #: limits measuring to a quarter of the CPU time.
@@ -61,11 +62,11 @@ _Pool = Literal["small", "large", "anonymous"]
 
 @dataclass(slots=True)
 class Usage:
-    """A measurement of one client."""
+    """A measurement of one client's memory usage and progress."""
 
-    #: Memory of requests that have not finished, including partial results and granted input.
+    #: Memory used by requests that have not finished, including partial results and granted input.
     request_bytes: int
-    #: Memory of replies that are not completely sent.
+    #: Memory used by replies that are not completely sent.
     reply_bytes: int
     #: Total bytes that the client has sent and read.
     transferred_bytes: int
@@ -73,20 +74,20 @@ class Usage:
     awaits_node: bool
     #: "begun" while the client has a long read, and "queued" while that waits for other long reads to end.
     long_read: LongReadState
-    #: True if the client has not logged in.
+    #: True if the client has not authenticated.
     is_anonymous: bool
     #: False after CLIENT NO-EVICT ON.
     is_evictable: bool
 
 
 class Holder(Protocol):
-    """A client, as the budget sees it."""
+    """The interface through which the budget measures a client and reclaims its memory."""
 
     def measure(self) -> Usage:
         """Return the client's current memory and progress."""
 
     def release_memory(self, *, must_close: bool) -> None:
-        """Free at least half of the client's memory at once: fail its requests, or close its connection."""
+        """Free at least half of the client's memory now, by failing its requests or disconnecting it."""
 
 
 @dataclass(slots=True)
@@ -97,14 +98,14 @@ class _Wait:
 
 @dataclass(slots=True, eq=False)
 class _Account:
-    """The memory of one client that holds some, or waits for some."""
+    """The accounting record of a client that holds memory or is waiting for memory."""
 
     client_id: int
     usage: Usage
     #: When the client last made progress or was granted memory, and `transferred_bytes` at its last progress.
     active_ns: int
     progress_bytes: int
-    #: `transferred_bytes` when the client last became the newest, and its largest size since then.
+    #: `transferred_bytes` when the client last moved to the back of the queue, and its peak size since.
     enqueued_at_bytes: int
     peak_bytes: int = 0
     #: When the client was last seen waiting for the node.
@@ -114,33 +115,33 @@ class _Account:
     pool: _Pool = "small"
     #: The part of `size_bytes` that was granted.
     granted_bytes: int = 0
-    #: True once it has used the part of the oldest request.
+    #: True once the client has used the reserve for the oldest request.
     has_borrowed: bool = False
-    #: True if it may use up to five sixths of the budget as the oldest, because nothing else could proceed.
+    #: True if the client, while it is the oldest, may use five sixths of the budget to break a deadlock.
     breaks_deadlock: bool = False
-    #: The memory for a reply that has waited, until its read has run again; see `end_reservation`.
+    #: Memory reserved for a delayed reply until its read is retried; see `end_reservation`.
     reserved_bytes: int = 0
     input_wait: _Wait | None = None
     reply_wait: _Wait | None = None
 
     @property
     def wait(self) -> _Wait | None:
-        """What the client waits for. A reply comes first, because it lets buffered requests run."""
+        """The grant that the client is waiting for. Replies come first, as they unblock queued requests."""
         return self.reply_wait or self.input_wait
 
 
 class MemoryBudget:
-    """Grants memory to a node's clients, in the order of their requests' age."""
+    """Grants memory to a node's clients, oldest request first."""
 
     def __init__(self, settings: ServerSettings, clock: DeadlineClock) -> None:
-        """`clock` almost stops during long work, so a busy node does not blame its clients for silence."""
+        """`clock` barely advances while the node is busy, so clients do not appear stalled in that time."""
         self._settings = settings
         self._clock = clock
         self._total_bytes = int(settings.config.in_flight_bytes_max)
-        #: The size of the largest request.
+        #: The maximum size of a request.
         self.third_bytes = self._total_bytes // 3
         self._sixth_bytes = self._total_bytes // 6
-        #: The size of the shared part, and of the part for the oldest request.
+        #: The size of the shared part, which is also the size of the reserve for the oldest request.
         self._share_bytes = self.third_bytes
         self._holders: dict[int, Holder] = {}
         #: By client id, oldest first.
@@ -163,12 +164,12 @@ class MemoryBudget:
 
     @property
     def used_bytes(self) -> int:
-        """Memory of the clients that have logged in."""
+        """Memory used by authenticated clients."""
         return self._pool_bytes["small"] + self._pool_bytes["large"]
 
     @property
     def waiting_count(self) -> int:
-        """Number of clients that wait for memory."""
+        """Number of clients waiting for memory."""
         return sum(account.wait is not None for account in self._accounts.values())
 
     @property
@@ -180,7 +181,7 @@ class MemoryBudget:
         self._tight_listeners.append(listener)
 
     def set_connections_bytes(self, size_bytes: int) -> None:
-        """Leave room for the memory of the connections, apart from their buffers."""
+        """Deduct the total overhead of all connections, excluding their buffers, from the budget."""
         self._share_bytes = max(self._sixth_bytes, self.third_bytes - size_bytes // 2)
 
     def add(self, client_id: int, holder: Holder) -> None:
@@ -188,7 +189,7 @@ class MemoryBudget:
         self._holders[client_id] = holder
 
     def remove(self, client_id: int) -> None:
-        """Forget a client and its waits, because its connection is closed."""
+        """Unregister a disconnected client, and cancel its pending grants."""
         self._holders.pop(client_id, None)
         if (account := self._accounts.pop(client_id, None)) is not None:
             self._pool_bytes[account.pool] -= account.size_bytes
@@ -222,7 +223,7 @@ class MemoryBudget:
         return False
 
     def end_reservation(self, client_id: int) -> None:
-        """End the reservation for a resumed read, because it runs now. Its reply is measured from here on."""
+        """Release the memory reserved for a resumed read that is about to run and build its reply."""
         if (account := self._accounts.get(client_id)) is not None:
             account.reserved_bytes = 0
 
@@ -244,11 +245,11 @@ class MemoryBudget:
         return held_bytes + min(size_bytes, self.third_bytes) <= 2 * self._share_bytes
 
     def _find_oldest(self, asking: _Account) -> _Account:
-        """Return the client that may use the part of the oldest request. `asking` is one that needs memory.
+        """Return the client that may use the reserve for the oldest request. `asking` is the requester.
 
-        That is the oldest client that needs more memory, or soon may. One that has used this part keeps it
-        while the node works on its request. If that request is queued behind long reads, the oldest of those
-        takes its role, because otherwise they could wait for each other.
+        The result is the oldest client that needs more memory, or soon may. A client that has used the
+        reserve keeps it while the node processes its request. If that request is queued behind long reads,
+        the oldest long read gets the reserve instead, because they could otherwise deadlock.
         """
         silent_ns = self._clock.now_ns - _SILENCE_NS
         queued = None
@@ -273,7 +274,7 @@ class MemoryBudget:
             account.has_borrowed |= account.pool == "large" and self._pool_bytes["large"] > self._share_bytes
 
     def on_tick(self) -> None:
-        """Measure the clients that hold memory, resume the waiting ones that fit, and resolve stalls."""
+        """Measure the clients that hold memory, grant the pending requests that fit, and resolve stalls."""
         self._replied_bytes = 0
         now_ns = self._clock.now_ns
         if not self._accounts:
@@ -296,7 +297,7 @@ class MemoryBudget:
         self._enforce_limits()
 
     def _maybe_resume(self, waiting: list[_Account]) -> bool:
-        """Resume those of the `waiting` clients that fit, oldest first. Return True if there were any."""
+        """Resume the `waiting` clients whose grants fit, oldest first. Return True if any were resumed."""
         has_resumed = False
         oldest = None
         for account in waiting:
@@ -315,13 +316,13 @@ class MemoryBudget:
         return has_resumed
 
     def _held_up(self, waiting: list[_Account]) -> list[_Account]:
-        """Return the `waiting` clients, and those that are queued behind the long read of one of them."""
+        """Return the `waiting` clients, plus any clients queued behind a waiting client's long read."""
         if all(account.usage.long_read != "begun" for account in waiting):
             return waiting
         return [each for each in self._accounts.values() if each.wait or each.usage.long_read == "queued"]
 
     def _break_deadlock(self, waiting: list[_Account]) -> None:
-        """If the `waiting` clients block the oldest of them, let it use more of the budget."""
+        """If the `waiting` clients are deadlocked, let the oldest one use more of the budget."""
         oldest = self._find_oldest(waiting[0])
         wait = oldest.wait
         if wait is None or self._has_space_for_oldest(
@@ -357,7 +358,7 @@ class MemoryBudget:
             self._drop_if_empty(self._measure(client_id))
 
     def _measure(self, client_id: int) -> _Account:
-        """Bring a client's account up to date, and return it. Open one if there is none."""
+        """Update and return a client's account, creating it if necessary."""
         now_ns = self._clock.now_ns
         usage = self._holders[client_id].measure()
         transferred_bytes = usage.transferred_bytes
@@ -383,10 +384,11 @@ class MemoryBudget:
         return account
 
     def _book(self, account: _Account, size_bytes: int, *, is_grant: bool = False) -> None:
-        """Set the size of an account.
+        """Set the size of an account, and assign it to the matching pool.
 
-        A small one that has slightly outgrown its grant stays small. Otherwise client after client could grow
-        through the part for small requests, and together fill the others.
+        A small account that slightly outgrows its grant stays in the small pool. Otherwise one client after
+        another could grow through the reserve for small requests, and together they would fill the rest of
+        the budget.
         """
         small_bytes_max = SMALL_BYTES_MAX if is_grant or account.pool == "large" else 2 * SMALL_BYTES_MAX
         self._pool_bytes[account.pool] -= account.size_bytes
@@ -408,14 +410,14 @@ class MemoryBudget:
             self._pool_bytes[account.pool] -= account.size_bytes
             del self._accounts[account.client_id]
 
-    # -- taking memory away -----------------------------------------------------------------
+    # -- reclaiming memory ------------------------------------------------------------------
 
     def _is_stalled(self, account: _Account) -> bool:
         stall_ns = _READER_STALL_NS if account.usage.reply_bytes and not account.wait else _STALL_NS
         return self._clock.now_ns - max(account.active_ns, account.served_ns) > stall_ns
 
     def _resolve_stall(self, waiting: list[_Account]) -> None:
-        """Make room for the `waiting` clients, because no large request has resumed for a while."""
+        """Reclaim memory for the `waiting` clients when no large request has resumed for a while."""
         needed_bytes = sum(account.wait.size_bytes for account in waiting if account.wait)
         holding = [account for account in self._accounts.values() if account.pool != "anonymous"]
         holding.sort(key=self._rank_for_eviction, reverse=True)
@@ -439,7 +441,7 @@ class MemoryBudget:
             self._release(account)
 
     def _enforce_limits(self) -> None:
-        """Release the memory of clients until the whole budget, and `clients_bytes_max`, are kept."""
+        """Reclaim memory from clients until usage is within the total budget and `clients_bytes_max`."""
         if self._is_releasing:
             return
         while self._pool_bytes["anonymous"] > self._sixth_bytes:
@@ -462,14 +464,14 @@ class MemoryBudget:
         return account.size_bytes > UNCOUNTED_BYTES_MAX, account.usage.is_evictable, account.size_bytes
 
     def _rank_by_overdraft(self, account: _Account) -> tuple[bool, bool, int]:
-        """Rank stalled clients first, and then those that hold the most memory without a grant."""
+        """Return an eviction rank: stalled clients first, then by the memory held without a grant."""
         if account.wait is None and account.pool == "large" and self._is_stalled(account):
             return True, account.usage.is_evictable, account.size_bytes
         overdraft_bytes = account.size_bytes - account.granted_bytes
         return False, account.usage.is_evictable and overdraft_bytes > 0, overdraft_bytes
 
     def _release(self, account: _Account, *, must_close: bool = False) -> None:
-        """Have a client free its memory. It may write an error reply meanwhile, which calls `update`."""
+        """Make a client free its memory. This may write an error reply, which calls `update` again."""
         account.input_wait = None  # it discards its input, or asks again
         self._is_releasing = True
         try:

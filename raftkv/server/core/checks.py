@@ -1,7 +1,8 @@
-"""Decides whether a command may run, by its slot, the disk space, a running import and `maxmemory`.
+"""Decides whether a command may run, based on its slot, free disk space, import mode and `maxmemory`.
 
-The state on which the command would run decides. That is the newest state for a write, and for a read the
-stored state after its wait. A check on arrival would not do, because the slot may be released in between.
+The checks use the state that the command would run on: the uncommitted state for a write, and the stored
+state for a read once it is confirmed. Checking on arrival would not be enough, because the slot may be
+released in the meantime.
 
 Start with `Checks.refusal`. A plain read needs only `shard_refusal`, because the other checks concern writes.
 """
@@ -27,38 +28,38 @@ from raftkv.server.core.resp.replies import (
 )
 
 IMPORTING: Final = Error(
-    "ERR clients can only read during an import; end it with `raftkv import finish` or `raftkv import abort`"
+    "ERR writes are disabled during an import; run `raftkv import finish` or `raftkv import abort`"
 )
 #: The errors of the checks that follow the slot check, in the order of these checks.
 _ERROR_ORDER: Final = (NO_SPACE, IMPORTING, OUT_OF_MEMORY)
 
-_NOT_FIRST_SHARD: Final = try_again("only shard 1 changes users and cluster settings, nothing was done")
+_NOT_FIRST_SHARD: Final = try_again("only shard 1 can change users and cluster settings, nothing was done")
 _NOT_SERVED: Final = try_again("nothing was done, because this shard does not serve the slot ").text
 
-#: The error for a standalone client that uses the sharded database 0. Its node appends the port's number.
+#: The error for a standalone client that uses the sharded database 0. Its node appends the port number.
 ONLY_CLUSTER_PORT: Final = Error(
-    "ERR database 0 is sharded; use the databases 1 to 15 here, or a cluster client with the cluster port"
+    "ERR database 0 is sharded; use databases 1 to 15 here, or connect a cluster client to cluster port"
 )
 ONLY_FIRST_SHARD: Final = Error(
-    "ERR this node is not in shard 1; only the nodes of shard 1 serve standalone and Sentinel clients"
+    "ERR this node is not in shard 1; standalone and Sentinel clients must connect to shard 1"
 )
-#: The remedies for a shard 1 without a slot table. `init` would take the slots of other shards as well.
+#: The advice for a shard 1 without a slot table. `init` would also claim the slots of other shards.
 INIT_OR_REPAIR: Final = (
-    "run `raftkv shard init` if the cluster is new, or `raftkv shard repair` if this replaces a lost shard 1"
+    "run `raftkv shard init` for a new cluster, or `raftkv shard repair` to replace a lost shard 1"
 )
 NOT_SHARDED: Final = Error(
-    f"{ErrorCode.NO_SHARDS} this cluster has no shards yet; run `raftkv shard init`. But if it replaces a"
-    " lost shard 1, give its nodes the setting `shard = 1`, and run `raftkv shard repair`"
+    f"{ErrorCode.NO_SHARDS} this cluster has no shards yet; run `raftkv shard init`. To replace a lost"
+    " shard 1 instead, set `shard = 1` on these nodes and run `raftkv shard repair`"
 )
-NO_TABLE: Final = Error(f"ERR this shard has no slot table yet, and serves nothing; {INIT_OR_REPAIR}")
-#: The slot table is a part of the state. Without it, a node can't even tell whether the cluster has shards.
-TABLE_CORRUPT: Final = loading("this node is damaged, and does not know the slots; ask another node")
+NO_TABLE: Final = Error(f"ERR this shard has no slot table yet and cannot serve requests; {INIT_OR_REPAIR}")
+#: The slot table is part of the state. Without it, a node cannot even tell whether the cluster is sharded.
+TABLE_CORRUPT: Final = loading("this node is corrupt and cannot read the slot table; try another node")
 #: Redis's error for a script that uses a key of another shard.
 NON_LOCAL_KEY: Final = Error("ERR Script attempted to access a non local key in a cluster node")
 
 
 class Checks:
-    """Decides whether commands may run, by their slot, the disk space, a running import and `maxmemory`.
+    """Decides whether commands may run, based on their slot, free disk space, import mode and `maxmemory`.
 
     One instance serves one log entry, or one read-only transaction or script.
     """
@@ -67,17 +68,17 @@ class Checks:
 
     def __init__(self, keyspace: Keyspace, may_add: bool) -> None:
         self._keyspace = keyspace
-        #: False while disk space is short.
+        #: False while disk space is low.
         self.may_add = may_add
         self.refresh()
 
     def refresh(self) -> None:
         """Recompute `are_needed`, which is True with shards, with low disk space, or during an import.
 
-        Call this after a command that may have begun an import, or stored a slot table.
+        Call this after a command that may have started an import, or stored a slot table.
         """
         keyspace = self._keyspace
-        #: False if only `maxmemory` can refuse a command. Callers test it to save a call per command.
+        #: False if only `maxmemory` can reject a command. Callers test it to save a call per command.
         self.are_needed = keyspace.ownership is not None or not self.may_add or keyspace.is_importing
 
     def refusal(
@@ -91,7 +92,7 @@ class Checks:
     ) -> Error | None:
         """Return the error if a command must not run in the database `db`, else None.
 
-        `is_out_of_memory` says that the data exceeds `maxmemory`, and that the caller is not exempt.
+        `is_out_of_memory` is True if the data exceeds `maxmemory` and the caller is not exempt.
         `is_imported` is True for the commands of the running import itself.
         """
         keyspace = self._keyspace
@@ -115,8 +116,8 @@ class Checks:
     def allows_bulk(self, keys: Iterable[bytes]) -> bool:
         """True if writes to `keys` may run together, without a separate check of each command.
 
-        This requires that the shard serves all keys in the selected database, that the disk has room, and
-        that no import runs. The caller still has to check `maxmemory`.
+        The shard must serve all keys in the selected database, there must be enough disk space, and no import
+        may be running. The caller still has to check `maxmemory`.
         """
         keyspace = self._keyspace
         if not self.may_add or keyspace.is_importing:
@@ -128,10 +129,10 @@ class Checks:
 
 
 def first_refusal(refusals: Iterable[Error | None]) -> Error | None:
-    """Choose the error for a whole transaction among the `refusals` of its commands. None if all are None.
+    """Return the error for a whole transaction, given the errors of its commands. None if there are none.
 
-    Slot errors take precedence. So a transaction for another shard is redirected, even if this shard's disk
-    is full.
+    Slot errors take precedence, so a transaction for another shard is redirected even if this shard's disk is
+    full.
     """
 
     def position(error: Error) -> int:
@@ -149,7 +150,7 @@ def is_refused_in_import(spec: CommandSpec) -> bool:
 
 
 def is_denied_oom(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> bool:
-    """True if a request is refused as a whole while the data exceeds `maxmemory` (redis getCommandFlags)."""
+    """True if a request is rejected as a whole while the data exceeds `maxmemory` (redis getCommandFlags)."""
     if spec.declared_flags is None:
         return spec.adds_data
     flags = spec.declared_flags(keyspace, args)
@@ -162,14 +163,14 @@ def is_denied_oom(spec: CommandSpec, args: list[bytes], keyspace: Keyspace) -> b
 def not_served(slot: int) -> Error:
     """Return the reply to a request for another shard's slot. The client's node turns it into MOVED.
 
-    The slot is in the text, because a subclass would not survive the way there: the leader packs its replies
-    to forwarded writes, and only the text of an error arrives.
+    The slot is part of the message, because only the text of an error survives when the leader serializes its
+    reply to a forwarded write.
     """
     return Error(f"{_NOT_SERVED}{slot}")
 
 
 def unserved_slot(reply: Reply) -> int | None:
-    """Return the slot if `reply` is the error that `not_served` makes for another shard's slot, else None."""
+    """Return the slot if `reply` is a `not_served` error for another shard's slot, else None."""
     if type(reply) is not Error or not reply.text.startswith(_NOT_SERVED):
         return None
     digits = reply.text.removeprefix(_NOT_SERVED)
@@ -178,12 +179,12 @@ def unserved_slot(reply: Reply) -> int | None:
 
 
 def needs_repair(reason: str) -> Error:
-    """Return the error of a shard that serves nothing until `raftkv shard repair` is run.
+    """Return the error for a shard that is unavailable until `raftkv shard repair` is run.
 
-    `reason` continues the words "this shard"; see `Ownership.repair_reason`. The error is not CLUSTERDOWN,
-    because clients would retry that, and then replace its text by their own.
+    `reason` completes the sentence "this shard ..."; see `Ownership.repair_reason`. The prefix is not
+    CLUSTERDOWN, because clients would retry and then replace the message with their own.
     """
-    return Error(f"ERR this shard {reason}; it serves nothing until you run `raftkv shard repair`")
+    return Error(f"ERR this shard {reason}; it is unavailable until you run `raftkv shard repair`")
 
 
 def repair_advice(reason: str) -> str:
@@ -192,9 +193,9 @@ def repair_advice(reason: str) -> str:
 
 
 def refusal_of_all(ownership: Ownership | None) -> Error | None:
-    """Return the error of a shard that serves no data, because it needs a repair or has no slot table.
+    """Return the error for a shard that is unavailable because it needs repair or has no slot table.
 
-    Return None if the shard serves, or if the cluster has no shards.
+    Return None if the shard is available, or if the cluster is not sharded.
     """
     if ownership is None or ownership.is_serving:
         return None
@@ -204,7 +205,7 @@ def refusal_of_all(ownership: Ownership | None) -> Error | None:
 def shard_refusal(
     ownership: Ownership, spec: CommandSpec, args: list[bytes], *, db: int, is_standalone: bool
 ) -> Error | None:
-    """Return the error if a shard must not run a command on data, else None.
+    """Return an error if this shard must not run the data command, else None.
 
     The cluster port has checked some of this, but scripts bypass it. A RENAME across slots would leave the
     pages of a collection in the old slot, and the patterns of SORT could read any slot.
@@ -238,8 +239,6 @@ def _imported_slot_refusal(ownership: Ownership, spec: CommandSpec, args: list[b
     if spec.cluster_refusal is not None and (refusal := spec.cluster_refusal(args)):
         return refusal
     slots = set(map(slot_of, keys_of(spec, args)))
-    if len(slots) > 1 and spec.name != b"mset":  # the tool joins SETs, for speed
+    if len(slots) > 1 and spec.name != b"mset":  # the import tool merges SETs for speed
         return CROSS_SLOT
-    return (
-        None if all(map(ownership.has_slot, slots)) else Error("ERR another shard has the slot of this key")
-    )
+    return None if all(map(ownership.has_slot, slots)) else Error("ERR key belongs to another shard")

@@ -1,7 +1,7 @@
-"""Functions for the subcommands of RAFT and CLUSTER that change the cluster: parsing, redirects, waiting.
+"""Helpers for the RAFT and CLUSTER subcommands that reconfigure the cluster: parsing, redirects, waiting.
 
 Only the leader starts a change. Other nodes redirect the client with MOVED, which `redis-cli -c` follows.
-Clients of the standalone listener don't know MOVED, so they get an error with the leader's address.
+Standalone clients do not support MOVED, so they get an error with the leader's address.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from raftkv.server.core.resp.replies import (
 )
 from raftkv.server.core.session.session import Session
 
-_NO_LEADER = cluster_down("no leader is known, nothing was done")
-_LATE = unknown_outcome("the change was started, but did not complete in time; RAFT MEMBERS shows its result")
+_NO_LEADER = cluster_down("no leader available, nothing was done")
+_LATE = unknown_outcome("timed out waiting for the change to complete; check its result with RAFT MEMBERS")
 _HOST_BYTES_MAX = 255
 #: The highest node id that a command accepts. It is far above any id in a membership.
 _ID_MAX = (1 << 32) - 1
@@ -41,7 +41,7 @@ async def admit(
     """Add the node at `address` to the cluster, wait for the change, and return the node's id.
 
     `address` has the host, the port and optionally the peer port, which defaults to the port + 10000 (redis
-    CLUSTER MEET). Raises CommandError if this node does not lead, or the change is invalid or fails.
+    CLUSTER MEET). Raises CommandError if this node is not the leader, or the change is invalid or fails.
     """
     host, port = address[:2]
     number = integer_of(port, Error(f"ERR Invalid base port specified: {printable(port)}"))
@@ -69,7 +69,7 @@ def node_id_of(text: bytes) -> int:
 
 
 def check_leader(session: Session) -> None:
-    """Raise CommandError with a redirect to the leader, unless this node leads."""
+    """Raise CommandError with a redirect to the leader, unless this node is the leader."""
     status = session.cluster_status()
     if status.is_leader:
         return
@@ -78,18 +78,18 @@ def check_leader(session: Session) -> None:
         raise CommandError(_NO_LEADER)
     if session.is_standalone:
         where = f"node {leader.node_id} at {join_address(leader.host, leader.port)}"
-        raise CommandError(Error(f"{ErrorCode.NOT_LEADER} only the leader can do this: send it to {where}"))
+        raise CommandError(Error(f"{ErrorCode.NOT_LEADER} not the leader; send this command to {where}"))
     raise CommandError(moved(0, leader.host, leader.port))
 
 
 def check_member(session: Session, node_id: int) -> None:
-    """Raise CommandError if the node is not a member. The error tells whether the node once was one."""
+    """Raise CommandError if the node is not a member. The error distinguishes removed and unknown nodes."""
     membership = session.node.status().membership
     if node_id in membership.member_ids:
         return
     if node_id <= membership.newest_id:
         raise CommandError(Error(f"{ErrorCode.REMOVED} node {node_id} was removed from the cluster"))
-    raise CommandError(Error(f"ERR node {node_id} is not a member and has never been one"))
+    raise CommandError(Error(f"ERR node {node_id} is not a current or former member"))
 
 
 async def complete(
@@ -98,7 +98,7 @@ async def complete(
     """Poll a cluster change, such as adding a node, until it succeeds. Return its result, such as the id.
 
     `timeout_ms` is `request_timeout_ms` by default, and 0 for no limit. Raises CommandError if `operation`
-    fails or the wait ends first. A timeout gives the error `late`, or TRYAGAIN if the change has not begun.
+    fails or the wait ends first. A timeout gives the error `late`, or TRYAGAIN if the change has not started.
     """
     outcome: Outcome | None = None
 

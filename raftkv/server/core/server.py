@@ -1,4 +1,4 @@
-"""Builds one replicated Redis on an `Engine`, passes ticks on to its parts, and describes it to commands."""
+"""Assembles the Redis server on an `Engine`, drives its timers, and exposes it to command handlers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Features:
     The defaults make a server without these features.
     """
 
-    #: Scripting: returns what runs the commands of the route SCRIPT.
+    #: Scripting: creates the object that runs SCRIPT commands.
     make_scripting: Callable[[NodeHooks], Scripting] = lambda _hooks: NO_SCRIPTING
     #: Sharding, for the `Executor`: the shard's stored state, its internal commands, and the callback for a
     #: newly stored slot table.
@@ -62,7 +62,7 @@ class Features:
 
 
 class CoreServer:
-    """An `Engine` that replicates Redis data, and its clients.
+    """The core Redis server: an `Engine` that replicates the data, plus the client connections.
 
     Implements `NodeView`, which documents the methods for LOCAL commands.
     """
@@ -109,16 +109,16 @@ class CoreServer:
             shard_storage=features.shard_storage,
             internal_writes=features.internal_writes,
         )
-        config = settings.config  # the executor has added the cluster's values
+        config = settings.config  # the executor has loaded the cluster-wide values
         stopwatch.adopt(config)
         prefetcher = Prefetcher(store, executor, loader, clock.now_ns)
         make_callbacks = partial(ServerCallbacks, settings, executor, prefetcher, features.statistics)
         self.engine = Engine(settings, resources, executor, make_callbacks, features.timed)
         group = self._group = self.engine.group
-        assert isinstance(group.callbacks, ServerCallbacks), "the group has other callbacks"
+        assert isinstance(group.callbacks, ServerCallbacks), "unexpected type of group callbacks"
         self.callbacks = group.callbacks
         pubsub.add_frame_handler(UsedKeysReport, self.callbacks.used_keys.on_report)
-        # Made here, because the sessions of clients refer to this object.
+        # Created here, because client sessions refer to this object.
         context = ServerContext(
             config=config,
             table=self.commands,
@@ -138,23 +138,23 @@ class CoreServer:
         self.settings.watchers += [self.clients.adopt, stopwatch.adopt, self._on_settings_changed]
         self.users.add_listener(self._on_users_changed)
         self._was_current = self._must_flush = False
-        #: True if the spare copy of the users and settings may be outdated; see `_maybe_copy_users`.
+        #: True if the fallback copy of the users and settings may be stale; see `_maybe_copy_users`.
         self._must_copy_users = True
         has_copy = resources.disks.data_dir.login_rows is not None
         #: See `lacks_users`. The existence of the copy carries this across restarts.
         self._had_users = has_copy or bool(resources.identity.agreed)
-        #: True once a crash can't take the state back to a time when this node lacked the users.
+        #: True once the users are durable, so that a crash cannot revert the node to a state without them.
         self._are_users_durable: Callable[[], bool] = lambda: self._had_users
         if not has_copy:  # after a crash, a copy may be newer than the state
             self._maybe_copy_users()
         if config.reset_default_user:
-            log.warning("reset_default_user is set: the default user has all rights on this node")
+            log.warning("reset_default_user is set: the default user has all permissions on this node")
         elif config.requirepass and not default_user(self).uses_requirepass:
             message = (
                 "the cluster stores the default user's password, which overrides this node's requirepass"
             )
             log.warning(message, extra={"event": "setting_differs"})
-        #: True once the node was told to stop.
+        #: True once shutdown has been requested.
         self.is_stopping = False
 
     # -- ticks ------------------------------------------------------------------------------
@@ -183,8 +183,8 @@ class CoreServer:
     def on_second(self) -> None:
         """Report subscriptions to the peers, and flush changed users and settings. Raises StorageFailure."""
         self.pubsub.peers.on_second()
-        # After a crash, the node uses the users and settings of its last flush until it has applied the log
-        # again. Flush their changes soon, so that a restart does not bring back an old password meanwhile.
+        # After a crash, the node uses the users and settings from its last flush until it has replayed the
+        # log. Flush changes promptly, so that a restart does not temporarily revive an old password.
         if self._must_flush:
             self._must_flush = False
             self.engine.flushes.begin()
@@ -192,9 +192,9 @@ class CoreServer:
         self._maybe_copy_users()
 
     def _maybe_copy_users(self) -> bool:
-        """Save a spare copy of the users and settings if they may have changed. Return True if it was saved.
+        """Save a fallback copy of the users and settings if they may have changed. Return True if saved.
 
-        A node with a damaged state checks logins with this copy. Raises StorageFailure.
+        A node with corrupt state uses this copy to authenticate clients. Raises StorageFailure.
         """
         disks = self.engine.disks
         if not self._must_copy_users or disks.space.is_full or not self._are_users_durable():
@@ -226,7 +226,7 @@ class CoreServer:
         if self._group.leader_id == NOBODY:
             return "waiting for a leader"
         if self.is_corrupt or not self._group.core.last_applied:
-            return "waiting for the leader's data"
+            return "waiting for data from the leader"
         return "waiting for ACL users from shard 1" if self._group.is_current else "applying the log"
 
     @property

@@ -1,6 +1,6 @@
-"""Records how fast a node is: slow commands, latency events, execution times, rates, and delays.
+"""Performance statistics: slow commands, latency events, execution times, throughput and event loop lag.
 
-The callers measure the times. SLOWLOG, LATENCY, INFO and the metrics page show the records.
+Callers take the measurements. SLOWLOG, LATENCY, INFO and the metrics endpoint report them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from typing import Final
 
-#: Number of arguments, and bytes of each, that are kept of a slow command (redis slowlogCreateEntry).
+#: Maximum number of arguments, and bytes per argument, in a slow log entry (redis slowlogCreateEntry).
 _ARGS_COUNT_MAX: Final = 32
 _ARG_BYTES_MAX: Final = 128
 #: If the slow log's threshold is lower than this, each command is timed separately.
@@ -32,17 +32,17 @@ class SlowCommand:
     """One entry of the slow log."""
 
     number: int
-    #: Seconds of the Unix epoch.
+    #: Unix time in seconds.
     time_s: int
     duration_us: int
     args: list[bytes]
-    #: "host:port" and name of the client. Empty if only the handler was timed, which knows no client.
+    #: The client's "host:port" and name. Empty if the client was not known where the command was timed.
     address: str = ""
     client_name: bytes = b""
 
 
 class SlowLog:
-    """The newest slow commands (redis SLOWLOG)."""
+    """The most recent slow commands (redis SLOWLOG)."""
 
     def __init__(self, *, count_max: int) -> None:
         self._entries: deque[SlowCommand] = deque(maxlen=count_max)
@@ -58,7 +58,7 @@ class SlowLog:
     def note(
         self, args: list[bytes], *, time_s: int, duration_us: int, address: str = "", client_name: bytes = b""
     ) -> None:
-        """Add a slow command. Long requests are shortened."""
+        """Add a command to the slow log, truncating long requests."""
         self._entries.append(
             SlowCommand(self._next_number, time_s, duration_us, _shortened(args), address, client_name)
         )
@@ -69,7 +69,7 @@ class SlowLog:
         self._entries = deque(self._entries, maxlen=count_max)
 
     def reset(self) -> None:
-        """Delete all entries. The ids of later entries do not start again from 0."""
+        """Delete all entries, without resetting the entry id counter."""
         self._entries.clear()
 
 
@@ -94,7 +94,7 @@ class LatencySample:
 
 @dataclass(slots=True)
 class LatencyEvent:
-    """The samples of one kind of slow event. Invariant: there is at least one, and their times ascend."""
+    """The samples for one kind of latency event. Invariant: they are non-empty and ordered by time."""
 
     samples: deque[LatencySample] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
     #: The maximum of all samples, including those that were dropped.
@@ -118,12 +118,12 @@ class LatencyMonitor:
         self.events: dict[str, LatencyEvent] = {}
 
     def note(self, name: str, latency_ms: int, *, time_s: int) -> None:
-        """Record an event if it took long enough."""
+        """Record an event if the monitor is enabled and the latency reaches the threshold."""
         if 0 < self.threshold_ms <= latency_ms:
             self.events.setdefault(name, LatencyEvent()).note(latency_ms, time_s)
 
     def reset(self, names: list[str]) -> int:
-        """Delete the records of these events, or of all without names. Return how many had records."""
+        """Reset the named events, or all events if `names` is empty. Return how many were reset."""
         chosen = [name for name in dict.fromkeys(names or self.events) if name in self.events]
         for name in chosen:
             del self.events[name]
@@ -151,9 +151,9 @@ class Timing:
         self._buckets[_bucket_of(duration_ns)] += count
 
     def percentile_ns(self, percent: float) -> int:
-        """Return the duration that `percent` percent of the measurements did not exceed, or 0 without any.
+        """Return the given percentile of the durations, or 0 if there are no measurements.
 
-        The result may be up to an eighth too high.
+        The result may be up to 12.5% too high.
         """
         wanted = percent / 100 * self.count
         reached = 0
@@ -164,9 +164,9 @@ class Timing:
         return 0
 
     def cumulated(self) -> Iterator[tuple[int, int]]:
-        """Yield pairs of microseconds and the number of shorter measurements (redis LATENCY HISTOGRAM).
+        """Yield (upper bound in microseconds, cumulative count) pairs (redis LATENCY HISTOGRAM).
 
-        The limits are 1, 2, 4, 8, 16, 32, 65 and so on. Those where the number does not rise are left out.
+        The bounds are 1, 2, 4, 8, 16, 32, 65 and so on. Empty buckets are omitted.
         """
         limit_ns = 1024
         reached = 0
@@ -197,7 +197,7 @@ def _end_of(bucket: int) -> int:
 
 
 class Histogram:
-    """Durations since the start, in buckets with fixed bounds. It is never reset, and has one writer."""
+    """A histogram of durations since startup, with fixed buckets. It is never reset, and has one writer."""
 
     __slots__ = ("_counts", "total_ns")
 
@@ -211,13 +211,13 @@ class Histogram:
         self.total_ns += duration_ns * count
 
     def cumulated(self) -> list[int]:
-        """Return how many events took at most each of `BOUNDS_NS`, followed by the number of all events."""
+        """Return the cumulative count for each of `BOUNDS_NS`, followed by the total count."""
         return list(accumulate(self._counts))
 
 
 @dataclass(slots=True)
 class Durations:
-    """The latency histograms of a node, for the metrics page."""
+    """The latency histograms that a node exports as metrics."""
 
     #: Time from submission to reply, by command. All commands of a batch get the time of its oldest one.
     #: A write counts as `write` if this node proposed it, and as `forwarded` if it passed it to the leader.
@@ -226,9 +226,9 @@ class Durations:
     forwarded: Histogram = field(default_factory=Histogram)
     #: The duration of each fsync of the log. The sync thread writes this histogram.
     fsync: Histogram = field(default_factory=Histogram)
-    #: By entry with clients' commands that this node proposed: the time until a majority had it.
+    #: Time to reach a quorum, for each entry with client commands that this node proposed.
     commit: Histogram = field(default_factory=Histogram)
-    #: By turn that applied entries: the time to decode them and store their rows.
+    #: Time to decode entries and store their rows, for each iteration that applied any.
     apply: Histogram = field(default_factory=Histogram)
     #: The delay of each tick of the event loop.
     loop_lag: Histogram = field(default_factory=Histogram)
@@ -236,12 +236,12 @@ class Durations:
 
 @dataclass(slots=True)
 class LoopLag:
-    """The delay of the event loop's ticks. Whatever delays them delays every client."""
+    """Measures event loop lag: how late ticks run. Anything that delays a tick delays every client."""
 
     #: When the next tick is due. Set once the work of the last one is done.
     due_ns: int = 0
     latest_ns: int = 0
-    #: The longest delay since the start or `reset`.
+    #: The longest delay since startup or `reset`.
     worst_ns: int = 0
     #: The longest delay of the previous interval, and of the current one so far.
     _last_interval_ns: int = 0
@@ -265,13 +265,13 @@ class LoopLag:
         return late_ns
 
     def reset(self) -> None:
-        """Forget all recorded delays (redis CONFIG RESETSTAT)."""
+        """Clear all recorded delays (redis CONFIG RESETSTAT)."""
         self.worst_ns = self._last_interval_ns = self._running_ns = 0
 
 
 @dataclass(slots=True)
 class Totals:
-    """The numbers of commands that a node has run, and of bytes that it has received and sent."""
+    """Running totals of commands executed, bytes received and bytes sent."""
 
     commands_count: int = 0
     input_bytes: int = 0
@@ -301,11 +301,11 @@ class Rates:
 
 @dataclass(slots=True)
 class Statistics:
-    """Everything that a node records about its speed."""
+    """All performance statistics of a node."""
 
     slowlog: SlowLog
     latency: LatencyMonitor
-    #: The execution times, by full name of the command. Commands without measurements may be missing.
+    #: Execution times by full command name. Commands without measurements may be missing.
     timings: defaultdict[bytes, Timing] = field(default_factory=lambda: defaultdict(Timing))
     loop_lag: LoopLag = field(default_factory=LoopLag)
     rates: Rates = field(default_factory=Rates)
@@ -313,12 +313,12 @@ class Statistics:
 
 
 class CallCounts:
-    """Numbers of calls by the full name of the command (redis INFO commandstats)."""
+    """Call counts by full command name (redis INFO commandstats)."""
 
     def __init__(self) -> None:
         #: Calls that have run. A Counter would take 0.1 us more per update.
         self.calls: defaultdict[bytes, int] = defaultdict(int)
         #: Calls that have run, and whose reply was an error.
         self.failed: Counter[bytes] = Counter()
-        #: Calls that were refused before they ran.
+        #: Calls that were rejected before they ran.
         self.rejected: Counter[bytes] = Counter()

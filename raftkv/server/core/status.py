@@ -1,4 +1,4 @@
-"""Values that describe a node in the terms of Redis. `raftkv.engine.status` has the engine's own."""
+"""Describes a node's status in Redis terms. The engine's own status is in `raftkv.engine.status`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftkv.engine.status import MemberStatus, NodeStatus
 
 
 def member_name(cluster_id: bytes, node_id: int) -> str:
-    """Return a node's name in Redis Cluster: 40 hex digits, the same on every node and forever."""
+    """Return a node's Redis Cluster name: 40 hex digits that are the same on all nodes and never change."""
     return blake2b(b"node %d" % node_id, key=cluster_id, digest_size=20).hexdigest()
 
 
@@ -21,9 +21,9 @@ def shard_name(cluster_id: bytes, group_id: int) -> str:
 
 
 def master_of(status: NodeStatus) -> MemberStatus:
-    """Return the member that replies to clients name as the master: the last known leader, or else a voter.
+    """Return the member to report to clients as the master: the last known leader, or else a voter.
 
-    There always is a master, because clients fail on an empty slot map.
+    A master is always reported, because clients fail on an empty slot map.
     """
     last = status.find(status.last_leader_id)
     if last is not None:
@@ -31,13 +31,13 @@ def master_of(status: NodeStatus) -> MemberStatus:
     return next((member for member in status.members if member.is_voter), status.members[0])
 
 
-#: The limits on the requests of a client, on its replies, and on the buffers of all clients.
+#: The kinds of buffer limit: a client's query buffer, its output buffer, and the total for all clients.
 BufferLimit = Literal["query", "output", "total"]
 
 
 @dataclass(slots=True)
 class ClientBuffers:
-    """The bytes of the clients' pending requests and unsent replies: their sum, and the largest of each."""
+    """The total size of all client buffers, and the sizes of the largest input and output buffers."""
 
     total_bytes: int = 0
     input_bytes_max: int = 0
@@ -58,7 +58,7 @@ class Counters:
     rejected_connections: int = 0
     #: Number of executed commands by full name.
     calls: Counter[bytes] = field(default_factory=Counter)
-    #: By full name: the calls that ran and failed, and the calls that were refused before they ran.
+    #: By full name: the calls that ran and failed, and the calls that were rejected before they ran.
     failed_calls: Counter[bytes] = field(default_factory=Counter)
     rejected_calls: Counter[bytes] = field(default_factory=Counter)
     input_bytes: int = 0
@@ -91,15 +91,15 @@ class ProcessStatus:
     """Information about the node's process and its files. It is expensive to get."""
 
     pid: int
-    #: 40 hex digits, new at each start.
+    #: 40 hex digits, regenerated at each startup.
     run_id: str
     uptime_s: int
     #: Resident memory now, and its maximum so far.
     memory_bytes: int
     memory_peak_bytes: int
-    #: Resident memory right after the start.
+    #: Resident memory right after startup.
     memory_startup_bytes: int
-    #: Memory of the whole machine.
+    #: Total system memory.
     memory_total_bytes: int
     cpu_user_s: float
     cpu_system_s: float

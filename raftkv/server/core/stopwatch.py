@@ -8,7 +8,7 @@ There are three exceptions, unless the slow log's threshold is below a milliseco
 
 * Reads that a bulk handler serves together, such as many GETs, count as one with their average time.
 * Writes that a bulk handler runs together only count with the time until their reply.
-* Commands with the flag "fast" that a script calls only count as part of the script, except in samples.
+* Commands with the "fast" flag that a script calls only count as part of the script, except in samples.
 
 LOCAL commands that a script calls, such as INFO, always count as part of the script.
 """
@@ -24,11 +24,11 @@ from raftkv.server.core.resp.replies import Error, Reply
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.stats import THOROUGH_BELOW_US, Statistics
 
-#: The histograms are updated during one of this many timer ticks.
+#: The histograms are updated during one in this many ticks.
 _TICKS_PER_SAMPLE: Final = 100
 _NEVER_NS: Final = 1 << 63
 _REDACTED: Final = b"(redacted)"
-#: Endings of the names of secret settings.
+#: Name suffixes of secret settings.
 _SECRET_ENDINGS: Final = (b"pass", b"secret", b"auth")
 
 
@@ -55,7 +55,7 @@ class Stopwatch:
         self._set_sampling(self.times_each)
 
     def on_tick(self) -> None:
-        """Count a timer tick, and begin or end a sample."""
+        """Count a timer tick, and turn histogram sampling on or off."""
         self._ticks_count += 1
         self._set_sampling(self.times_each or self._ticks_count % _TICKS_PER_SAMPLE == 0)
 
@@ -73,7 +73,7 @@ class Stopwatch:
         duration_ns: int,
         session: Session | None = None,
     ) -> None:
-        """Record that the handler of a request has returned `result` after `duration_ns`.
+        """Record that the handler of a request returned `result` after `duration_ns`.
 
         A `Sliced` result is recorded when its last step has run. The slow log names the client of `session`.
         """
@@ -130,7 +130,7 @@ class Stopwatch:
             return
         if session is not None and (session.sentinel is not None or session.is_own_request(spec, args)):
             return
-        # If CONFIG SET is refused, the name of a secret setting may be mistyped.
+        # If CONFIG SET is rejected, the name of a secret setting may be mistyped.
         sets_password = "changes_config" in spec.traits and (
             is_refused or any(arg.lower().endswith(_SECRET_ENDINGS) for arg in args)
         )

@@ -1,8 +1,8 @@
-"""The commands and options of Redis 8.8, Valkey 9.1 and their modules that raftkv lacks, with the reasons.
+"""The commands and options of Redis 8.8, Valkey 9.1 and their modules that raftkv does not support.
 
-They have no specs in the command table. So COMMAND does not list them, and their error begins like that for
-any unknown command: clients use both to find out what a server can do. The modules `unsupported` of `admin`
-and `sharding.commands` have the refused commands of Redis 7.2.
+They have no specs in the command table, so COMMAND does not list them and they fail as unknown commands.
+Clients rely on both for feature detection. The unsupported Redis 7.2 commands are in `admin.unsupported` and
+`sharding.commands.unsupported`.
 """
 
 from __future__ import annotations
@@ -11,32 +11,32 @@ from typing import Final
 
 from raftkv.server.core.resp.replies import Error
 
-#: The reason for each group of names. `bf.*` stands for all commands that begin with `bf.`.
+#: The reason for each group of names. `bf.*` stands for all commands that start with `bf.`.
 REFUSED_COMMANDS: Final = {
     """arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext
     arop arring arscan arseek arset""": "raftkv has no arrays. Use a hash or a list",
     """vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr
     vsim""": "raftkv has no vector index. Keep vector sets in Redis or in a vector database",
     "ft.*": "raftkv has no search index. Keep indexes in sets or sorted sets, or use a search engine",
-    "ts.*": "raftkv has no time series. Use a stream, or a sorted set with times as scores",
-    "bf.* cf.*": "raftkv has no Bloom or cuckoo filters. Use a set, which is exact and stays on disk",
-    "cms.* topk.*": "raftkv has no sketches of counts. Count in a sorted set with ZINCRBY",
+    "ts.*": "raftkv has no time series. Use a stream, or a sorted set with timestamps as scores",
+    "bf.* cf.*": "raftkv has no Bloom or cuckoo filters. Use a set, which is exact and stored on disk",
+    "cms.* topk.*": "raftkv has no count-min or top-k sketches. Use a sorted set with ZINCRBY",
     "tdigest.*": "raftkv has no t-digests. Keep the values in a sorted set, and read quantiles by rank",
     "trimslots cluster|migration cluster|syncslots": (
-        "shards hand slots over in their own way. Use `raftkv shard move`, or CLUSTER MIGRATESLOTS"
+        "raftkv has its own slot migration protocol. Use `raftkv shard move` or CLUSTER MIGRATESLOTS"
     ),
-    "cluster|flushslot": "a shard purges moved slots by itself. Use CLUSTER GETKEYSINSLOT and UNLINK",
-    "hotkeys": "raftkv does not count the uses of each key. Use MONITOR, SLOWLOG and the metrics",
+    "cluster|flushslot": "migrated slots are purged automatically. Use CLUSTER GETKEYSINSLOT and UNLINK",
+    "hotkeys": "raftkv does not track key access frequency. Use MONITOR, SLOWLOG and the metrics",
     "commandlog": "raftkv only logs slow commands. Use SLOWLOG",
-    "client|import-source": "a client can't suspend expiry by itself. Use `raftkv import`",
+    "client|import-source": "clients cannot suspend key expiration. Use `raftkv import`",
 }
 #: The reason for each unsupported option of a supported command. Handlers call `refused_option`.
 REFUSED_OPTIONS: Final = {
-    "bgsave|cancel": "a flush of RocksDB can't be stopped. Let it end: it does not block clients",
+    "bgsave|cancel": "a RocksDB flush cannot be canceled. Let it finish; it does not block clients",
     "shutdown|safe shutdown|failover": (
-        "a leader that stops hands over by itself. Use SHUTDOWN without this option"
+        "the leader automatically transfers leadership on shutdown. Use SHUTDOWN without this option"
     ),
-    "geosearch|bypolygon": "polygons are not built. Use BYBOX, and filter the result",
+    "geosearch|bypolygon": "polygon search is not implemented. Use BYBOX and filter the result",
 }
 
 _COMMANDS, _OPTIONS = (
@@ -46,7 +46,7 @@ _COMMANDS, _OPTIONS = (
 
 
 def refusal_reason(name: bytes) -> str | None:
-    """Return why raftkv lacks a command, or a subcommand such as `cluster|migration`. None if unknown."""
+    """Return why a command or subcommand, such as `cluster|migration`, is unsupported. None if unlisted."""
     family, dot, _ = name.partition(b".")
     return _COMMANDS.get((family + b".*" if dot else name).lower())
 

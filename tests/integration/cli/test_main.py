@@ -45,7 +45,7 @@ def test_unknown_key_in_the_file_names_file_and_key(tmp_path: Path) -> None:
     """The error names the wrong key and the allowed ones."""
     (tmp_path / "node.toml").write_text("prot = 7001\n")
     assert refusal(tmp_path, "--config", "node.toml") == (
-        "raftkv: node.toml: there is no setting 'prot'; did you mean 'port'?"
+        "raftkv: node.toml: unknown setting 'prot'; did you mean 'port'?"
     )
 
 
@@ -88,9 +88,9 @@ def test_flag_wins_over_environment_and_file(tmp_path: Path) -> None:
     """The values are valid by themselves, but contradict each other. The error names the one that is used."""
     (tmp_path / "node.toml").write_text('bind = "10.0.0.1"\n')
     line = refusal(tmp_path, "--config", "node.toml", "--bind", "10.0.0.3", RAFTKV_BIND="10.0.0.2")
-    assert line.startswith("raftkv: bind: '10.0.0.3' can be reached from other machines")
+    assert line.startswith("raftkv: bind: '10.0.0.3' is reachable from other machines")
     line = refusal(tmp_path, "--config", "node.toml", RAFTKV_BIND="10.0.0.2")
-    assert line.startswith("raftkv: bind: '10.0.0.2' can be reached from other machines")
+    assert line.startswith("raftkv: bind: '10.0.0.2' is reachable from other machines")
 
 
 @pytest.mark.parametrize(
@@ -121,9 +121,9 @@ def test_missing_file_is_named(tmp_path: Path) -> None:
 def test_only_loopback_is_served_in_protected_mode(tmp_path: Path, bind: str) -> None:
     """redis protected-mode."""
     assert refusal(tmp_path, "--bind", bind) == (
-        f"raftkv: bind: {bind!r} can be reached from other machines: set requirepass (RAFTKV_REQUIREPASS),"
-        " the password of clients. Or bind to 127.0.0.1, or set protected_mode = false"
-        " (RAFTKV_PROTECTED_MODE=false) if the network is protected by other means"
+        f"raftkv: bind: {bind!r} is reachable from other machines; set requirepass (RAFTKV_REQUIREPASS)."
+        " Alternatively, bind to 127.0.0.1, or set protected_mode = false"
+        " (RAFTKV_PROTECTED_MODE=false) if the network is secured by other means"
     )
 
 

@@ -233,7 +233,7 @@ def test_long_replies_arrive_whole(call: Any) -> None:
             "ERR 'client|reply' is not supported over HTTP",
         ),
         ("POST", "/v1/members", {"address": "nowhere"}, 400, "ERR the address must be HOST:PORT"),
-        ("POST", "/v1/leader", {}, 409, "NOTLEADER only the leader can do this: send it to node"),
+        ("POST", "/v1/leader", {}, 409, "NOTLEADER not the leader; send this command to node"),
     ],
     ids=lambda value: str(value)[:20],
 )

@@ -117,7 +117,7 @@ async def test_a_damaged_node_of_a_shard_misleads_no_cluster_client(
     restart_with_corrupt_state(node, **settings)
     await world.until(lambda: node.server and node.engine.group.leader_id)
     for request in ("CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES", "RAFT SHARDS"):
-        assert "LOADING this node is damaged" in str(await node.call(*request.split()))
+        assert "LOADING this node is corrupt" in str(await node.call(*request.split()))
     assert error_prefix(await node.call("GET", "key:0")) == "MOVED"
     await world.until(is_unlisted)
     assert await flags() == {b"slave,fail"}

@@ -300,8 +300,8 @@ async def test_status_shows_a_shard_without_a_leader_and_one_without_nodes(world
 async def test_status_says_that_shard_1_waits_for_init(world: World) -> None:
     node = await world.leader(world.start("a", shard=1, standalone_port=0))
     assert (await status(world, node, code=3)).splitlines()[0] == (
-        "Unavailable: shard 1 has no slot table yet; run `raftkv shard init` if the cluster is new,"
-        " or `raftkv shard repair` if this replaces a lost shard 1"
+        "Unavailable: shard 1 has no slot table yet; run `raftkv shard init` for a new cluster,"
+        " or `raftkv shard repair` to replace a lost shard 1"
     )
 
 

@@ -197,4 +197,4 @@ def test_a_slow_write_without_an_entry_is_logged(caplog: pytest.LogCaptureFixtur
     node.ask(LOAD)
     slow_down_scripts(node, 6)
     node.ask(GET)
-    assert "slow write without changes, 1 command, 6 ms: 6 waiting" in caplog.text
+    assert "slow write without changes, 1 command, 6 ms: queue 6" in caplog.text

@@ -1,7 +1,7 @@
 """Decides whether a user may run a request.
 
 A user has one or more selectors. A request is allowed if one of them allows its command and all its keys or
-channels. Users are not changed once they are in use, so they cache what follows from their rules.
+channels. Users are immutable once in use, so they can cache their compiled rules.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ from raftkv.server.core.command_table import WRAPPED_AT, CommandSpec, decode_tex
 from raftkv.server.core.keyspace.glob import compile_glob, glob_expression
 from raftkv.server.core.resp.replies import Error, printable
 
-#: Bits of the access that a key pattern grants.
+#: The access bits that a key pattern grants.
 MAY_READ: Final = 1
 MAY_WRITE: Final = 2
 MAY_BOTH: Final = MAY_READ | MAY_WRITE
 
-#: Reasons for a denial. If selectors give different ones, the client is told the last of these.
+#: Reasons for a denial. If selectors give different reasons, the last one in this tuple is reported.
 _REASONS: Final = ("command", "key", "channel")
-#: Maximum byte comparisons to match the keys or channels of one request, which take about 50 ms. A request
-#: that needs more is denied.
+#: Maximum number of byte comparisons (about 50 ms) for matching the keys or channels of one request. A
+#: request that needs more is denied.
 _WORK_MAX: Final = 32 << 20
-#: Searching a name for the texts after the stars costs at least this much per byte of the name.
+#: Minimum cost per byte of searching a name for the parts of a pattern that follow a `*`.
 _SEARCH_WORK_MIN: Final = 8
-#: Size of the names up to which `Patterns.match_all` uses a single expression.
+#: Maximum total size of the names that `Patterns.match_all` checks with a single regular expression.
 _JOINED_BYTES_MAX: Final = 16 << 10
 _LINE_BREAK: Final = ord("\n")
-#: True for a pattern that has a line break, or may have a class with one, such as [^a] or a range from 0.
+#: True if a pattern contains a line break, or a class that may match one, such as [^a] or a range from 0.
 _may_match_line_break: Final = re.compile(rb"[\0-\n^]").search
-#: Matches a pattern that is a name, or a prefix and a star.
+#: Matches a pattern that is a literal name, or a prefix followed by `*`.
 is_simple: Final = re.compile(rb"[^*?\[\\]*\*?").fullmatch
 
 
 class Denial(NamedTuple):
-    """Why the ACL refuses a request or a login."""
+    """Why the ACL rejects a request or a login."""
 
     #: One of `_REASONS`, or "auth".
     reason: str
@@ -76,12 +76,12 @@ class Patterns:
         usable = [each for each in patterns if not _may_match_line_break(each)]
         is_small = 0 < sum(map(len, usable)) <= work_max // _JOINED_BYTES_MAX
         either = b"|".join([glob_expression(each, stop=b"\n") for each in usable]) if is_small else b"(?!)"
-        #: Matches one short name quickly. It may miss a match, so after None ask `unmatched`.
+        #: Fast path for one short name. It has false negatives, so confirm a None with `unmatched`.
         self.match_short = re.compile(b"(?!.{%d})(?:%b)" % (_JOINED_BYTES_MAX, either)).fullmatch
         self._match_lines = re.compile(b"(?>(?:(?:%b)\n)*)" % either).fullmatch  # atomic: no backtracking
 
     def match_all(self, names: list[bytes]) -> bool:
-        """True if each name matches. Comparing them as lines of one text is three times as fast as a loop."""
+        """True if every name matches. Matching them joined by newlines is three times as fast as a loop."""
         if len(names) == 1:
             if (self._prefixes and names[0].startswith(self._prefixes)) or self.match_short(names[0]):
                 return True
@@ -126,10 +126,10 @@ class Selector(Struct, array_like=True):
 
     #: "+@all" or "-@all", then rules such as "+get", "-@admin" and "+select|0". Later ones take precedence.
     commands: list[bytes] = field(default_factory=lambda: [b"-@all"])
-    #: By key pattern: MAY_READ, MAY_WRITE or MAY_BOTH.
+    #: Maps each key pattern to MAY_READ, MAY_WRITE or MAY_BOTH.
     keys: dict[bytes, int] = {}
     channels: list[bytes] = []
-    #: True after "~*". No patterns can be added then.
+    #: True after the rule "~*", which prevents adding further key patterns.
     has_all_keys: bool = False
 
 
@@ -153,7 +153,7 @@ class Permit:
     def __init__(self, selector: Selector, work_max: int) -> None:
         self.selector = selector
         self._work_max = work_max
-        #: By command: True if it is allowed, or else the first arguments with which it is.
+        #: Maps each command to whether it is allowed, or to the first arguments that it is allowed with.
         self._commands: dict[bytes, bool | tuple[bytes, ...]] = {}
         self._keys: dict[int, Patterns] = {}
 
@@ -183,7 +183,7 @@ class Permit:
         needed = MAY_READ * ("access" in flags) | MAY_WRITE * is_write
         if needed not in self._keys:
             patterns = [each for each, access in self.selector.keys.items() if access & needed == needed]
-            # If no pattern is left out, share one object. `User.count_allowed` then matches all keys at once.
+            # If all patterns apply, share one object, so `User.count_allowed` matches all keys in one call.
             is_shared = needed and len(patterns) == len(self.selector.keys)
             self._keys[needed] = self.keys_for(()) if is_shared else Patterns(patterns, self._work_max)
         return self._keys[needed]
@@ -223,16 +223,16 @@ class User(Struct, array_like=True, dict=True):
     name: bytes
     selectors: list[Selector] = field(default_factory=lambda: [Selector()])
     is_enabled: bool = False
-    #: True if the setting `requirepass` applies instead of the next two fields.
+    #: True if the `requirepass` setting applies instead of the next two fields.
     uses_requirepass: bool = False
     is_nopass: bool = False
     #: SHA-256 of each password, in hex.
     digests: list[bytes] = []
     #: Shown by ACL GETUSER and ACL LIST, but without effect: RESTORE always checks its payload.
     payload_flag: bytes = b"sanitize-payload"
-    #: A unique number that changes whenever the user's rights do; see `users`. 0 if the user is not stored.
+    #: A unique number that changes with the user's permissions; see `users`. 0 if the user is not stored.
     acl_version: int = 0
-    #: Tells the user from a deleted one of the same name. Always 0 for the default user.
+    #: Distinguishes the user from a deleted user with the same name. Always 0 for the default user.
     first_acl_version: int = 0
 
     @cached_property
@@ -245,7 +245,7 @@ class User(Struct, array_like=True, dict=True):
 
     @cached_property
     def readable(self) -> list[Patterns] | None:
-        """The patterns of the keys that the user may read. None if it may read all."""
+        """The key patterns that the user may read, per selector. None if the user may read all keys."""
         if any(selector.keys.get(b"*", 0) & MAY_READ for selector in self.selectors):
             return None
         return [permit.keys_for(("access",)) for permit in self.permits]
@@ -259,7 +259,7 @@ class User(Struct, array_like=True, dict=True):
     def shortcuts(self) -> dict[bytes, Shortcut]:
         """The cached fast checks of keys or channels, by command name.
 
-        `denial` adds them, from the selector that has last allowed a request of the command.
+        `denial` adds them, based on the selector that most recently allowed the command.
         """
         return {}
 
@@ -289,7 +289,7 @@ class User(Struct, array_like=True, dict=True):
             self.open_commands.add(spec.name)
 
     def allows(self, spec: CommandSpec, args: list[bytes]) -> bool:
-        """True if the user may run a request of valid arity. Use this where speed matters, not `denial`."""
+        """True if the user may run a request of valid arity. Faster than `denial`."""
         shortcut = self.shortcuts.get(spec.name)
         if shortcut and shortcut.patterns.match_all(shortcut.names_of(args)):
             return True
@@ -301,7 +301,7 @@ class User(Struct, array_like=True, dict=True):
         """Return how many leading `requests` the user may run. Only those with a spec in `specs` count."""
         shortcuts = self.shortcuts
         names = []
-        if first := shortcuts.get(specs[0].name):  # mostly, one match checks all keys
+        if first := shortcuts.get(specs[0].name):  # usually a single match checks all keys
             for spec, args in zip(specs, requests, strict=False):
                 shortcut = shortcuts.get(spec.name)
                 if shortcut is None or shortcut.patterns is not first.patterns:

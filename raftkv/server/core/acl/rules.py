@@ -1,7 +1,7 @@
-"""The rules of ACL SETUSER: checks them, applies them to a user, and turns a user back into rules.
+"""Validates ACL SETUSER rules, applies them to a user, and converts a user back into rules.
 
-The client's node calls `prepare_rules`, which replaces passwords by digests and looks up command names.
-The leader calls `apply_rules`, which does not depend on the commands that its release knows.
+The client's node calls `prepare_rules`, which replaces passwords with digests and looks up command names.
+The leader calls `apply_rules`, whose result does not depend on which commands its release supports.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ CATEGORIES: Final = tuple(
     b" blocking dangerous connection transaction scripting json".split()
 )
 
-#: Limits of one user and of one ACL SETUSER.
+#: Limits per user and per ACL SETUSER call.
 RULES_MAX: Final = 1024
 _RULES_BYTES_MAX: Final = 64 << 10
 _SELECTORS_MAX: Final = 32
-#: Maximum total size of a user's patterns that are more than a name or a prefix, and have to be compiled.
+#: Maximum total size of a user's complex patterns, which unlike names and prefixes have to be compiled.
 _GLOBS_BYTES_MAX: Final = 4096
 _TOO_MANY: Final = Error(
-    f"ERR a user has at most {RULES_MAX} rules of {_RULES_BYTES_MAX} bytes in all, {_SELECTORS_MAX} selectors"
-    f" and {_GLOBS_BYTES_MAX} bytes of complex patterns"
+    f"ERR a user can have at most {RULES_MAX} rules totaling {_RULES_BYTES_MAX} bytes,"
+    f" {_SELECTORS_MAX} selectors and {_GLOBS_BYTES_MAX} bytes of complex patterns"
 )
 
 _ALIASES: Final = {
@@ -67,7 +67,7 @@ def count_rules(words: list[bytes]) -> int:
 def prepare_rules(words: list[bytes], table: CommandTable) -> list[bytes]:
     """Check the arguments of ACL SETUSER, and return the rules to send to the leader.
 
-    Passwords are replaced by their digests, and the words of a selector in parentheses are joined into one
+    Passwords are replaced with their digests, and the words of a selector in parentheses are joined into one
     rule. Raises CommandError if a rule is invalid, or if there are too many.
     """
     if sum(map(len, words)) > _RULES_BYTES_MAX or count_rules(words) > RULES_MAX:
@@ -121,7 +121,7 @@ def apply_rules(
 
 
 def adopt_requirepass(user: User, required: list[bytes]) -> None:
-    """If `user` follows the setting `requirepass`, give it that password as its own instead.
+    """If `user` relies on the `requirepass` setting, store that password in the user instead.
 
     `required` has the digest of each accepted password. If it is empty, the user needs no password.
     """
@@ -179,7 +179,7 @@ def _change_selector(selector: Selector, rule: bytes, table: CommandTable | None
     elif word == b"alldbs":  # Valkey's default
         pass
     elif word == b"resetdbs" or word.startswith(b"db="):
-        raise _BadRule("raftkv has no rights per database. Use key patterns")
+        raise _BadRule("Per-database permissions are not supported. Use key patterns")
     elif word in (b"+@all", b"-@all"):
         selector.commands = [word]
     elif rule.startswith((b"~", b"%")) and selector.has_all_keys:
@@ -200,7 +200,7 @@ def _change_selector(selector: Selector, rule: bytes, table: CommandTable | None
         parent = word[1:] + b"|"
         for replaced in filter(commands.__contains__, (b"+" + name, b"-" + name)):
             commands.remove(replaced)
-        # Rules for subcommands are replaced too. The quick test first: 1000 such loops would stall the node.
+        # Subcommand rules are replaced too. Do a quick check first, as 1000 such loops would stall the node.
         if parent in b" ".join(commands):
             commands = [each for each in commands if not each.startswith(parent, 1)]
         selector.commands = [*commands, word]
@@ -236,7 +236,7 @@ def describe_selector(selector: Selector) -> dict[bytes, bytes]:
 
 
 def describe_user(user: User) -> bytes:
-    """Return a line of ACL LIST."""
+    """Return the user's line in the ACL LIST reply."""
     words = [b"user", user.name, *flags_of(user), *[b"#" + digest for digest in user.digests]]
     for position, selector in enumerate(user.selectors):
         commands, keys, channels = describe_selector(selector).values()

@@ -1,9 +1,10 @@
 """Stores users in the replicated state, and keeps a node's copy of them in memory.
 
-The client's node checks each request, but it may lag. So a user gets a new number, its ACL version, whenever
-its rights change. That revokes the old version. A write carries the ACL version with which it was checked, in
-`Session.context`. The leader refuses the write if its newest state has revoked that version. No two users
-share a version, so it also tells the leader which user's rights apply to a script.
+The client's node checks each request, but it may lag behind the leader. A user therefore gets a new ACL
+version whenever its permissions change, which revokes the old version. Each write carries the ACL version
+that it was checked against, in `Session.context`, and the leader rejects the write if that version is revoked
+in its uncommitted state. Versions are unique across users, so they also identify the user whose permissions
+apply to a script.
 """
 
 from __future__ import annotations
@@ -29,13 +30,14 @@ from raftkv.server.core.keyspace.layout import (
 )
 from raftkv.server.core.resp.replies import OK, CommandError, Error, Reply, try_again
 
-#: What ACL SETUSER and ACL DELUSER submit to the leader. Clients can't send these.
+#: The internal commands that ACL SETUSER and ACL DELUSER submit to the leader. Clients cannot send them.
 SET_USER: Final = b"\x00set-user"
 DELETE_USERS: Final = b"\x00delete-users"
 
-PERMISSIONS_CHANGED: Final = try_again("the rights of the user have just changed, nothing was done")
+PERMISSIONS_CHANGED: Final = try_again("user permissions have changed, nothing was done")
 
-#: Size of all users' rows, which nodes load without a pause. A row counts at least `_ROW_BYTES_MIN`.
+#: Maximum total size of the user rows, which nodes load without yielding. Each row counts as at least
+#: `_ROW_BYTES_MIN`.
 _USERS_BYTES_MAX: Final = 1 << 20
 _ROW_BYTES_MIN: Final = 256
 _LOG_ENTRIES_MAX: Final = 128
@@ -54,10 +56,10 @@ def _read_summary(keyspace: Keyspace) -> _UsersSummary:
 
 
 def _next_acl_version(keyspace: Keyspace) -> int:
-    """Return an unused ACL version, the number that identifies one state of a user's rights.
+    """Return an unused ACL version, the number that identifies one revision of a user's permissions.
 
-    Restoring shard 1 from a backup sets the stored counter back, while the other shards and their clients
-    still use later versions. So in a sharded cluster, a version is at least the current time in ms.
+    In a sharded cluster, a version is at least the current time in ms, because restoring shard 1 from a
+    backup rewinds the stored counter while the other shards and their clients still use later versions.
     """
     return max(_read_summary(keyspace).last_acl_version + 1, keyspace.now_ms if keyspace.ownership else 0)
 
@@ -98,7 +100,7 @@ class Users:
         self.denials: Counter[str] = Counter()
 
     def add_listener(self, listener: Callable[[set[bytes]], None]) -> None:
-        """Have a function called with the names of changed and deleted users, once they are stored."""
+        """Register a callback that receives the names of changed and deleted users once they are stored."""
         self._listeners.append(listener)
 
     def load_all(self, keyspace: Keyspace) -> None:
@@ -106,7 +108,7 @@ class Users:
         self.load(keyspace, [*row_keys, *(USERS_FIRST + name for name in self.by_name)])
 
     def load(self, keyspace: Keyspace, row_keys: Iterable[bytes]) -> None:
-        """Reload the users whose rows are among `row_keys`, and tell the listeners of changes."""
+        """Reload the users whose rows are among `row_keys`, and notify the listeners of changes."""
         changed = set()
         for name in {each.removeprefix(USERS_FIRST) for each in row_keys if each.startswith(USERS_FIRST)}:
             old = self.by_name.get(name)
@@ -122,18 +124,18 @@ class Users:
                 listener(changed)
 
     def find(self, keyspace: Keyspace, acl_version: int) -> User | None:
-        """Return the user whose rights have the number `acl_version` in `keyspace`.
+        """Return the user whose current ACL version in `keyspace` is `acl_version`.
 
-        Return None if the number is outdated, because the user was deleted or its rights have changed.
+        Return None if the version is stale, because the user was deleted or its permissions changed.
         """
         if not acl_version:
             return DEFAULT_USER
         name = keyspace.rows.get(_acl_version_row(acl_version))
-        # The stored user has the same rights, and its patterns are compiled.
+        # The stored user has the same permissions, and its patterns are compiled.
         return None if name is None else self.by_acl_version.get(acl_version) or _read_user(keyspace, name)
 
     def note(self, denial: Denial, context: bytes, name: bytes, now_ms: int, client: bytes = b"") -> None:
-        """Add a denial to ACL LOG. If it repeats a recent one, raise the count of that instead."""
+        """Add a denial to ACL LOG, or increment the count of a recent identical entry."""
         self.denials[denial.reason] += 1
         facts = (denial.reason.encode(), context, denial.name[:1024], name[:1024])
         for entry in islice(self.log_entries, 10):
@@ -149,7 +151,7 @@ class Users:
         self.log_entries.appendleft(entry)
 
 
-# -- what the leader runs -----------------------------------------------------------------------
+# -- commands that run on the leader ------------------------------------------------------------
 
 
 def _on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
@@ -167,7 +169,7 @@ def _on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def set_default_password(keyspace: Keyspace, digest: bytes | None) -> None:
     """Replace the default user's passwords (redis CONFIG SET requirepass).
 
-    With an empty digest it needs no password. With None it follows each node's `requirepass` again.
+    An empty digest removes the password requirement. None reverts to each node's `requirepass` setting.
 
     Raises CommandError if the users would exceed their size limit.
     """
@@ -185,7 +187,7 @@ def _on_delete(keyspace: Keyspace, args: list[bytes]) -> Reply:
 def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
     """Store `new` as the user `name`, or delete the user if `new` is None. Return True if it existed.
 
-    Changed rights get a new ACL version. Raises CommandError if the users would exceed their size limit.
+    Changed permissions get a new ACL version. Raises CommandError if the users would exceed their size limit.
     """
     rows = keyspace.rows
     old = _read_user(keyspace, name)
@@ -201,7 +203,7 @@ def _replace(keyspace: Keyspace, name: bytes, new: User | None) -> bool:
     )
     summary.size_bytes += new_bytes - old_bytes
     if summary.size_bytes > _USERS_BYTES_MAX:
-        raise CommandError(Error("ERR there are too many users and rules, nothing was done"))
+        raise CommandError(Error("ERR too many users and rules, nothing was done"))
     if old and not has_same_permissions:
         rows.put(_acl_version_row(old.acl_version), None)
     if new:

@@ -1,4 +1,4 @@
-"""Enforces the rights of users on this node's connections, also after the rights have changed."""
+"""Enforces ACL permissions on client connections, including after the permissions change."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftkv.server.core.session.session import Queued, Session
 #: loop, so the clients that are not checked within the limit are disconnected instead.
 _CHECKS_NS_MAX: Final = 200_000_000
 
-#: Redis's error for a command that became forbidden between MULTI and EXEC. `_ACTIONS` has its endings.
+#: The Redis error for a command that became forbidden between MULTI and EXEC. `_ACTIONS` has the suffixes.
 _CHANGED: Final = (
     "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. "
     "This command is no longer allowed for the following reason: no permission to "
@@ -32,7 +32,7 @@ _ACTIONS: Final = {
 }
 
 #: Takes the place of a queued command that fails. Its argument is the error.
-#: The flag "admin" hides it from MONITOR.
+#: The "admin" flag hides it from MONITOR.
 _FAILING: Final = command(
     "acl", 2, lambda _session, args: Error(args[1].decode("utf-8", "surrogateescape")), "no_auth admin"
 )
@@ -41,7 +41,7 @@ _FAILING: Final = command(
 def check_permissions(session: Session, spec: CommandSpec, args: list[bytes]) -> None:
     """Raise CommandError unless the client's user may run the request."""
     if denial := session.user.denial(spec, args):
-        # Backups, imports and exports ask this first. Their users need the right only if there are shards.
+        # Backup, import and export tools send this first, but only need the permission in a sharded cluster.
         if spec.name == b"raft|shards" and session.node.keyspace.ownership is None:
             raise CommandError(NOT_SHARDED)
         session.note_denied(spec)
@@ -54,19 +54,19 @@ def check_permissions(session: Session, spec: CommandSpec, args: list[bytes]) ->
 def as_queued(spec: CommandSpec, outcome: object) -> tuple[CommandSpec, list[bytes]]:
     """Return the command spec and the arguments that MULTI queues for an ACL SETUSER or DELUSER.
 
-    The command's handler runs before the queueing, and `outcome` is its result. Usually that is an internal
-    write for the leader, which is queued. For an error, a command is queued that returns the error at EXEC.
+    The handler runs before the command is queued, and `outcome` is its result. Usually this is an internal
+    write for the leader, which is queued as is. An error is queued as a command that returns it at EXEC.
     """
     if isinstance(outcome, Error):
         return _FAILING, [b"acl", outcome.text.encode("utf-8", "surrogateescape")]
-    assert isinstance(outcome, list), f"{spec.name!r} has returned no command"
+    assert isinstance(outcome, list), f"{spec.name!r} did not return a command"
     return replace(spec, flags=spec.flags | {"write"}), outcome
 
 
 def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list[bytes]) -> Error | None:
-    """Check the user's rights again at EXEC, and return the error if a queued command is forbidden.
+    """Check the user's permissions again at EXEC, and return the error if a queued command is forbidden.
 
-    The rights may have changed since MULTI. SORT with BY or GET is not checked before EXEC either.
+    The permissions may have changed since MULTI. SORT with BY or GET is not checked before EXEC either.
     """
     user = session.user
     if user.acl_version != queued.acl_version and (denial := user.denial(spec, args)):
@@ -76,7 +76,7 @@ def late_refusal(session: Session, queued: Queued, spec: CommandSpec, args: list
 
 
 def check_queued(session: Session, queued: Queued, position: int) -> None:
-    """At EXEC, replace a queued command by an error if it is forbidden."""
+    """At EXEC, replace a queued command with an error if it is forbidden."""
     spec, args = queued.requests[position]
     if refusal := late_refusal(session, queued, spec, args):
         queued.requests[position] = as_queued(spec, refusal)
@@ -85,19 +85,19 @@ def check_queued(session: Session, queued: Queued, position: int) -> None:
 def runs_without_users(spec: CommandSpec) -> bool:
     """True if a command reveals no data, so that it may run before this node can verify the login.
 
-    Commands that set up a connection or a transaction must pass. If SELECT or MULTI were refused, the rest of
-    a pipeline could run in the wrong database, or outside of its transaction.
+    Commands that set up a connection or a transaction must pass. If SELECT or MULTI were rejected, the rest
+    of a pipeline could run in the wrong database, or outside its transaction.
     """
     is_setup = "connection" in spec.acl_categories or "transaction" in spec.acl_categories
     return "before_users" in spec.traits or (is_setup and "admin" not in spec.flags)
 
 
 def is_too_early(session: Session, spec: CommandSpec) -> bool:
-    """True if a LOCAL command must not run yet, because this node has just started and may lack users.
+    """True if a LOCAL command must not run yet, because this node just started and its ACL may be stale.
 
     Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
-    because operators need these commands most when there is no leader. A damaged node refuses them all,
-    because its copy of the users may be outdated. A node that `lacks_users` trusts no login at all.
+    because operators need these commands most when there is no leader. A corrupt node rejects them all,
+    because its copy of the users may be stale. A node that `lacks_users` does not trust any login.
 
     Reads and writes need no such check. They wait until the node has caught up, and by then `adopt_users` has
     closed the connections whose user has changed.
@@ -125,40 +125,41 @@ def is_too_early(session: Session, spec: CommandSpec) -> bool:
 
 
 class UnconfirmedLogins:
-    """Tracks the logins that this node checked without catching up first. They may have used old passwords.
+    """Tracks logins that this node accepted without catching up first, possibly with a revoked password.
 
     Such a login is unconfirmed until the node has applied every entry that was committed before the login. If
-    the client's user changes in that time, `adopt_users` has the client disconnected.
+    the client's user changes in that time, `adopt_users` marks the client for disconnection.
 
     `Group.is_current` is not enough: it stays true when a follower that has caught up falls behind again.
     """
 
     def __init__(self, group: Group) -> None:
         self._group = group
-        #: True while a call of `_confirm` is pending.
+        #: True while a call to `_confirm` is pending.
         self._is_catching_up = False
         #: Ids of the clients whose logins the pending `_confirm` will confirm.
         self._asked: set[int] = set()
-        #: Ids of the clients that have logged in since that call was requested. They need another catch-up.
+        #: Ids of the clients that have authenticated since that call was requested. They need another
+        #: catch-up.
         self._newer: set[int] = set()
 
     def __contains__(self, session: Session) -> bool:
         return session.client_id in self._asked or session.client_id in self._newer
 
     def add(self, session: Session) -> None:
-        """Count a client's login as unconfirmed, unless this node serves as the leader."""
+        """Mark a client's login as unconfirmed, unless this node is the active leader."""
         if not self._group.is_serving:
             self._newer.add(session.client_id)
             if not self._is_catching_up:
                 self._confirm()
 
     def forget(self, client_id: int) -> None:
-        """Forget a client that has disconnected."""
+        """Remove all state for a disconnected client."""
         self._asked.discard(client_id)
         self._newer.discard(client_id)
 
     def _confirm(self) -> None:
-        """Confirm the logins for which this node has caught up, and begin to catch up for newer ones."""
+        """Confirm the logins for which this node has caught up, and start to catch up for newer ones."""
         self._asked = self._newer
         self._newer = set()
         self._is_catching_up = bool(self._asked)
@@ -168,7 +169,7 @@ class UnconfirmedLogins:
 
 
 def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: UnconfirmedLogins) -> set[Session]:
-    """Replace each session's user by its current version. Return the sessions that have to be closed."""
+    """Update each session to the current version of its user. Return the sessions that must be closed."""
     to_close = set()
     changed = set()
     end_ns = group.clock.now_ns() + _CHECKS_NS_MAX
@@ -178,7 +179,9 @@ def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: Uncon
         # It may have been deleted and created again in one commit or snapshot.
         if user and user.first_acl_version != old.first_acl_version:
             user = None
-        session.become(user or User(old.name, acl_version=old.acl_version))  # a deleted user has no rights
+        session.become(
+            user or User(old.name, acl_version=old.acl_version)
+        )  # a deleted user has no permissions
         if user is old or not session.is_authenticated:
             continue
         # A node that is catching up may have accepted a login that was revoked long ago.
@@ -190,7 +193,7 @@ def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: Uncon
                 to_close.add(session)
     for read in group.reads.waiting():
         session = read.sink.session
-        if session in changed and read.function is None:  # a `Task` checks its own rights
+        if session in changed and read.function is None:  # a `Task` checks its own permissions
             for spec, args in zip(cycle(read.specs), read.requests):
                 if group.clock.now_ns() > end_ns or not session.user.allows(spec, args):
                     to_close.add(session)

@@ -1,4 +1,4 @@
-"""Logs failed logins, and the administrative commands that change something. Never logs a password."""
+"""The audit log: failed logins, and administrative commands that modify state. Never logs passwords."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Audit:
         self._logins_by_host = RateLimitedLog(log, interval_ms=5000, clock_ns=clock_ns)
         # An attacker may have more addresses than `_logins_by_host` remembers.
         self._logins = RateLimitedLog(log, interval_ms=5000, clock_ns=clock_ns, lines_max=20)
-        # By command, so that a flood of one does not hide the others.
+        # Limited per command, so that a flood of one command does not hide other commands.
         self._commands = RateLimitedLog(log, interval_ms=60_000, clock_ns=clock_ns, lines_max=100)
 
     def on_failed_login(self, address: str, user: User | None) -> None:
@@ -47,16 +47,16 @@ class Audit:
         name = None if user is None else _text(user.name)
         text = f"failed login from {address} as {'an unknown user' if name is None else f'user {name}'}"
         if omitted:
-            text += f" ({omitted} more from this host since its last line)"
+            text += f" ({omitted} more from this host suppressed)"
         fields = {"event": "login_failed", "client": address, "user": name, "repeats": omitted}
         self._logins.warn("", text, extra=fields)
 
     def on_unread_replies(self, address: str) -> None:
         """Log that an unauthenticated client is being closed because it does not read its replies."""
-        self._logins.warn("unread", f"closing client {address}: too many unread replies without a login")
+        self._logins.warn("unread", f"closing client {address}: too many unread replies before AUTH")
 
     def on_command(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
-        """Log a command with the flag "admin" that was not refused, unless it only reads."""
+        """Log an accepted command that has the "admin" flag, unless it is read-only."""
         words = _CHANGING_WORDS.get(spec.name)
         if "only_reads" in spec.traits or (words and words.isdisjoint(map(bytes.lower, args[2:3]))):
             return
@@ -83,7 +83,7 @@ def _without_secrets(spec: CommandSpec, args: list[bytes]) -> Iterator[bytes]:
             yield _REDACTED if is_secret else arg
         elif spec.name == b"acl|setuser":
             yield arg[:1] + _REDACTED if arg.startswith((b">", b"<", b"#", b"!")) else arg
-        elif spec.name == b"raft|shard":  # the step of a repair may have the rows of users
+        elif spec.name == b"raft|shard":  # a repair step may contain user rows
             yield _REDACTED if position and args[0].lower() == b"repair" else arg
         else:
             yield _REDACTED if spec.has_secrets else arg

@@ -1,10 +1,11 @@
 """Keeps this node's blocked clients in a queue per key, and wakes them when there is something to pop.
 
-A woken client has a "turn": one attempt to pop, during which its element is offered to no other client.
+A woken client gets one attempt to pop, during which its element is not offered to any other client.
 
-When this node stores a change of a key, `_on_change` notes it, and `_serve` gives its clients turns.
-Time alone can make a pending stream entry idle enough for XREADGROUP CLAIM, so such a queue also has a timer.
-The leader also wakes its clients as soon as it has proposed a change, which saves a commit (`_serve_newest`).
+When this node stores a change to a key, `_on_change` records it, and `_serve` wakes the key's clients.
+A pending stream entry can become idle enough for XREADGROUP CLAIM without any write, so such queues also have
+a timer. The leader also wakes its clients as soon as it proposes a change, which saves one commit round
+(`_serve_newest`).
 
 The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
 or a node that is gone, and waiting costs no log entries. If nodes compete for an element, the log decides.
@@ -35,14 +36,14 @@ _ATTEMPTS_MAX: Final = 256
 class Wanted(Protocol):
     """The kind of data that a blocked client waits for at a key, such as the class `List` for BLPOP.
 
-    Clients that wait for equal kinds at the same key share a queue.
+    Clients that wait for the same kind of data on the same key share a queue.
     """
 
     def available(self, keyspace: Keyspace, key: bytes) -> int:
-        """Return how many of the clients that wait for this kind of data at `key` could be answered now."""
+        """Return how many of the clients waiting for this kind of data at `key` could be answered now."""
 
 
-#: Database, key, and what the clients wait for.
+#: Identifies a queue: the database, the key, and the kind of data awaited.
 _Name = tuple[int, bytes, Wanted]
 
 
@@ -50,7 +51,7 @@ _Name = tuple[int, bytes, Wanted]
 class _Queue:
     #: The blocked clients, in the order of arrival. A client keeps its place until it is answered.
     clients: OrderedDict[BlockedClient, None] = field(default_factory=OrderedDict)
-    #: Number of clients that this queue has woken, and whose attempt to pop has not ended.
+    #: Number of clients woken by this queue whose pop attempt is still in flight.
     attempts_count: int = 0
 
 
@@ -64,14 +65,14 @@ class BlockedClient:
     ) -> None:
         """`wanted` pairs each key with the kind of data that the client waits for.
 
-        `rest` are the request's other arguments. They only count towards the client's memory.
+        `rest` are the request's other arguments. They only count toward the client's memory.
         """
         self.names: list[_Name] = [(db, *each) for each in dict.fromkeys(wanted)]
         self.size_bytes = sum([len(key) + KEY_BYTES for key, _ in wanted]) + sum(map(len, rest))
-        #: Called when the client may try to pop. That happens only while the client `is_asleep`.
+        #: Called when the client may try to pop. This happens only while the client `is_asleep`.
         self.wake = wake
         self.is_asleep = False
-        #: The queue that has woken the client, until its attempt to pop has ended. None otherwise.
+        #: The queue that woke the client, while its pop attempt is in flight. None otherwise.
         self.attempt_queue: _Queue | None = None
 
     async def sleep(self) -> None:
@@ -82,7 +83,7 @@ class BlockedClient:
 
 
 class BlockedKeys:
-    """The blocked clients of a node."""
+    """The per-key queues of the clients that are blocked on this node."""
 
     def __init__(self, group: Group, executor: Executor, is_overdue: Callable[[], bool]) -> None:
         self._group = group
@@ -97,11 +98,11 @@ class BlockedKeys:
         #: Queues that may have something to pop.
         self._to_serve: OrderedDict[_Name, None] = OrderedDict()
         self._is_scheduled = False
-        #: When to check a queue although its key has not changed. That is the cluster's time, which may jump.
+        #: When to recheck a queue even if its key has not changed. This is cluster time, which may jump.
         self._timers_ms: dict[_Name, int] = {}
         #: Invariant: no timer is earlier.
         self._earliest_ms = 0
-        #: Ids of the blocked clients of the cluster port that must be redirected when another node leads.
+        #: Ids of the blocked cluster clients that must be redirected when another node becomes the leader.
         self.redirectable: set[int] = set()
         #: By id of a blocked client: its session, and the hash slot of its first key. The client is unblocked
         #: if the slot moves to another shard.
@@ -110,12 +111,12 @@ class BlockedKeys:
 
     @property
     def keys_count(self) -> int:
-        """Number of keys at which clients wait."""
+        """Number of keys that clients are blocked on."""
         return len(self._by_key)
 
     @property
     def group_keys_count(self) -> int:
-        """Number of keys at which XREADGROUP waits. Only that command is unblocked if its key is deleted."""
+        """Number of keys that XREADGROUP is blocked on. No other command is unblocked by a deletion."""
         return len({(db, key) for db, key, wanted in self._queues if isinstance(wanted, EntriesForGroup)})
 
     def add(self, client: BlockedClient) -> None:
@@ -132,7 +133,7 @@ class BlockedKeys:
     def end_attempt(self, client: BlockedClient) -> None:
         """End a woken client's attempt to pop, so that other clients can be woken.
 
-        All its keys are checked again, because it may have popped another key than the one that woke it.
+        All its keys are rechecked, because it may have popped from a different key than the one that woke it.
         """
         if client.attempt_queue is not None:
             client.attempt_queue.attempts_count -= 1
@@ -167,7 +168,7 @@ class BlockedKeys:
         return self._group.clock.now_ns() + (self._earliest_ms - self._group.now_ms()) * 1_000_000
 
     def on_tick(self) -> None:
-        """Check the queues whose timers have run out."""
+        """Check the queues whose timers have expired."""
         if not self._timers_ms or (now_ms := self._group.now_ms()) < self._earliest_ms:
             return
         for name in [name for name, due_ms in self._timers_ms.items() if due_ms <= now_ms]:
@@ -207,10 +208,10 @@ class BlockedKeys:
         self._changed = {}
         for db, key in changed:
             for name, each in self._by_key.get((db, key), {}).items():
-                if len(each.clients) > each.attempts_count:  # if all have a turn, `end_attempt` checks it
+                if len(each.clients) > each.attempts_count:  # if all are awake, `end_attempt` checks it
                     self._to_serve[name] = None
         for _ in range(len(self._to_serve)):
-            if not self._to_serve:  # clients have left
+            if not self._to_serve:  # clients have disconnected
                 break
             name, _ = self._to_serve.popitem(last=False)
             if (queue := self._queues.get(name)) is not None:
@@ -232,7 +233,7 @@ class BlockedKeys:
         """As the leader, wake the clients for which the entry that was just proposed has elements.
 
         That entry may never be committed, so waking is only a hint. The pop is an ordinary write, which is
-        answered through its own, later entry. If both entries are lost, it runs again at the next leader, and
+        answered through its own, later entry. If both entries are lost, it runs again on the next leader, and
         a client that gets nothing keeps its place. XREAD is not woken, because it reads the stored state.
         """
         for db, key in self._executor.awaited_keys():

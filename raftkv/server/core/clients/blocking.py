@@ -1,4 +1,4 @@
-"""The tasks of blocking commands: pops such as BLPOP, XREAD with BLOCK, and XREADGROUP."""
+"""Implements the blocking commands as tasks: pops such as BLPOP, XREAD with BLOCK, and XREADGROUP."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from raftkv.server.core.keyspace.slots import slot_of
 from raftkv.server.core.resp.replies import NULL_ARRAY, WRONG_TYPE, Encoded, Error, Reply
 
 TOO_MANY_WATCHED_KEYS: Final = Error(
-    "ERR the clients of this node watch or wait for too many keys, nothing was done"
+    "ERR clients on this node are watching or blocked on too many keys, nothing was done"
 )
 #: Errors after which a blocked client keeps waiting and tries again, instead of getting the error.
 _TEMPORARY: Final = (errors.NOT_TAKEN, errors.BEHIND, errors.NO_LEADER, PERMISSIONS_CHANGED)
@@ -45,13 +45,13 @@ async def pop_or_wait(task: Task, args: list[bytes]) -> Reply:
     late_ns = context.clock.now_ns() + context.group.core.election_timeout_ns
     # This raises WrongType. Once the client waits, it ignores keys of other types.
     has_element = await task.read(lambda keyspace: any(pop.kind(keyspace, key) for key in pop.keys))
-    # As in Redis, a pop that need not wait also serves a client that has closed its sending side. But after
-    # an outage that client has probably given up, and the element would be lost.
+    # As in Redis, a pop that does not have to wait also serves a half-closed connection. After an outage,
+    # however, the client has probably given up, and the element would be lost.
     if task.session.connection.has_ended and has_element and context.clock.now_ns() < late_ns:
         reply = await _try_pop(task, pop, args)
         return _hang_up(task) if reply is NULL_ARRAY else reply
     wanted: list[tuple[bytes, Wanted]] = [(key, pop.kind) for key in pop.keys]
-    # Count every argument that is not a key: even the text of the timeout can have megabytes.
+    # Count every argument that is not a key, because even the timeout string can be megabytes long.
     rest = list(filterfalse(set(pop.keys).__contains__, args))
     return await _wait(task, wanted, rest, pop.timeout_ms, partial(_try_pop, task, pop, args))
 
@@ -65,7 +65,7 @@ async def read_or_wait(task: Task, spec: CommandSpec, args: list[bytes], read: S
     kinds: list[Wanted] = []
 
     def fix_ids(keyspace: Keyspace) -> None:
-        """Replace each `$` and `+` by an id, so that later attempts return what was added since."""
+        """Replace each `$` and `+` with an id, so that later attempts return what was added since."""
         ids = [entry_id for _, entry_id in open_streams(keyspace, read)]
         args[-len(ids) :] = map(format_id, ids)
         kinds[:] = map(EntriesAfter, ids)
@@ -145,7 +145,7 @@ async def _wait(
                 return ending
             is_last = ending is not None and not session.connection.has_ended
             if is_last and not await task.read(partial(_may_succeed, wanted), is_fresh=True):
-                return NULL_ARRAY  # confirmed: a node that is cut off must not report an empty queue
+                return NULL_ARRAY  # confirmed: a partitioned node must not report an empty queue
             if is_last and is_write:
                 await task.wait_for_leader()
             if session.connection.has_ended:
@@ -154,7 +154,7 @@ async def _wait(
             if is_last or not (reply is NULL_ARRAY or reply in _TEMPORARY):
                 return reply
             if claims or reply is not NULL_ARRAY:  # the leader's clock may be behind this node's
-                await task.wait_for_tick()  # or refusal and retry would alternate without a pause
+                await task.wait_for_tick()  # avoids a busy retry loop
             context.blocked_keys.end_attempt(client)
     finally:
         context.blocked_keys.remove(client)
@@ -164,7 +164,7 @@ async def _wait(
 
 
 def _hang_up(task: Task) -> Reply:
-    """Close the connection of a blocked client that has closed its side. Return the empty reply."""
+    """Close a blocked client's half-closed connection, and return an empty reply."""
     task.session.close()
     return Encoded(b"")
 
@@ -186,7 +186,7 @@ async def _try_write(task: Task, args: list[bytes]) -> Reply:
     """Submit a write that the leader runs only before a deadline, and return its reply. Retry if it is late.
 
     Without a deadline, a pop that was stuck in the network could take an element after its client gave up.
-    Long work at the leader makes a pop late too, so each further attempt gets twice as much time.
+    A busy leader can also make a pop late, so the timeout doubles with each retry.
     """
     context = task.context
     session = task.session

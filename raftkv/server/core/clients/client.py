@@ -1,22 +1,22 @@
 """Runs one client's requests in order and produces their replies: bytes in, bytes out, no socket.
 
-Requests are taken in batches: consecutive reads, or consecutive writes with one key each. Every other request
-is a batch of its own. `Client._process` is the loop over the batches, and `Client._dispatch` starts one. What
-happens to it depends on the replies that are still pending:
+Requests are processed in batches: consecutive reads, or consecutive single-key writes. Any other request
+forms its own batch. `Client._process` loops over the batches, and `Client._dispatch` starts each one. How a
+batch is handled depends on whether earlier replies are still pending:
 
     next batch         no reply is pending                  replies are pending
     ---------------    ---------------------------------    ---------------------------------------------
     a write            is queued for the leader             is queued for the leader
     a read             runs when the state may be read,     is queued too if more requests follow, up to
-                       mostly at the end of this turn       64 times; else it waits for all replies
-    PUBLISH            runs at once                         is queued too, if a write is pending
-    a local command    runs at once                         waits for all replies
+                       usually later in this iteration      64 times; else it waits for all replies
+    PUBLISH            runs immediately                     is queued too, if a write is pending
+    a local command    runs immediately                     waits for all replies
     a compound one     see `compound`: MULTI, WATCH and EXEC, scripts and blocking pops
     an invalid one     is answered with an error            is answered with an error
 
-A batch that has to wait blocks the client, and all later requests stay in the `RequestQueue`. So does a read
-that is not queued, until it is answered. Only `Client` blocks and resumes: the `Router`, the compound
-commands and tasks return a `Wait`.
+A batch that has to wait blocks the client, and all later requests stay in the `RequestQueue`. A read that is
+not queued also blocks the client until it is answered. Only `Client` blocks and resumes; the `Router`,
+compound commands and tasks just return a `Wait`.
 
 `Client.blocked_reason` says what a blocked client waits for:
 
@@ -24,7 +24,7 @@ commands and tasks return a `Wait`.
     NODE      this node, which has no leader, is busy with other work, or runs a `Task` for the client
     BLOCKED   the end of a blocking command such as BLPOP or WAIT, or of CLIENT PAUSE
 
-Clients take turns. Batches start in slices, and between two slices a client yields if the tick is overdue.
+For fairness, batches run in time slices, and a client yields between slices if the tick is overdue.
 """
 
 from __future__ import annotations
@@ -130,10 +130,10 @@ class Client:
         self.blocked_reason: BlockedReason | None = None
         #: True if the whole backlog had arrived when an earlier read was submitted. A state that is recent
         #: enough for that read is then recent enough for the reads in the backlog. It is cleared if that
-        #: read is refused, or more bytes are parsed.
+        #: read is rejected, or more bytes are parsed.
         self.is_confirmed: bool = False
-        #: True if the last batch of reads was cut short, mostly by long replies. The next one then avoids
-        #: the bulk handler, which would load and count all remaining keys again for each long reply.
+        #: True if the last batch of reads was cut short, usually by large replies. The next one then avoids
+        #: the bulk handler, which would load and count all remaining keys again for each large reply.
         #: Without this, pipelines of 16 and 256 GETs of 100 kB run 17 % and 73 % more bytecodes.
         self.was_read_cut = False
         self._is_running = False
@@ -142,12 +142,12 @@ class Client:
         self._shown_end = 0
         self._published_bytes = 0
 
-    # -- events of the connection -----------------------------------------------------------
+    # -- connection events ------------------------------------------------------------------
 
     def confirm_login(self) -> None:
-        """Block a new client until this follower knows whether it may log in without a password.
+        """Block a new client until this follower has caught up and can verify its passwordless login.
 
-        A node that can't catch up now does not block the client. It counts the login as unconfirmed instead.
+        If the node cannot catch up now, the client is not blocked, and its login is marked as unconfirmed.
         """
         may_be_revoked = self.session.is_authenticated and self._context.node.users.by_name
         if not self._can_catch_up():
@@ -160,8 +160,9 @@ class Client:
     async def _log_in_caught_up(self) -> Reply:
         """Catch up with the leader, then repeat a new client's automatic login with the current ACL users."""
         await self._catch_up()
-        # The login on connecting may have used outdated users. `log_out` resets the session to the user of
-        # its certificate, or to `default`, and leaves it logged in only if that user needs no password now.
+        # The login on connecting may have used stale users. `log_out` resets the session to the user of
+        # its certificate, or to `default`, and leaves it authenticated only if that user needs no password
+        # now.
         log_out(self.session)
         self.adopt_user()
         return Encoded(b"")  # there is no request to answer
@@ -198,7 +199,7 @@ class Client:
             self._block(FOR_REPLIES)
 
     def stop(self) -> None:
-        """Start no more requests, and drop the writes that have not begun."""
+        """Stop running new requests, and drop the queued writes that have not started."""
         self.session.close()
         if self.replies.pending or self._task.is_writing:
             self._context.group.writes.drop_writes(self.client_id)
@@ -223,7 +224,10 @@ class Client:
             self._defer()
 
     def maybe_abort_transaction(self, reply: Error) -> bool:
-        """Drop the requests behind MULTI, unless EXEC has started. True if so: EXEC then answers `reply`."""
+        """Abort the open transaction, so that EXEC fails with `reply`.
+
+        Return False if there is no transaction, or if EXEC has already started.
+        """
         if self.session.queued is None or self._task.requests:
             return False
         self.session.break_transaction(reply)
@@ -238,23 +242,23 @@ class Client:
     def set_ignores_pause(self, ignores_pause: bool) -> None:
         """Exempt the client from CLIENT PAUSE, or end the exemption.
 
-        HTTP requests for the metrics and the status have to log in, also during a pause.
+        HTTP requests for metrics and status must be able to authenticate even during a pause.
         """
         self._ignores_pause = ignores_pause
 
     @property
     def is_popping(self) -> bool:
-        """True during a blocking pop."""
+        """True while the client is running a blocking command such as BLPOP."""
         return self._task.is_popping
 
     @property
     def request_bytes(self) -> int:
-        """Upper bound of the memory of the client's buffered requests. Submitted writes do not count."""
+        """Upper bound on the memory used by the client's buffered requests, excluding submitted writes."""
         return self.request_queue.memory_bytes(is_blocked=self.blocked_reason is not None)
 
     @property
     def reply_bytes(self) -> int:
-        """Memory of the replies that were not written yet, including the parts of an unfinished EXEC."""
+        """Memory used by the replies that were not written yet, including the parts of an unfinished EXEC."""
         return self.replies.buffered_bytes + self._multi.unfinished_bytes
 
     @property
@@ -264,7 +268,7 @@ class Client:
 
     @property
     def predates_users(self) -> bool:
-        """True if the client has connected to a new shard before the shard had copied the cluster's users.
+        """True if the client connected to a new shard before the shard had copied the cluster's users.
 
         Its login may then be invalid. The first request after the copy clears this flag.
         """
@@ -272,7 +276,7 @@ class Client:
 
     @property
     def is_changing_users(self) -> bool:
-        """True if the client only waits for the reply to a submitted change of users or settings."""
+        """True if the client is only waiting for the reply to an ACL or configuration change."""
         is_change = any(spec.traits & {"changes_users", "changes_config"} for spec, _ in self._task.requests)
         return is_change and self._task.is_writing
 
@@ -292,10 +296,11 @@ class Client:
     # -- blocking and resuming --------------------------------------------------------------
 
     def _block(self, wait: Wait) -> None:
-        """Start no more requests until `resume`."""
+        """Block the client, so that no further requests start until `resume` is called."""
         self.blocked_reason = wait.reason
         if wait.reason is not ORDER:
-            # A task's read confirms the backlog like any other read. Its next wait, or a refusal, ends that.
+            # A task's read confirms the backlog like any other read. Its next wait, or a rejection, ends
+            # that.
             self.is_confirmed = wait is FOR_TASK_READ
         if wait.reason is BLOCKED:  # this does not count as waiting for the cluster
             self._timer.reset()
@@ -355,13 +360,13 @@ class Client:
         """Start one slice of requests in order, batch by batch. Put the rest back into the backlog.
 
         A slice ends when the client is blocked, or after `_SLICE_COUNT` requests or `_SLICE_NS`.
-        `size_bytes` is an upper bound of the requests' size, or 0 if it is not known.
+        `size_bytes` is an upper bound on the requests' size, or 0 if it is not known.
         """
         if len(requests) > _SLICE_COUNT:
             self.request_queue.backlog.extend(requests[_SLICE_COUNT:])
             del requests[_SLICE_COUNT:]
         session = self.session
-        # Usually all requests have the same command. They are then one batch, and need no clock.
+        # Usually all requests have the same command and form one batch, which saves reading the clock.
         common = self._lookup.common(requests, self._lookup.known)
         end_ns = 0
         if common is None:
@@ -393,7 +398,7 @@ class Client:
         """Split the first batch off `requests`. Return the specs of its commands, and its requests.
 
         A single spec stands for all requests of the batch. If the batch has all requests, the list `requests`
-        itself is returned. If the first request is invalid, or is queued behind MULTI, it is answered here,
+        itself is returned. If the first request is invalid, or is queued after MULTI, it is answered here,
         and both results are empty.
         """
         queued = self.session.queued
@@ -406,7 +411,7 @@ class Client:
             self._context.count_rejected(requests[0])
             return (), []
         first = specs[0]
-        # A compound command decides itself how many requests it takes.
+        # A compound command determines how many requests it consumes.
         batch = requests if first.is_compound or len(specs) == len(requests) else requests[: len(specs)]
         is_uniform = len(specs) == 1 or all(spec is first for spec in specs)
         return (first,) if is_uniform else specs, batch
@@ -440,7 +445,7 @@ class Client:
                 if not is_standalone and cluster_refusal(spec, args):
                     break
             specs.append(spec)
-        if len(specs) > 1 and self.session.user.is_restricted:  # `known` has not checked the rights
+        if len(specs) > 1 and self.session.user.is_restricted:  # `known` has not checked the permissions
             del specs[self.session.user.count_allowed(specs, requests) :]
         return tuple(specs) or (first,)
 
@@ -469,8 +474,8 @@ class Client:
         """Start a batch of requests, with the extra steps for CLIENT PAUSE, MONITOR and CLIENT TRACKING.
 
         Return how many requests have started. `slice_count` counts the batch and the requests that are about
-        to start after it. A batch with keys to track waits until the client has no pending replies. So each
-        invalidation has a clear place: before all replies of the batch, or after them.
+        to start after it. A batch with keys to track waits until the client has no pending replies, so that
+        each invalidation is sent either before or after all replies of the batch.
         """
         context = self._context
         session = self.session
@@ -539,9 +544,9 @@ class Client:
     # -- replies from the group: see `ReplySink` --------------------------------------------
 
     def resolve(self, first_seq: int, replies: Sequence[Reply], has_run: bool = True) -> None:
-        """Take the replies to the requests from sequence number `first_seq` on, and send them in order.
+        """Accept the replies to the requests starting at sequence number `first_seq`, and send them in order.
 
-        Resume the client if it has waited for them. `has_run` is False for refusals and timeouts.
+        Resume the client if it was waiting for them. `has_run` is False for rejections and timeouts.
         """
         if self._connection.is_lost:
             return
@@ -567,7 +572,7 @@ class Client:
             self.resume()
 
     def _has_nothing_to_resume(self) -> bool:
-        """True if `resume` would only unblock the client. That is usual for clients without a pipeline."""
+        """True if `resume` would only unblock the client, as is usual for clients that do not pipeline."""
         queue = self.request_queue
         has_input = queue.backlog or queue.unparsed or queue.parser.error
         return not (has_input or self.session.tracker or self._connection.is_output_full)
@@ -688,7 +693,7 @@ class Client:
         return None
 
     def _may_begin(self, spec: CommandSpec) -> bool:
-        """True unless a LOCAL command has to wait until this node has caught up, or knows a master."""
+        """True unless a LOCAL command must wait for this node to catch up or to discover a master."""
         sentinel = self.session.sentinel
         if sentinel is None:
             must_wait = is_too_early(self.session, spec)
@@ -719,7 +724,7 @@ class Client:
     async def _catch_up(self) -> None:
         try:
             await self._task.read(lambda _keyspace: None)
-        except CommandError:  # no leader, or too far behind: use the users that this node knows
+        except CommandError:  # no leader, or too far behind: use the local copy of the users
             self._context.unconfirmed_logins.add(self.session)
 
     async def _run_caught_up(self, spec: CommandSpec, args: list[bytes]) -> Any:
@@ -740,7 +745,7 @@ class Client:
         self.replies.answer(reply)
 
     async def _finish_handler(self, spec: CommandSpec, args: list[bytes], handler: Suspended) -> Reply:
-        """Run the rest of an `async` command handler that has begun to wait, and return its reply."""
+        """Run a suspended `async` command handler to completion, and return its reply."""
         reply = await self._task.finish(handler)
         if "waits" in spec.traits:
             self._context.note_unblocked(self.session, args)

@@ -1,7 +1,7 @@
 """Starts the compound commands, which can't be routed as a read or a write by their name alone.
 
 Their arguments or the client's state decide whether they are a read, a write, or a `Task` of several steps.
-They are scripts, blocking commands, commands with the option STORE, MULTI, WATCH and EXEC, and the
+They are scripts, blocking commands, commands with the STORE option, MULTI, WATCH and EXEC, and the
 LOCAL commands that change replicated data.
 """
 
@@ -94,7 +94,7 @@ class CompoundCommands:
         return 1, self._task.start(work, queued.requests if queued else [(spec, args)], is_popping=is_popping)
 
     async def _change_users(self, spec: CommandSpec, args: list[bytes]) -> Any:
-        """Run ACL SETUSER or DELUSER. Followers forward them, because cluster clients ask all nodes."""
+        """Run ACL SETUSER or DELUSER. Followers forward them, as cluster clients send them to all nodes."""
         command = self._context.run_local(spec, self._session, args)
         if type(command) is not list:
             return command
@@ -102,7 +102,7 @@ class CompoundCommands:
         return lag or reply
 
     def _read_streams(self, spec: CommandSpec, args: list[bytes]) -> Started:
-        """Start XREAD or XREADGROUP. Those that may block run as tasks."""
+        """Start XREAD or XREADGROUP. With BLOCK, the command runs as a task."""
         try:
             read = parse_stream_read(args)
         except CommandError as refused:
@@ -117,10 +117,10 @@ class CompoundCommands:
         return self._router.write((spec,), [args], size_of([args]))
 
     def _read_or_store(self, spec: CommandSpec, read_form: CommandSpec, args: list[bytes]) -> Started:
-        """Start a command such as SORT, which is a read unless it has the option STORE."""
+        """Start a command such as SORT, which is a read unless it has the STORE option."""
         may_read_here = self._session.is_standalone or self._context.group.is_leader  # else it is redirected
         if len(keys_of(spec, args)) == 1 and may_read_here:  # STORE would add a second key
-            if self._replies.pending:  # in the write queue it would count as one
+            if self._replies.pending:  # in the write queue it would count as a write
                 return 0, FOR_REPLIES
             return self._router.read((read_form,), [args])
         return self._router.write((spec,), [args], size_of([args]))
@@ -162,7 +162,7 @@ class CompoundCommands:
         return reply
 
     def _read_script(self, spec: CommandSpec, args: list[bytes]) -> Reply:
-        """Call `Executor.read_script`, and track the keys that the script reads if the client wants that."""
+        """Run a read-only script, and track the keys that it reads if CLIENT TRACKING is on."""
         tracker = self._session.tracker
         if tracker is None or not tracker.awaits_script:
             return self._context.executor.read_script(self._session, spec, args)

@@ -1,4 +1,4 @@
-"""Manages the socket of one client connection: buffer limits, idle time, and when to read from it.
+"""Manages the socket of one client connection: buffer limits, idle timeout and flow control.
 
 The connection's `Client` runs the requests. The node's `MemoryBudget` decides how much it may buffer.
 """
@@ -35,31 +35,31 @@ from raftkv.server.core.status import BufferLimit
 
 log = logging.getLogger(__name__)
 
-#: Queued and unanswered requests of one connection at which it stops reading. This is not checked for every
-#: chunk, so there can be a few more.
+#: A connection stops reading at this many queued and unanswered requests. The limit is not checked for every
+#: chunk, so it can be exceeded slightly.
 _REQUESTS_MAX: Final = 20_000
 #: Unparsed bytes to buffer for a client whose requests have to wait. Only the budget limits a client that
 #: does not read its replies, because many clients send a whole pipeline before they read.
 _READ_AHEAD_BYTES: Final = 1 << 20
-#: Input that a client requests at a time, once the budget counts its memory. This is a small request again
-#: as soon as the client's earlier requests have run.
+#: Size of each input grant, once the budget tracks a client. It is low enough to count as a small request
+#: again as soon as the client's earlier requests have run.
 _STEP_BYTES: Final = SMALL_BYTES_MAX // 2
-#: Longer writes to the socket are checked against the limits at once.
+#: Socket writes larger than this are checked against the limits immediately.
 _CHECK_BYTES: Final = 64 << 10
 #: Unsent reply bytes at which a client usually counts as slow; see `_slow_bytes`.
 _SLOW_BYTES: Final = 1 << 20
 #: While the socket's buffer is full, short replies are joined into writes of up to this size. uvloop needs
 #: about 800 bytes for each queued write, twenty times the size of an invalidation, and no limit counts them.
 _COALESCED_BYTES_MAX: Final = 8 << 10
-#: Minimum of every output limit. Redis does not count this much (PROTO_REPLY_CHUNK_BYTES).
+#: Lower bound for every output limit, because Redis does not count this much (PROTO_REPLY_CHUNK_BYTES).
 _OUTPUT_BYTES_MIN: Final = 16 << 10
-#: Output limits of subscribers, unless the settings are stricter: hard, soft, and the time for the soft one.
+#: Output limits for subscribers, unless the settings are stricter: hard limit, soft limit, soft seconds.
 _SUBSCRIBER_BYTES_MAX: Final = 32 << 20
 _SUBSCRIBER_SOFT_BYTES_MAX: Final = 8 << 20
 _SUBSCRIBER_SOFT_S: Final = 60
 _NS_PER_S: Final = 1_000_000_000
-_MEMORY_NEEDED: Final = "its buffers hold memory that other clients need"
-#: Time for which the requests of a client still run after it has disconnected.
+_MEMORY_NEEDED: Final = "reclaiming its buffer memory for other clients"
+#: How long a client's remaining requests keep running after it disconnects.
 _ABANDONED_NS: Final = 3 * _NS_PER_S
 
 
@@ -112,24 +112,24 @@ class Connection(asyncio.Protocol):
         #: True while the output limit for unauthenticated clients applies: until the first reply after a
         #: login. RESET does not set it again, because earlier replies may still be unsent.
         self._is_anonymous = True
-        #: True if reading is paused until the next tick, whatever the buffers hold.
+        #: True if reading is paused until the next tick, regardless of buffer sizes.
         self.awaits_tick = False
         #: True if reading is paused until the budget grants memory for more input.
         self._awaits_memory = False
-        #: True once the size of each read from the socket follows the grants; see `read_sparingly`.
+        #: True once socket reads are limited to the granted size; see `read_sparingly`.
         self._has_limited_reads = False
         #: True while `resume_writing` runs.
         self._is_resuming = False
-        #: Replies that the transport has not been given yet. They follow all bytes in its buffer.
+        #: Replies not yet passed to the transport. They follow all bytes in its buffer.
         self._coalesced = bytearray()
         #: Value of `input_bytes` at which the input buffers are checked next. The budget has granted
         #: the input up to there.
         self._next_check_bytes = UNCOUNTED_BYTES_MAX
         self.active_ns = context.tick_ns
-        #: A byte count that grows while the client takes replies, and when `check` last saw it change.
+        #: A byte count that grows while the client reads replies, and when `check` last saw it change.
         self._taken_bytes = 0
         self._taken_ns = self.active_ns
-        #: Time since which the unsent replies exceed the soft limit. None if they don't.
+        #: When the unsent replies began to exceed the soft limit. None while they are below it.
         self._above_since_ns: int | None = None
         #: `ReplyQueue.waiting_bytes` at the last check.
         self._checked_bytes = 0
@@ -168,7 +168,7 @@ class Connection(asyncio.Protocol):
             self.client.confirm_login()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the client. If it has disconnected, first run the requests that it has sent.
+        """Clean up after the connection closes. If the client disconnected, first run its pending requests.
 
         The connection stays registered meanwhile, so CLIENT KILL, ACL changes and limits still apply to it.
         """
@@ -208,7 +208,7 @@ class Connection(asyncio.Protocol):
             self._on_overdue()
 
     def end_loading(self) -> None:
-        """Stop answering -LOADING to a client that has connected while the node was unavailable."""
+        """Stop answering -LOADING to a client that connected while the node was unavailable."""
         self.state.is_loading = False
         self.client.adopt_session()
 
@@ -219,7 +219,7 @@ class Connection(asyncio.Protocol):
         self._update_flow()
 
     def read_sparingly(self, buffer: memoryview) -> None:
-        """Read only granted input from the socket, because the budget is tight. `buffer` is scratch space."""
+        """Limit socket reads to the granted size under memory pressure. `buffer` is scratch space."""
         if not self.request_queue.missing_bytes:
             self._next_check_bytes = min(self._next_check_bytes, self.input_bytes)
         if self._transport is not None and not self._has_limited_reads:
@@ -234,11 +234,11 @@ class Connection(asyncio.Protocol):
     def _update_flow(self) -> None:
         """Mark the client as slow if too many replies are unsent, and set the transport's water marks.
 
-        No requests of a slow client start. The transport calls `resume_writing` when its unsent replies have
-        shrunk to a quarter of `_slow_bytes`.
+        A slow client's requests are paused. The transport calls `resume_writing` when the unsent replies drop
+        to a quarter of `_slow_bytes`.
 
-        For other clients both marks are 0. So the transport calls `pause_writing` at the first byte that the
-        kernel does not take, and `resume_writing` when all bytes are sent.
+        For other clients both marks are 0, so the transport calls `pause_writing` as soon as the kernel's
+        send buffer is full, and `resume_writing` when all bytes are sent.
         """
         transport = self._transport
         if transport is None or transport.is_closing():
@@ -267,13 +267,13 @@ class Connection(asyncio.Protocol):
         return max(pipeline_bytes, min([_SLOW_BYTES, *limits]))
 
     def eof_received(self) -> bool:
-        """Return True, which keeps the connection open, if the client is still to receive replies."""
+        """Handle EOF from the client. Return True to keep the connection open for outstanding replies."""
         self._end_input()
         self._write_coalesced()
         return not self.client.is_idle
 
     def _end_input(self) -> None:
-        """Note that the client sends nothing more, and unblock it if a command such as WAIT blocks."""
+        """Mark the end of the client's input, and unblock the client if it is in a command such as WAIT."""
         self.state.has_ended = True
         self._context.blocking.unblock(self.client_id)
 
@@ -287,7 +287,7 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.state.is_backed_up = False
         self._above_since_ns = None
-        self._context.group.ticker.tick_by(NOW_NS)  # the requests may begin to wait
+        self._context.group.ticker.tick_by(NOW_NS)  # the requests may start to wait
         self._is_resuming = True
         try:
             self._resume_requests()
@@ -295,7 +295,7 @@ class Connection(asyncio.Protocol):
             self._is_resuming = False
 
     def _resume_requests(self) -> None:
-        """Start the client's requests again, unless too many of its replies are still unsent."""
+        """Resume the client's requests, unless too many of its replies are still unsent."""
         was_slow = self.is_slow
         self.is_slow = False
         try:
@@ -315,13 +315,13 @@ class Connection(asyncio.Protocol):
         self._close_transport()
 
     def hang_up(self) -> None:
-        """Close the connection after sending what was written so far. Run and answer no more requests."""
+        """Stop running and answering requests, flush the output so far, and close the connection."""
         self.replies.cut_at(0)
-        self._end_input()  # closing can take time, in which no pop may take an element
+        self._end_input()  # closing can take a while, and no pop may consume an element in that time
         self.close()
 
     def drain(self) -> None:
-        """Start no more requests, and discard further input. Stay open, and answer the started requests."""
+        """Stop accepting requests and discard further input, but stay open to answer in-flight requests."""
         if self._transport is not None:
             self.discards_input = True
             self.session.close()
@@ -330,7 +330,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def is_drained(self) -> bool:
-        """True if closing loses no reply: those to all started requests have left the kernel.
+        """True if closing is safe, because the kernel has sent the replies to all started requests.
 
         An HTTP request closes itself after its response. It counts only if its command will never start.
         """
@@ -373,7 +373,7 @@ class Connection(asyncio.Protocol):
         silent_s = (now_ns - max(self.active_ns, self._taken_ns, self._context.stall_end_ns)) / _NS_PER_S
         is_waiting = self._awaits_memory or not (transport.get_write_buffer_size() or self.client.is_idle)
         if timeout_s < silent_s and not is_waiting:  # redis clientsCronHandleTimeout
-            log.debug("closing client %s: idle for too long", self.state.address)
+            log.debug("closing client %s: idle timeout", self.state.address)
             self.kill()
 
     def _count_taken(self, transport: asyncio.Transport) -> int:
@@ -385,12 +385,12 @@ class Connection(asyncio.Protocol):
         return taken_bytes
 
     def kill(self) -> None:
-        """Close the connection at once. Run no more of its requests, and drop unsent replies."""
+        """Close the connection immediately, dropping pending requests and unsent replies."""
         self.state.is_lost = True
         self.client.stop()
         self._close_transport()
 
-    # -- flow -------------------------------------------------------------------------------
+    # -- flow control -----------------------------------------------------------------------
 
     def write(self, data: bytes | None) -> None:
         """Write encoded replies to the socket, and close the connection after its last reply.
@@ -454,7 +454,7 @@ class Connection(asyncio.Protocol):
                 self._long_writes.append((self._output_bytes - len(data), self._output_bytes))
         self._update_flow()
         self._check_output(transport)
-        if len(data) > _COALESCED_BYTES_MAX:  # the listener notices the growth by short replies
+        if len(data) > _COALESCED_BYTES_MAX:  # the listener detects growth from short replies
             self._budget.update(self.client_id)
 
     def _write_coalesced(self) -> None:
@@ -465,7 +465,7 @@ class Connection(asyncio.Protocol):
             self._transport.write(data)
 
     def _output_limits(self) -> tuple[int, int, int]:
-        """Return the hard and the soft limit of unsent bytes (0: none), and the seconds of the soft one."""
+        """Return the output buffer limits: (hard bytes, soft bytes, soft seconds). 0 bytes is no limit."""
         config = self._context.config
         limits = (config.output_buffer_bytes_max, config.output_buffer_soft_bytes_max)
         hard, soft = [limit and max(limit, _OUTPUT_BYTES_MIN) for limit in limits]
@@ -482,13 +482,13 @@ class Connection(asyncio.Protocol):
         hard, soft, soft_s = self._output_limits()
         size_bytes = transport.get_write_buffer_size() + self.replies.waiting_bytes
         if 0 < hard < size_bytes:
-            self.cut_off("output", "too many unread replies")
+            self.cut_off("output", "output buffer limit exceeded")
         elif not 0 < soft < size_bytes:
             self._above_since_ns = None
         elif self._above_since_ns is None:
             self._above_since_ns = self._context.clock.now_ns()
         elif self._context.clock.now_ns() - self._above_since_ns > soft_s * _NS_PER_S:
-            self.cut_off("output", "too many unread replies for too long")
+            self.cut_off("output", "output buffer limit exceeded for too long")
 
     def _check_input(self) -> None:
         """Enforce the input limits, and ask the budget for more input.
@@ -499,7 +499,7 @@ class Connection(asyncio.Protocol):
         held_bytes = self.client.request_bytes + self.session.transaction_bytes
         limit_bytes = self._context.config.query_buffer_bytes_max  # redis client-query-buffer-limit
         if held_bytes > limit_bytes and queue.size_bytes + self.session.transaction_bytes > limit_bytes:
-            self.cut_off("query", "too many pending requests")
+            self.cut_off("query", "query buffer limit exceeded")
         elif queue.incomplete_bytes > self._budget.third_bytes:
             self._fail_requests(errors.TOO_LARGE_REQUEST)
         else:
@@ -513,7 +513,7 @@ class Connection(asyncio.Protocol):
         is_sparing = not needs_grant or (self._budget.is_tight and held_bytes < SMALL_BYTES_MAX)
         step_bytes = max(UNCOUNTED_BYTES_MAX if is_sparing else _STEP_BYTES, missing_bytes)
         is_ending = self.discards_input or self.session.is_closing or self._transport is None
-        if is_ending or self.session.is_http:  # an HTTP request has asked before it read its body
+        if is_ending or self.session.is_http:  # an HTTP request gets its grant before reading its body
             needs_grant = False
         self._next_check_bytes = self.input_bytes
         resume = partial(self._on_granted, step_bytes)
@@ -563,7 +563,7 @@ class Connection(asyncio.Protocol):
         )
 
     def release_memory(self, *, must_close: bool) -> None:
-        """Free at least half of this client's memory. Close the connection only if nothing less does that."""
+        """Free at least half of this client's memory, disconnecting it as a last resort."""
         usage = self.measure()
         half_bytes = (usage.request_bytes + usage.reply_bytes) // 2
         queue = self.request_queue
@@ -572,10 +572,10 @@ class Connection(asyncio.Protocol):
         input_bytes = queue.memory_bytes(is_blocked=False) + queue.missing_bytes
         is_mostly_input = input_bytes > half_bytes and not self.discards_input
         if usage.is_anonymous:
-            self.kill()  # without a log line, which anybody could provoke
+            self.kill()  # not logged, because anyone could flood the log this way
             self._context.count_cut_off("total")
         elif must_close:
-            self.cut_off("total", "the buffers of all clients exceed clients_bytes_max")
+            self.cut_off("total", "total client buffers exceed clients_bytes_max")
         elif is_mostly_transaction and self.client.maybe_abort_transaction(errors.EXEC_NO_MEMORY):
             log.warning("aborting the transaction of client %s: %s", self.state.address, _MEMORY_NEEDED)
             self._on_granted(0)
@@ -588,7 +588,7 @@ class Connection(asyncio.Protocol):
     def _fail_requests(self, reply: Error) -> None:
         """Answer the requests that have not started with one error, and then close the connection.
 
-        The client may still be sending, and reads the error only afterwards. So discard its input meanwhile.
+        Further input is discarded, because the client may not read the error until it finishes sending.
         """
         self._context.count_cut_off("query")
         self.discards_input = True
@@ -597,17 +597,17 @@ class Connection(asyncio.Protocol):
         self._on_granted(_STEP_BYTES)
 
     def cut_off(self, limit: BufferLimit, reason: str) -> None:
-        """Close the connection at once because of `limit`, and log the reason."""
+        """Close the connection because it exceeded a buffer limit, and log the reason."""
         if not self.state.is_lost:
             log.warning("closing client %s: %s", self.state.address, reason)
             self._context.count_cut_off(limit)
             self.kill()
 
     def _transport_bytes(self, transport: asyncio.Transport) -> int:
-        """Return the memory of the replies that `transport` holds.
+        """Return the memory used by the replies that `transport` holds.
 
         The transport reports only its unsent bytes, but frees a reply only after the last of them. The kernel
-        takes about 4 MB at once, so an unread reply of 5 MB would count as 1 MB.
+        accepts about 4 MB immediately, so an unread 5 MB reply would count as 1 MB.
         """
         sent_bytes = self._output_bytes - transport.get_write_buffer_size()
         for first, end in self._long_writes:
@@ -639,7 +639,7 @@ class Connection(asyncio.Protocol):
         self.throttle()
 
     def throttle(self) -> None:
-        """Stop reading while too many requests or replies are queued, and resume afterwards."""
+        """Stop reading while too many requests or replies are queued, and resume afterward."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return

@@ -1,4 +1,4 @@
-"""What the clients of a node share: settings, the group, counters, and the clients that wait for a tick."""
+"""The state shared by all clients of a node: settings, the Raft group, counters and client scheduling."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def run_for_script(
 class ServerContext:
     """The state that all clients of a node share: settings, the Raft group, pub/sub and counters.
 
-    It also decides redirects, and resumes waiting clients at each tick of the node.
+    It also decides redirects, and resumes waiting clients on every tick of the node.
     """
 
     # CPython 3.11 reads attributes more slowly if an object without slots has 30 or more.
@@ -162,12 +162,12 @@ class ServerContext:
         self.output_bytes = 0
         #: Time of the last tick. Connections use it for idle times, which saves reading the clock per chunk.
         self.tick_ns = self.clock.now_ns()
-        #: When the last stall ended: a gap of over a second between two ticks. Idle times count from here at
-        #: the earliest, because the node could not read during the stall.
+        #: When the last stall (a gap of over a second between ticks) ended. Idle times are measured from no
+        #: earlier than this, because the node could not read during the stall.
         self.stall_end_ns = 0
-        #: True once this node has been unable to serve for `leader_wait_ms`, until it serves again.
+        #: True once this node has been unable to serve requests for `leader_wait_ms`, until it recovers.
         self.is_unavailable = False
-        #: When this node was last able to serve, by the group's `DeadlineClock`.
+        #: When this node was last able to serve requests, on the group's `DeadlineClock`.
         self._served_ns = 0
         #: Running total of the memory of EXEC replies and parsed arguments, except those of short chunks.
         self.allocated_bytes = 0
@@ -185,7 +185,7 @@ class ServerContext:
         self._slice_end_ns = NEVER_NS
 
     def adopt(self, config: ServerConfig) -> None:
-        """Use a new configuration."""
+        """Apply a new configuration, and recompute the request size limits."""
         self.config = config
         #: Requests up to this size are submitted together, and can't exceed `command_bytes_max` in memory.
         self.long_bytes = min(BATCH_BYTES_MAX, config.command_bytes_max // 20)
@@ -198,7 +198,7 @@ class ServerContext:
         self.cut_offs[limit] += 1
 
     def count_error(self, error: Error) -> None:
-        """Count an error reply. Scripts can invent any kind, so odd or surplus kinds count as ERR."""
+        """Count an error reply by prefix. Malformed or excess prefixes from scripts count as ERR."""
         kind = error.prefix
         counts = self.errors
         has_counter = kind in counts or (len(counts) < _ERROR_KINDS_MAX and _ERROR_KIND.fullmatch(kind))
@@ -234,12 +234,12 @@ class ServerContext:
         return outcome
 
     def count_rejected(self, args: list[bytes]) -> None:
-        """Count a request that is refused before it runs, if its command is known."""
+        """Count a request that is rejected before it runs, if its command is known."""
         if (spec := self.table.find(args)) is not None:
             self.counts.rejected[spec.name] += 1
 
     def note_unblocked(self, session: Session, args: list[bytes]) -> None:
-        """Add a blocking command to the slow log when its wait ends. As in Redis, waiting takes no time."""
+        """Add a blocking command to the slow log when it unblocks. As in Redis, wait time is excluded."""
         if self.config.slowlog_slower_than_us == 0:
             time_s = self.clock.wall_ms() // 1000
             self._slowlog.note(
@@ -251,7 +251,7 @@ class ServerContext:
             )
 
     def set_monitor(self, session: Session, *, is_on: bool) -> None:
-        """Begin or end MONITOR for a client. Raises CommandError."""
+        """Turn MONITOR on or off for a client. Raises CommandError if there are too many monitors."""
         self._end_monitor(session.client_id)
         if is_on:
             if len(self.monitoring) >= _MONITORS_MAX:
@@ -274,8 +274,8 @@ class ServerContext:
     def redirect(self, session: Session, slot: int | None) -> Error | None:
         """Return the MOVED that sends a client to the node that serves `slot`. None if there is no redirect.
 
-        A request without keys has no slot, and goes to this shard's leader. A client that uses TLS gets that
-        node's port for TLS.
+        A request without keys has no slot, and goes to this shard's leader. TLS clients are redirected to the
+        TLS port.
         """
         if session.is_standalone:
             return None
@@ -285,15 +285,15 @@ class ServerContext:
         if (leader := self.other_leader()) is None:
             return None
         tls_port = self._client_ports.get(leader.node_id, NO_PORTS).tls if session.connection.is_tls else 0
-        if slot is None:  # clients note the slot in their maps, so it should be one of this shard
+        if slot is None:  # clients update their slot map from MOVED, so pick a slot in this shard
             slot = ownership.ranges[0][0] if ownership and ownership.ranges else 0
         return moved(slot, leader.host, tls_port or leader.port)
 
     def slot_refusal(self, session: Session, slot: int) -> Error | None:
         """Return the error if this shard does not serve `slot` to this client, else None.
 
-        The slot may belong to another shard. A sharded cluster also refuses database 0 to clients of the
-        standalone port, which can't follow redirects.
+        The slot may belong to another shard. In a sharded cluster, database 0 is also unavailable to
+        standalone clients, which cannot follow redirects.
         """
         ownership = self.executor.keyspace.ownership
         if ownership is None:
@@ -312,10 +312,10 @@ class ServerContext:
         self.pubsub.end_shard_channels(lambda channel: not self.executor.keyspace.serves(0, channel))
 
     def with_standalone_hint(self, session: Session, refusal: Error) -> Error:
-        """Add a hint at the standalone port, if there is one, to a cluster-only error such as CROSSSLOT.
+        """Append a hint about the standalone port, if enabled, to a cluster-only error such as CROSSSLOT.
 
-        Clients recognize these errors by their beginning. MOVED and the refusal of SELECT get no hint,
-        because clients parse all of the first, and FreeRedis compares the whole text of the second.
+        Clients recognize these errors by their prefix. MOVED gets no hint because clients parse the whole
+        message, and the SELECT error gets none because FreeRedis compares its full text.
         """
         ports = self.config.client_ports
         port = ports.tls_standalone if session.connection.is_tls else ports.standalone
@@ -329,7 +329,7 @@ class ServerContext:
         return group.is_serving or (forwards and group.reads.keeps_up and self.other_leader() is not None)
 
     def maybe_change_availability(self) -> bool:
-        """Check whether the node has been unable to serve for `leader_wait_ms`, and set `is_unavailable`.
+        """Update `is_unavailable`: whether the node has been unable to serve requests for `leader_wait_ms`.
 
         Return True if the flag has changed.
         """
@@ -342,7 +342,7 @@ class ServerContext:
         return self.is_unavailable is not was_unavailable
 
     def refusal(self) -> Error:
-        """Return the reason why this node neither proposes nor forwards a write now."""
+        """Return the error that explains why this node can neither propose nor forward a write now."""
         group = self.group
         leader = self.other_leader()
         if leader is not None and not group.reads.keeps_up:
@@ -358,7 +358,7 @@ class ServerContext:
     def defer(self, client_id: int, resume: Callable[[], None]) -> None:
         """Let a client yield to other work: call `resume` after the node's next periodic tick.
 
-        Clients resume in the order in which they have yielded.
+        Clients resume in the order in which they yielded.
         """
         self._deferred[client_id] = resume
         self.group.ticker.tick_by(NOW_NS)
@@ -372,7 +372,7 @@ class ServerContext:
         self.group.ticker.tick_by(NOW_NS)
 
     def forget(self, client_id: int) -> None:
-        """Forget a client that has disconnected."""
+        """Remove all state for a disconnected client."""
         self.budget.remove(client_id)
         self.callbacks.long_reads.forget(client_id)
         self.pubsub.forget(client_id)
@@ -391,7 +391,7 @@ class ServerContext:
         return min(self.blocking.tick_due_ns, self.blocked_keys.tick_due_ns, self.pause.end_ns or NEVER_NS)
 
     def on_tick(self) -> None:
-        """Resume the clients whose wait is over, and then those that called `defer` to let others run."""
+        """Resume the clients whose wait is over, followed by the clients that yielded with `defer`."""
         # A resumed client can disconnect others, so the loops check that each client is still there.
         now_ns = self.clock.now_ns()
         if now_ns - self.tick_ns > 1_000_000_000:

@@ -1,4 +1,4 @@
-"""Error replies to requests that are not run. All except UNKNOWN are definite: nothing was done."""
+"""Error replies for failed requests. All except UNKNOWN guarantee that the request had no effect."""
 
 from __future__ import annotations
 
@@ -15,35 +15,35 @@ from raftkv.server.core.resp.replies import (
 )
 
 UNKNOWN: Final = outage(
-    unknown_outcome("the write was proposed, but its outcome could not be learned in time")
+    unknown_outcome("timed out waiting for the result of the write; it may or may not be applied")
 )
 NOT_TAKEN: Final = outage(
     try_again("the leader is overloaded or did not accept the write in time, nothing was done")
 )
-BEHIND: Final = outage(loading("this node has not caught up with the leader yet, nothing was done"))
-NO_LEADER: Final = outage(cluster_down("no leader is known, nothing was done"))
-LEADER_CHANGED: Final = outage(try_again("the leader has changed, nothing was done"))
-NOT_CONFIRMED: Final = outage(cluster_down("no majority confirmed the read in time"))
-EXPIRY_UNSETTLED: Final = outage(try_again("could not determine in time whether the key has expired"))
-#: The standalone port's reply while the node is unavailable. Redis's clients wait and retry.
-LOADING: Final = loading("this node has no leader or is far behind it, nothing was done")
-NEW_SHARD: Final = loading("this new shard has not copied the users of shard 1 yet, nothing was done")
+BEHIND: Final = outage(loading("this node is not in sync with the cluster, nothing was done"))
+NO_LEADER: Final = outage(cluster_down("no leader available, nothing was done"))
+LEADER_CHANGED: Final = outage(try_again("leader changed, nothing was done"))
+NOT_CONFIRMED: Final = outage(cluster_down("could not confirm the read with a quorum"))
+EXPIRY_UNSETTLED: Final = outage(try_again("timed out checking whether the key has expired"))
+#: The standalone port's reply while the node is unavailable. Redis clients wait and retry.
+LOADING: Final = loading("this node has no leader or is out of sync, nothing was done")
+NEW_SHARD: Final = loading("this new shard is still waiting for ACL users from shard 1, nothing was done")
 USERS_IN_MULTI: Final = Error(
-    "ERR a sharded cluster can't change users inside a transaction; send the command outside of MULTI"
+    "ERR a sharded cluster cannot change users inside a transaction; send the command outside MULTI"
 )
 TOO_LARGE: Final = Error(
     "ERR the request is larger than command-bytes-max, nothing was done;"
-    " send it in parts, or give the nodes more memory"
+    " split it into smaller requests, or give the nodes more memory"
 )
 _NO_MEMORY: Final = (
-    "the node has too little memory for the buffered requests; send less at a time, read replies sooner,"
+    "the node is out of memory for buffered requests; send less data at a time, read replies sooner,"
     " or give the nodes more memory"
 )
 #: The last reply of a connection whose buffered requests were dropped to free memory.
-NO_MEMORY: Final = Error(f"ERR this request and the following ones were not run, because {_NO_MEMORY}")
+NO_MEMORY: Final = Error(f"ERR this and all subsequent requests were dropped because {_NO_MEMORY}")
 TOO_LARGE_REQUEST: Final = Error(
     "ERR the request is too large for this node's memory, nothing was done;"
-    " send it in parts, or give the nodes more memory"
+    " split it into smaller requests, or give the nodes more memory"
 )
 EXEC_NO_MEMORY: Final = Error(f"EXECABORT Transaction discarded because of: {_NO_MEMORY}")
 UNBLOCKED: Final = Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")

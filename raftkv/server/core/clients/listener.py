@@ -1,6 +1,6 @@
-"""Accepts client connections and manages them.
+"""Accepts and manages client connections.
 
-Some file descriptors are never used for clients, because a node that can't open a database file has to stop.
+Some file descriptors are reserved, because a node that cannot open a database file has to shut down.
 """
 
 from __future__ import annotations
@@ -24,27 +24,27 @@ from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.session.session import SentinelView, Session
 from raftkv.server.core.status import ClientBuffers
 
-#: Time that clients have to take their last replies when the node stops.
+#: How long clients have to read their last replies during shutdown.
 _CLOSE_TIMEOUT_NS: Final = 5_000_000_000
-#: Time for which a stopping node still runs queued writes, and waits for clients to stop sending.
+#: Grace period during shutdown for running queued writes and for clients to stop sending.
 _GRACE_NS: Final = 1_000_000_000
-#: Time without input after which a client has stopped sending.
+#: A client is considered to have stopped sending after this long without input.
 _QUIET_SECONDS: Final = 0.05
-#: Interval of the checks for clients that are idle or take their replies slowly.
+#: Interval between checks for idle clients and slow readers.
 _CHECK_NS: Final = 1_000_000_000
-#: INFO leaves out a silent client with buffers up to this size, such as one that waits in BLPOP.
+#: INFO omits inactive clients with buffers up to this size, such as a client blocked in BLPOP.
 _SMALL_BUFFERS_BYTES: Final = 4096
 #: Time since the last tick at which the node stops reading from clients.
 _PAUSE_AFTER_NS: Final = 120_000_000
 #: Minimum time for reading between two ticks, so that slow work, such as a script, does not starve clients.
 _READING_NS_MIN: Final = 10_000_000
 
-#: Memory of an idle connection, without and with TLS.
+#: Memory used by an idle connection, without and with TLS.
 _CONNECTION_BYTES: Final = 10 << 10
 _TLS_CONNECTION_BYTES: Final = 42 << 10
 #: All clients are measured whenever the traffic has reached this fraction of the memory budget.
 _MEASURING_DIVISOR: Final = 16
-#: Size of the longest read from a socket, as in asyncio and uvloop.
+#: Maximum size of a socket read, as in asyncio and uvloop.
 _READ_BYTES_MAX: Final = 256 << 10
 
 
@@ -75,13 +75,13 @@ class Clients:
         self.rejected_count = 0
 
     def adopt(self, config: ServerConfig) -> None:
-        """Use a new configuration, for existing connections too."""
+        """Apply a new configuration to new and existing connections."""
         self.context.adopt(config)
         for connection in self._connections.values():
             connection.adopt_limits()
 
     def adopt_shard(self, number: int) -> None:
-        """Close the standalone and Sentinel connections once this node finds that it is not in shard 1."""
+        """Record this node's shard number. Outside shard 1, close standalone and Sentinel connections."""
         if number == self._shard_number:
             return
         self._shard_number = number
@@ -90,7 +90,7 @@ class Clients:
                 connection.kill()
 
     def adopt_users(self, names: set[bytes]) -> None:
-        """Apply changes of the ACL users `names` to their connections. Close those that have lost access."""
+        """Apply ACL changes to the connections of the users `names`, closing any that lost access."""
         connections = [each for each in self._connections.values() if each.session.user.name in names]
         sessions = [each.session for each in connections]
         to_close = adopt_users(sessions, self.context.group, self.context.unconfirmed_logins)
@@ -112,7 +112,7 @@ class Clients:
         sentinel: SentinelView | None = None,
         current_context: Callable[[], ssl.SSLContext | None] = lambda: None,
     ) -> None:
-        """Accept clients on a port, as a cluster node, a single Redis or a Sentinel."""
+        """Accept clients on a port, as a cluster node, a standalone Redis or a Sentinel."""
         factory = partial(self._make_connection, is_standalone=is_standalone, sentinel=sentinel)
         limits = AcceptLimits(backlog=backlog(), opening_max=max(1, backlog() // 2))
         self._listeners.append(bound.listen(factory, current_context, limits))
@@ -120,7 +120,7 @@ class Clients:
     async def drain(self) -> None:
         """Stop accepting and starting requests, and close each connection after its last reply.
 
-        Closing a socket while input arrives causes a reset, which can destroy replies. So a connection stays
+        Closing a socket while input arrives causes a reset, which can destroy replies, so a connection stays
         open until its replies are sent, and its client is quiet or has had time to read them.
         """
         while self._listeners:
@@ -140,10 +140,10 @@ class Clients:
                 if connection in drained and (is_late or drained[connection] == connection.input_bytes):
                     connection.close()
                 elif is_late:
-                    connection.client.stop()  # its queued writes are rejected, so they can be repeated
+                    connection.client.stop()  # its queued writes are rejected, so they are safe to retry
 
     async def close(self) -> None:
-        """Stop accepting, and close all connections at once."""
+        """Stop accepting, and close all connections immediately."""
         for listener in self._listeners:
             await listener.close()
         for connection in list(self._connections.values()):
@@ -197,7 +197,7 @@ class Clients:
         return True
 
     def _remove(self, connection: Connection) -> None:
-        """Forget a closed connection."""
+        """Unregister a closed connection."""
         if self._connections.pop(connection.client_id, None):
             self._count_memory(-_memory_of(connection))
             address = connection.state.address
@@ -215,7 +215,7 @@ class Clients:
             connection.read_sparingly(self._read_buffer)
 
     def _maybe_measure_all(self) -> None:
-        """Have the budget measure all clients if there was much traffic since the last time.
+        """Make the budget measure all clients if there has been enough traffic since the last measurement.
 
         Connections report only large growth of their buffers, but small growth of many clients adds up.
         """
@@ -230,7 +230,7 @@ class Clients:
         """Stop reading from all clients until the node's next tick, if the tick is long overdue.
 
         The event loop reads from every socket that is ready before it runs a timer. With thousands of clients
-        that takes seconds, in which no waiting client resumes, and closed connections keep their memory.
+        this takes seconds, during which no waiting client resumes and closed connections hold their memory.
         """
         now_ns = self.context.clock.now_ns()
         if self._reading_end_ns is None:
@@ -242,7 +242,7 @@ class Clients:
                 connection.set_awaits_tick(True)
 
     def _resume_reading(self) -> None:
-        """Read again from the sockets that were paused to let an overdue tick run, longest waiting first.
+        """Resume reading from the sockets that were paused for an overdue tick, longest waiting first.
 
         Clients that were just served pause for one more tick, or epoll would report them first again.
         """
@@ -264,7 +264,7 @@ class Clients:
         return list(self._ids_by_address.get(address, ()))
 
     def sessions(self, client_ids: Iterable[int] | None = None) -> Iterator[Session]:
-        """Return the sessions of all connections, oldest first, or those of the given ones that exist."""
+        """Return the sessions for `client_ids`, skipping unknown ids. Defaults to all, oldest first."""
         chosen = self._connections.values() if client_ids is None else map(self.find, client_ids)
         return (connection.updated_session() for connection in chosen if connection is not None)
 
@@ -274,7 +274,7 @@ class Clients:
 
     @property
     def blocked_count(self) -> int:
-        """Number of clients that wait in a blocking command, or for the end of CLIENT PAUSE."""
+        """Number of clients waiting in a blocking command, or for the end of CLIENT PAUSE."""
         return self.context.blocking.count + self.context.pause.clients_count
 
     @property
@@ -283,7 +283,7 @@ class Clients:
         return NOW_NS if self._paused else self.context.tick_due_ns
 
     def on_tick(self) -> None:
-        """Check timeouts, and continue with waiting requests."""
+        """Check timeouts and node availability, and resume waiting requests."""
         context = self.context
         self._resume_reading()
         if context.maybe_change_availability():
@@ -296,7 +296,7 @@ class Clients:
     def _check_connections(self) -> None:
         """Close slow and idle clients, and measure the buffers for INFO (redis clientsCron).
 
-        A silent client with small buffers costs no call, unless there is an idle timeout.
+        Inactive clients with small buffers are skipped, unless an idle timeout is set.
         """
         now_ns = self.context.tick_ns
         buffers = ClientBuffers()
@@ -313,19 +313,19 @@ class Clients:
         self._checked_ns = now_ns
 
     def _on_availability(self) -> None:
-        """Act like a Redis that has crashed and loads its data, or that has finished loading.
+        """Handle a change in node availability by mimicking a Redis server that restarts and loads its data.
 
-        When the node becomes unavailable, all standalone connections are closed, so that clients of Sentinel
-        or of a proxy move to another node. New connections get -LOADING until the node serves again.
+        When the node becomes unavailable, all standalone connections are closed, so that clients behind
+        Sentinel or a proxy fail over to another node. New connections get -LOADING until the node recovers.
         """
         for connection in list(self._connections.values()):
             session = connection.session
             if self.context.is_unavailable:
-                # Sentinel's subscribers would wait here for events that this node can't know of.
+                # Sentinel subscribers would otherwise wait for events that this node cannot observe.
                 if session.hides_outages or session.sentinel is not None:
                     connection.hang_up()
             elif connection.client.got_loading:
-                # Some clients repeat a whole pipeline whose first reply is -LOADING. Its rest must never run.
+                # Some clients retry a whole pipeline whose first reply is -LOADING, so the rest must not run.
                 connection.hang_up()
             elif connection.state.is_loading:
                 connection.end_loading()
@@ -345,7 +345,7 @@ _OPENING_BACKLOGS: Final = 3
 
 
 def client_capacity(wanted: int) -> int:
-    """Raise the process's limit of open files as far as needed. Return how many of `wanted` clients fit."""
+    """Raise the open file limit as far as needed. Return how many of the `wanted` clients it allows."""
     raise_open_files_limit(AMPLE_OPEN_FILES)
     reserved = _RESERVED_FILES + open_tables_max()
     needed = wanted + reserved + _OPENING_BACKLOGS * BACKLOG_MAX

@@ -1,4 +1,4 @@
-"""Finds the commands of one client's requests, and enforces AUTH, its rights, MULTI and -LOADING."""
+"""Resolves a client's requests to commands, and enforces authentication, ACLs, MULTI and -LOADING."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.server.core.session.session import Session
 
 
 class Lookup:
-    """Finds the command spec for each request of one client, and refuses what the client may not run now."""
+    """Resolves each request of one client to its command spec, and rejects disallowed commands."""
 
     __slots__ = (
         "_other_shards",
@@ -49,7 +49,7 @@ class Lookup:
         self.has_lock_changed = False
         #: True once a request was answered with -LOADING.
         self.has_refused_data = False
-        #: True if the client has connected to a new shard before the shard had copied the cluster's users.
+        #: True if the client connected to a new shard before the shard had copied the cluster's users.
         #: The first request after the copy clears it.
         self.predates_users = other_shards.awaits_first_copy
         #: The fields of the session that `resolve` and `known` were chosen for.
@@ -109,7 +109,7 @@ class Lookup:
             self.known = self._table.known
 
     def take_lock_change(self) -> bool:
-        """Return True if the client has logged in or out since the last call."""
+        """Return True if the client's authentication state has changed since the last call."""
         has_changed = self.has_lock_changed
         self.has_lock_changed = False
         return has_changed
@@ -145,11 +145,11 @@ class Lookup:
         return spec
 
     def _resolve_loading(self, args: list[bytes]) -> CommandSpec:
-        """Return the spec of a request while the node can't serve. Commands on data raise -LOADING."""
+        """Return the spec of a request while the node is unavailable. Data commands raise -LOADING."""
         return self._unless_loading(self._resolve_allowed(args))
 
     def _unless_loading(self, spec: CommandSpec) -> CommandSpec:
-        """Refuse PING and commands on data, as Redis does while it loads. Operators still need the others."""
+        """Reject PING and data commands while loading, as Redis does. Operators need the other commands."""
         needs_data = spec.route is not LOCAL or "health_check" in spec.traits or "watches" in spec.traits
         if self._session.connection.is_loading and needs_data:
             self.has_refused_data = True
@@ -159,9 +159,9 @@ class Lookup:
     def _resolve_early(self, args: list[bytes]) -> CommandSpec:
         """Return the spec of a request in a new shard, which may not have copied the users of shard 1 yet.
 
-        Until it has, only `runs_without_users` and the steps of a repair pass. Others raise -LOADING.
+        Until it has, only `runs_without_users` commands and repair steps are allowed. Others raise -LOADING.
         """
-        if not self._other_shards.awaits_first_copy:  # `Clients.adopt_users` has let it stay
+        if not self._other_shards.awaits_first_copy:  # `Clients.adopt_users` kept the connection open
             self.predates_users = False
             self.update()
             return self.resolve(args)
@@ -176,7 +176,7 @@ class Lookup:
     def _resolve_locked(self, args: list[bytes]) -> CommandSpec:
         """Return the spec of an unauthenticated client's request, or raise -NOAUTH (redis authRequired)."""
         spec = self._table.resolve(args)
-        if not must_authenticate(self._session):  # there is no password any more
+        if not must_authenticate(self._session):  # a password is no longer required
             self._session.admit()
             self.update()
             check_permissions(self._session, spec, args)
@@ -195,9 +195,9 @@ def _check_while_subscribed(spec: CommandSpec) -> None:
 
 
 def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
-    """Return a function that finds the command that all requests share, and checks the rights of `user`.
+    """Return a function that finds the command that all requests share, and checks the permissions of `user`.
 
-    If the function returns None, the caller has to check each request alone. It repeats the loop of
+    If the function returns None, the caller must check each request separately. It duplicates the loop in
     `common_command`, because calling that and then collecting the keys costs 3 % of a GET.
     """
     open_commands = user.open_commands
@@ -223,7 +223,7 @@ def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
                     if other != name:
                         return None
                     keys.append(key)
-            except ValueError:  # a request has another number of arguments
+            except ValueError:  # a request has a different number of arguments
                 return None
         else:
             for args in requests:

@@ -1,7 +1,7 @@
-"""MULTI, WATCH and EXEC.
+"""Implements transactions: MULTI, WATCH and EXEC.
 
-The client's node queues the commands behind MULTI, and EXEC submits them as one write. Most transactions are
-pipelined like other writes. Those that need several steps run as a `Task`.
+The client's node queues the commands after MULTI, and EXEC submits them as one write. Most transactions are
+pipelined like other writes. A transaction that needs several steps runs as a `Task`.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ from raftkv.server.core.resp.replies import (
 )
 from raftkv.server.core.session.session import Queued
 
-#: Maximum number of submissions of one transaction. Then EXEC answers null, as if a watched key had changed.
+#: Maximum attempts to submit a transaction, after which EXEC returns null as if a watched key had changed.
 _ATTEMPTS_MAX: Final = 8
 
 _QUEUED: Final = Encoded(b"+QUEUED\r\n")
 _ABORTED: Final = Error("EXECABORT Transaction discarded because of previous errors.")
 _TOO_LONG: Final = Error(
-    "ERR the transaction is larger than command-bytes-max; send it in parts, or give the nodes more memory"
+    "ERR the transaction is larger than command-bytes-max; split it up, or give the nodes more memory"
 )
 
 
@@ -73,7 +73,7 @@ class _LateReplies:
 
 
 class Multi:
-    """The transactions of one client."""
+    """Runs MULTI, WATCH and EXEC for one client."""
 
     def __init__(self, task: Task, lookup: Lookup, replies: ReplyQueue, router: Router) -> None:
         self._task = task
@@ -110,8 +110,8 @@ class Multi:
     def maybe_queue(self, queued: Queued, args: list[bytes]) -> bool:
         """Queue a request that follows MULTI, and answer QUEUED.
 
-        Return False for a request that must run at once, such as EXEC. No CommandError escapes: a refused
-        request is answered with its error, and makes EXEC fail.
+        Return False for a request that must run immediately, such as EXEC. No CommandError escapes: a
+        rejected request is answered with its error, and makes EXEC fail.
         """
         try:
             spec = self._lookup.resolve(args)
@@ -168,7 +168,7 @@ class Multi:
         """True if EXEC can be pipelined as a single write, by `submit`. Otherwise `exec` runs it in steps."""
         if self._session.watch or not queued.may_write or len(queued.slots) > 1 or self._needs_check(queued):
             return False
-        # Later requests must wait for a change of users, because it may concern this client.
+        # Later requests must wait for an ACL change, because it may affect this client.
         return not any(spec.route is LOCAL or "changes_users" in spec.traits for spec, _ in queued.requests)
 
     def submit(self, spec: CommandSpec, queued: Queued) -> Started:
@@ -184,7 +184,7 @@ class Multi:
         return count, wait
 
     def _needs_check(self, queued: Queued) -> bool:
-        """True if EXEC must check rights again: they have changed since MULTI, or a SORT is queued."""
+        """True if EXEC must recheck permissions, because they changed since MULTI or a SORT is queued."""
         user = self._session.user
         return user.is_restricted and (
             user.acl_version != queued.acl_version
@@ -194,8 +194,8 @@ class Multi:
     async def exec(self, queued: Queued) -> Reply:
         """Run EXEC in several steps, and return its reply.
 
-        First check the rights and the watched keys. Then run the commands on data atomically, and at last the
-        LOCAL commands. Raises CommandError for a redirect, a lost right or an outage.
+        Check the permissions and the watched keys, run the data commands atomically, and finally run the
+        LOCAL commands. Raises CommandError for a redirect, a revoked permission or an outage.
         """
         if self._needs_check(queued):
             for position in range(len(queued.requests)):
@@ -267,7 +267,7 @@ class Multi:
                 self._context.counts.failed[spec.name] += 1
 
     def _transaction_of(self, queued: Queued) -> Transaction:
-        """Return the commands that use data, each with the database that SELECT has chosen for it."""
+        """Build a `Transaction` from the queued data commands, each with the database selected for it."""
         session = self._session
         db = self._session.db
         calls = []
@@ -307,12 +307,12 @@ class Multi:
                 context.defer(session.client_id, task.resume)
                 await FOR_TASK
             task.narrow_to(spec, args)
-            # The transaction itself may have changed the user or its rights.
+            # The transaction itself may have changed the user or its permissions.
             outcome = late_refusal(session, queued, spec, args) or await task.run_local(spec, args)
             if isinstance(outcome, Error) and outcome.is_outage and session.hides_outages:
                 raise CommandError(outcome)
             if is_publish and isinstance(outcome, Error) and unserved_slot(outcome) is not None:
-                outcome = 0  # the subscribers have left too; an error could make the client repeat the writes
+                outcome = 0  # the subscribers moved too; an error could make the client retry the writes
             if "sets_tracking" in spec.traits and data_replies and session.tracker:
                 context.tracked.open(session.tracker, None)  # the reads have run under the old options
             if isinstance(outcome, LateReply):
@@ -331,7 +331,7 @@ class Multi:
         return Encoded(encode(replies, protocol, self._context.config.reply_bytes_max))
 
     def _encode_part(self, reply: Reply) -> Encoded:
-        """Encode one of the replies within that of EXEC, and count its memory."""
+        """Encode one element of the EXEC reply, and account for its memory."""
         data = encode(reply, self._session.protocol, self._context.config.reply_bytes_max)
         self.unfinished_bytes += len(data)
         self._context.count_allocated(len(data))

@@ -1,6 +1,6 @@
-"""What clients need to know of other shards. The sharding feature implements it, and so does `SingleGroup`.
+"""The interface from client handling to other shards, implemented by `sharding` and by `SingleGroup`.
 
-The core knows only which slots its own group serves; see `keyspace.ownership`.
+The core itself only tracks which slots its own group serves; see `keyspace.ownership`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _Result = TypeVar("_Result")
 
 
 class WritingTask(Protocol):
-    """The means by which a running ACL or CONFIG command submits writes, and waits for other shards.
+    """The interface through which an ACL or CONFIG command submits writes and waits for other shards.
 
     `tasks.Task` implements and documents the methods.
     """
@@ -32,7 +32,7 @@ class WritingTask(Protocol):
 
 
 class OtherShards(Protocol):
-    """Sends clients to the shard that serves a slot, and keeps users and settings equal on all shards."""
+    """Redirects clients to the shard that owns a slot, and syncs users and settings across shards."""
 
     @property
     def awaits_first_copy(self) -> bool:
@@ -47,16 +47,16 @@ class OtherShards(Protocol):
     def redirect_refused(
         self, session: Session, replies: Sequence[Reply], deliver: Callable[[list[Reply]], None]
     ) -> Sequence[Reply] | None:
-        """Return the replies, with each internal "slot not served here" error replaced by MOVED.
+        """Return the replies, with each internal "slot not served here" error replaced with MOVED.
 
-        Return None if one of the slots is just moving between shards. `deliver` then gets the replies later.
+        Return None if one of the slots is being migrated, in which case `deliver` gets the replies later.
         """
 
     async def change_shared(self, task: WritingTask, command: list[bytes]) -> tuple[Reply, Error | None]:
-        """Have shard 1 run a write that changes users or cluster settings, and wait until all shards follow.
+        """Change users or cluster settings on shard 1, and wait for all shards to apply the change.
 
         Return the write's reply, and the error that replaces it if some shards lag, or else None.
-        Raises CommandError if the client's user loses the right to the change.
+        Raises CommandError if the client's user loses permission to make the change.
         """
 
 

@@ -1,12 +1,13 @@
-"""Tells the other nodes how many subscribers this node has, and records what they report.
+"""Exchanges subscriber counts with the other nodes.
 
-A script can't wait for other nodes. So its PUBLISH and PUBSUB use these reports. Delivery never does.
+PUBLISH and PUBSUB use these counts inside scripts, which cannot wait for other nodes. Message delivery never
+depends on them.
 
-A report has the current counts of a few channels and patterns that have changed. The next one follows when
-the peer has answered, so a slow peer gets fewer reports, and no report keeps a peer busy for long.
+A report contains the current counts for a few changed channels and patterns. The next report is sent once the
+peer acknowledges it, so a slow peer gets fewer reports, and no report keeps a peer busy for long.
 
 Reports are numbered, and a node with subscribers sends an empty one each second. A peer that has missed a
-report, or has restarted, refuses the next one. The sender then starts over with all its subscriptions.
+report, or has restarted, rejects the next one. The sender then starts over with all its subscriptions.
 """
 
 from __future__ import annotations
@@ -28,26 +29,26 @@ from raftkv.server.core.session.subscriptions import (
     subscription_bytes,
 )
 
-#: A report ends at this sum of `subscription_bytes`: about 60 channels, or 2 KB of patterns to compile.
+#: Maximum total `subscription_bytes` per report: about 60 channels, or 2 KB of patterns to compile.
 _REPORT_BYTES: Final = 32 << 10
-#: A peer's unreported changes may exceed the number of subscribed names by this many. Then they are dropped,
+#: A peer's unreported changes are dropped once they exceed the number of subscribed names by this many,
 #: because starting over is cheaper.
 _SURPLUS_CHANGES_MAX: Final = 1024
-#: A peer's subscribers are forgotten after this many seconds without a report.
+#: A peer's subscriber counts expire after this many seconds without a report.
 _SILENT_SECONDS_MAX: Final = 3
 
 
 class SubscribersReport(msgspec.Struct, array_like=True, tag=4):
-    """The numbers of a node's subscribers, for some channels and patterns."""
+    """A peer message with the sender's subscriber counts for some channels and patterns."""
 
     seq: int
-    #: True if the sender's earlier reports no longer count.
+    #: True if this report supersedes all earlier reports from the sender.
     is_first: bool
     counts: list[tuple[TopicKind, bytes, Annotated[int, msgspec.Meta(ge=0)]]]
 
 
 class SubscribersReceipt(msgspec.Struct, array_like=True, tag=5):
-    """The answer to the `SubscribersReport` with this `seq`."""
+    """The acknowledgment of the `SubscribersReport` with this `seq`."""
 
     seq: int
     is_accepted: bool
@@ -55,14 +56,14 @@ class SubscribersReceipt(msgspec.Struct, array_like=True, tag=5):
 
 @dataclass(slots=True)
 class _Sent:
-    """What this node has told one peer."""
+    """The state of the reports sent to one peer."""
 
     #: The number of the last report.
     seq: int
-    #: The number of the last report with changes. Receipts for earlier reports are outdated.
+    #: The number of the last report with changes. Receipts for earlier reports are stale.
     changes_seq: int = 0
     awaits_receipt: bool = False
-    #: The names whose counts the peer lacks, oldest first. None if the next report has to start over.
+    #: The names whose counts have yet to be sent, oldest first. None if the next report has to start over.
     unreported: OrderedDict[tuple[TopicKind, bytes], None] | None = None
 
 
@@ -75,7 +76,7 @@ class _Received:
 
 
 class PeerSubscribers:
-    """Exchanges the numbers of subscribers with the other nodes of the Raft group."""
+    """Exchanges subscriber counts with the other nodes in the Raft group."""
 
     def __init__(
         self, own: Subscriptions, links: Transport, loop: Loop, clock: Clock, bytes_max: int
@@ -103,7 +104,7 @@ class PeerSubscribers:
             self.patterns.discard(name)
 
     def on_change(self, kind: TopicKind, name: bytes) -> None:
-        """Note that a client of this node has subscribed or unsubscribed."""
+        """Record that a client of this node has subscribed or unsubscribed."""
         self._update_patterns(kind, name)
         changes_max = sum(map(len, self._own.topics)) + _SURPLUS_CHANGES_MAX
         for sent in self._sent.values():
@@ -118,11 +119,11 @@ class PeerSubscribers:
     def _report_to_all(self) -> None:
         self._is_scheduled = False
         for peer in self._links.peer_ids:
-            # The numbers start with the time, so that receipts from before a restart match none.
+            # Sequence numbers start at the current time, so receipts from before a restart never match.
             self._report(peer, self._sent.setdefault(peer, _Sent(self._clock.wall_us())))
 
     def _report(self, peer: int, sent: _Sent) -> None:
-        """Send a peer the next changes, if there are any and the peer has answered the last ones."""
+        """Send a peer the next pending changes, provided that it has acknowledged the previous report."""
         is_first = sent.unreported is None
         if sent.awaits_receipt or not (is_first or sent.unreported):
             return
@@ -166,7 +167,7 @@ class PeerSubscribers:
         self._send(peer, SubscribersReceipt(report.seq, is_accepted))
 
     def on_second(self) -> None:
-        """Forget the subscribers of silent peers, and send the empty reports."""
+        """Expire the subscriber counts of unresponsive peers, and send empty reports as heartbeats."""
         for peer, received in list(self._received.items()):
             received.age_seconds += 1
             if received.age_seconds > _SILENT_SECONDS_MAX:

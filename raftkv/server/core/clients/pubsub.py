@@ -1,8 +1,8 @@
 """Delivers published messages to the subscribers of all nodes, at most once and without Raft.
 
     PUBLISH --+--> deliveries --> a `PushBuffer` per subscriber --> one write for all its messages
-              +--> one `Broadcast` per turn --> every peer's deliveries; its `PeerReceipt` has the counts
-                                            --> the nodes of other shards; see `sharding.publisher`
+              +--> one `Broadcast` per iteration --> every peer's deliveries; `PeerReceipt` returns counts
+                                                 --> the nodes of other shards; see `sharding.publisher`
 
 All queues are first in, first out, so the messages of one publisher keep their order. Every node gets every
 message: if delivery relied on `peer_subscribers`, it could miss a subscription that was just confirmed.
@@ -51,13 +51,13 @@ _SLICE_NS: Final = 5_000_000
 #: Work limit for one round of deliveries, after which all push buffers are flushed. A message costs 1 per
 #: subscriber, and 1 per 256 bytes.
 _ROUND_COST: Final = 20_000
-#: Size of the queued deliveries, and of the peers' queued requests. Further messages are dropped.
+#: Size limit for queued deliveries, and for queued peer requests. Further messages are dropped.
 _QUEUE_BYTES_MAX: Final = 64 << 20
-#: Size of one client's messages that wait for the reply of its EXEC. Further messages are dropped.
+#: Size limit for the messages held back until a client's EXEC replies. Further messages are dropped.
 _HELD_BYTES_MAX: Final = 32 << 20
-#: Size at which a broadcast to the peers is sent at once, instead of collecting more requests.
+#: Size at which a broadcast to the peers is sent immediately, instead of collecting more requests.
 _BROADCAST_BYTES: Final = 128 << 10
-#: Memory that each queued request counts, besides its arguments.
+#: Memory overhead per queued request, excluding its arguments.
 _REQUEST_BYTES: Final = 256
 #: Ticks without a receipt after which replies stop waiting for a peer. Unlike time, ticks do not pass while
 #: this node itself stalls.
@@ -88,7 +88,7 @@ class Broadcast(msgspec.Struct, array_like=True, tag=1):
 
 
 class PeerReceipt(msgspec.Struct, array_like=True, tag=2):
-    """A peer's answer to the `Broadcast` with this `seq`: its counts or channel names for each request."""
+    """A peer's response to the `Broadcast` with this `seq`: counts or channel names for each request."""
 
     seq: int
     tallies: list[Tally]
@@ -98,7 +98,7 @@ class PeerReceipt(msgspec.Struct, array_like=True, tag=2):
 class _PendingBroadcast:
     """The replies to PUBLISH and PUBSUB that wait until the peers have answered one broadcast."""
 
-    #: By position of the request: the sum so far, the function that makes a reply of it, and its receiver.
+    #: By request position: the running tally, the function that turns it into a reply, and the receiver.
     replies: dict[int, tuple[Tally, Callable[[Tally], Reply], LateReply]] = field(default_factory=dict)
     missing_count: int = 0
     seq: int = 0
@@ -106,7 +106,7 @@ class _PendingBroadcast:
 
 @dataclass(slots=True)
 class _AwaitedReceipts:
-    """The broadcasts that one peer has not answered yet."""
+    """The broadcasts that one peer has not acknowledged yet."""
 
     broadcasts: deque[_PendingBroadcast] = field(default_factory=deque)
     #: Number of ticks since the peer's last receipt.
@@ -139,7 +139,7 @@ class _Delivery:
 
 @dataclass(slots=True, eq=False)
 class PushBuffer:
-    """Collects pub/sub output for one client, so that one socket write sends much of it.
+    """Buffers pub/sub output for one client, so that many messages share one socket write.
 
     It holds messages, and the "late" replies to PUBLISH and PUBSUB, which have waited for other nodes.
     """
@@ -157,7 +157,7 @@ class PushBuffer:
     #: True while messages are held back until the reply to EXEC is sent; see `PubSub.holding`.
     is_held: bool = False
     held_bytes: int = 0
-    #: Size of the invalidations and lines of MONITOR since the client stopped reading.
+    #: Size of the invalidations and MONITOR lines pushed since the client stopped reading.
     unread_bytes: int = 0
     #: The client's place in line while it waits to publish: the counts of delivered and of resumed messages
     #: that must be reached, and the tick at which it first asked. See `PubSub.maybe_admit`.
@@ -167,7 +167,7 @@ class PushBuffer:
     def has_all_pending(self) -> bool:
         """True if all of the client's pending replies only wait for the pub/sub counts of other nodes.
 
-        The next PUBLISH can then start at once.
+        The next PUBLISH can then start immediately.
         """
         return len(self.seqs) == self.replies.pending + len(self.replies.answers)
 
@@ -219,7 +219,7 @@ class PushBuffer:
 
 
 class PubSub:
-    """Pub/sub on one node. Implements `PubSubView` and `Subscribers`.
+    """Publishes and delivers the pub/sub messages of one node. Implements `PubSubView` and `Subscribers`.
 
     Commands only queue work: they never call a client.
     """
@@ -310,8 +310,8 @@ class PubSub:
         #: The replies that wait for `_outgoing`, and for the broadcasts that were sent.
         self._next_broadcast = _PendingBroadcast()
         self._pending: deque[_PendingBroadcast] = deque()
-        #: Number of the last broadcast. It starts with the time, so receipts from before a restart match
-        #: none.
+        #: Sequence number of the last broadcast. It starts at the current time, so receipts from before a
+        #: restart never match.
         self._seq = clock.wall_us()
         self._awaited: defaultdict[int, _AwaitedReceipts] = defaultdict(_AwaitedReceipts)
         self._handlers: dict[type, Callable[[int, Any], None]] = {}
@@ -336,7 +336,7 @@ class PubSub:
         self.push_buffers[push_buffer.session.client_id] = push_buffer
 
     def maybe_admit(self, push_buffer: PushBuffer) -> bool:
-        """Return True if a client may publish one message now. Otherwise it must ask again later.
+        """Return True if a client may publish one message now. Otherwise it must retry later.
 
         While the queues are long, a client waits for the messages that were queued when it first asked.
         If it waited for short queues, a busy publisher could starve it.
@@ -368,7 +368,7 @@ class PubSub:
         later: LateReply | None = None,
         of_all: bool = False,
     ) -> None:
-        """Queue a message that a committed log entry has published, for the subscribers of all nodes.
+        """Queue a message that a committed log entry published, for the subscribers of all nodes.
 
         It may be sent later, because a script can publish very many. `later` gets the number of receivers on
         this node, or with `of_all` in the whole Raft group.
@@ -402,7 +402,7 @@ class PubSub:
     def maybe_await_counts(
         self, replies: Sequence[Reply | LateReply], deliver: Callable[[list[Reply]], None]
     ) -> bool:
-        """Return True if some of `replies` are a `LateReply`, which still lacks its number of receivers.
+        """Return True if any of `replies` is a `LateReply` that is still waiting for its receiver count.
 
         In that case `deliver` is called with all replies, once the last number is known.
         """
@@ -433,7 +433,7 @@ class PubSub:
     def _publish_postponed(self) -> None:
         """Publish queued keyspace notifications, and queued messages from committed writes such as scripts.
 
-        Stop when pub/sub has used up its time in this turn of the event loop.
+        Stop when pub/sub has used up its time slice in this event loop iteration.
         """
         self._schedule()
         while self._used_ns < _SLICE_NS:
@@ -451,7 +451,7 @@ class PubSub:
                 )
                 if message.later:
                     self._pass_on(count, message.later)
-                self._maybe_publish_event(message.tick)  # if it has overtaken events, take turns with them
+                self._maybe_publish_event(message.tick)  # alternate with any events that it overtook
             elif not self._maybe_publish_event(self._ticks):
                 break
             self._used_ns += self._clock.now_ns() - begin_ns
@@ -471,7 +471,7 @@ class PubSub:
     def count_receivers(self, channel: bytes, *, is_shard: bool, of_all: bool = False) -> int:
         """Return the number of receivers that a message would have on this node.
 
-        With `of_all`, add the receivers that the peers have last reported.
+        With `of_all`, add the receivers that the peers last reported.
         """
         kind = SHARD if is_shard else CHANNEL
         count = self.subscriptions.count_receivers(kind, channel)
@@ -487,10 +487,10 @@ class PubSub:
         return _VERSION_FORMAT % (self._links.node_id, self.subscriptions.patterns_checksum)
 
     def count_patterns(self, *, may_wait: bool) -> Reply | LateReply:
-        """Implements `PubSubView.count_patterns`.
+        """Count the distinct subscribed patterns across all nodes, for PUBSUB NUMPAT.
 
         Several nodes may have the same pattern, so their counts can't be added. Instead, each peer confirms
-        the checksum of the patterns that it has reported. It lists them only if its reports are outdated.
+        the checksum of the patterns that it has reported. It lists them only if its reports are stale.
         """
         count = len(self.peers.patterns)
         if not may_wait:
@@ -523,7 +523,7 @@ class PubSub:
 
     @contextmanager
     def holding(self, client_id: int) -> Iterator[None]:
-        """Hold back a client's messages during EXEC, so that those of new subscriptions follow its reply."""
+        """Hold back a client's messages during EXEC, so that they never precede its SUBSCRIBE reply."""
         push_buffer = self.push_buffers[client_id]
         push_buffer.release_pushes()
         push_buffer.is_held = not push_buffer.session.is_subscribed
@@ -549,13 +549,13 @@ class PubSub:
         later.send_to(on_reply)
 
     def forget(self, client_id: int) -> None:
-        """Forget a client that has disconnected."""
+        """Remove all state for a disconnected client."""
         push_buffer = self.push_buffers.pop(client_id, None)
         if push_buffer is not None and push_buffer.session.is_subscribed:
             push_buffer.session.subscriptions.remove_all(client_id)
 
     def end_shard_channels(self, has_left: Callable[[bytes], bool]) -> None:
-        """Unsubscribe all clients from the shard channels whose slots have moved away, and tell the clients.
+        """Unsubscribe and notify all subscribers of shard channels whose slots have migrated away.
 
         `has_left` returns True for the name of such a channel.
         """
@@ -700,7 +700,7 @@ class PubSub:
         if not isinstance(frame, Broadcast):
             self._handlers[type(frame)](sender, frame)
         elif any(v is Verb.PUBLISH and (len(args) != 2 or k is PATTERN) for v, k, args in frame.requests):
-            raise ProtocolError("a published message needs a channel and a text")
+            raise ProtocolError("PUBLISH request must contain a channel and a message")
         else:
             self._queue_incoming(sender, frame, len(body))
         self._schedule()
@@ -731,7 +731,7 @@ class PubSub:
             self._incoming.popleft()
             self._incoming_bytes -= size_bytes
             if receipt.seq and not self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt)):
-                # The queue may be full of long lists. A short refusal is better than an incomplete reply.
+                # The queue may be full of long lists. A short rejection is better than an incomplete reply.
                 receipt.tallies = [Tally(each.counts, is_refused=True) for each in receipt.tallies]
                 self._links.send_pubsub(sender, msgspec.msgpack.encode(receipt))
 
@@ -748,17 +748,17 @@ class PubSub:
                 for pos, (total, _, _) in pending.replies.items():
                     total.add(receipt.tallies[pos])
             except (IndexError, ValueError):
-                raise ProtocolError("a receipt does not match its broadcast") from None
+                raise ProtocolError("pub/sub receipt does not match its broadcast") from None
         if not awaited.broadcasts:
             del self._awaited[sender]
 
     @property
     def needs_ticks(self) -> bool:
-        """True while `on_tick` must run regularly, to time out silent peers or age queued notifications."""
+        """True while `on_tick` must run regularly, to time out peers or age queued notifications."""
         return bool(self._awaited or self._events)
 
     def on_tick(self) -> None:
-        """Stop waiting for silent peers. Send them empty broadcasts to learn when they are back."""
+        """Stop waiting for unresponsive peers, and probe them with empty broadcasts until they recover."""
         self._ticks += 1
         for peer, awaited in list(self._awaited.items()):
             awaited.ticks += 1

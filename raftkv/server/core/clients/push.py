@@ -1,4 +1,4 @@
-"""Sends the messages that answer no request: invalidations of cached keys, and the lines of MONITOR."""
+"""Sends push messages: invalidations for client-side caching, and MONITOR output."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Requests = list[tuple[CommandSpec, list[bytes]]]
 
 #: A client with more unread invalidations and MONITOR lines is disconnected, because none may be dropped.
 _UNREAD_BYTES_MAX: Final = 8 << 20
-#: Size of the arguments that MONITOR shows of one batch or transaction. Each counts `_ARG_BYTES` more.
+#: Maximum argument bytes that MONITOR shows per batch or transaction, counting `_ARG_BYTES` extra for each.
 _SHOWN_BYTES_MAX: Final = 512 << 10
 _ARG_BYTES: Final = 8
 _NAMED_ESCAPES: Final = {byte: f"\\{name}" for byte, name in zip(b'\\"\n\r\t\a\b', '\\"nrtab', strict=True)}
@@ -40,7 +40,7 @@ def _push(push_buffer: PushBuffer, data: bytes) -> None:
         return
     if push_buffer.count_unread(len(data)) > _UNREAD_BYTES_MAX:
         log.warning(
-            "closing client %s: too many unread invalidations or lines of MONITOR", session.connection.address
+            "closing client %s: too many unread invalidations or MONITOR lines", session.connection.address
         )
         session.node.kill_client(session.client_id)
     else:
@@ -53,7 +53,7 @@ def _push(push_buffer: PushBuffer, data: bytes) -> None:
 def send_invalidation(push_buffers: dict[int, PushBuffer], tracker: Tracker, keys: Encoded | None) -> None:
     """Tell a tracking client, or its REDIRECT target, to drop `keys` from its cache. None means all keys.
 
-    In RESP2, only a REDIRECT target that has subscribed can be told.
+    In RESP2, only a subscribed REDIRECT target can be notified.
     """
     if (own := push_buffers[tracker.client_id]).session.connection.is_lost:  # its login may be revoked
         return
@@ -95,7 +95,7 @@ def cached_keys(tracker: Tracker, requests: Requests) -> tuple[list[bytes], bool
 
 
 def show_requests(monitors: dict[int, PushBuffer], session: Session, requests: Requests) -> None:
-    """Send a line per request to all monitors. Administrative commands and secrets are left out."""
+    """Send a line per request to all monitors. Administrative commands and secrets are omitted."""
     seconds, us = divmod(session.node.now_us(), 1_000_000)
     start = f"+{seconds}.{us:06} [{session.db} {session.connection.address}]"
     lines = []
@@ -118,7 +118,7 @@ def show_requests(monitors: dict[int, PushBuffer], session: Session, requests: R
 def show_script_calls(
     monitors: dict[int, PushBuffer], now_us: Callable[[], int], calls: list[ScriptCall]
 ) -> None:
-    """Send all monitors a line for each command that a script has called."""
+    """Send all monitors a line for each command that a script called."""
     seconds, us = divmod(now_us(), 1_000_000)
     _show(
         monitors, [f"+{seconds}.{us:06} [{db} lua] {' '.join(map(_quoted, args))}\r\n" for db, args in calls]

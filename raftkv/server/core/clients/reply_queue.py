@@ -1,4 +1,4 @@
-"""Encodes one client's replies and puts them into the order of its requests.
+"""Encodes one client's replies and puts them in request order.
 
 Each request gets a sequence number (seq) when it starts. Replies may become known in any order. They are sent
 together, up to the first request that has no reply yet:
@@ -10,8 +10,8 @@ together, up to the first request that has no reply yet:
 
 Invariants: every reply is sent once, in order. `ReplyQueue._waiting` never contains the seq `_open`.
 
-Clients of the standalone port take every error for "not done", and recover only from a lost connection. So
-an error with `is_outage` ends their stream: the earlier replies are sent, and the connection is closed.
+Standalone clients assume that any error means "not executed", and only fail over when the connection drops.
+For an error with `is_outage`, the earlier replies are therefore sent and the connection is closed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.server.core.session.session import ReplyMode, Session
 
 #: A sequence number that no connection reaches.
 _NEVER: Final = 1 << 62
-#: Replaces PERMISSIONS_CHANGED on the standalone port, whose clients don't know TRYAGAIN. Closing the connection
+#: Replaces PERMISSIONS_CHANGED for standalone clients, which do not handle TRYAGAIN. Closing the connection
 #: instead would hide that this write has failed, while later ones may have succeeded.
 _PLAIN_PERMISSIONS_CHANGED: Final = Error(PERMISSIONS_CHANGED.text.replace("TRYAGAIN", "ERR"))
 
@@ -33,7 +33,7 @@ _PLAIN_PERMISSIONS_CHANGED: Final = Error(PERMISSIONS_CHANGED.text.replace("TRYA
 class ReplyQueue:
     """Encodes the replies of one connection, and releases them in the order of their requests.
 
-    It makes no object per request: a batch of 16 replies costs 1 us.
+    It allocates no objects per request: a batch of 16 replies takes 1 us.
     """
 
     def __init__(self, session: Session, count_error: Callable[[Error], None]) -> None:
@@ -41,7 +41,7 @@ class ReplyQueue:
         self._session = session
         self._count_error = count_error
         self._reply_bytes_max = int(session.node.settings.config.reply_bytes_max)
-        #: Replies of the newest requests, which are not encoded yet. Callers may append to it.
+        #: Replies of the latest requests, which are not encoded yet. Callers may append to it.
         self.answers: list[Reply] = []
         #: The sequence numbers whose replies are suppressed (redis CLIENT REPLY), or None.
         self.silent: range | None = None
@@ -95,12 +95,12 @@ class ReplyQueue:
         return first
 
     def release(self, count: int) -> None:
-        """Give back the newest `count` sequence numbers, because their requests will start again."""
+        """Release the last `count` reserved sequence numbers, because their requests will be retried."""
         self._reserved -= count
 
     @property
     def next_seq(self) -> int:
-        """The sequence number of the next request. A request that starts again gets the same number."""
+        """The sequence number of the next request. A retried request gets the same number."""
         return self._reserved + len(self.answers)
 
     @property
@@ -109,7 +109,7 @@ class ReplyQueue:
         return self.silent is not None and self.next_seq + 1 == self.silent.stop
 
     def answer(self, reply: Reply) -> None:
-        """Queue the reply to the next request, which is known at once.
+        """Queue an immediate reply to the next request.
 
         On the standalone port, an error with `is_outage` closes the session, so no later request starts. Only
         replies that can't be such an error may be appended to `answers` directly.
@@ -119,12 +119,12 @@ class ReplyQueue:
         self.answers.append(reply)
 
     def cut_at(self, seq: int) -> None:
-        """Start no more requests, and drop the replies from sequence number `seq` on that are not ready."""
+        """Close the session, and drop the replies from sequence number `seq` onward that are not ready."""
         self._end = min(self._end, seq)
         self._session.close()
 
     def resolve_encoded(self, first_seq: int, count: int, data: bytes) -> bytes | None:
-        """Store `data`, the encoded replies to the newest `count` requests, which begin at `first_seq`.
+        """Store `data`, the encoded replies to the latest `count` requests, which start at `first_seq`.
 
         Return the bytes that can be sent now, or None.
         """
@@ -161,10 +161,10 @@ class ReplyQueue:
             self._must_hide = True
 
     def _hide_errors(self, first_seq: int, replies: Sequence[Reply], datas: list[bytes]) -> None:
-        """Hide cluster-only errors from a client of the standalone port, which expects a single Redis.
+        """Hide cluster-only errors from a client of the standalone port, which expects a standalone Redis.
 
         The connection is closed in place of the first error that reports an outage. The error for changed ACL
-        rights becomes a plain ERR in `datas`, which are the encoded `replies`.
+        permissions becomes a plain ERR in `datas`, which are the encoded `replies`.
         """
         self._must_hide = False
         for position, reply in enumerate(replies):
@@ -178,13 +178,13 @@ class ReplyQueue:
 
         Each number may be filled only once. The queue takes ownership of the list `datas`.
         """
-        assert first + len(datas) <= self._reserved, "a reply for a sequence number that was not reserved"
+        assert first + len(datas) <= self._reserved, "reply for a sequence number that was not reserved"
         if (silent := self.silent) is not None:
             datas = [b"" if seq in silent else data for seq, data in enumerate(datas, first)]
         if first != self._open:
-            assert first > self._open, "a reply for a sequence number that was already sent"
+            assert first > self._open, "reply for a sequence number that was already sent"
             if datas:
-                assert first not in self._waiting, "a second reply for a sequence number"
+                assert first not in self._waiting, "duplicate reply for a sequence number"
                 self._waiting[first] = datas
                 self.waiting_bytes += sum(map(len, datas))
             return
@@ -227,7 +227,7 @@ class ReplyQueue:
             self.fill(self.reserve(len(datas)), datas)
 
     def add_pushes(self, pushes: list[bytes]) -> None:
-        """Put encoded messages behind the replies that are ready."""
+        """Append encoded push messages after the replies that are ready."""
         self.encode_answers()
         self.ready += pushes
 

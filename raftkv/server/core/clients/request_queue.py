@@ -1,4 +1,4 @@
-"""Parses the bytes of one client, and holds its requests until they start."""
+"""Parses one client's input, and buffers its requests until they start."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from raftkv.server.core.clients.requests import size_of
 from raftkv.server.core.resp.parser import GuardedParser, RequestParser
 from raftkv.server.core.resp.replies import CommandError, Error
 
-#: Memory for an unparsed chunk, besides its bytes. A client can send a few bytes at a time.
+#: Memory overhead per unparsed chunk. It matters because a client can send a few bytes at a time.
 _CHUNK_OVERHEAD_BYTES: Final = 40
 #: Larger chunks are parsed in parts. This many bytes of inline requests take 40 ms, and 2 MB of memory.
 PARSE_BYTES_MAX: Final = 32 << 10
 #: Chunks up to this size are parsed even if the tick is overdue, and their memory is only estimated.
 SHORT_CHUNK_BYTES: Final = 4 << 10
-#: Upper bounds of the memory that a byte takes after parsing, in RESP and in inline requests.
+#: Upper bounds on the memory used per input byte after parsing, for RESP and for inline requests.
 _MEMORY_PER_BYTE: Final = 12
 _MEMORY_PER_INLINE_BYTE: Final = 57
 _MEASURED_REQUESTS_MAX: Final = 64
-#: Further unparsed arguments do not count in advance. A long pipeline is never in memory all parsed.
+#: Maximum number of unparsed arguments counted in advance. A long pipeline is never fully parsed in memory.
 _EXPECTED_ARGS_MAX: Final = 20_000
 
 
@@ -38,12 +38,12 @@ class RequestQueue:
         #: Chunks that are not parsed yet.
         self.unparsed: deque[bytes] = deque()
         self.unparsed_bytes = 0
-        #: About how many arguments they have. Their memory counts in advance, since parsing never waits.
+        #: Estimated number of unparsed arguments. They are counted in advance, because parsing never waits.
         self._unparsed_args_count = 0
         #: Parsed requests that have not started.
         self.backlog: deque[list[bytes]] = deque()
-        #: Upper bound of the memory of the backlog and of the running read or `Task`. These come from the
-        #: last parsed chunk, because nothing is parsed while the client is blocked. Only EXEC holds more.
+        #: Upper bound on the memory used by the backlog and of the running read or `Task`. These come from
+        #: the last parsed chunk, because nothing is parsed while the client is blocked. Only EXEC holds more.
         self._parsed_memory_bytes = 0
         self._has_failed = False
 
@@ -58,7 +58,7 @@ class RequestQueue:
         return self._buffered_bytes + size_of(self.backlog)
 
     def memory_bytes(self, *, is_blocked: bool) -> int:
-        """Return an upper bound of the memory of the buffered requests. Submitted writes do not count.
+        """Return an upper bound on the memory used by the buffered requests. Submitted writes do not count.
 
         If the client `is_blocked`, the request that it waits for counts too.
         """
@@ -75,12 +75,12 @@ class RequestQueue:
 
     @property
     def incomplete_bytes(self) -> int:
-        """Memory of the incomplete request."""
+        """Memory used by the incomplete request."""
         return self.parser.buffered_bytes + ARG_MEMORY_BYTES * self.parser.args_count
 
     @property
     def missing_bytes(self) -> int:
-        """Bytes that an incomplete request is known to need still."""
+        """Number of bytes that are known to be missing from the incomplete request."""
         return max(0, self.parser.missing_bytes - self.unparsed_bytes)
 
     def fail(self, reply: Error) -> None:
@@ -100,7 +100,7 @@ class RequestQueue:
             self._unparsed_args_count += data.count(b"$")
 
     def parse(self, data: bytes) -> tuple[list[list[bytes]], int]:
-        """Return the requests that a chunk completes, and an upper bound of their size, or 0 if unknown."""
+        """Return the requests that a chunk completes, and an upper bound on their size, or 0 if unknown."""
         parser = self.parser
         size_bytes = len(data)
         was_between = parser.is_between
@@ -137,7 +137,7 @@ class RequestQueue:
         self.backlog.extend(self._parse_and_count(data))
 
     def recount(self) -> None:
-        """Stop counting the requests that have started, unless the backlog is too long to measure quickly."""
+        """Recompute the memory estimate without the started requests, unless the backlog is too long."""
         if len(self.backlog) <= _MEASURED_REQUESTS_MAX:
             self._parsed_memory_bytes = sum(map(memory_of, self.backlog))
 
@@ -150,11 +150,11 @@ class RequestQueue:
         self.backlog.extendleft(reversed(requests))
 
     def adopt_limits(self) -> None:
-        """Apply changed limits of the parser."""
+        """Apply the current request size limits to the parser."""
         self.parser.set_limits(self._context.parser_limits)
 
     def change_parser(self, *, is_locked: bool) -> None:
-        """Continue with another parser after the client has logged in or out."""
+        """Switch parsers after the client's authentication state changes, keeping any partial request."""
         former = self.parser
         self.parser = self._make_parser(is_locked)
         self.parser.take_over(former)
@@ -163,5 +163,5 @@ class RequestQueue:
         self._parsed_memory_bytes += sum(map(memory_of, requests))
 
     def _make_parser(self, is_locked: bool) -> RequestParser:
-        """Make the parser. Clients that have not authenticated may only send small requests."""
+        """Create a parser. Unauthenticated clients may only send small requests."""
         return (GuardedParser if is_locked else RequestParser)(limits=self._context.parser_limits)

@@ -18,9 +18,9 @@ FEW_ARGS_MAX: Final = 256
 def common_command(
     requests: list[list[bytes]], known: Callable[[bytes], CommandSpec | None]
 ) -> CommandSpec | None:
-    """Return the command if all requests have the same one, spelled alike, with one key and a valid arity.
+    """Return the single-key command that all requests share, or None if there is none.
 
-    Otherwise return None.
+    All requests must spell the command the same way and have a valid arity.
     """
     name = requests[0][0]
     count = len(requests[0])
@@ -41,11 +41,11 @@ def first_slot_of(spec: CommandSpec, args: list[bytes]) -> int | None:
 
 
 def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:
-    """Return the error if a node of a Redis Cluster refuses the request, else None."""
+    """Return an error, such as CROSSSLOT, if the request is not allowed in cluster mode. Otherwise None."""
     places = spec.keys
     has_more_keys = places.count_at or places.streams_from or places.store_from or spec.wrapped
     if places.first != places.last or has_more_keys:
-        # Many keys in one request mostly share a hash tag. Comparing tags takes a quarter of the time.
+        # Many keys in one request usually share a hash tag. Comparing tags takes a quarter of the time.
         tags = map(itemgetter(0), groupby(map(hash_tag_of, keys_of(spec, args))))
         if any(slot != other for slot, other in pairwise(map(slot_of, tags))):
             return CROSS_SLOT
@@ -53,7 +53,7 @@ def cluster_refusal(spec: CommandSpec, args: list[bytes]) -> Error | None:
 
 
 def size_of(requests: Collection[list[bytes]]) -> int:
-    """Return a close upper bound of the bytes that the requests take when they are forwarded.
+    """Return a tight upper bound on the serialized size of the requests when they are forwarded.
 
     msgpack adds 2 bytes to an argument, 3 from 256 bytes on, 5 from 64 KB on, and up to 5 to a request.
     """

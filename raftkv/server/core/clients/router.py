@@ -1,4 +1,4 @@
-"""Submits one client's reads and writes to the Raft group, or finds that this node can't serve them.
+"""Submits one client's reads and writes to the Raft group, or redirects or rejects them.
 
 A batch of requests reserves sequence numbers for its replies, and the group later delivers the replies to the
 `Client`. Requests that this node can't serve are redirected, or wait for a leader.
@@ -23,17 +23,17 @@ from raftkv.server.core.command_table import CommandSpec
 from raftkv.server.core.executor.waiting_read import ReplySink, Specs, WaitingRead
 from raftkv.server.core.resp.replies import NO_SPACE, Error, Reply
 
-#: Maximum number of one client's reads in the write queue. This bounds the replies in the log, and those that
-#: a slow client has not taken. The client's next read waits for all replies, and then runs at its own node.
+#: Maximum number of one client's reads in the write queue. This bounds both the replies in the log and a slow
+#: client's unread replies. The client's next read waits for all replies, and then runs on its own node.
 QUEUED_READS_MAX: Final = 64
-#: The replies to so many reads fit into the memory budget, even if each is the longest string.
+#: The replies to this many reads fit in the memory budget, even if each is a string of maximum size.
 _FEW_READS: Final = 3
 #: While memory is tight, large writes wait until the write queue is shorter than this.
 _TIGHT_QUEUE_BYTES: Final = 2 << 20
 
 
 class ClusterTimer:
-    """Measures for how long a client's requests have been waiting for the cluster."""
+    """Measures how long a client's requests have been waiting for the cluster."""
 
     __slots__ = ("_context", "since_ns")
 
@@ -43,7 +43,7 @@ class ClusterTimer:
         self.since_ns: int | None = None
 
     def start(self) -> None:
-        """Start the timer, unless it already runs for an earlier request."""
+        """Start the timer, unless it is already running for an earlier request."""
         if self.since_ns is None:
             self.since_ns = self._context.group.deadline_clock.now_ns
 
@@ -60,7 +60,7 @@ class ClusterTimer:
         return self.since_ns is not None and now_ns - self.since_ns > limit_ms * 1_000_000
 
     def must_wait_for_queue(self) -> bool:
-        """True if the node's write queue is full, and the client's time limit for waiting has not passed."""
+        """True if the node's write queue is full, and the client has not timed out waiting for it."""
         is_full = not self._context.group.writes.maybe_make_space()
         return is_full and not self.has_waited(2 * self._context.config.busy_ms_max)
 
@@ -73,7 +73,7 @@ class RoutedClient(ReplySink, Protocol):
 
 
 class Router:
-    """Submits one client's reads and writes to the Raft group, or redirects or refuses them.
+    """Submits one client's reads and writes to the Raft group, or redirects or rejects them.
 
     It never blocks the client. Its methods return how many requests have started, and what to wait for.
     """
@@ -92,11 +92,11 @@ class Router:
         self._timer = timer
         self._replies = replies
         self._writes = context.group.writes
-        #: The sequence number of the client's newest request in the write queue, or -1.
+        #: The sequence number of the client's latest request in the write queue, or -1.
         self.queued_seq = -1
-        #: The sequence number of the client's newest PUBLISH in the write queue, or -1.
+        #: The sequence number of the client's latest PUBLISH in the write queue, or -1.
         self.message_seq = -1
-        #: Number of reads that went into the write queue since the last read that ran at this node.
+        #: Number of reads that went into the write queue since the last read that ran on this node.
         self._queued_reads_count = 0
 
     def end(self) -> None:
@@ -115,13 +115,13 @@ class Router:
             self.queued_seq = -1
             self._queued_reads_count = 0
         if replies.answers and not (self._group.is_leader or self._session.may_read_at_follower(specs[0])):
-            # A write before it may just have got MOVED. By the end of the turn, this node may be on its way
-            # to leading, and would answer the read before the client has repeated that write.
+            # A preceding write may just have received MOVED. This node could be taking over as leader by the
+            # end of the iteration, and would then answer the read before the client retries that write.
             return self._redirect(requests)
         if self._timer.since_ns is not None and self._timer.has_waited(self._context.config.leader_wait_ms):
             return self.refuse_reads(specs, requests, errors.NOT_CONFIRMED)
         if replies.silent is not None and replies.skips_next:
-            # Alone, because the replies of a batch may be encoded together.
+            # Run it separately, because the replies of a batch may be encoded together.
             specs = specs[:1]
             requests = requests[:1]
         count = len(requests)
@@ -133,11 +133,12 @@ class Router:
     def _queue_reads(self, specs: Specs, requests: list[list[bytes]], is_followed: bool) -> Started:
         """Add reads that follow a client's unanswered writes to the write queue, or let the reads wait.
 
-        The leader runs queued reads in order with the writes, so the client's later writes can start at once.
-        This node can't run such reads itself, because one log entry may hold both earlier and later writes.
+        The leader runs queued reads in order with the writes, so the client's later writes can start
+        immediately. This node can't run such reads itself, because one log entry may hold both earlier and
+        later writes.
 
-        Many reads at the end of a pipeline hold up nothing, so they wait for the earlier replies. Then they
-        run only as fast as the client takes their replies, which stay out of the log.
+        A long run of reads at the end of a pipeline blocks nothing, so it waits for the earlier replies. The
+        reads then run only as fast as the client consumes their replies, which stay out of the log.
         """
         session = self._session
         is_worthwhile = is_followed or len(requests) <= _FEW_READS
@@ -173,17 +174,17 @@ class Router:
     def queue_message(self, spec: CommandSpec, args: list[bytes]) -> Started:
         """Queue a PUBLISH behind the client's pending writes, or wait until these are answered.
 
-        Queueing lets later writes start at once. The leader only hands the message back, in order with the
-        messages of scripts. This node sends it and counts the receivers once the entry is stored.
+        Queueing lets later writes start immediately. The leader only hands the message back, in order with
+        the messages of scripts. This node sends it and counts the receivers once the entry is stored.
 
-        All keyspace events of an entry precede its messages. So PUBLISH waits if writes report events:
-        otherwise the events of later writes would overtake it.
+        All keyspace events of an entry precede its messages, so PUBLISH waits if writes generate events.
+        Otherwise the events of later writes would overtake it.
         """
         session = self._session
         size_bytes = size_of([args])
         # K and E only choose channels, and x and e report expiry and eviction. Other letters count.
         has_events = bool(self._context.config.notify_keyspace_events.strip("KExe"))
-        # A shard's leader would apply its rules for keys, under which these clients get other replies.
+        # A shard leader would apply its key checks, which would change the reply for these clients.
         is_in_shard = session.is_standalone and self._context.executor.keyspace.ownership is not None
         has_other_rules = is_in_shard and (session.is_http or not spec.keys.has_none)
         if has_events or has_other_rules or not self._maybe_make_space(size_bytes):
@@ -194,7 +195,7 @@ class Router:
     # -- writes -----------------------------------------------------------------------------
 
     def write(self, specs: Specs, requests: list[list[bytes]], size_bytes: int) -> Started:
-        """Submit a batch of writes. `size_bytes` is an upper bound of their size; see `size_of`."""
+        """Submit a batch of writes. `size_bytes` is an upper bound on their size; see `size_of`."""
         context = self._context
         if not (self._group.core.is_serving or context.takes_writes(forwards=self._session.is_standalone)):
             return self._redirect(requests)
@@ -221,7 +222,7 @@ class Router:
         except NoSpace:
             self._replies.release(count)
             # A batch may mix deletions with other writes. Handle only the leading requests
-            # that are all refused, or all accepted.
+            # that are all rejected, or all accepted.
             is_refused, alike = next(groupby(requests, self._writes.lacks_space_for))
             requests = list(alike)
             if is_refused:
@@ -254,8 +255,8 @@ class Router:
     def _maybe_make_tight_space(self, size_bytes: int) -> bool:
         """Return True if writes of this size may join the write queue while memory is tight.
 
-        Large writes and pipelines wait for a short queue. That keeps few copies of them in memory, and small
-        requests wait for little work. The wait is limited, because small writes alone may fill the queue.
+        Large writes and pipelines wait until the queue is short, which limits their copies in memory and
+        keeps latency low for small requests. The wait is bounded, as small writes alone may fill the queue.
         """
         is_small = size_bytes <= SMALL_BYTES_MAX and not self._replies.pending
         if is_small or self._timer.has_waited(self._context.config.leader_wait_ms):
@@ -287,7 +288,7 @@ class Router:
     def refusal_of(self, args: list[bytes]) -> Error:
         """Return the error for a request that this node has not run: MOVED if possible, else the reason."""
         context = self._context
-        spec = context.executor.commands.find(args)  # it also knows the command that stands for EXEC
+        spec = context.executor.commands.find(args)  # this table includes the internal EXEC command
         return (
             context.redirect(self._session, first_slot_of(spec, args) if spec else None) or context.refusal()
         )

@@ -65,11 +65,11 @@ async def wait_until(
 ) -> _Result:
     """Block the client of the calling handler until `poll` returns a result other than None, and return that.
 
-    `poll` is called at once, and then at each trigger. Its exceptions reach the caller.
+    `poll` is called immediately, and then at each trigger. Its exceptions reach the caller.
 
-    Raises TimeoutError after `timeout_ms`, unless that is 0. Also raises it after CLIENT UNBLOCK, when the
-    client has closed its sending side, and at once in a transaction. `poll` is not called for a last time
-    then, because that could begin a change. Raises CommandError after CLIENT UNBLOCK with ERROR.
+    Raises TimeoutError after `timeout_ms` (0 means no timeout), after CLIENT UNBLOCK, when the connection is
+    half-closed, and immediately inside a transaction. There is no final call to `poll` in these cases,
+    because it could start a change. Raises CommandError after CLIENT UNBLOCK with ERROR.
     """
     task = await current_task()
     return await task.block_until(poll, timeout_ms, trigger)
@@ -93,7 +93,7 @@ async def wait_for_callback(begin: Callable[[Callable[[_Result], None]], None], 
 
 
 class Task:
-    """Drives the coroutine of a request with several steps, such as BLPOP, and offers it reads and writes.
+    """Drives the coroutine of a multi-step request such as BLPOP, and performs its reads and writes.
 
     Each client has one `Task`, which runs one coroutine at a time. As a `ReplySink`, it resumes the coroutine
     with the result of each read or write.
@@ -130,7 +130,7 @@ class Task:
         self._work: Work | None = None
         #: False while the `async` handler of a command in a transaction runs.
         self._may_block = True
-        #: The requests of the running task, and the ACL version of the rights that allowed them.
+        #: The requests of the running task, and the ACL version of the permissions that allowed them.
         self.requests: Sequence[tuple[CommandSpec, list[bytes]]] = ()
         self._acl_version = 0
 
@@ -139,7 +139,7 @@ class Task:
     ) -> Wait | None:
         """Run the coroutine `work` up to its first `Wait`, and return the wait. None if `work` has ended.
 
-        `requests` are the requests that it serves. They are checked again if the user's rights change.
+        `requests` are the requests that it serves. They are checked again if the user's permissions change.
         """
         self.requests = requests
         self.is_popping = is_popping
@@ -150,7 +150,7 @@ class Task:
         return self._advance(work, None)
 
     async def _redirected(self, work: Work) -> Reply:
-        """Await `work`, and return its reply. A refusal for another shard's slot is turned into MOVED."""
+        """Await `work`, and return its reply. A rejection for another shard's slot is turned into MOVED."""
         try:
             reply = await work
         except CommandError as refused:
@@ -178,7 +178,7 @@ class Task:
         return None
 
     def narrow_to(self, spec: CommandSpec, args: list[bytes]) -> None:
-        """Limit later checks of the user's rights to this request. EXEC calls it for each LOCAL command."""
+        """Limit later permission checks to this request. EXEC calls this for each LOCAL command."""
         self.requests = [(spec, args)]
 
     def end(self) -> None:
@@ -192,7 +192,7 @@ class Task:
         self._is_confirmed = lambda: False
 
     def _check_permissions(self) -> None:
-        """Raise CommandError if the user has lost a right that the task needs."""
+        """Raise CommandError if the user has lost a permission that the task needs."""
         if self._acl_version != self.session.user.acl_version:
             for position, (spec, args) in enumerate(self.requests):
                 if position and self.context.is_overdue():  # all checks together can exceed `busy_ms_max`
@@ -201,7 +201,7 @@ class Task:
                 if refusal := self.session.user.sort_refusal(spec, args):
                     raise CommandError(refusal)
 
-    # -- what a task can do -----------------------------------------------------------------
+    # -- operations available to a task -----------------------------------------------------
 
     def redirect(self, key: bytes, *, is_write: bool) -> None:
         """Raise CommandError with MOVED if the client has to send its request to the leader."""
@@ -217,7 +217,7 @@ class Task:
         state also includes the writes committed since the request arrived.
 
         Raises CommandError if the result is an error, if no such state is confirmed in time, or if the user
-        has lost a right that the task needs.
+        has lost a permission that the task needs.
         """
         if self._timer.has_waited(self.context.config.leader_wait_ms):
             raise CommandError(errors.NOT_CONFIRMED)
@@ -231,7 +231,7 @@ class Task:
     async def write(self, command: list[bytes]) -> Reply:
         """Wait for a leader if necessary, then submit a write and return its reply.
 
-        Raises CommandError if the user has lost a right that the task needs.
+        Raises CommandError if the user has lost a permission that the task needs.
         """
         await self.wait_for_leader()
         return await self.submit(command)
@@ -249,7 +249,7 @@ class Task:
 
         The outcome is awaited for `request_timeout_ms`, or for `wait_ms_min` if that is longer.
 
-        Raises CommandError if the user has lost a right that the task needs.
+        Raises CommandError if the user has lost a permission that the task needs.
         """
         context = self.context
         size_bytes = size_of([command])
@@ -307,17 +307,17 @@ class Task:
         return results[0]
 
     async def wait_for_outcome(self, is_known: Callable[[], bool]) -> None:
-        """Wait for the outcome of a write in another shard, by polling `is_known` at each tick."""
+        """Wait for the outcome of a write in another shard, by polling `is_known` on every tick."""
         self.is_writing = True
         while not is_known():
             await self.wait_for_tick()
         self.is_writing = False
 
     async def retry(self, attempt: Callable[[], Awaitable[_Result | str]]) -> _Result | str:
-        """Call `attempt` once per tick while it returns a string, which says why it has done nothing.
+        """Retry `attempt` once per tick while it returns a string, the reason why it had no effect.
 
         Return the first other result, or the last reason after `leader_wait_ms`. Raises CommandError if the
-        user loses a right meanwhile.
+        user loses a permission meanwhile.
         """
         while True:
             result = await attempt()
@@ -331,7 +331,7 @@ class Task:
             self._check_permissions()
 
     async def finish(self, handler: Suspended, *, may_block: bool = True) -> Reply:
-        """Run the rest of an `async` handler. Return its reply, or the reply of its CommandError."""
+        """Run a suspended `async` handler to completion. Return its reply, or the error that it raised."""
         self._may_block = may_block
         outcome: Reply | Suspended = handler
         with closing(handler.coroutine):

@@ -1,4 +1,4 @@
-"""The reasons for which a client is blocked, and the waits of WAIT and CLIENT PAUSE."""
+"""Tracks why clients are blocked, and implements waiting for WAIT, blocking commands and CLIENT PAUSE."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from raftkv.server.core.resp.replies import Error, Reply
 
 
 class BlockedReason(Enum):
-    """What a client's next request waits for."""
+    """The reason why a client's next request cannot start."""
 
-    #: The client's own earlier requests: until all are answered, and the client takes the replies.
+    #: The client's own earlier requests: until all are answered, and the client reads the replies.
     ORDER = "order"
     #: The node, which has no leader, is busy with other work, or runs a `Task` for the client.
     NODE = "node"
@@ -34,7 +34,7 @@ BLOCKED: Final = BlockedReason.BLOCKED
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Wait:
-    """Tells a `Client` to start no more requests for now: why, and until when. A task can await it."""
+    """A request to block a `Client`, with the reason and the condition for resuming. Tasks can await it."""
 
     reason: BlockedReason
     #: The client resumes at the first tick at which this returns True. None if an event resumes it.
@@ -63,13 +63,13 @@ Started = tuple[int, Wait | None]
 
 @dataclass(frozen=True, slots=True)
 class Replicated:
-    """The event that `replicas_count` replicas have stored the log up to `index`."""
+    """A trigger that fires when `replicas_count` replicas have stored the log up to `index`."""
 
     replicas_count: int
     index: int
 
 
-#: When a blocking command checks its condition: at each tick, when replicas have caught up, or only on
+#: When a blocking command checks its condition: on every tick, when replicas have caught up, or only on
 #: demand, by `BlockingCommands.check`.
 Trigger = Literal["tick", "demand"] | Replicated
 
@@ -84,7 +84,7 @@ class _Waiting:
 
 
 class BlockingCommands:
-    """The deadlines and wake-ups of the clients that WAIT, BLPOP or a similar command blocks.
+    """Manages timeouts and wakeups for clients blocked in WAIT, BLPOP or a similar command.
 
     Thousands of clients may wait for replicas. A client is checked only once enough replicas have stored its
     last write.
@@ -136,7 +136,7 @@ class BlockingCommands:
             self._polled.add(client_id)
 
     def remove(self, client_id: int) -> _Waiting | None:
-        """Remove a client. Return what it was waiting for, or None."""
+        """Remove a blocked client and return its registration, or None if it was not blocked."""
         waiting = self._waiting.pop(client_id, None)
         if waiting is not None and isinstance(waiting.trigger, Replicated):
             count = waiting.trigger.replicas_count
@@ -167,7 +167,7 @@ class BlockingCommands:
         return self._deadlines[0][0] if self._waiting and self._deadlines else NEVER_NS
 
     def on_tick(self, now_ns: int) -> None:
-        """Let the clients check their conditions if these may now hold, and end the waits that timed out."""
+        """Recheck the blocked clients whose conditions may now hold, and unblock any that timed out."""
         if not self._waiting:
             self._reached = sorted(self._match_indexes(), reverse=True)
             return
@@ -193,7 +193,7 @@ class BlockingCommands:
         before = self._reached
         reached = sorted(self._match_indexes(), reverse=True)
         self._reached = reached
-        if len(reached) != len(before):  # the number of replicas has changed, or the leader
+        if len(reached) != len(before):  # the leader or the number of replicas changed
             return [client_id for needs in self._needs.values() for client_id in needs]
         return [
             client_id
@@ -205,7 +205,7 @@ class BlockingCommands:
 
 
 class Pause:
-    """CLIENT PAUSE on one node. It does not delay clients of other nodes, even if their writes come here."""
+    """The CLIENT PAUSE state of one node. It does not affect writes forwarded by other nodes."""
 
     __slots__ = ("_client_ids", "_is_of_all", "end_ns")
 
@@ -217,7 +217,7 @@ class Pause:
 
     @property
     def clients_count(self) -> int:
-        """Number of clients that wait for the end of the pause."""
+        """Number of clients waiting for the end of the pause."""
         return len(self._client_ids)
 
     def add(self, client_id: int) -> None:
@@ -225,11 +225,11 @@ class Pause:
         self._client_ids.add(client_id)
 
     def forget(self, client_id: int) -> None:
-        """Forget a client that has disconnected."""
+        """Remove all state for a disconnected client."""
         self._client_ids.discard(client_id)
 
     def begin(self, end_ns: int, *, is_of_all: bool) -> None:
-        """Pause all commands, or only writes. Of two pauses, the later end and the wider scope apply."""
+        """Pause all commands, or only writes. If pauses overlap, the later end and the wider scope win."""
         self._is_of_all = is_of_all or (self.end_ns > 0 and self._is_of_all)
         self.end_ns = max(self.end_ns, end_ns)
 
@@ -238,7 +238,7 @@ class Pause:
         self.end_ns = 0
 
     def on_tick(self, now_ns: int) -> None:
-        """End the pause if its time is over."""
+        """End the pause if it has expired."""
         if self.end_ns <= now_ns:
             self.end_ns = 0
             self._client_ids.clear()  # this tick resumes them

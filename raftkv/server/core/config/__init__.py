@@ -5,6 +5,6 @@ REWRITE, and `tuning` lists the Redis parameters that are accepted but have no e
 password and the certificates from their files. `memory` divides the node's memory among caches, buffers and
 commands.
 
-Each setting is declared once, as a field of `ServerConfig`. A `ServerConfig` is immutable, and checked when
-it is built: a change replaces it as a whole.
+Each setting is declared once, as a field of `ServerConfig`. A `ServerConfig` is immutable and validated on
+construction, so changing a setting replaces the whole object.
 """

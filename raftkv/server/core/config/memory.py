@@ -1,8 +1,8 @@
-"""Finds out how much memory a node has, and divides it among caches, buffers and commands.
+"""Detects how much memory a node has, and divides it among caches, buffers and commands.
 
-Caches and buffers follow the node's own memory. The sizes of values and writes follow the memory of the
-cluster's smallest node, because every node has to store each write. A write is in memory about 12 times on
-its way through a node. `tests/integration/test_memory.py` measures the peaks.
+Cache and buffer sizes are derived from the node's own memory. The size limits for values and writes are
+derived from the smallest node in the cluster, because every node has to store every write. A node holds about
+12 copies of a write while processing it. `tests/integration/test_memory.py` measures the peak usage.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MEMORY_MIN: Final = 256 * _MB
 #: A node needs this many times the size of the largest value, and a fixed amount for the program and the log.
 _MEMORY_PER_VALUE: Final = 24
 _FIXED_BYTES: Final = 128 * _MB
-#: The name of the `SmallestNode` among the cluster's stored settings.
+#: The name under which the `SmallestNode` is stored in the cluster-wide settings.
 SMALLEST_NODE: Final = "smallest-node"
 
 
@@ -35,7 +35,7 @@ class SmallestNode:
     """
 
     memory: int
-    #: Such as "node 3 of shard 2".
+    #: For example, "node 3 of shard 2".
     name: str
 
     @classmethod
@@ -47,21 +47,21 @@ class SmallestNode:
         return f"{self.memory} {self.name}"
 
     def objection_to(self, bulk_bytes: int) -> str:
-        """Return why this node can't take values of this size, or "" if it can."""
+        """Return an error message if the node has too little memory for values of this size, else ""."""
         needed_bytes = bulk_bytes * _MEMORY_PER_VALUE + _FIXED_BYTES
         if needed_bytes <= self.memory:
             return ""
         return (
             f"{self.name} is too small: it has {self.memory // _MB} MB of memory,"
-            f" and values of this size need {-(-needed_bytes // _MB)} MB"
+            f" but values of this size need {-(-needed_bytes // _MB)} MB"
         )
 
 
 def node_sizes(memory: int) -> dict[str, int]:
     """Return the cache and buffer sizes for a node with `memory` bytes, by field name in `ServerConfig`.
 
-    The budget for requests and replies fits the largest write that this memory can ever allow. So a stored
-    value stays readable after `bulk_bytes_max` was lowered.
+    The budget for requests and replies fits the largest write that this much memory can ever allow, so stored
+    values remain readable after `bulk_bytes_max` is lowered.
     """
     in_flight_bytes = min(memory * 3 // 8, (memory - _FIXED_BYTES) // 2)
     return {
@@ -74,7 +74,7 @@ def node_sizes(memory: int) -> dict[str, int]:
         "in_flight_bytes_max": in_flight_bytes,
         "reply_bytes_max": min(in_flight_bytes // 3, _GB),
         "connections_bytes_max": (memory - _FIXED_BYTES - 32 * _MB) // 3 // _MB * _MB,
-        # These stop growing, because they also limit the pause if all clients leave at once.
+        # These are capped, because they also bound the pause when all clients disconnect simultaneously.
         "watched_bytes_max": min(memory // 32, 48 * _MB),
         "tracked_bytes_max": min(memory // 32, 64 * _MB),
         "subscribed_bytes_max": min(memory // 16, 128 * _MB),
@@ -85,7 +85,7 @@ def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
     """Return the cluster-wide size limits of values, commands and scripts, by field name in `ServerConfig`.
 
     `smallest_memory` is the memory of the smallest node, in bytes. `wanted_bulk_bytes` is the configured
-    `bulk_bytes_max`, which is lowered to what that node can take. If it is `Derived`, the operator has not
+    `bulk_bytes_max`, which is capped at what that node can handle. If it is `Derived`, the operator has not
     set it, and the default for that node applies.
     """
     largest_bytes = (smallest_memory - _FIXED_BYTES) // _MEMORY_PER_VALUE
@@ -96,14 +96,14 @@ def write_sizes(smallest_memory: int, wanted_bulk_bytes: int) -> dict[str, int]:
     return {
         "bulk_bytes_max": bulk_bytes,
         "command_bytes_max": min(max(bulk_bytes, usual_bytes) * 5 // 4, COMMAND_BYTES_MAX),
-        # A script's command or result may take half of this, and must have room for the longest value.
+        # A script's command or result may use half of this limit, which must fit the largest value.
         # The 48 MB leave room for the tables that `lua.decoders` builds without a check.
         "script_bytes_max": max(3 * bulk_bytes, 48 * _MB),
     }
 
 
 def default_memory(nodes_count: int = 1) -> int:
-    """Return the default of the setting `memory`, if `nodes_count` nodes share this container or machine.
+    """Return the default `memory` setting when `nodes_count` nodes share this container or machine.
 
     The result is in bytes, rounded down to whole MB.
     """
@@ -114,17 +114,17 @@ def default_memory(nodes_count: int = 1) -> int:
 def available_memory(root: Path, machine_bytes: int) -> int:
     """Return the lowest cgroup memory limit of this process in bytes, or else half of `machine_bytes`.
 
-    `root` is the directory that has /proc and /sys.
+    `root` is the directory that contains /proc and /sys.
     """
     limits = []
     for group in control_groups(root):
         for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
             limits += _lines_of(group / name)
-        # Version 1 also reports the limits of parents that a container can't see.
+        # cgroup v1 also reports the limits of parent groups that a container cannot see.
         limits += [
             line.removeprefix("hierarchical_memory_limit ") for line in _lines_of(group / "memory.stat")
         ]
-    # Without a limit, version 2 says "max", and version 1 a huge number.
+    # Without a limit, cgroup v2 reports "max" and cgroup v1 a huge number.
     binding = [int(text) for text in limits if text.isdecimal() and int(text) < machine_bytes]
     return min(binding, default=machine_bytes // 2)
 
@@ -147,7 +147,7 @@ def control_groups(root: Path) -> Iterator[Path]:
 
 
 def _lines_of(path: Path) -> list[str]:
-    """Return the non-empty lines of a file, or an empty list if the file is missing or may not be read."""
+    """Return the non-empty lines of a file, or an empty list if the file is missing or unreadable."""
     try:
         return [os.fsdecode(line) for line in path.read_bytes().split(b"\n") if line]
     except (FileNotFoundError, PermissionError):

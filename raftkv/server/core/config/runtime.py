@@ -1,13 +1,13 @@
 """Implements CONFIG GET, SET and REWRITE: shows and changes the settings of a running node.
 
-Settings have Redis's parameter names. A setting that Redis does not have has its own name, with dashes. Redis
-parameters that raftkv can't change are shown with their fixed values; see also `tuning`.
+Settings use the Redis parameter names. A setting with no Redis equivalent uses its own name, with dashes.
+Redis parameters that are not configurable in raftkv are shown with their fixed values; see also `tuning`.
 
-A setting's value comes from the last of these that has one:
+A value comes from one of these sources, in increasing order of precedence:
 
     start     the file, the environment and the flags, or else the default
-    cluster   the replicated state, where CONFIG SET stores the settings of the scope CLUSTER
-    node      a change on this node alone, until it stops or the cluster's value is written again
+    cluster   the replicated state, where CONFIG SET stores cluster-wide settings
+    node      an override on this node, which lasts until it stops or the cluster-wide value is set again
 
 `requirepass` is never stored. As in Redis, CONFIG SET makes it the password of the default user, whose row
 holds only a digest.
@@ -31,8 +31,8 @@ from raftkv.server.core.config.tuning import OLDER_NAMES, TUNING
 
 log = logging.getLogger(__name__)
 
-#: Parameters that clients and tools ask for, but that have a fixed value here (redis CONFIG GET). CONFIG SET
-#: refuses other values, unless the parameter is in `TUNING`. CONFIG GET shows the true value even then.
+#: Parameters that clients and tools query, but that have a fixed value here (redis CONFIG GET). CONFIG SET
+#: rejects other values, unless the parameter is in `TUNING`. CONFIG GET shows the true value even then.
 _FIXED: Mapping[str, str] = {
     "appendfsync": "always",
     "appendonly": "yes",
@@ -65,13 +65,13 @@ HIDDEN_NAMES = frozenset(setting.redis_name for setting in SETTINGS if setting.i
 #: The names of the settings whose values must never be logged.
 SECRET_NAMES = frozenset(setting.redis_name for setting in SETTINGS if isinstance(setting.kind, Password))
 _BY_KEY: Mapping[str, Setting] = {setting.key: setting for setting in SETTINGS}
-#: The settings that the replicated state can hold, by the names of their rows.
+#: The settings that can be stored in the replicated state, by row name.
 _STORABLE: Mapping[str, Setting] = {
     setting.redis_name: setting
     for setting in SETTINGS
     if setting.scope is Scope.CLUSTER and setting.redis_name not in SECRET_NAMES
 }
-#: The derived sizes that CONFIG GET shows but nobody can set: the field of `ServerConfig` by parameter name.
+#: Read-only derived sizes that CONFIG GET shows. Maps each parameter name to its `ServerConfig` field.
 _DERIVED: Mapping[str, str] = {key.replace("_", "-"): key for key in DERIVED_FROM}
 _OUTPUT_LIMITS = "client-output-buffer-limit"
 _OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")
@@ -108,21 +108,21 @@ class ServerSettings(RuntimeSettings):
         client_capacity: Callable[[int], int] = lambda wanted: wanted,
         prepare_tls: Callable[[ServerConfig], None] = lambda _config: None,
     ) -> None:
-        """Begin with the startup settings `config`. `path` is the configuration file, if there is one.
+        """Initialize from the startup settings `config`. `path` is the configuration file, if any.
 
-        `client_capacity` takes a wanted `maxclients`, and returns how many clients the system can handle.
+        `client_capacity` takes the requested `maxclients`, and returns how many clients the OS can handle.
         `prepare_tls` loads the certificates before changed TLS settings take effect, and raises ConfigError
-        to refuse the change.
+        to reject the change.
         """
         super().__init__(config)
         #: The configuration file, for CONFIG REWRITE. None if there is none.
         self.path = path
         self._start = config
-        #: The cluster's values as texts, by name. A newer release may have stored any name and text.
+        #: The cluster-wide values as strings, by name. A newer release may have stored any name or value.
         self.stored: Mapping[str, str] = {}
         #: The names in `stored` whose values this node does not use, each with the reason.
         self.ignored: Mapping[str, str] = {}
-        #: The values that were changed on this node alone, by field name in `ServerConfig`.
+        #: Overrides that apply to this node only, by field name in `ServerConfig`.
         self._local: dict[str, object] = {}
         self._prepare_tls = prepare_tls
         #: Returns the cluster's smallest node, which may not be stored yet. None if all have the same size.
@@ -133,13 +133,13 @@ class ServerSettings(RuntimeSettings):
 
     @property
     def smallest_node(self) -> SmallestNode | None:
-        """The node with the least memory according to the replicated settings. None if they name none."""
+        """The node with the least memory according to the replicated settings, or None if not recorded."""
         return _smallest_in(self.stored)
 
     # -- changes on this node ---------------------------------------------------------------
 
     def set(self, *words: str, skips_cluster: bool = False) -> None:
-        """Change parameters on this node alone. `words` are alternating names and values, as in CONFIG SET.
+        """Change parameters on this node only. `words` are alternating names and values, as in CONFIG SET.
 
         With `skips_cluster`, cluster-wide settings are left unchanged. Raises SettingRefused, and changes
         nothing, if any parameter is invalid.
@@ -157,10 +157,10 @@ class ServerSettings(RuntimeSettings):
                 self._tuning[name] = _tuning_value(given, value)
 
     def change_start(self, **changes: object) -> None:
-        """Replace startup values, such as a password whose file was read again, and recompute the settings.
+        """Replace startup values, such as a password reloaded from its file, and recompute the settings.
 
         `changes` are fields of `ServerConfig`. Values from CONFIG SET still override them. Raises ConfigError
-        if the settings contradict each other.
+        if the settings conflict.
         """
         self._start = replace(self._start, **changes)  # type: ignore[arg-type]  # it checks them
         self.load(self.stored)
@@ -175,9 +175,9 @@ class ServerSettings(RuntimeSettings):
     def _checked(self, config: ServerConfig, changes: Mapping[str, object]) -> ServerConfig:
         """Return a copy of `config` with `changes`. Raises SettingRefused if this node can't run with it."""
         if "requirepass" in changes and config.requirepass_file:
-            raise _refused("requirepass", f"it comes from {config.requirepass_file}; change that file")
+            raise _refused("requirepass", f"it is loaded from {config.requirepass_file}; edit that file")
         try:
-            changed = replace(config, **changes)  # type: ignore[arg-type]  # read by their kinds
+            changed = replace(config, **changes)  # type: ignore[arg-type]  # validated when parsed
         except ConfigError as refusal:
             raise _refused(refusal.key or "?", refusal.reason) from None
         capacity = self._client_capacity(changed.clients_max)
@@ -191,10 +191,10 @@ class ServerSettings(RuntimeSettings):
                 raise _refused(tls_keys[0].replace("_", "-"), str(refusal)) from None
         return changed
 
-    # -- changes of the cluster -------------------------------------------------------------
+    # -- cluster-wide changes ---------------------------------------------------------------
 
     def cluster_part(self, *words: str) -> dict[str, str]:
-        """Return the cluster-wide settings in a CONFIG SET, as value texts by name, without applying them.
+        """Return the cluster-wide settings in a CONFIG SET, as strings by name, without applying them.
 
         `words` are alternating names and values. Raises SettingRefused if any parameter is invalid, including
         the per-node ones.
@@ -221,10 +221,10 @@ class ServerSettings(RuntimeSettings):
         return self._merged(stored, ())[0]
 
     def load(self, stored: Mapping[str, str], written: Collection[str] = ()) -> None:
-        """Apply the replicated settings `stored`, which are value texts by name, to this node.
+        """Apply the replicated settings `stored`, which maps names to string values, to this node.
 
-        `written` names the settings that were just set or reset: their overrides on this node end. This never
-        fails. A value that this node can't use is logged and ignored.
+        `written` names the settings that were just set or reset, whose overrides on this node are cleared.
+        Never fails: a value that this node cannot use is logged and ignored.
         """
         config, ignored, self._local = self._merged(stored, written)
         for name, text in stored.items():
@@ -245,7 +245,7 @@ class ServerSettings(RuntimeSettings):
         """Merge the startup settings, the replicated settings `stored`, and this node's overrides.
 
         Return the merged settings, the reason for each ignored replicated value, and the remaining overrides.
-        An override ends if its setting is named in `written`, or has a new replicated value.
+        An override is cleared if its setting is named in `written`, or has a new replicated value.
         """
         if self._start.ignore_cluster_settings:
             config = self._start_in(stored)
@@ -259,19 +259,19 @@ class ServerSettings(RuntimeSettings):
         if not local:
             return config, ignored, local
         try:
-            config = replace(config, **local)  # type: ignore[arg-type]  # read by their kinds
-        except ConfigError:  # the cluster's values win over those that contradict them
+            config = replace(config, **local)  # type: ignore[arg-type]  # validated when parsed
+        except ConfigError:  # cluster-wide values take precedence over conflicting overrides
             local = {key: each for key, each in local.items() if _BY_KEY[key].scope is not Scope.CLUSTER}
-            config = replace(config, **local)  # type: ignore[arg-type]  # read by their kinds
+            config = replace(config, **local)  # type: ignore[arg-type]  # validated when parsed
         return config, ignored, local
 
     def _with_stored(self, stored: Mapping[str, str]) -> tuple[ServerConfig, dict[str, str]]:
         """Apply the replicated settings `stored` to a copy of the startup settings.
 
-        Return the copy, and by name the reason for each value that this node can't use.
+        Return the copy, and a dict with the reason for each setting that this node has to ignore.
         """
         unknown = stored.keys() - {*_STORABLE, SMALLEST_NODE}
-        ignored = dict.fromkeys(unknown, "this release can't store such a setting")
+        ignored = dict.fromkeys(unknown, "not a cluster-wide setting in this release")
         values = {}
         for name, setting in _STORABLE.items():
             if name in stored:
@@ -298,20 +298,20 @@ class ServerSettings(RuntimeSettings):
 
     def _log_smallest(self, smallest: SmallestNode, bulk_bytes: int) -> None:
         level = logging.WARNING if bulk_bytes < self.config.bulk_bytes_max else logging.INFO
-        message = "%s has the least memory, %d MB; proto-max-bulk-len is %d"
+        message = "%s has the least memory (%d MB); proto-max-bulk-len is %d"
         log.log(level, message, smallest.name, smallest.memory >> 20, bulk_bytes, extra={"event": "setting"})
 
     def _log_stored(self, name: str, text: str, reason: str | None) -> None:
         if reason is not None:
-            message = "the cluster's setting %s is ignored on this node: %s"
+            message = "ignoring cluster setting %s on this node: %s"
             log.warning(message, name, reason, extra={"event": "setting_ignored"})
             return
         setting = _STORABLE[name]
         own = getattr(self._start, setting.key)
         if setting.is_default(own) or setting.kind.show(own) == text:
-            log.info("the cluster's setting %s is %r", name, text, extra={"event": "setting"})
+            log.info("cluster setting %s is %r", name, text, extra={"event": "setting"})
         else:
-            message = "the cluster's setting %s is %r, which overrides %r in this node's configuration"
+            message = "cluster setting %s is %r, which overrides %r in this node's configuration"
             log.warning(message, name, text, setting.kind.show(own), extra={"event": "setting_differs"})
 
     # -- CONFIG GET and REWRITE -------------------------------------------------------------
@@ -327,9 +327,9 @@ class ServerSettings(RuntimeSettings):
     def rewritten(self, data: bytes, *, name: str) -> bytes:
         """Return a configuration file's bytes, updated to the current settings (redis CONFIG REWRITE).
 
-        Only settings of the scope NODE get a new line, if they differ from the file, or from their default if
-        the file does not have them. Everything else stays, including comments. Raises ConfigError if the file
-        is not valid TOML.
+        Only per-node settings are written, and only if they differ from the file (or from the default, if the
+        file omits them). Everything else is preserved, including comments. Raises ConfigError if the file is
+        not valid TOML.
         """
         import tomlkit  # only here, because few nodes ever need it
 
@@ -339,7 +339,7 @@ class ServerSettings(RuntimeSettings):
             value = getattr(self.config, setting.key)
             written = setting.kind.check(table[setting.key]) if setting.key in table else setting.default
             if setting.scope is Scope.NODE and value != written:
-                # tomlkit's own strings may have escapes of TOML 1.1, which `read_toml` refuses.
+                # tomlkit may generate TOML 1.1 escapes, which `read_toml` rejects.
                 document[setting.key] = tomlkit.value(toml_value(value))
         return tomlkit.dumps(document).encode()
 
@@ -371,7 +371,7 @@ def _smallest_in(stored: Mapping[str, str]) -> SmallestNode | None:
 def stored_names(given: str) -> list[str]:
     """Return the names under which the CONFIG parameter `given` is kept in the replicated settings.
 
-    Only `client-output-buffer-limit` has several. An unknown name is returned in lower case, because a newer
+    Only `client-output-buffer-limit` has several. An unknown name is returned in lowercase, because a newer
     release may have stored it. Raises SettingRefused for a per-node setting.
     """
     name = given.lower()
@@ -379,7 +379,7 @@ def stored_names(given: str) -> list[str]:
         return [_BY_KEY[key].redis_name for key in _OUTPUT_LIMIT_KEYS]
     setting = _BY_NAME.get(name)
     if setting is not None and setting.scope is not Scope.CLUSTER:
-        raise SettingRefused(f"ERR '{given}' is a setting of each node, which the cluster does not store")
+        raise SettingRefused(f"ERR '{given}' is a per-node setting, not a cluster-wide setting")
     return [name if setting is None else setting.redis_name]
 
 
@@ -407,12 +407,12 @@ def _changes_of(words: tuple[str, ...], memory_bytes: int) -> dict[str, object]:
 
 
 def _check_name(given: str) -> None:
-    """Raise SettingRefused if a parameter does not exist or can't change while the node runs."""
+    """Raise SettingRefused if a parameter does not exist or cannot be changed at runtime."""
     name = given.lower()
     if _tuning_name(name) or name in _FIXED or name == _OUTPUT_LIMITS:
         return
     if name in _DERIVED:
-        raise _refused(given, f"it follows from {DERIVED_FROM[_DERIVED[name]]}; set that instead")
+        raise _refused(given, f"it is derived from {DERIVED_FROM[_DERIVED[name]]}; set that instead")
     setting = _BY_NAME.get(name)
     if setting is None:
         shown = given.partition("\0")[0]  # Redis prints it as a C string
@@ -453,7 +453,7 @@ def _change_of(name: str, value: str, memory_bytes: int) -> dict[str, object]:
 
 def _policy_of(word: str) -> str:
     if word in ("allkeys-lfu", "volatile-lfu"):
-        reason = f"raftkv does not count how often a key is used; use {word.replace('lfu', 'lru')}"
+        reason = f"LFU policies are not supported; use {word.replace('lfu', 'lru')}"
         raise _refused("maxmemory-policy", reason)
     if word not in EVICTION_POLICIES:
         reason = f"argument(s) must be one of the following: {', '.join(EVICTION_POLICIES)}"
@@ -490,15 +490,15 @@ def _refused(name: str, reason: str) -> SettingRefused:
 
 
 def _parsed(name: str, kind: Kind, value: str) -> object:
-    """Parse the text `value` of the CONFIG parameter `name`. Raises SettingRefused in Redis's words."""
+    """Parse the `value` of the CONFIG parameter `name`. Raises SettingRefused with the Redis error text."""
     try:
         return kind.parse(value)
     except ValueError:
         reason = f"argument must be {kind.allowed}"
     if isinstance(kind, EventClasses) and kind.is_valid(value.replace("m", "")):
-        reason = "raftkv does not report key misses ('m')"
+        reason = "key miss events ('m') are not supported"
     elif isinstance(kind, EventClasses) and not set(value).isdisjoint("STIV"):
-        reason = "raftkv does not report the changed fields of hashes ('S', 'T', 'I' and 'V')"
+        reason = "hash field events ('S', 'T', 'I' and 'V') are not supported"
     elif isinstance(kind, EventClasses):
         reason = "Invalid event class character. Use 'Ag$lshzxeKEtdnoca'."
     elif isinstance(kind, Size) and not value[:1].isdecimal():

@@ -1,6 +1,6 @@
 """Loads the client password and TLS certificates from their files, and keeps them up to date.
 
-This extends the engine's `Secrets` by `requirepass_file`, and by certificates that CONFIG SET replaces.
+Extends the engine's `Secrets` with `requirepass_file`, and with certificate changes through CONFIG SET.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ class ServerSecrets(Secrets):
     def __init__(self, config: ServerConfig) -> None:
         """Read the password, secret and certificate files that `config` names. Raises ConfigError."""
         if config.requirepass and config.requirepass_file:
-            raise ConfigError("can't be set together with requirepass_file", key="requirepass")
+            raise ConfigError("cannot be set together with requirepass_file", key="requirepass")
         super().__init__(config)
         self._settings: ServerSettings | None = None
-        #: The settings that CONFIG SET is about to adopt, and their certificates.
+        #: The settings that CONFIG SET is about to apply, and their certificates.
         self._prepared: tuple[ServerConfig, Certificates] | None = None
 
     def with_password(self, config: ServerConfig) -> ServerConfig:
@@ -45,7 +45,7 @@ class ServerSecrets(Secrets):
         settings.watchers.append(self._adopt)
 
     def prepare_tls(self, config: ServerConfig) -> None:
-        """Load the certificates of settings that CONFIG SET is about to adopt. Raises ConfigError."""
+        """Load the certificates for the settings that CONFIG SET is about to apply. Raises ConfigError."""
         certificates = load_certificates(config)
         check_dates(certificates, self.certificates)
         self._prepared = config, certificates

@@ -1,6 +1,6 @@
-"""Defines the server's settings: the engine's, and those for Redis clients, HTTP and the process.
+"""Defines the server settings: the engine settings, plus settings for Redis clients, HTTP and logging.
 
-Each `_setting` of `ServerConfig` has its default, allowed values and help. The TOML keys,
+Each `_setting` in `ServerConfig` declares a default, the allowed values and a help text. The TOML keys,
 environment variables and command-line flags are derived from the fields; see `sources`.
 """
 
@@ -36,7 +36,7 @@ from raftkv.engine.status import ZONE_PATTERN, ClientPorts
 from raftkv.raft.types import NOBODY
 from raftkv.server.core.config.memory import MEMORY_MIN, node_sizes, write_sizes
 
-#: The Redis version whose replies raftkv gives. Clients read it to know which commands they can use.
+#: The Redis version that raftkv is compatible with. Clients use it to detect the available commands.
 REDIS_VERSION = "7.4.0"
 #: The JSON commands are built in. They are reported as a module, because clients look for one.
 JSON_MODULE = "ReJSON"
@@ -53,10 +53,9 @@ EVICTION_POLICIES = (
     "volatile-ttl",
 )
 
-#: Each node has a link to every other shard, so the links grow with the square of this number.
+#: Each node connects to every other shard, so the number of connections grows quadratically.
 SHARDS_MAX = 128
-#: The highest shard number. It is above `SHARDS_MAX`, because the number of a removed shard is not used
-#: again.
+#: The highest shard number. It exceeds `SHARDS_MAX`, because shard numbers are never reused.
 SHARD_NUMBER_MAX = 9999
 
 _MINUTE_MS = 60_000
@@ -64,20 +63,20 @@ _MB = 1 << 20
 _TB = 1 << 40
 _INT64_MAX = (1 << 63) - 1
 
-#: Values of `bind` that stand for all addresses of the machine.
+#: Values of `bind` that mean all network interfaces.
 _WILDCARDS = ("0.0.0.0", "::")
 
 _SECONDS = Integer(0, (1 << 31) - 1)
 _ANY_PORT = Integer(0, 65535)
-#: The default of a size that follows from `memory`.
+#: The default for a size that is derived from `memory`.
 _DERIVED = Derived()
 
 
 class EventClasses(Kind):
-    """The letters that select keyspace notifications. `a` is dropped, because there are no arrays."""
+    """Validates `notify-keyspace-events`. The class `a` is ignored, because arrays are not supported."""
 
     def __init__(self) -> None:
-        super().__init__("letters of Ag$lshzxeKEtdnoca")
+        super().__init__("a combination of Ag$lshzxeKEtdnoca")
 
     def is_valid(self, value: object) -> bool:
         return isinstance(value, str) and re.fullmatch("[Ag$lshzxeKEtdnoca]{0,1024}", value) is not None
@@ -91,184 +90,192 @@ class EventClasses(Kind):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerConfig(EngineConfig):
-    """The settings of one server node. Raises ConfigError if they contradict each other.
+    """The settings of one server node. Raises ConfigError if they conflict.
 
-    Constructing it fills in `peer_port` and the announced address. Without `members`, the node is a cluster
-    of its own.
+    The constructor fills in `peer_port` and the announced address. Without `members`, the node runs as a
+    single-node cluster.
     """
 
     # -- ports and addresses --
 
-    port: int = _setting(7001, _ANY_PORT, "port for clients without TLS; 0: none")
-    standalone_port: int = _setting(0, _ANY_PORT, "port for clients without cluster support; 0: none")
+    port: int = _setting(7001, _ANY_PORT, "plaintext port for Redis Cluster clients; 0 disables it")
+    standalone_port: int = _setting(0, _ANY_PORT, "port for clients without cluster support; 0 disables it")
     sentinel_port: int = _setting(
-        0, _ANY_PORT, "port that tells Sentinel clients the leader's standalone port; 0: none"
+        0, _ANY_PORT, "port on which Sentinel clients discover the leader's standalone port; 0 disables it"
     )
     availability_zone: str = _setting(
-        "", Text(may_be_empty=True), "this node's zone, as shown to clients and in the status"
+        "", Text(may_be_empty=True), "availability zone of this node, reported to clients and in the status"
     )
-    sentinel_name: str = _setting("mymaster", Text(), "name of the master that Sentinel clients ask for")
-    sentinel_auth: bool = _setting(False, Flag(), "Sentinel clients must log in, as on the other ports")
+    sentinel_name: str = _setting("mymaster", Text(), "master name that Sentinel clients look up")
+    sentinel_auth: bool = _setting(False, Flag(), "require authentication on the Sentinel port too")
     report_replicas: bool = _setting(
         False,
         Flag(),
-        "followers report as replicas on their standalone ports and through Sentinel; they still take writes",
+        "report followers as replicas on the standalone and Sentinel ports; they still accept writes",
         scope=Scope.CLUSTER,
     )
     http_port: int = _setting(
-        0, _ANY_PORT, "port for health checks, metrics, the API and the console; 0: none"
+        0, _ANY_PORT, "port for health checks, metrics, the HTTP API and the console; 0 disables it"
     )
     http_bind: str = _setting(
-        "", Text(may_be_empty=True), "address that `http_port` listens on, if not `bind`"
+        "", Text(may_be_empty=True), "address that `http_port` listens on; defaults to `bind`"
     )
     http_hosts: str = _setting(
         "",
         Text(may_be_empty=True),
-        "more names under which browsers reach `http_port`, as HOST[:PORT], separated by commas",
+        "additional host names that browsers may use for `http_port`, as comma-separated HOST[:PORT]",
         scope=Scope.NODE,
     )
-    http_metrics_open: bool = _setting(False, Flag(), "/metrics needs no login", scope=Scope.NODE)
-    #: The address that clients and other nodes use for this node. `__init__` replaces "" and 0 by the values
-    #: in `members`, or else by `bind`, `port` and `peer_port`. Its entry in `members` has the same values.
+    http_metrics_open: bool = _setting(
+        False, Flag(), "allow unauthenticated access to /metrics", scope=Scope.NODE
+    )
+    #: The address that clients and other nodes use for this node. `__init__` replaces "" and 0 with the
+    #: values in `members`, or else by `bind`, `port` and `peer_port`. Its entry in `members` has the same
+    #: values.
     announce_host: str = _setting(
         "",
         Text(may_be_empty=True),
-        "host name or address that clients are redirected to; by default as in members, else bind",
+        "host name or IP address advertised to clients; defaults to the entry in members, or to bind",
     )
     announce_port: int = _setting(
         0,
         _ANY_PORT,
-        "port that clients are redirected to; 0: as in members, else port",
+        "port advertised to clients; defaults to the entry in members, or to port",
     )
     announce_peer_port: int = _setting(
         0,
         _ANY_PORT,
-        "port that the other nodes connect to; 0: as in members, else peer_port",
+        "peer port advertised to other nodes; defaults to the entry in members, or to peer_port",
     )
 
     # -- shards --
 
-    shard: int = _setting(0, Integer(0, SHARD_NUMBER_MAX), "number of this node's shard; 0: no shards")
+    shard: int = _setting(0, Integer(0, SHARD_NUMBER_MAX), "shard that this node belongs to; 0 if unsharded")
     first_shard: str = _setting(
-        "", Text(may_be_empty=True), "nodes of shard 1, as HOST:PORT[@PEER_PORT], separated by commas"
+        "", Text(may_be_empty=True), "addresses of shard 1 nodes, as comma-separated HOST:PORT[@PEER_PORT]"
     )
     move_share_percent: int = _setting(
         20,
         Integer(1, 100),
-        "share of the time in which a leader sends slots to another shard",
+        "percentage of time that a leader may spend migrating slots to another shard",
         scope=Scope.NODE,
     )
 
-    # -- logins --
+    # -- authentication --
 
     requirepass: str = _setting(
         "",
         Password(),
-        "password for clients; a change applies to new connections",
+        "client password; changes apply to new connections",
         scope=Scope.CLUSTER,
         is_secret=True,
     )
-    #: A running node keeps the file's first line in `requirepass`, and the others in `extra_passwords`.
+    #: At runtime, the first line of the file is in `requirepass`, and further lines in `extra_passwords`.
     requirepass_file: str = _setting(
-        "", Text(may_be_empty=True), "file with one accepted password in each line; SIGHUP reads it again"
+        "", Text(may_be_empty=True), "file with the accepted passwords, one per line; reloaded on SIGHUP"
     )
     extra_passwords: tuple[str, ...] = field(default=(), repr=False)
     reset_default_user: bool = _setting(
-        False, Flag(), "on this node, the default user has all rights and requirepass, whatever ACL has set"
+        False,
+        Flag(),
+        "override the default user's ACL on this node: grant all permissions and use requirepass",
     )
     ignore_cluster_settings: bool = _setting(
-        False, Flag(), "this node uses its own settings, whatever CONFIG SET has stored for the cluster"
+        False, Flag(), "use the local configuration and ignore cluster-wide settings stored by CONFIG SET"
     )
 
-    # -- the process --
+    # -- logging --
 
     log_level: str = _setting(
         "info",
         Choice(LOG_LEVELS),
-        "lowest level that is logged",
+        "minimum level of log messages",
         scope=Scope.NODE,
     )
-    log_levels: str = _setting("", ModuleLevels(), "exceptions to log_level", scope=Scope.NODE)
-    log_format: str = _setting("text", Choice(("text", "json")), "format of log lines", scope=Scope.NODE)
+    log_levels: str = _setting("", ModuleLevels(), "per-module overrides of log_level", scope=Scope.NODE)
+    log_format: str = _setting("text", Choice(("text", "json")), "log output format", scope=Scope.NODE)
 
     # -- clients --
 
     clients_max: int = _setting(
         10_000,
         Integer(1, 1_000_000),
-        "largest number of client connections",
+        "maximum number of client connections",
         scope=Scope.CLUSTER,
     )
     #: A client that waits for a reply is not idle.
     idle_timeout_s: int = _setting(
-        0, _SECONDS, "idle clients are closed after this time; 0: never", scope=Scope.CLUSTER
+        0, _SECONDS, "disconnect clients that are idle for this long; 0 means never", scope=Scope.CLUSTER
     )
     #: TCP sends three probes at intervals of a third of this time. Applies to new connections.
     tcp_keepalive_s: int = _setting(
         300,
         _SECONDS,
-        "silence after which TCP checks whether a client still exists; 0: never",
+        "idle time before TCP keepalive probes are sent to a client; 0 disables keepalive",
         scope=Scope.CLUSTER,
     )
     query_buffer_bytes_max: int = _setting(
         1024 * _MB,
         Size(_MB, _TB),
-        "buffered requests of a client, in bytes, above which it is disconnected",
+        "disconnect a client whose query buffer exceeds this size",
         scope=Scope.CLUSTER,
     )
     clients_bytes_max: int = _setting(
         0,
         Size(0, _TB),
-        "buffered requests and replies of all clients, above which the largest are closed; 0 for no limit",
+        "disconnect the largest clients when all client buffers together exceed this size; 0 means no limit",
         scope=Scope.CLUSTER,
     )
     bulk_bytes_max: int = _setting(
         _DERIVED,
         Size(_MB, COMMAND_BYTES_MAX),
-        "largest key, value or argument; every node needs 24 times as much memory, plus 128 MB",
+        "maximum size of a key, value or argument; every node needs 24 times this much memory, plus 128 MB",
         scope=Scope.CLUSTER,
     )
     output_buffer_bytes_max: int = _setting(
         0,
         Size(0, _TB),
-        "unread replies of a client, in bytes, above which it is disconnected; 0: no limit",
+        "disconnect a client whose output buffer exceeds this size; 0 means no limit",
         scope=Scope.CLUSTER,
     )
     output_buffer_soft_bytes_max: int = _setting(
-        0, Size(0, _TB), "the same limit, but only after output_buffer_soft_s; 0: none", scope=Scope.CLUSTER
+        0,
+        Size(0, _TB),
+        "soft limit on a client's output buffer, enforced after output_buffer_soft_s; 0 means no limit",
+        scope=Scope.CLUSTER,
     )
     output_buffer_soft_s: int = _setting(
-        0, _SECONDS, "time that a client may exceed output_buffer_soft_bytes_max", scope=Scope.CLUSTER
+        0, _SECONDS, "how long a client may exceed output_buffer_soft_bytes_max", scope=Scope.CLUSTER
     )
 
     # -- memory --
 
-    #: `raftkv serve` replaces the default by what the system offers.
+    #: `raftkv serve` replaces this default with the detected amount.
     memory: int = _setting(
         Derived(2048 * _MB),
         Size(MEMORY_MIN, 64 * _TB),
-        "memory for this node's caches and work; by default the container's limit, or half the machine",
+        "memory for caches, buffers and commands; defaults to the container limit, or half of system memory",
     )
     debug_sizes: str = _setting(
-        "", Text(may_be_empty=True), "derived sizes to replace, as KEY=SIZE ..., for tests", is_hidden=True
+        "", Text(may_be_empty=True), "override derived sizes for testing, as KEY=SIZE ...", is_hidden=True
     )
-    #: The memory of the cluster's smallest node. 0 while all nodes have the same.
+    #: The memory size of the smallest node in the cluster. 0 if all nodes have the same amount.
     smallest_memory: int = 0
-    # A server has no settings for these sizes. They follow from the memory; see `config.memory`.
+    # These sizes are not configurable on a server. They are derived from `memory`; see `config.memory`.
     command_bytes_max: int = _DERIVED
     uncommitted_bytes_max: int = _DERIVED
     log_cache_bytes_max: int = _DERIVED
     block_cache_bytes: int = _DERIVED
     write_buffer_bytes: int = _DERIVED
-    #: Size of the cache of keys and values.
+    #: Size of the key-value cache.
     cache_bytes_max: int = _DERIVED
     #: The memory budget for the requests and replies of all clients; see `MemoryBudget`.
     in_flight_bytes_max: int = _DERIVED
-    #: Memory of the clients' connections, without their buffers. It can lower `clients_max`.
+    #: Memory limit for client connections, excluding their buffers. It can lower `clients_max`.
     connections_bytes_max: int = _DERIVED
     #: The largest reply that is not a single string. Its bytes are in memory twice while it is encoded.
     reply_bytes_max: int = _DERIVED
-    #: Memory that a script may keep in use. With garbage, it may take twice as much for a moment.
+    #: Limit on a script's live memory. Including garbage, a script may briefly use twice as much.
     script_bytes_max: int = _DERIVED
     #: Memory limits for keys that clients watch or block on, for keys that they cache, and for subscriptions.
     watched_bytes_max: int = _DERIVED
@@ -278,22 +285,25 @@ class ServerConfig(EngineConfig):
     # -- commands --
 
     maxmemory: int = _setting(
-        0, Size(0, _INT64_MAX), "largest size of the data, which is on disk; 0: no limit", scope=Scope.CLUSTER
+        0,
+        Size(0, _INT64_MAX),
+        "maximum size of the dataset, which is stored on disk; 0 means no limit",
+        scope=Scope.CLUSTER,
     )
     maxmemory_policy: str = _setting(
-        "noeviction", Choice(EVICTION_POLICIES), "which keys are evicted at maxmemory", scope=Scope.CLUSTER
+        "noeviction", Choice(EVICTION_POLICIES), "eviction policy to apply at maxmemory", scope=Scope.CLUSTER
     )
     script_ms_max: int = _setting(
         0,
         Integer(0, 10 * _MINUTE_MS),
-        "CPU time after which a script is stopped and undone; 0: the time limit of any write",
+        "CPU time after which a script is aborted and rolled back; 0 uses the general time limit for writes",
         scope=Scope.CLUSTER,
     )
     notify_keyspace_events: str = _setting(
-        "", EventClasses(), "keyspace notifications to publish, in Redis's letters", scope=Scope.CLUSTER
+        "", EventClasses(), "classes of keyspace notifications to publish, as in Redis", scope=Scope.CLUSTER
     )
     command_modules: str = _setting(
-        "", Text(may_be_empty=True), "Python files or modules that define more commands, separated by commas"
+        "", Text(may_be_empty=True), "comma-separated Python files or modules that define custom commands"
     )
 
     # -- monitoring --
@@ -302,48 +312,48 @@ class ServerConfig(EngineConfig):
     slowlog_slower_than_us: int = _setting(
         10_000,
         Integer(-1, _INT64_MAX),
-        "commands that take longer are kept in the slow log, in microseconds; -1: none",
+        "record commands that take longer than this many microseconds in the slow log; -1 disables it",
         scope=Scope.CLUSTER,
     )
     slowlog_count_max: int = _setting(
         128,
         Integer(0, 10_000),  # SLOWLOG GET returns them in one step, and each can have 5 KB
-        "number of commands in the slow log",
+        "maximum number of entries in the slow log",
         scope=Scope.CLUSTER,
     )
     slow_request_ms: int = _setting(
         500,
         Integer(0, 3_600_000),
-        "writes that take this long from submission to reply are logged, and kept in the slow log; 0: none",
+        "report writes with at least this end-to-end latency in the log and the slow log; 0 disables this",
         scope=Scope.CLUSTER,
     )
     latency_threshold_ms: int = _setting(
         0,
         Integer(0, _INT64_MAX),
-        "events that take longer are recorded for LATENCY; 0: none",
+        "minimum duration of the events that the LATENCY monitor records; 0 disables it",
         scope=Scope.CLUSTER,
     )
 
     # -- TLS for clients --
 
-    tls_port: int = _setting(0, _ANY_PORT, "port for clients with TLS; 0: none")
-    tls_standalone_port: int = _setting(0, _ANY_PORT, "as standalone_port, with TLS; 0: none")
-    tls_sentinel_port: int = _setting(0, _ANY_PORT, "as sentinel_port, with TLS; 0: none")
+    tls_port: int = _setting(0, _ANY_PORT, "TLS port for Redis Cluster clients; 0 disables it")
+    tls_standalone_port: int = _setting(0, _ANY_PORT, "TLS port for standalone clients; 0 disables it")
+    tls_sentinel_port: int = _setting(0, _ANY_PORT, "TLS port for Sentinel clients; 0 disables it")
     announce_tls_port: int = _setting(
         0,
         _ANY_PORT,
-        "port that clients with TLS are redirected to; 0: tls_port",
+        "TLS port advertised to clients; defaults to tls_port",
     )
     tls_auth_clients: str = _setting(
-        "yes", Choice(("yes", "no", "optional")), "whether clients need a certificate", scope=Scope.NODE
+        "yes", Choice(("yes", "no", "optional")), "require client certificates (mTLS)", scope=Scope.NODE
     )
     tls_auth_clients_user: str = _setting(
         "off",
         Choice(("off", "CN")),
-        "CN: a client is logged in as the user that the common name of its certificate names",
+        "set to CN to authenticate each client as the user named in its certificate's common name",
         scope=Scope.NODE,
     )
-    http_tls: bool = _setting(False, Flag(), "http_port uses TLS, without certificates of clients")
+    http_tls: bool = _setting(False, Flag(), "serve HTTPS on http_port, without client certificates")
 
     def __post_init__(self) -> None:
         _fill_sizes(self)
@@ -360,7 +370,7 @@ class ServerConfig(EngineConfig):
 
     def _needed_for_tls(self) -> Iterator[tuple[str, str]]:
         if self.tls_port or self.tls_standalone_port:
-            yield "tls_cert_file", "there is a port for TLS"
+            yield "tls_cert_file", "a TLS port is configured"
             if self.tls_auth_clients != "no":
                 yield "tls_ca_cert_file", f"tls_auth_clients is {self.tls_auth_clients!r}"
         if self.http_tls:
@@ -399,7 +409,7 @@ class ServerConfig(EngineConfig):
 
     @property
     def client_ports(self) -> ClientPorts:
-        """The optional ports for clients, as this node announces them."""
+        """The optional client ports that this node advertises."""
         return ClientPorts(
             tls=self.tls_port and (self.announce_tls_port or self.tls_port),
             standalone=self.standalone_port,
@@ -418,13 +428,13 @@ class ServerConfig(EngineConfig):
     def bind_warning(self) -> str:
         """A warning if the other members probably can't reach this node, or else "".
 
-        It is no error, because a proxy on this machine may forward their connections.
+        This is not an error, because a local proxy may forward their connections.
         """
         hosts = [member.peer_host or member.host for member in self.other_members]
         if not hosts or not is_loopback(self.bind) or any(map(is_loopback, hosts)):
             return ""
         return (
-            f"this node listens only on {self.bind}, where {hosts[0]} can't reach it from another machine;"
+            f"this node listens only on {self.bind} and is unreachable from remote member {hosts[0]};"
             " set bind, for example to 0.0.0.0"
         )
 
@@ -434,7 +444,7 @@ class ServerConfig(EngineConfig):
 
     @property
     def peer_queue_bytes_max(self) -> int:
-        # `command_bytes_max` may rise that far while the node runs.
+        # `command_bytes_max` can be raised up to this size at runtime.
         return min(self.memory // 16, 1024 * _MB) + _MB
 
     @property
@@ -459,7 +469,7 @@ def _fill_sizes(config: ServerConfig) -> None:
     for word in config.debug_sizes.split():
         key, _, text = word.partition("=")
         if key not in sizes:
-            raise ConfigError(f"there is no derived size {key!r}", key="debug_sizes")
+            raise ConfigError(f"unknown derived size {key!r}", key="debug_sizes")
         try:
             sizes[key] = Size(0, _TB).parse(text)
         except ValueError as refusal:
@@ -472,15 +482,15 @@ def _fill_sizes(config: ServerConfig) -> None:
 def _own_entry(config: ServerConfig) -> Member | None:
     """Find this node in `members`, by `node_id` or else by its address. Return None if it is not listed.
 
-    Its host is `announce_host`. If that is not set, it is `bind`, or else the name of this machine. No name
-    is resolved, so the result does not depend on a name server.
+    The host to match is `announce_host` if set, otherwise `bind` or the machine's host name. Names are never
+    resolved, so the result does not depend on DNS.
     """
     members = config.members
     if members and config.node_id and not config.is_id_assigned:
         by_id = {member.node_id: member for member in members}
         if config.node_id not in by_id:
             listed = ", ".join(map(str, by_id))
-            raise ConfigError(f"{config.node_id} is not among the members' ids ({listed})", key="node_id")
+            raise ConfigError(f"{config.node_id} is not one of the member ids ({listed})", key="node_id")
         return by_id[config.node_id]
     port = config.announce_port or config.port
     peer_port = config.announce_peer_port or config.peer_port
@@ -494,7 +504,7 @@ def _own_entry(config: ServerConfig) -> Member | None:
         found = [each for each in members if names & {each.host, each.host.partition(".")[0]}]
     if len({each.address for each in found}) > 1:
         raise ConfigError(
-            f"both {found[0].address} and {found[1].address} could be this node:"
+            f"both {found[0].address} and {found[1].address} match this node;"
             " set announce_host and announce_port",
             key="members",
         )
@@ -510,7 +520,7 @@ def _fill_ports(config: ServerConfig, own: Member | None) -> None:
         port = config.port or config.tls_port
         if port + PEER_PORT_OFFSET > PORT_MAX:
             raise ConfigError(
-                f"must be set, because the default, port + {PEER_PORT_OFFSET}, is above {PORT_MAX}",
+                f"must be set, because the default (port + {PEER_PORT_OFFSET}) exceeds {PORT_MAX}",
                 key="peer_port",
             )
         object.__setattr__(config, "peer_port", port + PEER_PORT_OFFSET)
@@ -538,15 +548,15 @@ def _fill_announced(config: ServerConfig, own: Member | None) -> None:
             object.__setattr__(config, key, value)
         elif own and announced != value:
             raise ConfigError(
-                f"{announced!r} contradicts members, where node {own.node_id} has {value!r}: "
-                "leave it out, or change members on every node",
+                f"{announced!r} conflicts with members, which lists {value!r} for node {own.node_id}; "
+                "remove this setting, or change members on every node",
                 key=key,
             )
     host = config.announce_host
     if own is None and host in _WILDCARDS:
         raise ConfigError(
-            f"must be set, because other machines can't connect to {host!r}."
-            " A voter needs the host that it has in members",
+            f"must be set, because other machines cannot connect to {host!r}."
+            " For a voter, use the host listed in members",
             key="announce_host",
         )
     if not config.members:
@@ -558,15 +568,15 @@ def _check_members(config: ServerConfig) -> None:
     ids = [member.node_id for member in config.members]
     for node_id in ids:
         if ids.count(node_id) > 1:
-            raise ConfigError(f"has two members with id {node_id}", key="members")
+            raise ConfigError(f"duplicate member id {node_id}", key="members")
     if config.port == config.peer_port:
-        raise ConfigError(f"{config.peer_port} is already the port for clients (port)", key="peer_port")
+        raise ConfigError(f"{config.peer_port} is already used as the client port", key="peer_port")
     taken: dict[str, str] = {}
     for member in config.members:
-        for address, use in ((member.address, "clients"), (member.peer_address, "peers")):
-            here = f"member {member.node_id}'s address for {use}"
+        for address, use in ((member.address, "client"), (member.peer_address, "peer")):
+            here = f"the {use} address of member {member.node_id}"
             if address in taken:
-                raise ConfigError(f"uses {address} twice: as {taken[address]} and as {here}", key="members")
+                raise ConfigError(f"{address} is both {taken[address]} and {here}", key="members")
             taken[address] = here
 
 
@@ -575,14 +585,14 @@ def _check_bind(config: ServerConfig) -> None:
         return
     needs_certificate = config.tls_auth_clients == "yes" and not (config.port or config.standalone_port)
     is_closed = config.requirepass or config.requirepass_file or needs_certificate
-    missing = [] if is_closed else ["requirepass (RAFTKV_REQUIREPASS), the password of clients"]
+    missing = [] if is_closed else ["requirepass (RAFTKV_REQUIREPASS)"]
     if not config.cluster_secret_file and config.other_members:
-        missing.append("cluster_secret_file, the secret of the nodes (`raftkv secret` prints one)")
+        missing.append("cluster_secret_file (generate a secret with `raftkv secret`)")
     if missing:
         raise ConfigError(
-            f"{config.bind!r} can be reached from other machines: set {' and '.join(missing)}. Or bind to "
-            "127.0.0.1, or set protected_mode = false (RAFTKV_PROTECTED_MODE=false) if the network is "
-            "protected by other means",
+            f"{config.bind!r} is reachable from other machines; set {' and '.join(missing)}. Alternatively, "
+            "bind to 127.0.0.1, or set protected_mode = false (RAFTKV_PROTECTED_MODE=false) if the network "
+            "is secured by other means",
             key="bind",
         )
 
@@ -595,18 +605,18 @@ def _check_http(config: ServerConfig) -> None:
     host = config.http_bind or config.bind
     if config.protected_mode and not (is_loopback(host) or config.requirepass or config.requirepass_file):
         raise ConfigError(
-            f"{host!r} can be reached from other machines: set requirepass, the password of clients",
+            f"{host!r} is reachable from other machines; set requirepass to require a password",
             key="http_bind",
         )
 
 
 def _check_sentinel(config: ServerConfig) -> None:
-    reason = "must be set, because Sentinel clients are sent to it"
+    reason = "must be set, because Sentinel directs clients to this port"
     if config.sentinel_port and not (config.standalone_port or config.tls_standalone_port):
         raise ConfigError(reason, key="standalone_port")
     if config.tls_sentinel_port and not config.tls_standalone_port:
         raise ConfigError(reason, key="tls_standalone_port")
-    # Sentinel's events separate their fields by spaces.
+    # The fields of Sentinel events are separated by spaces.
     if " " in config.sentinel_name or not config.sentinel_name.isprintable():
         raise ConfigError("must not contain spaces or control characters", key="sentinel_name")
     if not re.match(ZONE_PATTERN, config.availability_zone):
@@ -617,7 +627,7 @@ def _check_shard(config: ServerConfig) -> None:
     try:
         addresses = config.first_shard_addresses
     except ValueError as refusal:
-        raise ConfigError(f"has an address that {refusal}", key="first_shard") from None
+        raise ConfigError(f"invalid address: {refusal}", key="first_shard") from None
     if config.shard > 1 and not addresses:
         raise ConfigError(f"must be set, so that shard {config.shard} can register", key="first_shard")
     if addresses and not config.shard:
@@ -625,7 +635,7 @@ def _check_shard(config: ServerConfig) -> None:
 
 
 def _check_script_time(config: ServerConfig) -> None:
-    """Raise ConfigError if the time limit of scripts is above the time limit of writes.
+    """Raise ConfigError if the script time limit exceeds the write time limit.
 
     A longer script would keep the leader busy until the followers elect another. Its writes would be lost,
     and each retry would depose the next leader.
@@ -633,6 +643,6 @@ def _check_script_time(config: ServerConfig) -> None:
     if config.script_ms_max > config.work_ms_max:
         raise ConfigError(
             f"{config.script_ms_max} needs a busy-ms-max of at least {-(-config.script_ms_max * 3 // 2)},"
-            f" not {config.busy_ms_max}; set both at once",
+            f" not {config.busy_ms_max}; change both settings together",
             key="script_ms_max",
         )

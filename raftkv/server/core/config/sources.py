@@ -18,13 +18,13 @@ from raftkv.engine.config.values import SECRET_VARIABLE, Derived, Kind, Password
 from raftkv.server.core.config.memory import SmallestNode
 from raftkv.server.core.config.settings import ServerConfig
 
-#: The environment variable of a setting is this prefix and the key in upper case.
+#: A setting's environment variable is this prefix followed by its key in uppercase.
 ENVIRONMENT_PREFIX = "RAFTKV_"
-#: NAME=value as Kubernetes sets it in every pod for each Service whose name begins with raftkv.
+#: Matches the variables that Kubernetes injects into every pod for each Service named raftkv*.
 _OF_KUBERNETES = re.compile(
     r"RAFTKV_(\w+_)?(SERVICE_HOST=|SERVICE_PORT\w*=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
 )
-#: The variables of the commands that talk to a cluster. They may be set for a node too.
+#: The variables of the CLI tools. They are allowed in a node's environment too.
 TOOL_VARIABLES = (
     "RAFTKV_NODE",
     "RAFTKV_USER",
@@ -37,7 +37,7 @@ TOOL_VARIABLES = (
     "RAFTKV_KEY_FILE",
     "RAFTKV_ENCRYPT_TO",
 )
-#: The settings that have another name in Redis than their key with dashes.
+#: The Redis names of settings, where these are not simply the key with dashes.
 _REDIS_NAMES = {
     "peer_port": "cluster-port",
     "announce_host": "cluster-announce-ip",
@@ -56,8 +56,8 @@ _REDIS_NAMES = {
     "latency_threshold_ms": "latency-monitor-threshold",
     "announce_tls_port": "cluster-announce-tls-port",
 }
-#: Places the server's settings among the engine's in the help and the docs. Each key, and the settings
-#: declared after it, are listed after the engine setting that is its value.
+#: Orders the server settings among the engine settings in the help and the docs. Each key, and the settings
+#: declared after it, are listed after the engine setting that it maps to.
 _LISTED_AFTER = {
     "port": "bind",
     "announce_host": "peer_port",
@@ -86,7 +86,7 @@ class Setting:
 
     @property
     def redis_name(self) -> str:
-        """The name in CONFIG GET."""
+        """The parameter name in CONFIG GET and CONFIG SET."""
         return _REDIS_NAMES.get(self.key) or self.key.replace("_", "-")
 
     @property
@@ -129,7 +129,7 @@ def _all_settings() -> tuple[Setting, ...]:
 #: All settings, in the order of `raftkv help settings all` and of the documentation.
 SETTINGS = _all_settings()
 _FOLLOW_VALUES = ("command_bytes_max", "script_bytes_max")
-#: The sizes that can't be set, each with the setting that it follows from.
+#: Maps each derived size to the setting that it is derived from.
 DERIVED_FROM = {
     each.name: "bulk_bytes_max (proto-max-bulk-len)" if each.name in _FOLLOW_VALUES else "memory"
     for each in fields(ServerConfig)
@@ -147,7 +147,7 @@ def config_from(
 ) -> ServerConfig:
     """Build the configuration. Flags override the environment, which overrides the TOML table.
 
-    All variables in `environ` that begin with RAFTKV_ must be settings. `flags` are texts by key.
+    All variables in `environ` that start with RAFTKV_ must be settings. `flags` maps keys to string values.
     `default_memory`, in bytes, applies if no source sets `memory`. 0 keeps the default of `ServerConfig`.
     Raises ConfigError, which names the source, the key and the allowed values.
     """
@@ -171,14 +171,14 @@ def config_from(
 
 
 def kubernetes_variables(environ: Mapping[str, str]) -> list[str]:
-    """Return the names of the variables that look like settings, but describe a Service of Kubernetes."""
+    """Return the names of the variables that look like settings, but describe a Kubernetes Service."""
     return sorted(name for name, text in environ.items() if _OF_KUBERNETES.match(f"{name}={text}"))
 
 
 def foreign_variables(environ: Mapping[str, str]) -> list[str]:
-    """Return the names of the user's own variables that begin with RAFTKV_, such as RAFTKV_VERSION.
+    """Return the names of the user's own variables that start with RAFTKV_, such as RAFTKV_VERSION.
 
-    A name that resembles a setting is not among them. It is probably a mistake, and has to stop the start.
+    Names that resemble a setting are excluded, because they are probably typos and must fail startup.
     """
     keys = [*(each.key for each in SETTINGS), *DERIVED_FROM, *_REDIS_NAMES.values()]
     known = {SECRET_VARIABLE, *TOOL_VARIABLES, *kubernetes_variables(environ)}
@@ -196,11 +196,11 @@ def read_toml(data: bytes, *, name: str) -> dict[str, object]:
     try:
         return tomllib.loads(data.decode("utf-8"))
     except (UnicodeDecodeError, tomllib.TOMLDecodeError) as fault:
-        raise ConfigError(f"is not valid TOML: {fault}", source=name) from None
+        raise ConfigError(f"invalid TOML: {fault}", source=name) from None
 
 
 def toml_value(value: object) -> str:
-    """Return a string, number or boolean as TOML. That is JSON, except that TOML must escape DEL (7f)."""
+    """Encode a string, number or boolean as TOML. The syntax is JSON's, but DEL (7f) must be escaped."""
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
@@ -208,10 +208,10 @@ def _setting_named(name: str, *, source: str, spellings: Mapping[str, Setting]) 
     if name in spellings:
         return spellings[name]
     if origin := DERIVED_FROM.get(name.removeprefix(ENVIRONMENT_PREFIX).lower()):
-        raise ConfigError(f"{name!r} follows from {origin}; set that instead", source=source)
+        raise ConfigError(f"{name!r} is derived from {origin}; set that instead", source=source)
     near = difflib.get_close_matches(name, spellings, n=1, cutoff=0.6)
-    advice = f"did you mean {near[0]!r}?" if near else "allowed are " + ", ".join(spellings)
-    raise ConfigError(f"there is no setting {name!r}; {advice}", source=source)
+    advice = f"did you mean {near[0]!r}?" if near else "valid settings are " + ", ".join(spellings)
+    raise ConfigError(f"unknown setting {name!r}; {advice}", source=source)
 
 
 def _read(setting: Setting, raw: object, *, source: str, is_text: bool) -> object:

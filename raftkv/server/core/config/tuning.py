@@ -1,7 +1,7 @@
 """The parameters that only tune the internals of Redis or Valkey.
 
-Set-up scripts send them, so CONFIG SET checks and accepts them, and CONFIG GET repeats them. They have no
-effect. A parameter does not belong here if a client or an operator could rely on its effect.
+Setup scripts often set them, so CONFIG SET validates and accepts them, and CONFIG GET echoes them. They have
+no effect. A parameter does not belong here if a client or an operator could rely on its effect.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class _SavePoints(Kind):
         return isinstance(value, str) and re.fullmatch(r"(?:\d+ \d+(?: \d+ \d+)*+)?", value) is not None
 
 
-#: The part of `TUNING` that came after Redis 7.2.
+#: The parameters in `TUNING` that were introduced after Redis 7.2.
 LATER_TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
     "active-defrag-cycle-us": (Integer(0, 100_000), "500"),
     "aof-load-corrupt-tail-max-size": (_LONG_COUNT, "0"),
@@ -42,7 +42,7 @@ LATER_TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
     "prefetch-batch-max-size": (Integer(0, 128), "16"),
     "replica-full-sync-buffer-limit": (_SIZE, "0"),
 }
-#: By name: the valid values, and the value at the start, which is Redis's default.
+#: Maps each name to its valid values and its initial value, which is the Redis default.
 TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
     **LATER_TUNING,
     # Encodings
@@ -81,13 +81,13 @@ TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
     "lazyfree-lazy-user-del": (_FLAG, "no"),
     "lazyfree-lazy-user-flush": (_FLAG, "no"),
     "tracking-table-max-keys": (_LONG_COUNT, "1000000"),
-    # Details of eviction
+    # Eviction
     "lfu-decay-time": (_COUNT, "1"),
     "lfu-log-factor": (_COUNT, "10"),
     "maxmemory-eviction-tenacity": (Integer(0, 100), "10"),
     "maxmemory-samples": (_POSITIVE, "5"),
     "replica-ignore-maxmemory": (_FLAG, "yes"),
-    # RDB and AOF files. No value asks for more than the fsync of every write.
+    # RDB and AOF files. raftkv fsyncs every write, which is at least as durable as any of these values.
     "aof-load-truncated": (_FLAG, "yes"),
     "aof-rewrite-incremental-fsync": (_FLAG, "yes"),
     "aof-timestamp-enabled": (_FLAG, "no"),
@@ -103,7 +103,7 @@ TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
     "sanitize-dump-payload": (Choice(("no", "yes", "clients")), "no"),
     "save": (_SavePoints("pairs of seconds and changes"), "3600 1 300 100 60 10000"),
     "stop-writes-on-bgsave-error": (_FLAG, "yes"),
-    # Redis's links to replicas and to other nodes
+    # Replication and the cluster bus
     "cluster-link-sendbuf-limit": (_SIZE, "0"),
     "repl-backlog-size": (Size(1, _LONG_MAX), "1048576"),
     "repl-backlog-ttl": (_LONG_COUNT, "3600"),
@@ -115,7 +115,7 @@ TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
     "repl-ping-replica-period": (_POSITIVE, "10"),
     "repl-timeout": (_POSITIVE, "60"),
     "replica-lazy-flush": (_FLAG, "no"),
-    # When Redis begins to answer -BUSY. It never stops a script, so this is not `script_ms_max`.
+    # When Redis starts to answer -BUSY. It never stops a script, so this is not `script_ms_max`.
     "busy-reply-threshold": (_LONG_COUNT, "5000"),
     # Diagnostics
     "crash-log-enabled": (_FLAG, "yes"),
@@ -123,7 +123,7 @@ TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
     "latency-tracking": (_FLAG, "yes"),
 }
 
-#: The current name for each older one.
+#: Maps legacy aliases to the current names.
 OLDER_NAMES: Final[Mapping[str, str]] = {
     "hash-max-ziplist-entries": "hash-max-listpack-entries",
     "hash-max-ziplist-value": "hash-max-listpack-value",

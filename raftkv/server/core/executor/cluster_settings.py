@@ -1,8 +1,8 @@
 """Stores the settings that CONFIG SET changes for the whole cluster, each in one replicated RocksDB row.
 
-A node adopts a setting when it stores the committed change. Only `notify-keyspace-events` takes effect
-earlier, as soon as the leader runs the CONFIG SET. The reason is that log entries carry the keyspace events,
-and each write after the CONFIG SET must report its events.
+A node applies a setting when it stores the committed change. Only `notify-keyspace-events` takes effect
+earlier, as soon as the leader runs the CONFIG SET, because log entries carry the keyspace events and every
+later write must report its events.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkv.server.core.resp.replies import OK, Error, Reply, printable
 def load_settings(settings: ServerSettings, stored: Keyspace, row_keys: Iterable[bytes] = ()) -> None:
     """Load the cluster-wide settings from the keyspace `stored` into this node's `settings`.
 
-    `row_keys` are the rows that were just written. They tell which settings were set or reset just now.
+    `row_keys` are the rows that were just written, which identify the settings that were set or reset.
     """
     written = [_name_of(row_key) for row_key in row_keys if row_key.startswith(SETTINGS_FIRST)]
     settings.load(_read_all(stored), written)
@@ -63,7 +63,7 @@ def _on_reset(settings: ServerSettings, keyspace: Keyspace, args: list[bytes]) -
     for name in args[1:]:
         is_known = name == b"requirepass" or is_storable(decode_text(name))
         if not is_known and keyspace.rows.get(SETTINGS_FIRST + name) is None:
-            return Error(f"ERR the cluster has no setting '{printable(name)}'")
+            return Error(f"ERR unknown cluster setting '{printable(name)}'")
     return _change(settings, keyspace, dict.fromkeys(args[1:]))
 
 

@@ -1,11 +1,11 @@
 """Keeps the data within `maxmemory`. The leader evicts keys, and replicates the deletions through the log.
 
-Keys are evicted between commands, in the same log entry as the write that has exceeded the limit. So the
-committed data stays within the limit. If `maxmemory` was lowered far below the size of the data, writes only
-make room for themselves, and the background cleanup evicts the rest bit by bit.
+Keys are evicted between commands, in the same log entry as the write that exceeded the limit, so the
+committed data stays within the limit. If `maxmemory` is lowered far below the dataset size, writes only free
+the space that they need, and background cleanup evicts the rest incrementally.
 
 Like Redis, this samples keys, and keeps the best candidates in a pool (redis evictionPoolPopulate). The
-samples are consecutive rows, because a scan costs much less than random reads. That is random enough: keys
+samples are consecutive rows, because a scan costs much less than random reads. This is random enough: keys
 are ordered by slot and hash. The pool supplies candidates while the scan passes many hot keys that share a
 hash tag.
 """
@@ -28,15 +28,15 @@ NO_LIMIT: Final = sys.maxsize
 
 #: Keys that are sampled for each eviction (the default of redis maxmemory-samples).
 _SAMPLES: Final = 5
-#: One scan ends after this many rows, or once their size exceeds the second number.
+#: A scan stops at this many rows or this many bytes, whichever comes first.
 _SCANNED_COUNT_MAX: Final = 64 * _SAMPLES
 _SCANNED_BYTES_MAX: Final = 4 << 20
 #: Limits for the candidates in the pool, and for the total length of their keys.
 _POOL_COUNT_MAX: Final = 1024
 _POOL_BYTES_MAX: Final = 1 << 20
-#: Candidates that one command tries at most. That takes about 20 ms.
+#: Maximum number of candidates that one command tries, which takes about 20 ms.
 _TRIES_MAX: Final = 512
-#: If fewer than one in so many keys have an expiry, the volatile policies find them in the table `expires`.
+#: If fewer than one in this many keys have a TTL, the volatile policies scan the `expires` table instead.
 _SPARSE_RATIO: Final = 8
 
 #: Keys with a lower rank are evicted first.
@@ -44,7 +44,7 @@ _Rank = tuple[int, ...]
 
 
 class Eviction:
-    """Evicts keys at the leader according to `maxmemory-policy`. Each leader term gets a new instance."""
+    """Evicts keys on the leader according to `maxmemory-policy`. Each leader term gets a new instance."""
 
     def __init__(self, keyspace: Keyspace, settings: ServerSettings) -> None:
         self._keyspace = keyspace
@@ -54,24 +54,24 @@ class Eviction:
         self._policy = ""
         self._maxmemory = 0
         #: Writes evict keys until the data has this size. It equals `maxmemory`, except while the data is
-        #: still shrinking towards a lowered limit.
+        #: still shrinking toward a lowered limit.
         self._target_bytes = NO_LIMIT
         #: The served slots at the last `refresh`.
         self._ownership = keyspace.ownership
-        #: The row key at which the next scan begins.
+        #: The row key at which the next scan starts.
         self._hand = b""
         #: Row key of a candidate -> its rank when it was sampled, and a random number. The best one is last.
         self._pool: dict[bytes, tuple[_Rank, float]] = {}
         #: Candidates that may be taken before the next scan.
         self._credit_count = 0
-        #: Rows that were scanned since an eviction has last brought the data down to the target.
+        #: Number of rows scanned since eviction last brought the data down to the target.
         self._fruitless_count = 0
         #: Number of rows in the table that is scanned. None until the first scan.
         self._rows_count: int | None = None
 
     @property
     def _is_exhausted(self) -> bool:
-        """True if all keys were scanned without making enough room, and no eviction candidate is left.
+        """True if all keys were scanned without freeing enough space, and no eviction candidate is left.
 
         Evicting some key does not count as progress: each ONCE command can add one evictable key, and also
         its saved reply, which must not be evicted.
@@ -80,8 +80,8 @@ class Eviction:
 
     @property
     def limit_bytes(self) -> int:
-        """The size that the data must not exceed. While it is NO_LIMIT, nothing is evicted or refused."""
-        if self._keyspace.is_importing:  # a later write of the source would create an evicted key anew
+        """The effective `maxmemory` limit. While it is NO_LIMIT, nothing is evicted or rejected."""
+        if self._keyspace.is_importing:  # a later write from the source would recreate an evicted key
             return NO_LIMIT
         return self._settings.config.maxmemory or NO_LIMIT
 
@@ -245,7 +245,7 @@ class Eviction:
             del best[len(best) // 2 :]
         self._pool = {row_key: pool[row_key] for row_key in reversed(best)}
         self._credit_count = max(1, scanned_count // _SAMPLES)
-        # Candidates that had no room in the pool are found again only in the next round.
+        # Candidates that did not fit in the pool are not found again until the next pass.
         self._fruitless_count = 0 if len(best) < len(pool) else self._fruitless_count + scanned_count
         self._rows_count = rows_count
 
@@ -254,5 +254,5 @@ class Eviction:
         _, physical_db, key = layout.expiry_of(expires_row_key)
         row_key = layout.key_row(physical_db, key)
         row = self._keyspace.rows.get(row_key)
-        assert row is not None, "an expiry has no key"
+        assert row is not None, "expiry index refers to a missing key"
         return row_key, row

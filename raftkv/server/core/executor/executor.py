@@ -1,19 +1,19 @@
 """The replicated state machine of the Redis server.
 
-    leader       `begin_entry`, `execute`, `end_entry`    run commands on the newest state
+    leader       `begin_entry`, `execute`, `end_entry`    run commands on the uncommitted state
     every node   `apply`, `store`                         store the changes of committed entries
     every node   `read`                                   runs reads on the stored state
 
-The stored state has the committed entries. The newest state also has the leader's uncommitted ones.
+The stored state reflects the committed entries. The uncommitted state adds the leader's pending entries.
 
-Applying runs no handler. So no command can stop a follower or a restart, and all replicas that have applied
-the same entries hold the same bytes.
+Applying an entry runs no command handler, so no command can crash a follower or block a restart, and replicas
+that have applied the same entries are byte-identical.
 
 Invariants:
-* Nothing that was computed on the newest state leaves the node before its own entry is stored: no reply,
-  error, event, message or change of rights. `maybe_discard_entry` applies only while both states are equal.
-* The newest state belongs to one term, with everything that is derived from it. If the scan position of
-  expiry outlived it, keys that a lost entry had removed would never expire.
+* No result computed on the uncommitted state (reply, error, event, message or permission change) leaves the
+  node before its entry is stored. `maybe_discard_entry` applies only while both states are equal.
+* The uncommitted state, and everything derived from it, is valid for one term. If the expiration scan
+  position outlived it, keys that a lost entry had removed would never expire.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class Executor:
         self._shard_storage = shard_storage
         self._random = random
         self._timer_ns = timer_ns
-        #: The commands that nodes submit: those of clients, and internal ones.
+        #: The commands that nodes can submit: client commands and internal commands.
         self.commands = CommandTable(
             [*commands, _EXEC, *internal_writes, *setting_writes(settings), *USER_WRITES]
         )
@@ -242,7 +242,7 @@ class Executor:
     def is_write_stopped(self) -> bool:
         return self._store.is_write_stopped()
 
-    # -- making entries ---------------------------------------------------------------------
+    # -- building entries -------------------------------------------------------------------
 
     def _open_newest(self) -> Keyspace:
         newest = self._newest
@@ -277,9 +277,9 @@ class Executor:
         return self._runner is None or self._runner.is_full
 
     def execute(self, sub_batch: SubBatch, answer: Answer) -> None:
-        assert self._runner is not None, "no entry has begun"
+        assert self._runner is not None, "no entry in progress"
         read_keys: ReadKeys | None = None
-        if sub_batch.context & TRACKS_SCRIPTS:  # one command at a time, because each has another client
+        if sub_batch.context & TRACKS_SCRIPTS:  # one command at a time, because the clients differ
             sub_batch = SubBatch(sub_batch.context, sub_batch.commands[:1])
             read_keys = ReadKeys()
         replies = self._runner.run(sub_batch, self._eviction, read_keys)
@@ -303,7 +303,7 @@ class Executor:
         """Do one round of background cleanup in the log entry that is being built.
 
         This removes expired keys and hash fields, evicts keys above `maxmemory`, and deletes the rows of
-        deleted collections and of slots that have left. Each step handles about `count_max` items at most.
+        deleted collections and migrated slots. Each step handles at most about `count_max` items.
         """
         keyspace = self._open_newest()
         keyspace.is_writing = True
@@ -343,10 +343,10 @@ class Executor:
         return changes, size_bytes
 
     def maybe_discard_entry(self, changes: Changes) -> bool:
-        """Take back the entry that has just ended, if it has no effect; see `GroupCallbacks`.
+        """Discard the entry that was just built if it has no effect. Return True if it was discarded.
 
-        While data is due, even the entry's time is an effect. A script may have found a key expired without
-        deleting it, and the key would come back under a next leader whose time is behind.
+        While expired data remains, even the entry's timestamp is an effect. A script may have seen a key as
+        expired without deleting it, and the key would reappear under a new leader whose clock is behind.
         """
         keyspace = self._open_newest()
         has_rows = changes.puts or changes.deltas or changes.ranges
@@ -359,9 +359,9 @@ class Executor:
         return True
 
     def awaited_keys(self) -> list[tuple[int, bytes]]:
-        """Return (database, key) for each key that the newest entry has set and that has listeners."""
+        """Return (database, key) for each key that the latest entry has set and that has listeners."""
         layer = self._overlay.pending.below
-        assert isinstance(layer, Layer), "all entries are stored"
+        assert isinstance(layer, Layer), "expected an entry that is not stored yet"
         by_key = self.listeners.by_key
         database_at = self._open_newest().database_map.database_at
         return [
@@ -371,7 +371,7 @@ class Executor:
         ]
 
     def peek_newest(self, db: int) -> Keyspace:
-        """Return the leader's newest state, with `db` selected. No reply may be computed from it."""
+        """Return the leader's uncommitted state, with `db` selected. No reply may be computed from it."""
         keyspace = self._open_newest()
         keyspace.is_writing = False
         keyspace.enter(UNLIMITED)
@@ -420,7 +420,7 @@ class Executor:
         self.applied = AppliedState(entry_id.index, entry_id.term, time_ms, membership)
 
     def _drop_newest(self) -> None:
-        """Discard this node's uncommitted writes, because the next entry is of another leader or term."""
+        """Discard this node's uncommitted writes, because the next entry is from another leader or term."""
         self._is_cache_stale = True
         if self._newest is not None:
             self._newest = None
@@ -445,7 +445,7 @@ class Executor:
         if layout.DB_MAP in tables:
             self.changes_count += 1
             keyspace.reload_database_map()
-        if layout.USERS in tables:  # before the listeners, so that clients who lose rights hear nothing
+        if layout.USERS in tables:  # before the listeners, so clients that lose access are not notified
             self.users.load(keyspace, stored.puts)
             if layout.CONFIG_VERSION_ROW in stored.puts:
                 load_settings(self._settings, keyspace, stored.puts)
@@ -473,7 +473,7 @@ class Executor:
         self._on_table_stored()
 
     def _notify(self, entries: list[tuple[Layer, Changes]], stored: Layer, before_ms: int) -> None:
-        """Tell watching, blocked, tracking and subscribed clients about entries that were just stored."""
+        """Notify watching, blocked, tracking and subscribed clients of entries that were just stored."""
         keyspace = self.keyspace
         listeners = self.listeners
         for layer, changes in entries:
@@ -506,7 +506,7 @@ class Executor:
     def read_refusal(
         self, requests: Iterable[tuple[CommandSpec, list[bytes]]], session: Session
     ) -> Error | None:
-        """Return the error for the first of `requests` that this shard must refuse, or None.
+        """Return the error for the first of `requests` that this shard must reject, or None.
 
         The usual reason is a key in a slot that the shard does not serve.
         """
@@ -530,7 +530,7 @@ class Executor:
     ) -> Reply | Sliced:
         """Run a read command on the committed data. Return its reply, or `Sliced` if it needs more time.
 
-        Without `touches`, only TOUCH counts as a use of its keys (redis CLIENT NO-TOUCH).
+        Unless `touches` is set, only TOUCH updates the access time of keys (redis CLIENT NO-TOUCH).
 
         Raises ExpiryPending if a key has expired by the reader's time `clock_ms`, but not yet by the time of
         the last log entry. Raises RowStoreFailure if the disk fails.
@@ -544,7 +544,7 @@ class Executor:
         began_ns = stopwatch.now_ns()
         try:
             reply = spec.handler(keyspace, args)
-        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+        except Exception as failure:  # noqa: BLE001 - `error_of` re-raises fatal exceptions
             reply = error_of(failure, args)
         duration_ns = stopwatch.now_ns() - began_ns
         if type(reply) is Sliced or duration_ns >= stopwatch.threshold_ns:
@@ -555,7 +555,7 @@ class Executor:
     def read_keys(
         self, spec: CommandSpec, keys: list[bytes], *, db: int, clock_ms: int
     ) -> list[Reply] | None:
-        """Run a single-key read command, such as GET, for all `keys` at once. Return one reply per key.
+        """Run a single-key read command, such as GET, for all `keys` in bulk. Return one reply per key.
 
         Return None if the keys must be read one by one with `read`, for example because one has the wrong
         type. Raises RowStoreFailure.
@@ -595,7 +595,7 @@ class Executor:
             return REPLY_TOO_LONG
         except LimitExceeded as exceeded:
             return error_at_limit(exceeded)
-        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+        except Exception as failure:  # noqa: BLE001 - `error_of` re-raises fatal exceptions
             return error_of(failure, [])
         finally:
             keyspace.enter(UNLIMITED)

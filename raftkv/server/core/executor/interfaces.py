@@ -1,6 +1,6 @@
 """Describes the running request, and the parts of the server that the executor calls but does not import.
 
-`NodeHooks` leads to the node's clients. `Scripting` runs the script commands, such as EVAL and FCALL.
+`NodeHooks` connects it to the node's clients. `Scripting` runs script commands such as EVAL and FCALL.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class CallContext(CallRules, frozen=True):
 
     #: The client's ACL user, whose permissions apply to the commands that a script calls.
     user: User = field(default_factory=lambda: DEFAULT_USER)
-    #: The client's version of RESP.
+    #: The client's RESP version.
     protocol: int = RESP2
     #: None unless the client tracks the keys that its scripts read.
     read_keys: ReadKeys | None = None
@@ -50,7 +50,7 @@ class Publication(NamedTuple):
     channel: bytes
     message: bytes
     is_shard: bool
-    #: True if the reply of the PUBLISH counts the receivers of all nodes. None if a script has published it.
+    #: True if the reply of the PUBLISH counts the receivers of all nodes. None if a script published it.
     of_all: bool | None = None
 
 
@@ -62,7 +62,7 @@ class NodeHooks:
     on_events: Callable[[list[list[bytes]]], None] = lambda _messages: None
     #: Sends a `Publication`: `PubSub.publish`.
     on_publication: Callable[..., None] = lambda *_, **__: None
-    #: Returns what PUBLISH answers in a script: `PubSub.count_receivers`.
+    #: Returns the reply to PUBLISH in a script: `PubSub.count_receivers`.
     count_receivers: Callable[..., int] = lambda *_, **__: 0
     #: Called while entries are stored, if they have changed the slot table: `Shards.on_table_stored`.
     on_table_stored: Callable[[], None] = lambda: None
@@ -74,7 +74,7 @@ NO_HOOKS: Final = NodeHooks()
 
 
 class ScriptAborted(Exception):
-    """A script has exceeded a limit, or failed as a whole. Its writes must be undone.
+    """A script exceeded a limit, or failed as a whole. Its writes must be rolled back.
 
     `reply` is the error for the client.
     """
@@ -85,7 +85,7 @@ class ScriptAborted(Exception):
 
 
 class ScriptEnvironment(Struct, frozen=True):
-    """The parts of the executor that the scripts of one log entry, or of one read, work with."""
+    """The executor components available to the scripts of one log entry or one read."""
 
     keyspace: Keyspace
     commands: CommandTable
@@ -104,7 +104,7 @@ class RunsScripts(Protocol):
     def run(
         self, spec: CommandSpec, args: list[bytes], context: CallContext, *, is_out_of_memory: bool
     ) -> Reply:
-        """Run a script command in the selected database. Undo its writes if the script is aborted.
+        """Run a script command in the selected database. Roll back its writes if the script is aborted.
 
         Raises LimitExceeded, ExpiryPending and RowStoreFailure.
         """
@@ -118,7 +118,7 @@ class RunsScripts(Protocol):
 
 
 class Scripting(Protocol):
-    """The scripting feature, as the executor sees it."""
+    """The executor's interface to the scripting feature."""
 
     def make_runner(self, environment: ScriptEnvironment, /) -> RunsScripts:
         """Return an object that runs script commands on the keyspace of `environment`.
@@ -128,10 +128,10 @@ class Scripting(Protocol):
 
     @property
     def check_time(self) -> Callable[[], None]:
-        """A function that raises ScriptAborted if a script is running, and has used up its time."""
+        """A function that raises ScriptAborted if the running script has exceeded its time limit."""
 
     def on_queue_empty(self) -> None:
-        """Note that the leader's write queue is empty, so scripts that timed out may run again."""
+        """Record that the leader's write queue is empty, so scripts that timed out may run again."""
 
 
 class _NoScripting:
@@ -139,7 +139,7 @@ class _NoScripting:
 
     def make_runner(self, _environment: ScriptEnvironment) -> NoReturn:
         """Raise AssertionError: a server without scripting must not have script commands."""
-        raise AssertionError("the table has a command of the route SCRIPT, but nothing runs scripts")
+        raise AssertionError("the command table has a SCRIPT command, but scripting is not enabled")
 
     def check_time(self) -> None:
         """Do nothing, because no script is running."""

@@ -32,18 +32,18 @@ from raftkv.server.core.resp.replies import (
 
 log = logging.getLogger(__name__)
 
-#: Maximum number of long reads that have begun. The others are queued.
+#: Maximum number of concurrent long reads. Further reads are queued.
 _BEGUN_MAX: Final = 4
-#: A read ends once it has run this long for a client that `may_have_left`, because a read may take hours.
+#: A read is canceled after running this long for a client that `may_have_left`, as it could take hours.
 _UNATTENDED_MS_MAX: Final = 30_000
 #: A shorter limit for such a read, which applies while the reads of other clients wait. A client that has
 #: closed its side of the connection gets no such grace period.
 _CONTENDED_MS_MAX: Final = 1000
 
 _INTERNAL_ERROR: Final = Error("ERR internal error")
-_ABANDONED: Final = outage(try_again("the data was replaced by a snapshot while it was read"))
-_DISPLACED: Final = outage(try_again("other long reads were waiting, and this client seemed to have left"))
-_UNATTENDED: Final = outage(try_again("the read took long, and this client seemed to have left"))
+_ABANDONED: Final = outage(try_again("read canceled: the data was replaced by a snapshot"))
+_DISPLACED: Final = outage(try_again("read canceled: client appears disconnected and other reads are queued"))
+_UNATTENDED: Final = outage(try_again("long-running read canceled: client appears disconnected"))
 
 
 @dataclass(slots=True, eq=False)
@@ -52,7 +52,7 @@ class _LongRead:
     sink: ReplySink
     seq: int
     sliced: Sliced
-    #: Memory of its partial result.
+    #: Memory used by its partial result.
     held_bytes: int = 0
     #: Time that the read has run while its client may have been disconnected.
     unattended_ms: int = 0
@@ -67,11 +67,11 @@ class LongReads:
         self._clock = group.clock
         self._budget = budget
         self._reply_bytes_max = reply_bytes_max
-        #: By client id: the reads that have begun.
+        #: By client id: the reads that have started.
         self._begun: dict[int, _LongRead] = {}
-        #: Those of them that do not wait for memory, in the order of their next time slices.
+        #: The started reads that are not waiting for memory, in scheduling order.
         self._runnable: deque[_LongRead] = deque()
-        #: By client id, oldest first: each client that waits for its turn, and what begins its read.
+        #: By client id, oldest first: each queued client, and the function that starts its read.
         self._queued: dict[int, tuple[ReplySink, Callable[[], None]]] = {}
 
     def __len__(self) -> int:
@@ -82,11 +82,11 @@ class LongReads:
 
     @property
     def may_begin(self) -> bool:
-        """True if a new read may begin at once."""
+        """True if a new read may start immediately."""
         return len(self._begun) < _BEGUN_MAX and not self._queued
 
     def held_bytes(self, client_id: int) -> int:
-        """Return the memory of the partial result of a client's long read. 0 if it has none."""
+        """Return the memory used by the partial result of a client's long read. 0 if it has none."""
         read = self._begun.get(client_id)
         return 0 if read is None else read.held_bytes
 
@@ -96,13 +96,13 @@ class LongReads:
         return "queued" if client_id in self._queued else "none"
 
     def begin(self, sliced: Sliced, sink: ReplySink, seq: int) -> None:
-        """Run the long read `sliced` from now on. `sink` gets the reply under the sequence number `seq`."""
+        """Schedule the long read `sliced`. `sink` gets the reply under the sequence number `seq`."""
         read = _LongRead(_steps(sliced, sink.session.protocol, self._reply_bytes_max), sink, seq, sliced)
         self._begun[sink.session.client_id] = read
         self._runnable.append(read)
 
     def enqueue(self, sink: ReplySink, begin: Callable[[], None]) -> None:
-        """Call `begin` when a client's read has its turn. Until then, it must hold no result and no view."""
+        """Queue a read, and call `begin` when it may run. It must hold no result or view until then."""
         self._queued[sink.session.client_id] = sink, begin
 
     def forget(self, client_id: int) -> None:
@@ -114,7 +114,7 @@ class LongReads:
             self._group.wake()
 
     def abandon(self) -> None:
-        """Answer the reads that have begun with -TRYAGAIN, because a snapshot has replaced the data."""
+        """Fail all running reads with -TRYAGAIN, because a snapshot has replaced the data."""
         self._runnable.clear()
         for read in list(self._begun.values()):
             self._end(read, _ABANDONED)
@@ -132,9 +132,9 @@ class LongReads:
             self._group.wake()
 
     def _admit(self) -> None:
-        """Begin the next queued read unless too many have begun.
+        """Start the next queued read, unless the concurrency limit is reached.
 
-        Reads of clients that may have disconnected begin last, and fail early if other clients wait.
+        Reads of clients that may have disconnected start last, and fail early if other clients wait.
         """
         queued = self._queued
         present = (key for key, (sink, _) in queued.items() if not sink.session.connection.may_have_left)
@@ -174,11 +174,11 @@ class LongReads:
         except (MemoryError, RowStoreFailure):
             raise
         except Exception:  # a bug, but it affects only this command
-            log.exception("a long read failed")
+            log.exception("long-running read failed")
             self._end(read, _INTERNAL_ERROR)
 
     def _maybe_step(self, read: _LongRead) -> bool:
-        """Run one step of a read. Return False if it must pause until the budget has room for its growth.
+        """Run one step of a read. Return False if it must pause until the budget grants more memory.
 
         Raises StopIteration, whose value is the reply, if the read has ended.
         """
@@ -194,7 +194,7 @@ class LongReads:
 
 
 def _steps(sliced: Sliced, protocol: int, bytes_max: int) -> SlicedWork:
-    """Run the long read `sliced` to its end, yielding wherever it may pause, and return its reply.
+    """Run the long read `sliced` to completion, yielding wherever it may pause, and return its reply.
 
     An array reply is also encoded as RESP in steps, because encoding a million items takes as long as
     computing them. `bytes_max` limits the encoded size.

@@ -1,14 +1,14 @@
 """Finds the rows that waiting commands and entries will read, so that the `Loader` can load them first.
 
-The command table names the keys of a command. Only its handler knows which pages of a large collection it
-needs. So the handler is rehearsed: it gets a dry run on a scratch keyspace, which stops at the first row that
-is not in memory. That row is loaded, and the rehearsal is repeated, one level deeper in the tree each time.
+The command table gives the keys of a command, but only the handler can determine which pages of a large
+collection it needs. The handler therefore gets a dry run on a scratch keyspace, which stops at the first row
+that is not in memory. That row is loaded and the dry run is repeated, one tree level deeper each time.
 
-All of this is a guess that only decides what is in the block cache. A rehearsal has its own changes, cache
-and statistics, and nothing that it computes is kept. It sees the stored state, so it may miss a row that
-depends on the writes queued before it. The command then waits for that row when it runs.
+Prefetching is best effort, and only affects the block cache. A dry run has its own changes, cache and
+statistics, and its results are discarded. It sees the stored state, so it may miss a row that depends on
+earlier queued writes, in which case the command waits for that row when it runs.
 
-Scripts are not rehearsed, because they may have effects outside of the keyspace.
+Scripts get no dry run, because they may have side effects outside the keyspace.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raftkv.server.core.session.session import split_context
 _REHEARSALS_MAX: Final = 16
 #: A command gets a dry run if a large collection is among this many of its first keys.
 _REHEARSED_KEYS_MAX: Final = 4
-#: A rehearsal ends after this time, or when its changes and its reply have this size.
+#: A dry run stops after this time, or when its changes and its reply reach this size.
 _REHEARSAL_NS: Final = 5_000_000
 _REHEARSAL_BYTES_MAX: Final = 1 << 20
 
@@ -74,14 +74,14 @@ class _RowsInMemory:
     def __init__(self, store: RowStore, stored: Keyspace) -> None:
         self._store = store
         self.stored = stored
-        #: True if the record cache may supply a row. False for a write: logging its change as a difference
+        #: True if the record cache may supply a row. False for a write, because logging its change as a delta
         #: reads the old row from RocksDB, even if the record is cached.
         self.accepts_cached = True
 
     def get(self, row_key: bytes) -> bytes | None:
         """Return the row at `row_key`, or None if it is missing.
 
-        Raises _NotInMemory if that needs the disk.
+        Raises _NotInMemory if the row would have to be read from disk.
         """
         record = self.stored.cache.get_row(row_key) if self.accepts_cached else None
         if record is not None and record.index <= self.stored.index:
@@ -94,7 +94,7 @@ class _RowsInMemory:
         return self._store.scan(first, end)
 
     def view(self) -> Callable[[bytes], bytes | None]:
-        return self.get  # the state does not change during a rehearsal
+        return self.get  # the state does not change during a dry run
 
 
 class Prefetcher:
@@ -137,8 +137,7 @@ class Prefetcher:
     def for_entries(self, payloads: Iterable[bytes]) -> Iterator[Search]:
         """Find the rows that applying the committed log entries `payloads` would read from disk.
 
-        These are the rows whose change is logged as a difference to the old value. Each row key is yielded in
-        an iterator of its own.
+        These are the rows whose change is logged as a delta. Each row key is yielded in its own iterator.
         """
         for payload in payloads:
             for delta in decode_payload(payload).changes.deltas:
@@ -153,7 +152,7 @@ class Prefetcher:
             yield self._search(db, args[1], is_write=True, rehearse=None)
             spec = spec.wrapped
             args = args[WRAPPED_AT:]
-        elif "wraps" in spec.traits:  # it will be refused
+        elif "wraps" in spec.traits:  # it will be rejected
             return
         rehearse = partial(self._rehearse, db, spec, args) if spec.route in (READ, WRITE) else None
         for position, key in enumerate(keys_of(spec, args)):
@@ -191,7 +190,7 @@ class Prefetcher:
     def _rehearse(self, db: int, spec: CommandSpec, args: list[bytes]) -> bytes | None:
         """Do a dry run of a command. Return the key of the first needed row that is not in memory.
 
-        Return None if the command finishes, or reaches a limit, without meeting such a row.
+        Return None if the command finishes or reaches a limit without needing such a row.
         """
         try:
             scratch = self._open_scratch()

@@ -34,15 +34,15 @@ from raftkv.server.core.resp.replies import (
 from raftkv.server.core.session.session import Session
 from raftkv.server.core.stats import Statistics
 
-#: Connections whose keys are looked up in one loop.
+#: Maximum number of connections whose keys are looked up in one loop.
 _READERS_MAX: Final = 256
-#: Size of the replies after which a batch is cut, so that few long ones are in memory at a time.
+#: A batch is split once its replies reach this size, to limit the large replies in memory at a time.
 _RUN_BYTES_MAX: Final = 256 << 10
 #: Shortest reply that is reused for identical requests of other clients. This excludes the replies for
 #: missing keys, because INFO must count each miss.
 _SHARED_BYTES_MIN: Final = 16
 
-#: What the reads for one call of a bulk handler have in common: command, database and protocol.
+#: The properties that reads must share to run in one bulk handler call: command, database and protocol.
 _Bulk = tuple[CommandSpec, int, int]
 
 
@@ -62,11 +62,11 @@ class ReadRunner:
         self._clock = group.clock
         self._long_reads = long_reads
         self._budget = budget
-        #: Replies of the current call of `run`, by database, protocol, time and request. The state does not
+        #: Replies of the current call to `run`, by database, protocol, time and request. The state does not
         #: change during that call, so clients that request the same part of a collection share the work.
         self._shared: dict[tuple[object, ...], Encoded] = {}
         self._durations = statistics.durations.read
-        #: Requests that the current call of `run` has taken up, but not answered.
+        #: Number of requests that the current `run` call has started but not answered.
         self._unanswered_count = 0
 
     def run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
@@ -89,7 +89,7 @@ class ReadRunner:
         return left
 
     def _run(self, reads: list[WaitingRead], clock_ms: int, end_ns: int) -> list[WaitingRead]:
-        # The oldest read is in the first group, and the rest is returned in order. So none waits forever.
+        # The oldest read is in the first group and the rest are returned in order, so no read starves.
         groups: defaultdict[_Bulk | None, list[WaitingRead]] = defaultdict(list)
         is_sharded = self._executor.keyspace.ownership is not None
         for read in reads[:_READERS_MAX]:
@@ -97,7 +97,7 @@ class ReadRunner:
             spec = read.specs[0]
             has_bulk = spec.bulk_handler is not None and len(read.specs) == 1
             may_bulk = has_bulk and session.is_touching and not read.avoids_bulk
-            if is_sharded and session.db == 0 and session.uses_standalone_rules:  # it is refused
+            if is_sharded and session.db == 0 and session.uses_standalone_rules:  # it is rejected
                 may_bulk = False
             groups[(spec, session.db, session.protocol) if may_bulk else None].append(read)
 
@@ -125,7 +125,7 @@ class ReadRunner:
         Return the encoded replies of each read. An item is None if that read's requests must run one by one
         instead, for example because the replies are long.
         """
-        if self._budget.is_tight:  # even short replies must ask for memory
+        if self._budget.is_tight:  # even short replies need a memory grant
             return repeat(None)
         spec, db, protocol = bulk
         keys = [request[1] for read in alike for request in read.requests]
@@ -208,10 +208,10 @@ class ReadRunner:
         return self._budget.maybe_grant_reply(read.sink.session.client_id, size_bytes, retry)
 
     def _maybe_begin_long(self, read: WaitingRead, sliced: Sliced, position: int) -> bool:
-        """Continue the request at `position` in `read` as a long read, if one may begin. True if so.
+        """Try to continue the request at `position` in `read` as a long read. Return True on success.
 
-        Otherwise its partial result and its view must be dropped. If it is the first request, the read runs
-        again when it has its turn.
+        Otherwise its partial result and its view must be dropped. If it is the first request, the read is
+        queued and retried later.
         """
         if self._long_reads.may_begin or (read.may_be_long and not position):
             self._long_reads.begin(sliced, read.sink, read.first_seq + position)
@@ -221,7 +221,7 @@ class ReadRunner:
         return False
 
     def _retry(self, read: WaitingRead, *, has_memory: bool) -> None:
-        """Run a read again. It stays confirmed: a later state has all writes that ended before it began."""
+        """Retry a read without confirming it again, since any later state is also recent enough."""
         read.has_memory = has_memory
         read.may_be_long = not has_memory
         read.avoids_bulk = True

@@ -1,4 +1,4 @@
-"""Records what scripts do for the clients that observe them: CLIENT TRACKING and MONITOR. No I/O.
+"""Records script activity for CLIENT TRACKING and MONITOR. No I/O.
 
 Only the node that runs a script sees its calls. The keys that it has read travel to the caller's node with
 the reply. The calls themselves are shown only to this node's monitors.
@@ -13,15 +13,15 @@ from typing import Final, NamedTuple
 from raftkv.engine.group.batch import memory_of
 from raftkv.server.core.command_table import CommandSpec
 
-#: Memory for the keys that the scripts of one request read. Beyond it, the caller has to empty its cache.
+#: Memory limit for the keys read by the scripts of one request. Beyond it, the caller must flush its cache.
 _READ_BYTES_MAX: Final = 2 << 20
-#: Memory for the calls that MONITOR has yet to show. Further calls are left out.
+#: Memory limit for the calls that MONITOR has yet to show. Further calls are omitted.
 _CALLS_BYTES_MAX: Final = 2 << 20
-#: Memory for one call. Further arguments are cut off.
+#: Memory limit for one call. Further arguments are truncated.
 _CALL_BYTES_MAX: Final = 64 << 10
 _TRUNCATED: Final = b"(truncated)"
 
-#: The database and the arguments of a command that a script has called.
+#: The database and the arguments of a command that a script called.
 ScriptCall = tuple[int, list[bytes]]
 
 
@@ -33,7 +33,7 @@ class ReadKeys:
         self._size_bytes = 0
 
     def add(self, keys: list[bytes]) -> int:
-        """Add the keys of one call, and return the bytes of memory that this has taken."""
+        """Add the keys of one call, and return the additional memory used, in bytes."""
         new = [key for key in keys if key not in self._keys]
         new_bytes = memory_of(new)
         self._size_bytes += new_bytes
@@ -50,24 +50,24 @@ class ReadKeys:
 class TrackedRead(NamedTuple):
     """The side effect of an `Answer` that carries `ReadKeys` to the caller's node.
 
-    In the log it is an array that begins with a number, whereas a `Publication` begins with bytes.
+    In the log it is an array that starts with a number, whereas a `Publication` starts with bytes.
     """
 
-    #: Of the request's reply in the answer.
+    #: Index of the request's reply in the `Answer`.
     position: int
     keys: list[bytes] | None
 
 
 class MonitoredCalls:
-    """Holds the calls of scripts until MONITOR may show them.
+    """Buffers the commands that scripts call until MONITOR may show them.
 
-    A call's arguments may come from uncommitted data. So they are shown only once its log entry is stored.
+    A call's arguments may come from uncommitted data, so they are shown only once its log entry is stored.
     """
 
     def __init__(self) -> None:
         #: None while no client monitors this node. Nothing is recorded then.
         self.listener: Callable[[list[ScriptCall]], None] | None = None
-        #: The calls of the log entry that is being made, or of the read that runs.
+        #: The calls of the log entry being built, or of the running read.
         self.running: list[ScriptCall] = []
         #: The calls of entries that are not stored yet, each with the entry's index. The oldest comes first.
         self.held: deque[tuple[int, list[ScriptCall]]] = deque()
@@ -103,7 +103,7 @@ class MonitoredCalls:
         self._release(calls, is_shown=is_shown)
 
     def on_stored(self, index: int) -> None:
-        """Show the calls of the entries up to `index`."""
+        """Send the script calls of the entries up to `index` to MONITOR clients."""
         while self.held and self.held[0][0] <= index:
             self._release(self.held.popleft()[1], is_shown=True)
 

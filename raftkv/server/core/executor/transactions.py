@@ -1,6 +1,6 @@
-"""Describes several commands that run as one: those between MULTI and EXEC, or a blocking pop.
+"""Represents commands that run atomically: a MULTI/EXEC block, or a blocking pop.
 
-A transaction is submitted as a single command, `\\0exec`. So it is batched, forwarded and answered like any
+A transaction is submitted as a single command, `\\0exec`, so it is batched, forwarded and answered like any
 other write.
 """
 
@@ -36,7 +36,7 @@ class Transaction(Struct, array_like=True):
     is_array: bool = False
     #: The watched keys. If one of them differs, nothing is done, and the reply is null.
     guards: tuple[Guard, ...] = ()
-    #: Log time after which nothing is done, or 0.
+    #: The cluster time after which the transaction is rejected. 0 means no deadline.
     deadline_ms: int = 0
     #: The version up to which the client's node has seen no change of the watched keys. 0 for a transaction
     #: that runs on that node's stored state.

@@ -1,8 +1,8 @@
-"""Tells the other nodes which keys are read at this one, so that the LRU policies spare them.
+"""Reports locally read keys to the other nodes, so that the LRU policies do not evict them.
 
-The leader needs that now, and a follower when it takes over: hot keys are often the ones that were written
-longest ago, so it would evict them first. The reports are samples, and may get lost. A key that is read often
-is in many of them.
+The leader needs the reports to choose keys, and followers need them after a failover: hot keys are often the
+least recently written, so a new leader would otherwise evict them first. Reports are sampled and may be lost,
+but a frequently read key appears in many of them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _Database = Annotated[int, msgspec.Meta(ge=0, lt=DATABASE_COUNT)]
 
 
 class UsedKeysReport(msgspec.Struct, array_like=True, tag=3):
-    """A message to the other nodes: the keys recently read at this node, each with its database.
+    """A message to the other nodes: the keys recently read on this node, each with its database.
 
     It travels on the peer channel PUBSUB.
     """
@@ -67,7 +67,7 @@ class UsedKeys:
                         self._keys.append((session.db, key))
 
     def on_tick(self, links: Transport) -> None:
-        """Send the sampled keys to all peers if the interval has passed, and begin a new sample.
+        """Send the sampled keys to all peers if the interval has passed, and start a new sample.
 
         Keys are sampled only while `maxmemory` is set and the policy is LRU.
         """

@@ -81,7 +81,7 @@ class WriteTimes:
         self._statistics.timings[name if chosen is None else chosen.name].add(took_ns, batch.count)
 
     def _log_forwarded(self, batch: PendingBatch, replies: list[Any], took_us: int) -> None:
-        """Add the commands of a batch to the slow log. They ran at the leader, so no timer saw them here."""
+        """Add the commands of a batch to the slow log. They ran on the leader, so no timer saw them here."""
         if took_us < self._settings.config.slowlog_slower_than_us:
             return
         remaining = iter(replies)
@@ -110,21 +110,21 @@ class WriteTimes:
 def _slow_line(batch: PendingBatch, took_ns: int, now_ns: int) -> str:
     """Return the log message for a slow batch of writes, with the time spent in each phase.
 
-    The local fsync and the replication to a majority run in parallel, so their times overlap.
+    The local fsync and replication to a quorum run in parallel, so their times overlap.
     """
     entry_id = batch.entry_id
     entry = "without changes" if entry_id is None else f"{entry_id.term}.{entry_id.index}"
     proposed_ns = batch.proposed_ns
-    phases = {"waiting": took_ns - (now_ns - proposed_ns)}
+    phases = {"queue": took_ns - (now_ns - proposed_ns)}
     if batch.synced_ns:
         committed_ns = batch.committed_ns or now_ns
-        phases["own disk"] = batch.synced_ns - proposed_ns
-        phases["majority"] = committed_ns - proposed_ns
-        phases["applying"] = now_ns - committed_ns
+        phases["fsync"] = batch.synced_ns - proposed_ns
+        phases["quorum"] = committed_ns - proposed_ns
+        phases["apply"] = now_ns - committed_ns
     else:
         phases["forwarded"] = now_ns - proposed_ns
     count = batch.count + batch.forwarded_count
     return (
         f"slow write {entry}, {count} command{'s' * (count != 1)}, "
-        f"{took_ns // 1_000_000} ms: " + ", ".join(f"{ns // 1_000_000} {name}" for name, ns in phases.items())
+        f"{took_ns // 1_000_000} ms: " + ", ".join(f"{name} {ns // 1_000_000}" for name, ns in phases.items())
     )

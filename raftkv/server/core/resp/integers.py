@@ -13,7 +13,7 @@ _SAFE_LENGTH_MAX: Final = 18
 
 
 def parse_integer(text: bytes) -> int | None:
-    """Return the signed 64-bit integer in `text`, or None if it is not exactly one (redis string2ll)."""
+    """Parse `text` as a signed 64-bit integer in canonical form. None if invalid (redis string2ll)."""
     if text.isdigit() and len(text) <= _SAFE_LENGTH_MAX and (text >= b"1" or text == b"0"):
         return int(text)  # the usual case, in half the time
     if len(text) > _LENGTH_MAX:

@@ -1,8 +1,8 @@
-"""The state of a client as command handlers see it: its login, subscriptions and tracked keys.
+"""Per-client state for command handlers: authentication, subscriptions and tracked keys.
 
 Start with `session`, which has the state that commands change, such as the database, the user and the queued
 transaction. `auth` checks passwords, `subscriptions` finds the receivers of a message, and `tracking` records
-the keys that clients cache. The package `clients` acts on all of these.
+the keys that clients cache. The `clients` package acts on all of these.
 
 Invariant: nothing here uses a socket or the Raft group, and none of this state is replicated.
 """

@@ -1,4 +1,4 @@
-"""Checks passwords. That needs only this node's copy of the users, so it works without a leader."""
+"""Authenticates clients against this node's copy of the users, which works even without a leader."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def is_local(session: Session) -> bool:
 
 
 def accepts(session: Session, user: User, password: bytes | None) -> bool:
-    """True if the client may log in as `user` with `password`, which is None if it has given none.
+    """True if the client may authenticate as `user` with `password` (None if it supplied none).
 
-    Protected mode limits users with the rule `nopass` to this machine and to clients with a certificate.
+    Protected mode limits users with the `nopass` rule to this machine and to clients with a certificate.
     With `tls_auth_clients_user`, a TLS client needs a password, except as the user of its certificate.
     """
     config = session.node.settings.config
@@ -61,14 +61,14 @@ def accepts(session: Session, user: User, password: bytes | None) -> bool:
     digest = b"" if password is None else digest_of(password)
     if user.is_nopass and session.connection.is_tls and config.tls_auth_clients_user == "CN":
         return False
-    # The comparison takes constant time, so it does not reveal how much of a digest is right.
+    # Compare in constant time to prevent timing attacks.
     return user.is_enabled and (
         user.is_nopass or any(hmac.compare_digest(digest, each) for each in user.digests)
     )
 
 
 def hears_too_much(session: Session) -> bool:
-    """True if the client runs MONITOR or has a subscription that its user's rights forbid."""
+    """True if the client runs MONITOR or has a subscription that its user's permissions forbid."""
     node = session.node
     user = session.user
     for kind in TopicKind if session.is_subscribed else ():
@@ -79,7 +79,7 @@ def hears_too_much(session: Session) -> bool:
 
 
 def log_out(session: Session) -> None:
-    """Reset the session to the user of its TLS certificate, or else to the user `default`.
+    """Reset the session to the user of its TLS certificate, or else to the `default` user.
 
     The session stays authenticated only if that user needs no password.
     """

@@ -23,16 +23,16 @@ MESSAGE_BYTES_MAX: Final = 16 << 20
 COUNTED_CHANNELS_MAX: Final = 16_384
 #: Maximum byte comparisons to match patterns for one message or one PUBSUB CHANNELS. They take about 50 ms.
 _WORK_MAX: Final = 32 << 20
-#: The literal start of a pattern. A message needs one lookup for each length that occurs.
+#: The literal prefix of a pattern. Each message needs one lookup per distinct prefix length.
 _PREFIX: Final = re.compile(rb"([^*?\[\\]{0,128})")
-#: A peer's pattern is compiled only if it has at most this many bytes after its literal start.
+#: A peer's pattern is compiled only if it has at most this many bytes after its literal prefix.
 _REPORTED_REST_BYTES_MAX: Final = 128
 
-TOO_MANY_TO_LIST: Final = Error("ERR there are too many channels to list, or the pattern is too complex")
+TOO_MANY_TO_LIST: Final = Error("ERR too many channels to list, or the pattern is too complex")
 
 
 class TopicKind(IntEnum):
-    """What a client subscribes to. The numbers are part of the peer protocol."""
+    """The kind of a subscription. The numbers are part of the peer protocol."""
 
     CHANNEL = 0
     PATTERN = 1
@@ -64,28 +64,28 @@ class Tally(msgspec.Struct, array_like=True):
     is_refused: bool = False
 
     def add(self, other: Tally) -> None:
-        """Add the tally of other nodes. Raises ValueError if it has another number of counts."""
+        """Add another tally to this one. Raises ValueError if the number of counts differs."""
         self.counts = [a + b for a, b in zip(self.counts, other.counts, strict=True)]
         self.names += other.names
         self.is_refused |= other.is_refused
 
 
 class PubSubView(Protocol):
-    """Pub/sub as command handlers see it. `clients.pubsub` implements it."""
+    """The pub/sub interface for command handlers. `clients.pubsub` implements it."""
 
     subscriptions: Subscriptions
 
     def run(
         self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
     ) -> Reply | LateReply:
-        """Publish a message, count subscribers or list channels, as `verb` says.
+        """Publish a message, count subscribers or list channels, depending on `verb`.
 
         `shape` turns the resulting `Tally` into the reply. With `of_all`, the tallies of the peers are added
         first, so the result is a `LateReply` if there are peers.
         """
 
     def reported_tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
-        """Answer a PUBSUB query for all nodes at once, from what the peers have last reported."""
+        """Answer a PUBSUB query for all nodes without waiting, using the latest reports from the peers."""
 
     def count_patterns(self, *, may_wait: bool) -> Reply | LateReply:
         """Count the distinct patterns of all nodes. Without `may_wait`, use the peers' last reports."""
@@ -113,7 +113,7 @@ class Subscriptions:
         self.names: list[dict[int, dict[bytes, None]]] = [{} for _ in TopicKind]
         #: The ids of the clients that have any subscription.
         self.client_ids: set[int] = set()
-        #: Rises with each new subscription.
+        #: Incremented for each new subscription.
         self.seq = 0
         self.size_bytes = 0
         #: The XOR of the hashes of all subscribed patterns.
@@ -124,11 +124,11 @@ class Subscriptions:
         self._on_change: Callable[[TopicKind, bytes], None] = lambda _kind, _name: None
 
     def listen(self, on_change: Callable[[TopicKind, bytes], None]) -> None:
-        """Set the function that gets each channel or pattern whose number of subscribers changes."""
+        """Set the callback for changes in the subscriber count of a channel or pattern."""
         self._on_change = on_change
 
     def check_space(self, client_id: int, kind: TopicKind, names: list[bytes]) -> None:
-        """Raise CommandError unless the client may subscribe to all these names."""
+        """Raise CommandError if subscribing the client to all `names` would exceed a size limit."""
         own = self.names[kind].get(client_id, {})
         topics = self.topics[kind]
         new = {name for name in names if name not in own}
@@ -144,7 +144,7 @@ class Subscriptions:
         raise CommandError(Error(f"ERR {reason}, nothing was done"))
 
     def add(self, client_id: int, kind: TopicKind, name: bytes) -> bool:
-        """Subscribe. Return False if the client has this subscription already."""
+        """Subscribe a client to a channel or pattern. Return False if it is already subscribed."""
         own = self.names[kind].setdefault(client_id, {})
         if name in own:
             return False
@@ -167,7 +167,7 @@ class Subscriptions:
         return compile_glob(rest), _work_per_byte(rest)
 
     def remove(self, client_id: int, kind: TopicKind, name: bytes) -> bool:
-        """Unsubscribe. Return False if the client has no such subscription."""
+        """Unsubscribe a client from a channel or pattern. Return False if it was not subscribed."""
         own = self.names[kind].get(client_id, {})
         if name not in own:
             return False
@@ -278,7 +278,7 @@ class ReportedSubscriptions(Subscriptions):
         return sum(topic.subscribers.values())
 
     def _compile(self, rest: bytes) -> tuple[re.Pattern[bytes], int]:
-        # A count that is too high does less harm than one client's patterns that stall every node.
+        # Overcounting is less harmful than letting one client's patterns stall every node.
         return super()._compile(rest if len(rest) <= _REPORTED_REST_BYTES_MAX else b"*")
 
 
@@ -289,7 +289,7 @@ def _hash_of(pattern: bytes) -> int:
 def _split(pattern: bytes) -> tuple[bytes, bytes]:
     """Split a glob pattern into its literal prefix and the rest: `news.*` gives `news.` and `*`.
 
-    Patterns are indexed by prefix, and only the rest is compiled. A rest of only stars becomes one star.
+    Patterns are indexed by prefix, and only the remainder is compiled. If it is all stars, one is kept.
     """
     _, prefix, rest = _PREFIX.split(pattern, maxsplit=1)
     return prefix, rest if rest.strip(b"*") else rest[:1]

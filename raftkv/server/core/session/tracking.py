@@ -7,11 +7,13 @@ alone is not enough: it could overtake a reply with the old value, which the cli
 2. The key changes, and the invalidation is sent.
 3. The reply is sent.
 
-So the keys of a request are "open" until its reply is sent. Those that have changed by then are invalidated
-right after the reply, and the others are registered. As in Redis, keys of all databases count as one.
+To prevent this, the keys of a request stay "open" until its reply is sent. Keys that changed in that time are
+invalidated right after the reply, and the rest are registered. As in Redis, tracking ignores the database
+number.
 
 The keys of a script are known only after it has run. They are opened before the first change that may follow
-the script is reported: at once for a read-only script, and otherwise when the script's log entry is stored.
+the script is reported: immediately for a read-only script, and otherwise when the script's log entry is
+stored.
 """
 
 from __future__ import annotations
@@ -27,20 +29,20 @@ from raftkv.server.core.acl.permissions import User
 from raftkv.server.core.keyspace.watch import KeyListeners, MovedSlots
 from raftkv.server.core.resp.replies import RESP2, CommandError, Encoded, Error, encode
 
-#: Memory for one key of one client, besides the key's bytes.
+#: Memory overhead per tracked key and client.
 _ITEM_BYTES: Final = 400
-#: Maximum total length of the keys that one batch tracks. More would evict too many other keys at once.
+#: Maximum total length of the keys that one batch tracks. More would evict too many other keys in one go.
 _OPEN_BYTES_MAX: Final = 4 << 20
 #: Memory limit for the keys of all clients' unanswered reads, because each commit may look at all of them.
 _ALL_OPEN_BYTES_MAX: Final = 64 << 20
 #: Memory that a client may use for the keys of its unanswered reads even beyond `_ALL_OPEN_BYTES_MAX`.
 _GRANTED_BYTES: Final = 8 << 10
-#: Prefixes of all clients together. Each commit looks at all of them.
+#: Maximum number of prefixes across all clients. Each commit checks all of them.
 _PREFIXES_MAX: Final = 16_384
-#: Cost of one commit's broadcasts. Beyond it, clients are told to empty their caches instead.
+#: Maximum cost of one commit's broadcasts. Beyond it, clients are told to flush their caches instead.
 _BROADCAST_BYTES_MAX: Final = 32 << 20
-#: What compiling a user's key patterns counts towards `_BROADCAST_BYTES_MAX`: for each selector, which takes
-#: about 100 us, and for each byte of a pattern, which takes about 10 us.
+#: The cost of compiling a user's key patterns, counted toward `_BROADCAST_BYTES_MAX`: per selector (about 100
+#: us), and per pattern byte (about 10 us).
 _SELECTOR_BYTES: Final = 64 << 10
 _PATTERN_BYTES: Final = 4 << 10
 #: At most this many bytes of a selector's patterns count. Any more must be plain names or prefixes, and long
@@ -50,7 +52,7 @@ _COMPILED_BYTES_MAX: Final = 4096
 
 @dataclass(slots=True, eq=False)
 class Tracker:
-    """The state of a client that has turned tracking on."""
+    """The CLIENT TRACKING state of one client."""
 
     client_id: int
     user: User
@@ -61,14 +63,14 @@ class Tracker:
     is_redirect_broken: bool = False
     #: Empty unless the mode is BCAST.
     prefixes: tuple[bytes, ...] = ()
-    #: True after a change of rights. The client may have cached keys that broadcasts now hide from it.
+    #: True after a permission change. The client may have cached keys that broadcasts now hide from it.
     has_new_permissions: bool = False
     #: True while CLIENT CACHING applies: up to the request with the sequence number `caching_seq`.
     has_caching: bool = False
     caching_seq: int = 0
     #: The keys that the client may have cached. It gets an invalidation when one of them changes.
     keys: set[bytes] = field(default_factory=set)
-    #: Memory of the keys of the client's unanswered reads. It counts towards `_ALL_OPEN_BYTES_MAX`.
+    #: Memory used by the keys of the client's unanswered reads. It counts toward `_ALL_OPEN_BYTES_MAX`.
     open_bytes: int = 0
     #: True while its unanswered request has a script, whose reads are to be tracked.
     awaits_script: bool = False
@@ -100,7 +102,7 @@ class Tracker:
         self.is_redirect_broken = True
 
     def on_read(self) -> None:
-        """Note that the client's read runs now. It sees all earlier changes, so they need no invalidation."""
+        """Record that the client's read runs now. It sees earlier changes, so they need no invalidation."""
         self.stale = set()
 
 
@@ -118,7 +120,7 @@ class TrackedKeys:
     ) -> None:
         """`send` delivers an invalidation to a client: an encoded array of keys, or None for all keys.
 
-        `take_sole_writer` serves NOLOOP. It returns the id of the client that has caused all changes since
+        `take_sole_writer` is used for NOLOOP. It returns the id of the client that caused all changes since
         its last call, or 0 if in doubt. `script_reads` returns the keys that each client's scripts have read
         in the log entries that are being stored.
         """
@@ -131,7 +133,7 @@ class TrackedKeys:
         self.trackers: set[Tracker] = set()
         #: The clients that may have cached each key. The oldest key comes first.
         self.by_key: OrderedDict[bytes, set[Tracker]] = OrderedDict()
-        #: Number of pairs of a registered key and a client.
+        #: Number of registered (key, client) pairs.
         self.items_count = 0
         self.by_prefix: dict[bytes, set[Tracker]] = {}
         #: The keys of each client's unanswered reads. None if they are unknown or too many.
@@ -142,13 +144,13 @@ class TrackedKeys:
         listeners.listen_to_migrations(self._on_moved)
 
     def add(self, tracker: Tracker, prefixes: list[bytes]) -> None:
-        """Turn CLIENT TRACKING on for the client of `tracker`, and add `prefixes` to those that it tracks.
+        """Enable CLIENT TRACKING for the client of `tracker`, and add `prefixes` to its tracked prefixes.
 
         Raises CommandError if this node would track too many prefixes.
         """
         prefixes = [prefix for prefix in prefixes if prefix not in tracker.prefixes]
         if self._prefixes_count + len(prefixes) > _PREFIXES_MAX:
-            raise CommandError(Error(f"ERR the clients of a node track at most {_PREFIXES_MAX} prefixes"))
+            raise CommandError(Error(f"ERR a node can track at most {_PREFIXES_MAX} prefixes"))
         self._prefixes_count += len(prefixes)
         tracker.prefixes = tuple(sorted([*tracker.prefixes, *prefixes]))
         for prefix in prefixes:
@@ -175,7 +177,7 @@ class TrackedKeys:
     # -- one batch of requests --------------------------------------------------------------
 
     def open(self, tracker: Tracker, keys: list[bytes] | None, *, has_script: bool = False) -> None:
-        """Start to note changes of `keys`, which a client is about to read. Call `close` after the replies.
+        """Start recording changes to `keys`, which a client is about to read. Call `close` after replying.
 
         If `keys` is None, or takes too much memory, `close` invalidates the client's whole cache.
         """
@@ -186,7 +188,7 @@ class TrackedKeys:
         self._add_open(tracker, keys)
 
     def on_script_read(self, tracker: Tracker, keys: list[bytes] | None) -> None:
-        """Add the keys that a script has read to those of its open request. None stands for too many."""
+        """Add the keys that a script read to the client's open keys. None means too many to track."""
         if tracker.awaits_script:
             self._add_open(tracker, keys and tracker.cacheable(keys))
 
@@ -208,9 +210,9 @@ class TrackedKeys:
         return self._open.pop(tracker, None)
 
     def close(self, tracker: Tracker) -> None:
-        """End the reads that `open` has announced, if any. All their replies must be ready.
+        """Finish the reads started with `open`, if any. All their replies must be ready.
 
-        Keys that have changed during the reads are invalidated now. The others are tracked from now on.
+        Keys that changed during the reads are invalidated now. The remaining keys are tracked from now on.
         """
         if tracker not in self._open:
             return
@@ -283,8 +285,8 @@ class TrackedKeys:
     def _invalidate(self, keys: list[bytes], writer_id: int = 0) -> None:
         """Send invalidations for `keys` to the clients that cache them, and stop tracking these keys.
 
-        The oldest other keys follow while the table exceeds its memory limit. `writer_id` is the client that
-        has changed the keys: with NOLOOP it is not told, and keeps tracking them.
+        While the table exceeds its memory limit, the oldest keys are invalidated too. `writer_id` is the
+        client that changed the keys. With NOLOOP it is not notified, and keeps tracking them.
         """
         found: defaultdict[Tracker, list[bytes]] = defaultdict(list)
         while keys or self._size_bytes > self._bytes_max:
@@ -295,7 +297,7 @@ class TrackedKeys:
             for tracker in trackers:
                 found[tracker].append(key)
         for tracker, own in found.items():
-            if tracker.ignores(writer_id):  # it must still hear of the next change by another client
+            if tracker.ignores(writer_id):  # it must still be notified of changes by other clients
                 self._register(tracker, own)
             else:
                 tracker.keys.difference_update(own)
@@ -304,8 +306,8 @@ class TrackedKeys:
     def _broadcast(self, keys: list[bytes], writer_id: int) -> None:
         """Send BCAST invalidations for the sorted `keys`: one message per prefix and client.
 
-        A client is told only of keys that its user may read. Once the work exceeds `_BROADCAST_BYTES_MAX`,
-        the remaining clients are told to empty their caches instead.
+        A client is notified only of keys that its user may read. Once the work exceeds
+        `_BROADCAST_BYTES_MAX`, the remaining clients are told to flush their caches instead.
         """
         available_bytes = _BROADCAST_BYTES_MAX
         for prefix, trackers in self.by_prefix.items():
@@ -335,9 +337,9 @@ class TrackedKeys:
 
 
 def _compile_patterns(user: User) -> int:
-    """Compile the patterns of the keys that `user` may read, and return what that has cost.
+    """Compile the key patterns that `user` may read, and return the cost of doing so.
 
-    The cost counts towards `_BROADCAST_BYTES_MAX`. It is 0 if there was nothing to compile.
+    The cost counts toward `_BROADCAST_BYTES_MAX`. It is 0 if there was nothing to compile.
     """
     if "readable" in vars(user) or user.readable is None:
         return 0
@@ -346,7 +348,7 @@ def _compile_patterns(user: User) -> int:
 
 
 def _readable_array(user: User, keys: list[bytes], available_bytes: int) -> tuple[Encoded | None, int]:
-    """Return an encoded array of the `keys` that `user` may read, and the rest of the budget `available_bytes`.
+    """Return an encoded array of the `keys` that `user` may read, and the remaining `available_bytes`.
 
     The array is None if the user may read none of the keys, or if the budget is used up.
     """

@@ -108,7 +108,7 @@ def test_environment_may_not_change_what_up_decides(tmp_path: Path) -> None:
 def test_wrong_set_is_refused_before_any_start(tmp_path: Path) -> None:
     """The error is that of `serve`, but it is printed once."""
     assert refusal(tmp_path, "--set", "slice_ms") == "raftkv: --set: 'slice_ms' must be KEY=VALUE"
-    assert "there is no setting 'slicems'" in refusal(tmp_path, "--set", "slicems=1")
+    assert "unknown setting 'slicems'" in refusal(tmp_path, "--set", "slicems=1")
     assert refusal(tmp_path, "--set", "slice_ms=0").startswith("raftkv: --slice-ms: '0' is invalid")
 
 

@@ -77,7 +77,7 @@ def test_wrong_configuration_is_shown_and_not_started_again(tmp_path: Path) -> N
     assert said[0].startswith("node 3 started (pid ")
     assert said[1:] == [
         "node 3 died: exit code 2, not restarted; last log lines:",
-        f"  | raftkv: {config_path}: there is no setting 'prot'; did you mean 'port'?",
+        f"  | raftkv: {config_path}: unknown setting 'prot'; did you mean 'port'?",
     ]
 
 

@@ -381,7 +381,7 @@ def test_installing_a_snapshot_ends_a_long_read() -> None:
     client.send("RAFT DIGEST")
     cluster[1].copies.send_to(2)
     (reply,) = client.ask()
-    assert str(reply).startswith("TRYAGAIN the data was replaced by a snapshot")
+    assert str(reply).startswith("TRYAGAIN read canceled: the data was replaced by a snapshot")
 
 
 def test_snapshot_ends_only_the_long_reads_that_began_before_it() -> None:
@@ -392,7 +392,7 @@ def test_snapshot_ends_only_the_long_reads_that_began_before_it() -> None:
     node.group.callbacks.long_reads.abandon()
     node.cluster.settle()
     abandoned, digest = client.replies()
-    assert str(abandoned).startswith("TRYAGAIN the data was replaced by a snapshot")
+    assert str(abandoned).startswith("TRYAGAIN read canceled: the data was replaced by a snapshot")
     assert digest == node.ask("RAFT DIGEST")[0]
 
 

@@ -165,7 +165,7 @@ def test_a_node_that_never_comes_is_not_waited_for_longer_than_a_request() -> No
     cluster = told_cluster()
     joiner = cluster.add_joining_node(7004)
     joiner.tick = lambda: None  # type: ignore[method-assign]  # it hangs
-    assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004").startswith("UNKNOWN the change was started")
+    assert ask(cluster[1], "RAFT ADD 127.0.0.1 7004").startswith("UNKNOWN timed out waiting for the change")
 
 
 # -- letting go -----------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ def test_a_removed_node_counts_no_more_and_knows_it() -> None:
     assert ask(cluster[1], "RAFT REMOVE 3") == b"OK"
     assert cluster[1].core.committed_membership.voters == (1, 2)
     assert ask(cluster[1], "RAFT REMOVE 3") == "REMOVED node 3 was removed from the cluster"
-    assert ask(cluster[1], "RAFT REMOVE 9") == "ERR node 9 is not a member and has never been one"
+    assert ask(cluster[1], "RAFT REMOVE 9") == "ERR node 9 is not a current or former member"
     cluster.run_seconds(2)
     assert cluster[3].has_left
 
@@ -230,7 +230,7 @@ def test_a_change_that_a_lost_leader_had_begun_is_of_unknown_outcome() -> None:
     cluster = told_cluster()
     cluster.isolate(1)
     client = begin(cluster[1], "RAFT REMOVE 3")
-    assert str(reply_of(cluster, client)).startswith("UNKNOWN the change was started")
+    assert str(reply_of(cluster, client)).startswith("UNKNOWN timed out waiting for the change")
 
 
 def test_a_change_that_could_not_begin_was_not_made() -> None:
@@ -250,7 +250,7 @@ def test_a_change_that_waited_for_another_for_too_long_was_not_made() -> None:
     first, second = begin(cluster[1], "RAFT REMOVE 3"), begin(cluster[1], "RAFT REMOVE 2")
     expected = "TRYAGAIN another membership change is in progress; nothing was done"
     assert str(reply_of(cluster, second)) == expected
-    assert str(reply_of(cluster, first)).startswith("UNKNOWN the change was started")
+    assert str(reply_of(cluster, first)).startswith("UNKNOWN timed out waiting for the change")
     assert cluster.leader is cluster[1]
 
 
@@ -288,7 +288,7 @@ def test_changes_are_for_the_leader(request_: str) -> None:
     assert ask(cluster[2], request_) == "MOVED 0 127.0.0.1:7001"
     cluster.isolate(2)
     cluster.run(2000)
-    assert ask(cluster[2], request_).startswith("CLUSTERDOWN no leader is known")
+    assert ask(cluster[2], request_).startswith("CLUSTERDOWN no leader available")
 
 
 def test_clients_that_know_no_cluster_are_told_where_the_leader_is() -> None:
@@ -297,7 +297,7 @@ def test_clients_that_know_no_cluster_are_told_where_the_leader_is() -> None:
     client = cluster[2].connect_standalone()
     client.send("RAFT REMOVE 3")
     assert str(reply_of(cluster, client)) == (
-        "NOTLEADER only the leader can do this: send it to node 1 at 127.0.0.1:7001"
+        "NOTLEADER not the leader; send this command to node 1 at 127.0.0.1:7001"
     )
 
 

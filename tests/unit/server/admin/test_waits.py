@@ -109,7 +109,9 @@ def test_the_outcome_of_a_change_is_answered() -> None:
 def test_a_change_that_has_begun_has_an_unknown_outcome_at_its_timeout() -> None:
     cluster = three_nodes(request_timeout_ms=100)
     cluster.isolate(1)
-    assert str(_reply(cluster[1].connect(), "RAFT REMOVE 3")).startswith("UNKNOWN the change was started")
+    assert str(_reply(cluster[1].connect(), "RAFT REMOVE 3")).startswith(
+        "UNKNOWN timed out waiting for the change"
+    )
 
 
 def test_a_change_does_not_begin_when_its_wait_is_ended() -> None:

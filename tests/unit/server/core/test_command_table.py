@@ -70,7 +70,7 @@ def test_remembered_spellings_are_bounded() -> None:
 
 
 def test_two_commands_of_one_name_are_a_bug() -> None:
-    with pytest.raises(AssertionError, match="two specs"):
+    with pytest.raises(AssertionError, match="duplicate command"):
         CommandTable([spec_of(b"a"), spec_of(b"a")])
 
 

@@ -20,7 +20,7 @@ from tests.support.driven.shards import Shards, texts
 
 QUICK: dict[str, Any] = {"request_timeout_ms": 1500, "leader_wait_ms": 1500}
 LAGS = "UNKNOWN the change is committed and will propagate, but has not yet reached "
-NEW_SHARD = "LOADING this new shard has not copied the users of shard 1 yet, nothing was done"
+NEW_SHARD = "LOADING this new shard is still waiting for ACL users from shard 1, nothing was done"
 NO_LOGIN = "NOAUTH Authentication required."
 LIBRARY = b"#!lua name=library\nredis.register_function('one', function() return 1 end)"
 
@@ -127,7 +127,7 @@ def test_a_transaction_may_change_settings_but_not_users() -> None:
     shards = Shards(nodes_count=1)
     for number in shards.numbers:
         _, refusal, end = shards.ask(number, "MULTI", "ACL SETUSER reader on", "EXEC")
-        assert "can't change users inside a transaction" in refusal
+        assert "cannot change users inside a transaction" in refusal
         assert end.startswith("EXECABORT")
         assert "not allowed from script" in shards.ask(number, "EVAL redis.call('ACL','SETUSER','a') 0")[0]
     assert shards.ask(2, "MULTI", "CONFIG SET maxmemory 1gb", "PING", "EXEC")[-1] == [b"OK", b"PONG"]
@@ -326,9 +326,7 @@ def test_a_change_behind_the_revocation_of_its_rights_is_refused() -> None:
     admin.send("ACL SETUSER admin +@all")
     shards.run(20)
     shards.heal()
-    assert replies_of(shards, admin) == [
-        "TRYAGAIN the rights of the user have just changed, nothing was done"
-    ]
+    assert replies_of(shards, admin) == ["TRYAGAIN user permissions have changed, nothing was done"]
 
 
 def test_a_removed_shard_passes_no_change() -> None:
@@ -398,7 +396,7 @@ def test_an_empty_node_of_an_old_shard_says_that_it_is_catching_up() -> None:
     shards[2].run_until(lambda: 2 in shards[2].nodes)
     assert ask(shards, shards[2][2], "MULTI", "SET a 1", "EXEC") == [
         b"OK",
-        "LOADING this node has not caught up with the leader yet, nothing was done",
+        "LOADING this node is not in sync with the cluster, nothing was done",
         "EXECABORT Transaction discarded because of previous errors.",
     ]
 

@@ -232,9 +232,7 @@ def test_standalone_and_sentinel_ports_of_another_shard_name_shard_1(
     shards = Shards(nodes_count=1, with_sentinel=True)
     node = shards.leader(2)
     assert caplog.text.count("only shard 1 serves standalone and Sentinel clients") == 1
-    refusal = (
-        "ERR this node is not in shard 1; only the nodes of shard 1 serve standalone and Sentinel clients"
-    )
+    refusal = "ERR this node is not in shard 1; standalone and Sentinel clients must connect to shard 1"
     assert texts(node.connect_standalone().ask("PING", "SELECT 1", "SET a 1", "FLUSHALL")) == [refusal] * 4
     assert texts(node.connect_sentinel().ask("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")) == [refusal]
     assert shards.leader(1).connect_standalone().ask("PING") == [b"PONG"]

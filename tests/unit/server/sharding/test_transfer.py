@@ -49,7 +49,7 @@ def test_a_shard_imports_only_commands_within_its_own_slots() -> None:
         ),
     )
     cross_slot = "CROSSSLOT Keys in request don't hash to the same slot"
-    assert replies == [b"OK", "ERR another shard has the slot of this key", b"OK", cross_slot, b"OK"]
+    assert replies == [b"OK", "ERR key belongs to another shard", b"OK", cross_slot, b"OK"]
 
 
 def test_only_a_sharded_cluster_requires_a_right_to_list_its_shards() -> None:

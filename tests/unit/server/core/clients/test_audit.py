@@ -41,7 +41,7 @@ def test_failed_logins_are_logged_every_five_seconds_per_host(
     assert logged(caplog) == [
         "failed login from 10.0.0.1:1 as user default",
         "failed login from 10.0.0.2:1 as an unknown user",
-        "failed login from 10.0.0.1:3 as user default (2 more from this host since its last line)",
+        "failed login from 10.0.0.1:3 as user default (2 more from this host suppressed)",
     ]
 
 

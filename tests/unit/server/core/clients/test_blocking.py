@@ -146,7 +146,7 @@ def test_a_client_that_was_woken_for_a_leader_that_is_gone_is_told_to_try_again(
     leaders = [cluster[2].clients.context.other_leader()]
     monkeypatch.setattr(type(context), "other_leader", lambda _self: leaders.pop() if leaders else None)
     context.on_tick()
-    assert client.take() == b"-TRYAGAIN the leader has changed, nothing was done\r\n"
+    assert client.take() == b"-TRYAGAIN leader changed, nothing was done\r\n"
 
 
 def test_a_refused_pop_is_tried_again_after_a_pause() -> None:

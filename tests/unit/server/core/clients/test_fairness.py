@@ -361,7 +361,7 @@ def test_a_list_of_channels_that_does_not_fit_into_a_peers_queue_is_refused(
     client = cluster[1].connect_standalone()
     client.send("PUBSUB CHANNELS")
     cluster.run(400)
-    assert client.take().startswith(b"-ERR there are too many channels to list")
+    assert client.take().startswith(b"-ERR too many channels to list")
 
 
 def test_the_slow_log_has_a_bounded_length() -> None:

@@ -132,7 +132,7 @@ def test_a_long_read_ends_after_its_client_seems_to_have_left(monkeypatch: pytes
     client.send("SINTERCARD 5000" + " s" * 5000)
     client.end()
     node.cluster.run_until(lambda: client.is_closed)
-    assert client.take().startswith(b"-TRYAGAIN the read took long")
+    assert client.take().startswith(b"-TRYAGAIN long-running read canceled")
 
 
 @pytest.mark.parametrize("name", ["save", "log-levels", "http-hosts", "client-output-buffer-limit"])

@@ -7,7 +7,7 @@ import pytest
 from raftkv.raft.types import Busy
 from tests.support.driven.cluster import Client, Cluster, Node, three_nodes
 
-LOADING = b"-LOADING this node has no leader or is far behind it, nothing was done\r\n"
+LOADING = b"-LOADING this node has no leader or is out of sync, nothing was done\r\n"
 SCRIPT = [b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"n"]
 
 
@@ -165,7 +165,7 @@ def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
 def test_a_script_can_return_the_text_of_any_error() -> None:
     client = three_nodes()[2].connect_standalone()
     client.send(
-        [b"EVAL", b"return redis.error_reply('CLUSTERDOWN no leader is known, nothing was done')", b"0"]
+        [b"EVAL", b"return redis.error_reply('CLUSTERDOWN no leader available, nothing was done')", b"0"]
     )
     client.cluster.run(50)
     assert (client.take()[:12], client.is_closed) == (b"-CLUSTERDOWN", False)

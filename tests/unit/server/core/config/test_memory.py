@@ -59,9 +59,9 @@ def test_the_largest_write_fits_into_all_buffers(memory_mb: int) -> None:
 
 
 def test_a_derived_size_is_refused_with_the_setting_to_use() -> None:
-    with pytest.raises(ConfigError, match="'cache_bytes_max' follows from memory; set that instead"):
+    with pytest.raises(ConfigError, match="'cache_bytes_max' is derived from memory; set that instead"):
         config_from({"cache_bytes_max": "1gb"}, {}, {})
-    with pytest.raises(ConfigError, match="follows from bulk_bytes_max"):
+    with pytest.raises(ConfigError, match="derived from bulk_bytes_max"):
         config_from({}, {"RAFTKV_COMMAND_BYTES_MAX": "1gb"}, {})
     assert "(proto-max-bulk-len); set that" in str(single_node().ask("CONFIG SET command-bytes-max 1gb"))
 
@@ -89,7 +89,7 @@ def test_config_set_changes_values_and_writes_and_old_values_stay_readable() -> 
     assert client.ask("CONFIG SET proto-max-bulk-len 1mb") == [b"OK"]
     cluster.run_until(lambda: limits_mb(cluster) == {1})
     assert client.ask("MGET k") == [[value]]
-    assert "too long for this node's memory" in str(client.ask("MGET k k k k"))
+    assert "reply is too large for this node's memory" in str(client.ask("MGET k k k k"))
     assert client.ask("DEL k", "RAFT CONFIG RESET proto-max-bulk-len") == [1, b"OK"]
     cluster.run_until(lambda: limits_mb(cluster) == {19})
 
@@ -106,7 +106,7 @@ def test_the_smallest_node_decides_and_is_named() -> None:
     assert limits_mb(cluster) == {32}
     for node in cluster.nodes.values():
         assert str(node.ask("CONFIG SET proto-max-bulk-len 80mb")[0]).endswith(
-            "node 3 is too small: it has 1024 MB of memory, and values of this size need 2048 MB"
+            "node 3 is too small: it has 1024 MB of memory, but values of this size need 2048 MB"
         )
     resize(cluster, 3, 8 * GB)
     assert limits_mb(cluster) == {256}

@@ -75,7 +75,7 @@ def test_config_set_takes_units_and_classes() -> None:
         ("client-query-buffer-limit", "x", "argument must be a memory value"),
         ("client-query-buffer-limit", "1", f"argument must be between {1 << 20} and {1 << 40} inclusive"),
         ("batch-wait-ms", "x", "argument must be a number from 0 to 1000"),
-        ("maxmemory-policy", "allkeys-lfu", "raftkv does not count how often a key is used; use allkeys-lru"),
+        ("maxmemory-policy", "allkeys-lfu", "LFU policies are not supported; use allkeys-lru"),
         ("maxmemory-policy", "x", "argument(s) must be one of the following: noeviction, allkeys-lru, "),
         ("appendonly", "no", "raftkv only supports 'yes'"),
         ("loglevel", "loud", "argument(s) must be one of the following: debug, verbose, notice, warning, "),

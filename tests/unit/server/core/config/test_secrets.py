@@ -123,10 +123,10 @@ def test_a_password_from_a_file_is_in_no_config_command(tmp_path: Path) -> None:
     _, settings = running(Authority(tmp_path))
     shown = list(map(settings.shown, SHOWN_NAMES))
     assert "first password" not in f"{shown} {settings.rewritten(b'', name='')} {settings.config}"
-    with pytest.raises(SettingRefused, match=f"it comes from {tmp_path}/password"):
+    with pytest.raises(SettingRefused, match=f"it is loaded from {tmp_path}/password"):
         settings.set("requirepass", "other")
     for name in ("requirepass-file", "cluster-secret-file", "tls-key-password-file"):
         with pytest.raises(SettingRefused, match="immutable"):
             settings.set(name, "other")
-    with pytest.raises(ConfigError, match="can't be set together with requirepass_file"):
+    with pytest.raises(ConfigError, match="cannot be set together with requirepass_file"):
         ServerSecrets(ServerConfig(requirepass="one", requirepass_file=f"{tmp_path}/password"))

@@ -145,7 +145,7 @@ def test_every_key_can_be_set_by_each_source(setting: Setting) -> None:
 
 def test_a_shard_needs_the_nodes_of_the_first_one() -> None:
     assert "first_shard: must be set, so that shard 2 can register" in refusal({"shard": 2})
-    assert "first_shard: has an address that" in refusal({"shard": 2, "first_shard": "nowhere"})
+    assert "first_shard: invalid address:" in refusal({"shard": 2, "first_shard": "nowhere"})
     assert "shard: must be set together with first_shard" in refusal({"first_shard": "127.0.0.1:7101"})
 
 
@@ -172,13 +172,13 @@ def test_shown_value_is_read_back(setting: Setting) -> None:
 def test_unknown_key_names_its_source_and_the_nearest() -> None:
     """The error names the wrong key and the allowed ones."""
     assert refusal({"elecion_timeout_ms": 1}) == (
-        "node.toml: there is no setting 'elecion_timeout_ms'; did you mean 'election_timeout_ms'?"
+        "node.toml: unknown setting 'elecion_timeout_ms'; did you mean 'election_timeout_ms'?"
     )
     assert refusal(environ={"RAFTKV_PROT": "1"}) == (
-        "environment: there is no setting 'RAFTKV_PROT'; did you mean 'RAFTKV_PORT'?"
+        "environment: unknown setting 'RAFTKV_PROT'; did you mean 'RAFTKV_PORT'?"
     )
     far = refusal({"zzz": 1})
-    assert far.startswith("node.toml: there is no setting 'zzz'; allowed are node_id, members, ")
+    assert far.startswith("node.toml: unknown setting 'zzz'; valid settings are node_id, members, ")
 
 
 @pytest.mark.parametrize(
@@ -263,23 +263,21 @@ def test_members_as_text_may_name_peer_addresses() -> None:
 def test_members_conflicts_are_refused() -> None:
     """Each member has its own id and addresses."""
     twice = refusal(flags={"members": "1=a:7001,1=b:7001"})
-    assert twice == "members: has two members with id 1"
+    assert twice == "members: duplicate member id 1"
     assert refusal(flags={"node_id": "4", "members": THREE}) == (
-        "node_id: 4 is not among the members' ids (1, 2, 3)"
+        "node_id: 4 is not one of the member ids (1, 2, 3)"
     )
-    assert "uses a:7001 twice: as member 1's address for clients and as member 2's" in refusal(
+    assert "a:7001 is both the client address of member 1 and the client address of member 2" in refusal(
         flags={"members": "1=a:7001,2=a:7001@8002"}
     )
-    assert "uses a:7002 twice: as member 1's address for peers and as member 2's" in refusal(
+    assert "a:7002 is both the peer address of member 1 and the client address of member 2" in refusal(
         flags={"members": "1=a:7001@7002,2=a:7002"}
     )
 
 
 def test_ports_conflicts_are_refused() -> None:
     """Each listener of a node needs its own port."""
-    assert (
-        refusal({"port": 7001, "peer_port": 7001}) == "peer_port: 7001 is already the port for clients (port)"
-    )
+    assert refusal({"port": 7001, "peer_port": 7001}) == "peer_port: 7001 is already used as the client port"
     assert "peer_port: must be set" in refusal({"port": 60000})
     assert config_from({"port": 60000, "peer_port": 60001}, {}, {}).peer_port == 60001
 
@@ -303,7 +301,7 @@ def test_announced_address_comes_from_members() -> None:
     assert config.member == config.members[1]
     assert config.other_members == (config.members[0],)
     text = refusal(flags={"node_id": "2", "members": "1=db1:7001,2=db2:7002", "announce_host": "db3"})
-    assert text.startswith("announce_host: 'db3' contradicts members, where node 2 has 'db2'")
+    assert text.startswith("announce_host: 'db3' conflicts with members, which lists 'db2' for node 2")
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "::1", "localhost"])
@@ -358,7 +356,7 @@ def test_the_password_can_not_be_taken_away_while_it_is_needed() -> None:
     """redis protected-mode."""
     settings = ServerSettings(ServerConfig(bind="10.0.0.1", requirepass="secret"))
     settings.set("requirepass", "other")
-    with pytest.raises(SettingRefused, match="can be reached from other machines"):
+    with pytest.raises(SettingRefused, match="is reachable from other machines"):
         settings.set("requirepass", "")
     assert settings.config.requirepass == "other"
 
@@ -372,7 +370,7 @@ def test_a_password_is_not_in_what_is_logged_of_a_configuration() -> None:
 def test_other_addresses_need_protected_mode_off(host: str) -> None:
     """redis protected-mode: without a password only loopback is allowed."""
     text = refusal(flags={"bind": host, "announce_host": "db1"})
-    assert text.startswith(f"bind: {host!r} can be reached from other machines")
+    assert text.startswith(f"bind: {host!r} is reachable from other machines")
     assert "protected_mode = false" in text
     assert ServerConfig(bind=host, announce_host="db1", protected_mode=False).announce_host == "db1"
 
@@ -381,7 +379,7 @@ def test_wildcard_is_never_announced() -> None:
     """Clients can't connect to 0.0.0.0."""
     assert ServerConfig(bind="0.0.0.0", protected_mode=False).announce_host == socket.gethostname()
     assert refusal({"bind": "0.0.0.0", "protected_mode": False, "members": ["a.invalid:7001"]}).startswith(
-        "announce_host: must be set, because other machines can't connect to '0.0.0.0'"
+        "announce_host: must be set, because other machines cannot connect to '0.0.0.0'"
     )
 
 
@@ -447,9 +445,9 @@ def test_size_takes_redis_units(number: int, unit: str) -> None:
 
 def test_toml_fault_names_the_file_and_the_line() -> None:
     """Nobody wants to search for it."""
-    with pytest.raises(ConfigError, match=r"^node\.toml: is not valid TOML: .*line 2"):
+    with pytest.raises(ConfigError, match=r"^node\.toml: invalid TOML: .*line 2"):
         read_toml(b"port = 1\nport = = 2\n", name="node.toml")
-    with pytest.raises(ConfigError, match=r"^node\.toml: is not valid TOML: "):
+    with pytest.raises(ConfigError, match=r"^node\.toml: invalid TOML: "):
         read_toml(b"\xff", name="node.toml")
 
 

@@ -53,7 +53,7 @@ def test_a_stored_value_wins_over_the_file_until_it_is_reset(caplog: pytest.LogC
     cluster[3].flush()
     caplog.clear()
     assert cluster.restart(3).clients.context.config.idle_timeout_s == 70  # before it hears from a leader
-    assert "the cluster's setting timeout is '70', which overrides '50' in this node's" in caplog.text
+    assert "cluster setting timeout is '70', which overrides '50' in this node's" in caplog.text
     cluster.run(300)
     assert cluster[3].ask("RAFT CONFIG RESET timeout") == [b"OK"]
     cluster.run(300)
@@ -136,14 +136,14 @@ def test_a_setting_of_a_newer_release_is_shown_and_can_be_reset() -> None:
     node = single_node()
     node.rows.rows[SETTINGS_FIRST + b"of-tomorrow"] = b"1"
     assert node.ask("CONFIG SET timeout 70") == [b"OK"]
-    assert described(node, "of-tomorrow")[b"ignored"] == b"this release can't store such a setting"
+    assert described(node, "of-tomorrow")[b"ignored"] == b"not a cluster-wide setting in this release"
     replies = node.ask(
         *["RAFT CONFIG RESET of-tomorrow"] * 2, "RAFT CONFIG RESET loglevel", "RAFT CONFIG x y"
     )
     assert [getattr(reply, "args", (reply,))[0] for reply in replies] == [
         b"OK",
-        "ERR the cluster has no setting 'of-tomorrow'",
-        "ERR 'loglevel' is a setting of each node, which the cluster does not store",
+        "ERR unknown cluster setting 'of-tomorrow'",
+        "ERR 'loglevel' is a per-node setting, not a cluster-wide setting",
         "ERR syntax error",
     ]
 

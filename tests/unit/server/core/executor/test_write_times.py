@@ -28,7 +28,7 @@ def last_entry(cluster: Cluster) -> str:
 
 
 @pytest.mark.parametrize(
-    ("slow_ids", "phases"), [((1,), "60 own disk, 60 majority"), ((2, 3), "0 own disk, 60 majority")]
+    ("slow_ids", "phases"), [((1,), "fsync 60, quorum 60"), ((2, 3), "fsync 0, quorum 60")]
 )
 def test_the_line_tells_whose_disk_was_slow(
     caplog: pytest.LogCaptureFixture, slow_ids: tuple[int, ...], phases: str
@@ -41,7 +41,7 @@ def test_the_line_tells_whose_disk_was_slow(
     cluster.heal()
     cluster.settle()
     assert slow_lines(caplog) == [
-        f"slow write {last_entry(cluster)}, 2 commands, 60 ms: 0 waiting, {phases}, 0 applying"
+        f"slow write {last_entry(cluster)}, 2 commands, 60 ms: queue 0, {phases}, apply 0"
     ]
 
 
@@ -53,14 +53,14 @@ def test_the_line_tells_that_applying_was_slow(caplog: pytest.LogCaptureFixture)
     node.cluster.heal()
     node.cluster.run(10)
     (line,) = slow_lines(caplog)
-    assert line.endswith("1 command, 70 ms: 0 waiting, 0 own disk, 0 majority, 70 applying")
+    assert line.endswith("1 command, 70 ms: queue 0, fsync 0, quorum 0, apply 70")
 
 
 def test_a_forwarded_write_has_the_same_id_at_both_nodes(caplog: pytest.LogCaptureFixture) -> None:
     cluster = three_nodes(slow_request_ms=50)
     assert ask_slowly(cluster[2].connect_standalone(), 60, "SET a 1") == [b"OK"]
-    start = f"slow write {last_entry(cluster)}, 1 command, 60 ms: 0 waiting"
-    assert slow_lines(caplog) == [f"{start}, 60 own disk, 60 majority, 0 applying", f"{start}, 60 forwarded"]
+    start = f"slow write {last_entry(cluster)}, 1 command, 60 ms: queue 0"
+    assert slow_lines(caplog) == [f"{start}, fsync 60, quorum 60, apply 0", f"{start}, forwarded 60"]
     assert [cluster[node_id].ask("SLOWLOG LEN") for node_id in (1, 2)] == [[0], [1]]
 
 

@@ -171,6 +171,6 @@ def test_a_reply_of_many_large_values_is_refused() -> None:
     values = [bytes(8 << 20)] * 17
     assert (
         encode(values, 2, 128 << 20)
-        == b"-ERR the reply is too long for this node's memory, request less at a time\r\n"
+        == b"-ERR reply is too large for this node's memory; request less data at a time\r\n"
     )
     assert len(encode(values[:15], 2)) > 15 * (8 << 20)
