@@ -227,6 +227,8 @@ class CoreServer:
             return "waiting for a leader"
         if self.is_corrupt or not self._group.core.last_applied:
             return "waiting for data from the leader"
+        if not self._group.applier.is_state_readable:
+            return "quarantined for suspected corruption"
         return "waiting for ACL users from shard 1" if self._group.is_current else "applying the log"
 
     @property

@@ -136,6 +136,7 @@ async def test_a_suspect_serves_nothing_even_after_a_crash(world: World) -> None
             await asyncio.sleep(1)
             assert await rejects_reads(victim)
         assert victim.server.unready_reason() == "quarantined"
+        assert "(quarantined for suspected corruption)" in str(await victim.call("AUTH", "new", "secret"))
         await until_status_says(world, victim, "INCONSISTENT")
     await world.until(lambda: world.logged("data_match"), seconds=20)
     assert await victim.call("GET", "k") == b"good"
