@@ -95,7 +95,7 @@ def list_shards(options: Options) -> None:
     else:
         console = table_console()
         console.print(table_of_shards(overview))
-        if lines := [*overview.problems, *overview.moves]:
+        if lines := [*overview.problems, *overview.migrations]:
             console.print("", *lines, sep="\n", soft_wrap=True)
 
 

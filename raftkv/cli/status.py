@@ -64,7 +64,7 @@ def _show_summary(console: Console, fields: dict[str, Any]) -> None:
     console.print(fields["summary"], style=_STYLES[fields["health"]], soft_wrap=True)
     if (lag_ms := fields["backup_lag_ms"]) is not None:
         console.print(f"backup lag: {lag_ms // 1000} s")
-    for line in (*fields["problems"], *fields.get("moves", ()), *fields["notes"]):
+    for line in (*fields["problems"], *fields.get("migrations", ()), *fields["notes"]):
         console.print(line, soft_wrap=True)
 
 

@@ -67,7 +67,7 @@ class Overview:
     #: The highest backup lag of any shard. None unless continuous backup is working for all shards.
     backup_lag_ms: int | None = None
     backup_failure: str | None = None
-    moves: list[str] = field(default_factory=list)
+    migrations: list[str] = field(default_factory=list)
     shards: list[ShardSummary] = field(default_factory=list)
 
 
@@ -103,7 +103,7 @@ def overview_of(
     latest = next((each.shared for each in states if each.number == FIRST_SHARD), None)
     problems = []
     notes = []
-    moves = []
+    migrations = []
     summaries = []
     for seen, shard in zip(view.shards, states, strict=True):
         group = groups[shard.number]
@@ -122,7 +122,7 @@ def overview_of(
         problems += [f"shard {shard.number} {text}" for text in faults]
         problems += _in_shard(shard.number, group.problems)
         notes += _in_shard(shard.number, group.notes)
-        moves += [f"shard {shard.number} {text}" for text in sending]
+        migrations += [f"shard {shard.number} {text}" for text in sending]
         summaries.append(_summary_of(shard, group, faults, sending, is_up=not failure))
 
     if view.own is None:
@@ -157,7 +157,7 @@ def overview_of(
         failure_tolerance=failure_tolerance,
         backup_lag_ms=None if backup_failure or len(lags_ms) < len(groups) else max(lags_ms, default=None),
         backup_failure=backup_failure,
-        moves=moves,
+        migrations=migrations,
         shards=summaries,
     )
 

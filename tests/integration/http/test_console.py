@@ -193,7 +193,7 @@ def test_shards_are_shown_with_their_moves_and_link_to_each_other(page: Page, tm
         expect(page.locator("#status")).to_have_text("Unavailable in shard 3: 2/3 shards up")
         expect(page.locator("#problems")).to_contain_text("Shard 3 is down: ")
         assert isinstance(first.ask("RAFT", "SHARD", "MOVE", 3, 0, 99), int)
-        expect(page.locator("#moves")).to_contain_text("Shard 1 is migrating slots 0-99 to shard 3: ")
+        expect(page.locator("#migrations")).to_contain_text("Shard 1 is migrating slots 0-99 to shard 3: ")
         for width in (400, 1280):
             page.set_viewport_size({"width": width, "height": 900})
             assert page.evaluate("document.documentElement.scrollWidth") <= width

@@ -35,7 +35,7 @@ function showAddresses(view) {
   fill(byId("addresses"), ...rows);
 }
 
-function showShards({ shard: own, shards = [], moves = [] }) {
+function showShards({ shard: own, shards = [], migrations = [] }) {
   const rows = shards.map((each) => {
     const isLinked = each.console && each.shard !== own;
     const name = isLinked ? Object.assign(make("a", "", `shard ${each.shard}`), { href: each.console }) : `shard ${each.shard}`;
@@ -54,7 +54,7 @@ function showShards({ shard: own, shards = [], moves = [] }) {
   });
   byId("sharded").hidden = !rows.length;
   fill(byId("shards"), ...rows);
-  fill(byId("moves"), sentences(moves));
+  fill(byId("migrations"), sentences(migrations));
   for (const element of document.querySelectorAll(".scope")) fill(element, own ? `in shard ${own}` : "");
 }
 

@@ -55,7 +55,7 @@ def test_metrics_follow_moves() -> None:
     shards.run(1000)
     assert round(scraped(follower)["raftkv_shard_release_age_seconds", "1"] - before, 3) == 1
     view = view_of(leader)
-    assert overview_in(shards, view, {1: view}).moves == [
+    assert overview_in(shards, view, {1: view}).migrations == [
         f"shard 1 has released slots {SLOT} to shard 2: 3 rows sent"
     ]
 
