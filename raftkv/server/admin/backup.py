@@ -13,7 +13,7 @@ from raftkv.engine.status import ErrorCode
 from raftkv.engine.storage.errors import LogCorrupted
 from raftkv.raft.codec import encode_entry
 from raftkv.raft.types import Compacted
-from raftkv.server.core.checks import NO_TABLE, refusal_of_all
+from raftkv.server.core.checks import NO_TABLE, unavailable_error
 from raftkv.server.core.clients.tasks import current_task, wait_until
 from raftkv.server.core.command_table import integer_of
 from raftkv.server.core.resp.replies import OK, SYNTAX_ERROR, Error, Reply, cluster_down, try_again
@@ -117,7 +117,7 @@ async def on_backup(probe: NodeProbe, session: Session, args: list[bytes]) -> Re
 async def _begin(backups: Backups, session: Session, *, may_be_stale: bool) -> Reply:
     if not (session.node.status().has_leader or may_be_stale):
         return cluster_down("this node cannot reach a leader, so its data may be stale; use another node")
-    if refusal_of_all(session.node.keyspace.ownership) is NO_TABLE:  # it may have lost all its data
+    if unavailable_error(session.node.keyspace.ownership) is NO_TABLE:  # it may have lost all its data
         return NO_TABLE
     if not (may_be_stale or session.node.is_corrupt):  # a follower may lack acknowledged writes
         task = await current_task()

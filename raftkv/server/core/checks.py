@@ -192,7 +192,7 @@ def repair_advice(reason: str) -> str:
     return f"{reason}; run `raftkv shard repair`"
 
 
-def refusal_of_all(ownership: Ownership | None) -> Error | None:
+def unavailable_error(ownership: Ownership | None) -> Error | None:
     """Return the error for a shard that is unavailable because it needs repair or has no slot table.
 
     Return None if the shard is available, or if the cluster is not sharded.
@@ -217,7 +217,7 @@ def shard_refusal(
             return NO_TABLE
         return None if ownership.is_first_shard else _NOT_FIRST_SHARD  # the client's node had no table yet
     if not ownership.is_serving:
-        return refusal_of_all(ownership)
+        return unavailable_error(ownership)
     if db != 0:
         return None
     if is_standalone:

@@ -277,8 +277,8 @@ class CoreServer:
         if connection is not None:
             connection.kill()
 
-    def pause_clients(self, timeout_ms: int, *, is_of_all: bool) -> None:
-        self.clients.context.pause.begin(self.clock.now_ns() + timeout_ms * 1_000_000, is_of_all=is_of_all)
+    def pause_clients(self, timeout_ms: int, *, pauses_all: bool) -> None:
+        self.clients.context.pause.begin(self.clock.now_ns() + timeout_ms * 1_000_000, pauses_all=pauses_all)
 
     def unpause_clients(self) -> None:
         self.clients.context.pause.end()

@@ -16,7 +16,7 @@ from typing import Final
 _ARGS_COUNT_MAX: Final = 32
 _ARG_BYTES_MAX: Final = 128
 #: If the slow log's threshold is lower than this, each command is timed separately.
-THOROUGH_BELOW_US: Final = 1000
+TIME_EACH_BELOW_US: Final = 1000
 #: Samples that are kept per latency event (redis LATENCY_TS_LEN).
 SAMPLES_MAX: Final = 160
 #: Length of an interval. The recent maximum of `LoopLag` covers the last interval and the current one.

@@ -18,11 +18,11 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.engine.group.clock import Clock
-from raftkv.server.core.command_table import CommandSpec, HandlerResult, Sliced, SlicedWork, goes_on_waiting
+from raftkv.server.core.command_table import CommandSpec, HandlerResult, Sliced, SlicedWork, is_still_blocked
 from raftkv.server.core.config.settings import ServerConfig
 from raftkv.server.core.resp.replies import Error, Reply
 from raftkv.server.core.session.session import Session
-from raftkv.server.core.stats import THOROUGH_BELOW_US, Statistics
+from raftkv.server.core.stats import TIME_EACH_BELOW_US, Statistics
 
 #: The histograms are updated during one in this many ticks.
 _TICKS_PER_SAMPLE: Final = 100
@@ -49,7 +49,7 @@ class Stopwatch:
         latency_ms = config.latency_threshold_ms
         self._report_ns = min(self._slow_ns, latency_ms * 1_000_000 if latency_ms else _NEVER_NS)
         #: True if each command must be timed separately, so that bulk handlers can't be used.
-        self.times_each = 0 <= slower_than_us < THOROUGH_BELOW_US
+        self.times_each = 0 <= slower_than_us < TIME_EACH_BELOW_US
         self._statistics.slowlog.resize(config.slowlog_count_max)
         self._statistics.latency.threshold_ms = latency_ms
         self._set_sampling(self.times_each)
@@ -84,7 +84,7 @@ class Stopwatch:
             return
         if self.is_sampling and not spec.may_write:
             self._statistics.timings[spec.name].add(duration_ns)
-        if duration_ns >= self._report_ns and not goes_on_waiting(spec, args, result):
+        if duration_ns >= self._report_ns and not is_still_blocked(spec, args, result):
             self._report_slow(spec, args, duration_ns, session, is_refused=isinstance(result, Error))
 
     def _timed_steps(

@@ -14,7 +14,7 @@ import hiredis
 
 from raftkv.server.core.budget import Usage
 from raftkv.server.core.clients import errors
-from raftkv.server.core.clients.access import check_permissions, is_too_early
+from raftkv.server.core.clients.access import check_permissions, must_wait_for_users
 from raftkv.server.core.clients.requests import first_slot_of
 from raftkv.server.core.commands.data.once import OTHER_COMMAND
 from raftkv.server.core.resp.replies import NO_SPACE, RESP2, CommandError, encode
@@ -135,7 +135,7 @@ class Caller(asyncio.Transport):
         Returns False if the command must wait for this node to catch up, because its ACLs may be stale.
         """
         spec = self.server.commands.resolve([*args])
-        return self.session.user.allows(spec, [*args]) and not is_too_early(self.session, spec)
+        return self.session.user.allows(spec, [*args]) and not must_wait_for_users(self.session, spec)
 
     async def reserve(self, size_bytes: int) -> None:
         """Reserve `size_bytes` in the memory budget for the request body, waiting if necessary.

@@ -12,7 +12,7 @@ import logging
 import os
 from typing import Final
 
-from raftkv.server.core.checks import refusal_of_all
+from raftkv.server.core.checks import unavailable_error
 from raftkv.server.core.clients.tasks import Task, current_task
 from raftkv.server.core.command_table import CommandSpec, Needs
 from raftkv.server.core.commands.specs import command, unsupported
@@ -59,7 +59,7 @@ async def on_sync(exports: Exports, session: Session, _args: list[bytes]) -> Rep
     """
     if not session.rdb_form:
         return Error(f"ERR SYNC is only supported for redis-cli --rdb (6.2 or later): {_NO_STREAM}")
-    if refusal := refusal_of_all(session.node.keyspace.ownership):
+    if refusal := unavailable_error(session.node.keyspace.ownership):
         return refusal
     task = await current_task()
     try:

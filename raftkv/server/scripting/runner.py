@@ -413,6 +413,6 @@ class ScriptRunner:
                 is_shard = spec.name == b"spublish"
                 self._publications.append(Publication(args[1], args[2], is_shard))
                 return self._scripts.count_receivers(
-                    args[1], is_shard=is_shard, of_all=self.context.is_standalone
+                    args[1], is_shard=is_shard, all_nodes=self.context.is_standalone
                 )
         return NOT_FROM_SCRIPT

@@ -28,7 +28,7 @@ class Difference:
     #: The text of a case in which this is the only difference.
     example: str
     #: True if the standalone face does not have this difference.
-    is_of_cluster: bool = False
+    is_cluster_only: bool = False
 
 
 def _came_with_7_2(exchange: Exchange) -> bool:
@@ -212,7 +212,7 @@ FROM_7_0: Final[tuple[Difference, ...]] = (
         "7.2 has only one database in cluster mode, and COPY says so at once",
         _copies_to_another_database,
         "COPY {t}a {t}b DB 1",
-        is_of_cluster=True,
+        is_cluster_only=True,
     ),
 )
 
@@ -247,7 +247,7 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         "7.4 allows the patterns of SORT that stay in the slot of its key",
         _sorts_within_a_slot,
         "SORT {t}a BY {t}* GET #",
-        is_of_cluster=True,
+        is_cluster_only=True,
     ),
     Difference("the JSON commands are built in, and listed as a module", _lists_json, "MODULE LIST"),
     Difference(
@@ -294,13 +294,13 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         "Redis takes a target named STORE for the option when it looks for keys, and so finds another error",
         _stores_into_store,
         "SORT {t} STORE store {t}",
-        is_of_cluster=True,
+        is_cluster_only=True,
     ),
     Difference(
         "the cluster port names the standalone port when it refuses a request that the latter accepts",
         _names_the_standalone_port,
         "MGET a b",
-        is_of_cluster=True,
+        is_cluster_only=True,
     ),
     Difference(
         "a pattern is bounded, for the time that it takes in one piece",

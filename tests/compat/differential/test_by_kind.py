@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.server.core.command_table import LOCAL
 from raftkv.server.core.config.sources import SETTINGS
-from raftkv.server.core.config.tuning import LATER_TUNING, OLDER_NAMES, TUNING
+from raftkv.server.core.config.tuning import LATER_TUNING, LEGACY_NAMES, TUNING
 from raftkv.server.server import build_table
 from tests.compat.differential.table_differences import NEW_COMMANDS
 from tests.compat.differential.twins import Request, Twins
@@ -328,7 +328,7 @@ def test_every_parameter_of_redis_is_a_setting_or_tuning_or_refused(connect: Con
     names -= {"client-output-buffer-limit"}
     assert {name for name in names if not name.startswith("tls-")} == {
         *(TUNING.keys() - LATER_TUNING.keys()),
-        *OLDER_NAMES,
+        *LEGACY_NAMES,
         *REFUSED.split(),
     }
     for name in REFUSED.split():
@@ -339,8 +339,8 @@ def test_tuning_parameters_are_checked_and_repeated_as_in_redis(connect: Connect
     """redis CONFIG SET, CONFIG GET: an older name stands for the same parameter."""
     twins = connect()
     requests: list[Request] = []
-    for name in sorted({*TUNING, *OLDER_NAMES} - {*IMMUTABLE, *OVERRULED, *LATER_TUNING}):
-        get = f"CONFIG GET {OLDER_NAMES.get(name, name)}"
+    for name in sorted({*TUNING, *LEGACY_NAMES} - {*IMMUTABLE, *OVERRULED, *LATER_TUNING}):
+        get = f"CONFIG GET {LEGACY_NAMES.get(name, name)}"
         requests += [get, f"CONFIG GET {name}"]
         for value in ("7", "-3", "x", "NO", "20kb", "4294967296"):
             if (name, value) == ("repl-backlog-size", "7"):

@@ -17,5 +17,5 @@ def test_explained_difference_is_still_there(runner: Runner, face: Face, differe
     """Explanations that are no longer needed must be deleted. Those for 7.0 are not needed with 7.2."""
     mismatch = runner.run(case_of(difference.example))
     assert mismatch is None, mismatch.report()
-    applies = difference in runner.allowed and (face.has_slots or not difference.is_of_cluster)
+    applies = difference in runner.allowed and (face.has_slots or not difference.is_cluster_only)
     assert runner.met == ({difference} if applies else set())

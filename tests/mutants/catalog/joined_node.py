@@ -12,13 +12,13 @@ _FAILURE = f"^tests/{_TESTS}: AssertionError"
 MUTANTS = (
     Mutant(
         "known_password_is_trusted",
-        edited(access.is_too_early, "if node.lacks_users:", "if False:"),
+        edited(access.must_wait_for_users, "if node.lacks_users:", "if False:"),
         killed_by=f"{_TESTS}::test_no_revoked_password_works_at_any_point_of_the_log",
         failure=_FAILURE,
     ),
     Mutant(
         "slot_map_waits_for_the_users",
-        edited(access.is_too_early, ' or "slot_map" in spec.traits', ""),
+        edited(access.must_wait_for_users, ' or "slot_map" in spec.traits', ""),
         killed_by=(
             "simulation/nodes/test_snapshots.py::"
             "test_a_node_that_waits_for_its_first_snapshot_gives_no_slot_map"

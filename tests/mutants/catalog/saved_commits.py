@@ -28,7 +28,7 @@ def _answer_at_once(propose: Callable[..., None], proposer: Proposer, *args: obj
 MUTANTS = (
     Mutant(
         "pop_waits_for_the_commit_of_its_push",
-        returning(BlockedKeys, "_serve_newest", None),
+        returning(BlockedKeys, "_serve_uncommitted", None),
         killed_by=f"{_SCENARIOS}::test_a_push_and_the_pop_that_it_unblocks_share_one_round_trip",
     ),
     Mutant(
@@ -38,7 +38,7 @@ MUTANTS = (
     ),
     Mutant(
         "early_pop_overtakes_an_older_client",
-        edited(BlockedKeys._serve_newest, "(keyspace, key))", "(keyspace, key) + queue.attempts_count)"),
+        edited(BlockedKeys._serve_uncommitted, "(keyspace, key))", "(keyspace, key) + queue.attempts_count)"),
         killed_by=f"{_TESTS}::test_a_client_whose_pop_has_found_nothing_is_not_overtaken",
     ),
     Mutant(

@@ -55,14 +55,14 @@ def _send_newest_rows(advance: Callable[[SlotMigrator], None], source: SlotMigra
     executor = source._executor
     with pytest.MonkeyPatch.context() as patch:
         if source._group.is_serving:
-            patch.setattr(executor.keyspace, "rows", executor._open_newest().rows)
+            patch.setattr(executor.keyspace, "rows", executor._open_uncommitted().rows)
         advance(source)
 
 
 def _trust_newest_release(advance: Callable[[SlotMigrator], None], source: SlotMigrator) -> None:
     executor = source._executor
     stored = source._map.own_table
-    newest = read_table(executor._open_newest()) if source._group.is_serving else None
+    newest = read_table(executor._open_uncommitted()) if source._group.is_serving else None
     with pytest.MonkeyPatch.context() as patch:
         if stored and stored.outgoing and newest and newest.outgoing:
             index = min(newest.outgoing.release_index, executor.keyspace.index)
@@ -152,7 +152,9 @@ MUTANTS = (
     ),
     _mutant(
         "read_uses_uncommitted_ownership",
-        edited(Executor.read_refusal, "self.keyspace.ownership", "(self._newest or self.keyspace).ownership"),
+        edited(
+            Executor.read_refusal, "self.keyspace.ownership", "(self._uncommitted or self.keyspace).ownership"
+        ),
         "test_the_target_reads_nothing_before_the_last_piece_is_stored",
     ),
     _mutant("read_ignores_ownership", _NO_READ_CHECK, "test_a_read_checks_the_owner_after_its_wait"),

@@ -81,7 +81,7 @@ MUTANTS = (
     Mutant(
         "prefetch_changes_the_newest_state",
         combined(
-            replaced(Prefetcher, "_open_scratch", lambda self: self._executor._open_newest()),
+            replaced(Prefetcher, "_open_scratch", lambda self: self._executor._open_uncommitted()),
             returning(Keyspace, "rollback", None),
         ),
         killed_by=f"{_TESTS}::test_a_rehearsal_changes_nothing",

@@ -142,7 +142,7 @@ def _keep_the_scan_position(monkeypatch: pytest.MonkeyPatch) -> None:
     def keep(self: Executor, newest: Keyspace) -> None:
         newest._expiries = first_ones.setdefault(self, newest._expiries)
 
-    _after(monkeypatch, Executor, "_open_newest", keep)
+    _after(monkeypatch, Executor, "_open_uncommitted", keep)
 
 
 def _publish_events_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,7 +153,7 @@ def _publish_events_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _load_users_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    _after(monkeypatch, Executor, "end_entry", lambda self, _: self.users.load_all(self._newest))
+    _after(monkeypatch, Executor, "end_entry", lambda self, _: self.users.load_all(self._uncommitted))
 
 
 def _delta_onto_the_previous_version(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,7 +181,7 @@ def _use_the_other_state(owner: type, name: str, monkeypatch: pytest.MonkeyPatch
     def pair(self: Executor, newest: Keyspace) -> None:
         others.update({newest: self.keyspace, self.keyspace: newest})
 
-    _after(monkeypatch, Executor, "_open_newest", pair)
+    _after(monkeypatch, Executor, "_open_uncommitted", pair)
     monkeypatch.setattr(owner, name, lambda self, keyspace, *args: method(self, others[keyspace], *args))
 
 
@@ -195,7 +195,7 @@ def _keep_the_field_scan_position(monkeypatch: pytest.MonkeyPatch) -> None:
     def keep(self: Executor, newest: Keyspace) -> None:
         newest._field_expiries = first_ones.setdefault(self, newest._field_expiries)
 
-    _after(monkeypatch, Executor, "_open_newest", keep)
+    _after(monkeypatch, Executor, "_open_uncommitted", keep)
 
 
 MUTANTS = (

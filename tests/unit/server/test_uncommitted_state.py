@@ -370,7 +370,7 @@ def test_mass_expiry_with_notifications_keeps_nothing_of_earlier_entries() -> No
     node.ask("CONFIG SET notify-keyspace-events Ex", *[f"SET {number} 1 PX 10" for number in range(2500)])
     node.cluster.run(1000)
     assert node.ask("DBSIZE") == [0]
-    assert len(node.executor._newest.events._old_kinds) <= CLEANUP_COUNT_MAX
+    assert len(node.executor._uncommitted.events._old_kinds) <= CLEANUP_COUNT_MAX
 
 
 def test_a_sort_without_store_never_has_an_unknown_outcome() -> None:
@@ -435,7 +435,7 @@ def test_several_endless_scripts_do_not_let_each_other_run_again(texts_count: in
 
     skipped_ns, timer_ns = [0], leader.executor._timer_ns
     leader.executor._timer_ns = lambda: timer_ns() + skipped_ns[0]
-    leader.executor._newest = None
+    leader.executor._uncommitted = None
     leader.server.scripts.engine.add_listener(take_long)
     client = leader.connect_standalone()
     client.send(*[[b"EVAL", b"while true do end --%d" % (n % texts_count), b"0"] for n in range(200)])

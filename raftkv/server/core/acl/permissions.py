@@ -312,7 +312,7 @@ class User(Struct, array_like=True, dict=True):
                     return len(specs)
         return len([*takewhile(bool, map(self.allows, specs, requests))])
 
-    def may_listen(self, names: Iterable[bytes], *, are_patterns: bool) -> bool:
+    def may_subscribe(self, names: Iterable[bytes], *, are_patterns: bool) -> bool:
         """True if the user may subscribe to all `names`: channels, or patterns if `are_patterns`."""
         left = list(names)
         for permit in self.permits:

@@ -13,7 +13,7 @@ from raftkv.server.core.command_table import CommandSpec
 from raftkv.server.core.commands.connection.client import note_denial
 from raftkv.server.core.commands.specs import command
 from raftkv.server.core.resp.replies import CommandError, Error
-from raftkv.server.core.session.auth import find_user, hears_too_much, is_local, with_passwords
+from raftkv.server.core.session.auth import find_user, has_forbidden_subscription, is_local, with_passwords
 from raftkv.server.core.session.session import Queued, Session
 
 #: Time limit for checking subscriptions and waiting reads after an ACL change. The check blocks the event
@@ -92,7 +92,7 @@ def runs_without_users(spec: CommandSpec) -> bool:
     return "before_users" in spec.traits or (is_setup and "admin" not in spec.flags)
 
 
-def is_too_early(session: Session, spec: CommandSpec) -> bool:
+def must_wait_for_users(session: Session, spec: CommandSpec) -> bool:
     """True if a LOCAL command must not run yet, because this node just started and its ACL may be stale.
 
     Pub/sub always waits. An administrative command waits only if its client is remote and needs no password,
@@ -189,7 +189,9 @@ def adopt_users(sessions: list[Session], group: Group, unconfirmed_logins: Uncon
             to_close.add(session)
         elif user.is_restricted and user.acl_version != old.acl_version:
             changed.add(session)
-            if (session.is_subscribed and group.clock.now_ns() > end_ns) or hears_too_much(session):
+            if (session.is_subscribed and group.clock.now_ns() > end_ns) or has_forbidden_subscription(
+                session
+            ):
                 to_close.add(session)
     for read in group.reads.waiting():
         session = read.sink.session

@@ -5,7 +5,7 @@ A woken client gets one attempt to pop, during which its element is not offered 
 When this node stores a change to a key, `_on_change` records it, and `_serve` wakes the key's clients.
 A pending stream entry can become idle enough for XREADGROUP CLAIM without any write, so such queues also have
 a timer. The leader also wakes its clients as soon as it proposes a change, which saves one commit round
-(`_serve_newest`).
+(`_serve_uncommitted`).
 
 The queues are not replicated. Each node proposes pops for its own clients, so none is proposed for a client
 or a node that is gone, and waiting costs no log entries. If nodes compete for an element, the log decides.
@@ -121,7 +121,7 @@ class BlockedKeys:
 
     def add(self, client: BlockedClient) -> None:
         self._listeners.count_memory(client.size_bytes)
-        self._group.proposer.set_blocked_clients(self._serve_newest)
+        self._group.proposer.set_blocked_clients(self._serve_uncommitted)
         for name in client.names:
             if name not in self._queues:
                 db, key, _ = name
@@ -229,7 +229,7 @@ class BlockedKeys:
         if self._is_scheduled:
             self._group.when_stored(self._serve)
 
-    def _serve_newest(self) -> None:
+    def _serve_uncommitted(self) -> None:
         """As the leader, wake the clients for which the entry that was just proposed has elements.
 
         That entry may never be committed, so waking is only a hint. The pop is an ordinary write, which is
@@ -243,7 +243,7 @@ class BlockedKeys:
                 wanted = name[2]
                 if len(queue.clients) == queue.attempts_count or isinstance(wanted, EntriesAfter):
                     continue
-                keyspace = self._executor.peek_newest(db)
+                keyspace = self._executor.peek_uncommitted(db)
                 if keyspace.serves(db, key):
                     self._wake(name, queue, wanted.available(keyspace, key))
 

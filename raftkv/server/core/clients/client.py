@@ -37,7 +37,7 @@ from typing import Any, Final
 from raftkv.engine.group.batch import memory_of
 from raftkv.server.core.checks import unserved_slot
 from raftkv.server.core.clients import errors
-from raftkv.server.core.clients.access import check_permissions, is_too_early
+from raftkv.server.core.clients.access import check_permissions, must_wait_for_users
 from raftkv.server.core.clients.compound import CompoundCommands
 from raftkv.server.core.clients.context import ServerContext
 from raftkv.server.core.clients.lookup import Lookup
@@ -499,7 +499,9 @@ class Client:
         queued = session.queued
         seq = replies.next_seq
         if tracker:
-            tracker.advance_caching(seq, is_in_multi=queued is not None, is_of_client=spec.is_of_client)
+            tracker.advance_caching(
+                seq, is_in_multi=queued is not None, is_client_command=spec.is_client_command
+            )
             if tracker.has_caching:
                 specs = specs[:1]
                 batch = batch[:1]
@@ -696,7 +698,7 @@ class Client:
         """True unless a LOCAL command must wait for this node to catch up or to discover a master."""
         sentinel = self.session.sentinel
         if sentinel is None:
-            must_wait = is_too_early(self.session, spec)
+            must_wait = must_wait_for_users(self.session, spec)
         else:
             expects_master = sentinel.master is None and not self._context.is_unavailable
             must_wait = expects_master and "needs_master" in spec.traits

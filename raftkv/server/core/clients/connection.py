@@ -116,7 +116,7 @@ class Connection(asyncio.Protocol):
         self.awaits_tick = False
         #: True if reading is paused until the budget grants memory for more input.
         self._awaits_memory = False
-        #: True once socket reads are limited to the granted size; see `read_sparingly`.
+        #: True once socket reads are limited to the granted size; see `limit_read_size`.
         self._has_limited_reads = False
         #: True while `resume_writing` runs.
         self._is_resuming = False
@@ -218,7 +218,7 @@ class Connection(asyncio.Protocol):
         self._next_check_bytes = 0
         self._update_flow()
 
-    def read_sparingly(self, buffer: memoryview) -> None:
+    def limit_read_size(self, buffer: memoryview) -> None:
         """Limit socket reads to the granted size under memory pressure. `buffer` is scratch space."""
         if not self.request_queue.missing_bytes:
             self._next_check_bytes = min(self._next_check_bytes, self.input_bytes)

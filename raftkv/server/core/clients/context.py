@@ -18,9 +18,9 @@ from raftkv.engine.membership.address_book import AddressBook
 from raftkv.engine.status import NO_PORTS, ClientPorts
 from raftkv.raft.types import NOBODY
 from raftkv.server.core.acl.permissions import User
-from raftkv.server.core.checks import ONLY_CLUSTER_PORT, not_served, refusal_of_all
+from raftkv.server.core.checks import ONLY_CLUSTER_PORT, not_served, unavailable_error
 from raftkv.server.core.clients import errors
-from raftkv.server.core.clients.access import UnconfirmedLogins, is_too_early
+from raftkv.server.core.clients.access import UnconfirmedLogins, must_wait_for_users
 from raftkv.server.core.clients.audit import Audit
 from raftkv.server.core.clients.blocked_keys import BlockedKeys
 from raftkv.server.core.clients.other_shards import OtherShards
@@ -209,9 +209,11 @@ class ServerContext:
 
         Return the handler's result. Its exceptions become error replies.
         """
-        if session.is_standalone and spec.is_of_cluster:
+        if session.is_standalone and spec.is_cluster_only:
             return NO_CLUSTER
-        if is_too_early(session, spec) and ("changes_users" not in spec.traits or self.node.lacks_users):
+        if must_wait_for_users(session, spec) and (
+            "changes_users" not in spec.traits or self.node.lacks_users
+        ):
             return errors.BEHIND
         outcome: HandlerResult
         stopwatch = self.executor.stopwatch
@@ -299,7 +301,7 @@ class ServerContext:
         if ownership is None:
             return None
         if session.db != 0:
-            return refusal_of_all(ownership)
+            return unavailable_error(ownership)
         if session.uses_standalone_rules:
             return ONLY_CLUSTER_PORT
         return None if ownership.has_slot(slot) else not_served(slot)

@@ -59,7 +59,7 @@ class Clients:
         #: Sum of the context's byte counters when all clients were last measured.
         self._measured_total_bytes = 0
         self._read_buffer = memoryview(bytearray(_READ_BYTES_MAX))
-        context.budget.add_tight_listener(self._read_sparingly)
+        context.budget.add_tight_listener(self._limit_read_sizes)
         self._ids = itertools.count(1)
         self._connections: dict[int, Connection] = {}
         self._connections_bytes = 0
@@ -193,7 +193,7 @@ class Clients:
         self._ids_by_address.setdefault(connection.state.address, []).append(connection.client_id)
         self.context.budget.add(connection.client_id, connection)
         if self.context.budget.is_tight:
-            connection.read_sparingly(self._read_buffer)
+            connection.limit_read_size(self._read_buffer)
         return True
 
     def _remove(self, connection: Connection) -> None:
@@ -210,9 +210,9 @@ class Clients:
         self._connections_bytes += grown_bytes
         self.context.budget.set_connections_bytes(self._connections_bytes)
 
-    def _read_sparingly(self) -> None:
+    def _limit_read_sizes(self) -> None:
         for connection in self._connections.values():
-            connection.read_sparingly(self._read_buffer)
+            connection.limit_read_size(self._read_buffer)
 
     def _maybe_measure_all(self) -> None:
         """Make the budget measure all clients if there has been enough traffic since the last measurement.

@@ -76,12 +76,12 @@ class Lookup:
         self._state = state
         if session.is_at_wrong_shard:
             self.resolve = _refuse_at_wrong_shard
-            self.known = _knows_none
+            self.known = _no_fast_lookup
             self.common = common_command
             return
         if session.sentinel is not None:
             self.resolve = self._resolve_sentinel
-            self.known = _knows_none
+            self.known = _no_fast_lookup
             self.common = common_command
             return
         if session.is_authenticated is self.is_locked:
@@ -91,19 +91,19 @@ class Lookup:
         self.common = _common_allowed(session.user) if session.user.is_restricted else common_command
         if self.predates_users:
             self.resolve = self._resolve_early
-            self.known = _knows_none
+            self.known = _no_fast_lookup
         elif self.is_locked:
             self.resolve = self._resolve_locked
-            self.known = _knows_none
+            self.known = _no_fast_lookup
         elif session.is_only_subscriber:
             self.resolve = self._resolve_subscribed
-            self.known = _knows_none
+            self.known = _no_fast_lookup
         elif session.connection.is_loading:
             self.resolve = self._resolve_loading
-            self.known = _knows_none
+            self.known = _no_fast_lookup
         elif session.queued is not None:
             self.resolve = resolve
-            self.known = _knows_none
+            self.known = _no_fast_lookup
         else:
             self.resolve = resolve
             self.known = self._table.known
@@ -235,7 +235,7 @@ def _common_allowed(user: User) -> Callable[..., CommandSpec | None]:
     return common
 
 
-def _knows_none(_name: bytes) -> None:
+def _no_fast_lookup(_name: bytes) -> None:
     """Return None for every command name, which sends each request through the fully checked lookup.
 
     This replaces the fast lookup while a client needs extra checks, as before AUTH or after MULTI.

@@ -121,7 +121,7 @@ class _Postponed:
     kind: TopicKind
     args: list[bytes]
     later: LateReply | None
-    of_all: bool
+    all_nodes: bool
 
 
 @dataclass(slots=True)
@@ -366,12 +366,12 @@ class PubSub:
         *,
         is_shard: bool,
         later: LateReply | None = None,
-        of_all: bool = False,
+        all_nodes: bool = False,
     ) -> None:
         """Queue a message that a committed log entry published, for the subscribers of all nodes.
 
         It may be sent later, because a script can publish very many. `later` gets the number of receivers on
-        this node, or with `of_all` in the whole Raft group.
+        this node, or with `all_nodes` in the whole Raft group.
         """
         if self._postponed_bytes > _QUEUE_BYTES_MAX:
             self.dropped_count += 1
@@ -379,7 +379,7 @@ class PubSub:
                 self._pass_on(0, later)
             return
         kind = SHARD if is_shard else CHANNEL
-        self._postponed.append(_Postponed(self._ticks, kind, [channel, message], later, of_all))
+        self._postponed.append(_Postponed(self._ticks, kind, [channel, message], later, all_nodes))
         self._postponed_bytes += _REQUEST_BYTES + len(channel) + len(message)
         if len(self._postponed) == 1:
             self._publish_postponed()
@@ -447,7 +447,7 @@ class PubSub:
                     message.kind,
                     message.args,
                     lambda tally: tally.counts[0],
-                    of_all=message.of_all,
+                    all_nodes=message.all_nodes,
                 )
                 if message.later:
                     self._pass_on(count, message.later)
@@ -468,14 +468,14 @@ class PubSub:
         self._execute(Verb.PUBLISH, CHANNEL, args, _EVENT)
         return True
 
-    def count_receivers(self, channel: bytes, *, is_shard: bool, of_all: bool = False) -> int:
+    def count_receivers(self, channel: bytes, *, is_shard: bool, all_nodes: bool = False) -> int:
         """Return the number of receivers that a message would have on this node.
 
-        With `of_all`, add the receivers that the peers last reported.
+        With `all_nodes`, add the receivers that the peers last reported.
         """
         kind = SHARD if is_shard else CHANNEL
         count = self.subscriptions.count_receivers(kind, channel)
-        return count + self.peers.reported.count_receivers(kind, channel) if of_all else count
+        return count + self.peers.reported.count_receivers(kind, channel) if all_nodes else count
 
     def reported_tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:
         tally = self.subscriptions.tally(verb, kind, args)
@@ -507,14 +507,20 @@ class PubSub:
                 return count
             return len(set(tally.names).union(*compress(known, tally.counts)))
 
-        return self.run(Verb.CHECK_PATTERNS, PATTERN, args, shape, of_all=True)
+        return self.run(Verb.CHECK_PATTERNS, PATTERN, args, shape, all_nodes=True)
 
     def run(
-        self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
+        self,
+        verb: Verb,
+        kind: TopicKind,
+        args: list[bytes],
+        shape: Callable[[Tally], Reply],
+        *,
+        all_nodes: bool,
     ) -> Reply | LateReply:
         tally = self._execute(verb, kind, args, _CLIENT)
         later = None
-        if of_all and self._links.peer_ids:
+        if all_nodes and self._links.peer_ids:
             later = LateReply()
             self._next_broadcast.replies[len(self._outgoing)] = tally, shape, later
         if later or verb is Verb.PUBLISH:

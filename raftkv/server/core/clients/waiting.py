@@ -207,12 +207,12 @@ class BlockingCommands:
 class Pause:
     """The CLIENT PAUSE state of one node. It does not affect writes forwarded by other nodes."""
 
-    __slots__ = ("_client_ids", "_is_of_all", "end_ns")
+    __slots__ = ("_client_ids", "_pauses_all", "end_ns")
 
     def __init__(self) -> None:
         #: When the pause ends, by the monotonic clock. 0 if there is no pause.
         self.end_ns = 0
-        self._is_of_all = False
+        self._pauses_all = False
         self._client_ids: set[int] = set()
 
     @property
@@ -228,9 +228,9 @@ class Pause:
         """Remove all state for a disconnected client."""
         self._client_ids.discard(client_id)
 
-    def begin(self, end_ns: int, *, is_of_all: bool) -> None:
+    def begin(self, end_ns: int, *, pauses_all: bool) -> None:
         """Pause all commands, or only writes. If pauses overlap, the later end and the wider scope win."""
-        self._is_of_all = is_of_all or (self.end_ns > 0 and self._is_of_all)
+        self._pauses_all = pauses_all or (self.end_ns > 0 and self._pauses_all)
         self.end_ns = max(self.end_ns, end_ns)
 
     def end(self) -> None:
@@ -245,7 +245,7 @@ class Pause:
 
     def blocks(self, requests: Iterable[tuple[CommandSpec, list[bytes]]], keyspace: Keyspace) -> bool:
         """True if the pause holds up at least one of `requests` (redis processCommand, getCommandFlags)."""
-        if not self.end_ns or self._is_of_all:
+        if not self.end_ns or self._pauses_all:
             return self.end_ns > 0
         return any(_counts_as_write(spec, args, keyspace) for spec, args in requests)
 

@@ -46,7 +46,7 @@ class SmallestNode:
     def __str__(self) -> str:
         return f"{self.memory} {self.name}"
 
-    def objection_to(self, bulk_bytes: int) -> str:
+    def value_size_error(self, bulk_bytes: int) -> str:
         """Return an error message if the node has too little memory for values of this size, else ""."""
         needed_bytes = bulk_bytes * _MEMORY_PER_VALUE + _FIXED_BYTES
         if needed_bytes <= self.memory:

@@ -27,7 +27,7 @@ from raftkv.engine.config.values import Choice, Flag, Integer, Kind, Password, S
 from raftkv.server.core.config.memory import SMALLEST_NODE, SmallestNode
 from raftkv.server.core.config.settings import EVICTION_POLICIES, EventClasses, ServerConfig
 from raftkv.server.core.config.sources import DERIVED_FROM, SETTINGS, Setting, read_toml, toml_value
-from raftkv.server.core.config.tuning import OLDER_NAMES, TUNING
+from raftkv.server.core.config.tuning import LEGACY_NAMES, TUNING
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ _DERIVED: Mapping[str, str] = {key.replace("_", "-"): key for key in DERIVED_FRO
 _OUTPUT_LIMITS = "client-output-buffer-limit"
 _OUTPUT_LIMIT_KEYS = ("output_buffer_bytes_max", "output_buffer_soft_bytes_max", "output_buffer_soft_s")
 #: The names of all parameters that CONFIG GET shows, in order.
-SHOWN_NAMES = tuple(sorted({*TUNING, *OLDER_NAMES, *_FIXED, *_BY_NAME, *_DERIVED, _OUTPUT_LIMITS}))
+SHOWN_NAMES = tuple(sorted({*TUNING, *LEGACY_NAMES, *_FIXED, *_BY_NAME, *_DERIVED, _OUTPUT_LIMITS}))
 _REDIS_LOG_LEVELS: Mapping[str, str] = {
     "debug": "debug",
     "verbose": "info",
@@ -169,8 +169,8 @@ class ServerSettings(RuntimeSettings):
         """Raise SettingRefused if any node is too small for a new `bulk_bytes_max`."""
         if isinstance(bulk_bytes := changes.get("bulk_bytes_max"), int):
             own = SmallestNode(self.config.memory, f"node {self.config.node_id}")
-            if objection := (self.find_smallest_node() or own).objection_to(bulk_bytes):
-                raise _refused("proto-max-bulk-len", objection)
+            if problem := (self.find_smallest_node() or own).value_size_error(bulk_bytes):
+                raise _refused("proto-max-bulk-len", problem)
 
     def _checked(self, config: ServerConfig, changes: Mapping[str, object]) -> ServerConfig:
         """Return a copy of `config` with `changes`. Raises SettingRefused if this node can't run with it."""
@@ -360,7 +360,7 @@ class ServerSettings(RuntimeSettings):
             if isinstance(setting.kind, Flag):
                 return "yes" if value else "no"
             return setting.kind.show(value)
-        name = OLDER_NAMES.get(name, name)
+        name = LEGACY_NAMES.get(name, name)
         return _FIXED[name] if name in _FIXED else self._tuning[name]
 
 
@@ -466,7 +466,7 @@ def _tuning_name(given: str) -> str:
 
     `given` may be an older alias, such as `hash-max-ziplist-entries`.
     """
-    name = OLDER_NAMES.get(given.lower(), given.lower())
+    name = LEGACY_NAMES.get(given.lower(), given.lower())
     return name if name in TUNING else ""
 
 

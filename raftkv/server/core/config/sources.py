@@ -21,7 +21,7 @@ from raftkv.server.core.config.settings import ServerConfig
 #: A setting's environment variable is this prefix followed by its key in uppercase.
 ENVIRONMENT_PREFIX = "RAFTKV_"
 #: Matches the variables that Kubernetes injects into every pod for each Service named raftkv*.
-_OF_KUBERNETES = re.compile(
+_KUBERNETES_VARIABLE = re.compile(
     r"RAFTKV_(\w+_)?(SERVICE_HOST=|SERVICE_PORT\w*=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
 )
 #: The variables of the CLI tools. They are allowed in a node's environment too.
@@ -165,14 +165,14 @@ def config_from(
         setting = _setting_named(key, source="flags", spellings=by_key)
         values[setting.key] = _read(setting, text, source=setting.flag, is_text=True)
     config = ServerConfig(**values)
-    if objection := SmallestNode(config.memory, "this node").objection_to(values.get("bulk_bytes_max", 0)):
-        raise ConfigError(objection, key="bulk_bytes_max")
+    if problem := SmallestNode(config.memory, "this node").value_size_error(values.get("bulk_bytes_max", 0)):
+        raise ConfigError(problem, key="bulk_bytes_max")
     return config
 
 
 def kubernetes_variables(environ: Mapping[str, str]) -> list[str]:
     """Return the names of the variables that look like settings, but describe a Kubernetes Service."""
-    return sorted(name for name, text in environ.items() if _OF_KUBERNETES.match(f"{name}={text}"))
+    return sorted(name for name, text in environ.items() if _KUBERNETES_VARIABLE.match(f"{name}={text}"))
 
 
 def foreign_variables(environ: Mapping[str, str]) -> list[str]:

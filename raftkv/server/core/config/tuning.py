@@ -124,7 +124,7 @@ TUNING: Final[Mapping[str, tuple[Kind, str]]] = {
 }
 
 #: Maps legacy aliases to the current names.
-OLDER_NAMES: Final[Mapping[str, str]] = {
+LEGACY_NAMES: Final[Mapping[str, str]] = {
     "hash-max-ziplist-entries": "hash-max-listpack-entries",
     "hash-max-ziplist-value": "hash-max-listpack-value",
     "list-max-ziplist-size": "list-max-listpack-size",

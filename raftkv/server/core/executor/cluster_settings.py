@@ -28,13 +28,13 @@ def load_settings(settings: ServerSettings, stored: Keyspace, row_keys: Iterable
     settings.load(_read_all(stored), written)
 
 
-def load_events(settings: ServerSettings, newest: Keyspace) -> None:
-    """Apply `notify-keyspace-events` to `newest`, the keyspace on which the leader runs writes.
+def load_events(settings: ServerSettings, uncommitted: Keyspace) -> None:
+    """Apply `notify-keyspace-events` to `uncommitted`, the keyspace on which the leader runs writes.
 
     A CONFIG SET counts here even if it is not committed yet.
     """
-    flags = settings.config_with(_read_all(newest)).notify_keyspace_events.encode()
-    newest.set_event_flags(flags)
+    flags = settings.config_with(_read_all(uncommitted)).notify_keyspace_events.encode()
+    uncommitted.set_event_flags(flags)
 
 
 def setting_writes(settings: ServerSettings) -> list[CommandSpec]:

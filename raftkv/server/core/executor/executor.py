@@ -149,14 +149,14 @@ class Executor:
         self.keyspace = self._make_keyspace(WriteBatch(self._reader), self._overlay.covers)
         #: The leader's state including its uncommitted entries. Writes run on it. It is created on demand,
         #: and reset to None when an entry of another leader or term is applied.
-        self._newest: Keyspace | None = None
-        #: Evicts keys from `_newest`. It is replaced whenever `_newest` is created.
+        self._uncommitted: Keyspace | None = None
+        #: Evicts keys from `_uncommitted`. It is replaced whenever `_uncommitted` is created.
         self._eviction = Eviction(self.keyspace, self._settings)
         self._shard_storage.load(self.keyspace)
         self._runner: Runner | None = None
         #: The entries that are applied and not stored yet.
         self._unstored: list[tuple[Layer, Changes]] = []
-        #: True if an unstored entry was not made on `_newest`, so the record cache lacks its changes. `store`
+        #: True if an unstored entry was not made on `_uncommitted`, so the record cache lacks its changes. `store`
         #: then drops the affected records.
         self._is_cache_stale = False
         self.digest_to_compare: PendingDigest | None = pending_digest(store.get(COMPARISON_ROW))
@@ -164,8 +164,8 @@ class Executor:
         load_settings(self._settings, self.keyspace)
 
     def _on_settings_changed(self, _config: object) -> None:
-        if self._newest is not None:
-            load_events(self._settings, self._newest)
+        if self._uncommitted is not None:
+            load_events(self._settings, self._uncommitted)
 
     def _make_keyspace(self, pending: WriteBatch, is_stale: Callable[[bytes], bool] | None) -> Keyspace:
         applied = self._store.applied
@@ -214,15 +214,15 @@ class Executor:
         The data must exceed the limit both with and without the uncommitted writes.
         """
         limit_bytes = self._eviction.limit_bytes
-        if self._newest is None or self._newest.sizes.total_bytes <= limit_bytes:
+        if self._uncommitted is None or self._uncommitted.sizes.total_bytes <= limit_bytes:
             return False
         return not self._may_evict and self._data_bytes > limit_bytes
 
     def has_space_for(self, size_bytes: int) -> bool:
         """True if this leader can add `size_bytes` of data within `maxmemory`, evicting keys if needed."""
-        newest = self._open_newest()
+        uncommitted = self._open_uncommitted()
         limit_bytes = self._eviction.limit_bytes
-        is_stuck = newest.sizes.total_bytes > limit_bytes and not self._eviction.has_work
+        is_stuck = uncommitted.sizes.total_bytes > limit_bytes and not self._eviction.has_work
         kept_bytes = 0 if self._may_evict and not is_stuck else self._data_bytes
         return kept_bytes + size_bytes <= limit_bytes
 
@@ -244,18 +244,18 @@ class Executor:
 
     # -- building entries -------------------------------------------------------------------
 
-    def _open_newest(self) -> Keyspace:
-        newest = self._newest
-        if newest is None:
-            newest = self._newest = self._make_keyspace(self._overlay.pending, None)
-            self._eviction = Eviction(newest, self._settings)
-            load_events(self._settings, newest)
-        return newest
+    def _open_uncommitted(self) -> Keyspace:
+        uncommitted = self._uncommitted
+        if uncommitted is None:
+            uncommitted = self._uncommitted = self._make_keyspace(self._overlay.pending, None)
+            self._eviction = Eviction(uncommitted, self._settings)
+            load_events(self._settings, uncommitted)
+        return uncommitted
 
     def begin_entry(
         self, index: int, time_ms: int, *, may_add: bool, available_bytes: int = sys.maxsize
     ) -> None:
-        keyspace = self._open_newest()
+        keyspace = self._open_uncommitted()
         keyspace.advance(index, time_ms)
         keyspace.history.begin_entry()
         self._eviction.refresh()
@@ -291,7 +291,7 @@ class Executor:
         answer.side_effects += self._runner.publications
 
     def needs_cleanup(self, time_ms: int) -> bool:
-        keyspace = self._open_newest()
+        keyspace = self._open_uncommitted()
         return (
             self._eviction.has_work
             or keyspace.lazy_free.has_any()
@@ -305,7 +305,7 @@ class Executor:
         This removes expired keys and hash fields, evicts keys above `maxmemory`, and deletes the rows of
         deleted collections and migrated slots. Each step handles at most about `count_max` items.
         """
-        keyspace = self._open_newest()
+        keyspace = self._open_uncommitted()
         keyspace.is_writing = True
         keyspace.enter(UNLIMITED)
         if keyspace.events:
@@ -324,7 +324,7 @@ class Executor:
     def end_entry(self, entry_id: EntryId, *, has_backlog: bool = False) -> tuple[Changes, int]:
         if not has_backlog:
             self._scripting.on_queue_empty()
-        keyspace = self._open_newest()
+        keyspace = self._open_uncommitted()
         keyspace.save_sizes()
         history = keyspace.history
         size_bytes = self._overlay.pending.size_bytes
@@ -348,7 +348,7 @@ class Executor:
         While expired data remains, even the entry's timestamp is an effect. A script may have seen a key as
         expired without deleting it, and the key would reappear under a new leader whose clock is behind.
         """
-        keyspace = self._open_newest()
+        keyspace = self._open_uncommitted()
         has_rows = changes.puts or changes.deltas or changes.ranges
         has_notifications = changes.events or changes.set_and_removed or changes.has_cleared
         is_required = keyspace.history.required_version == keyspace.version
@@ -363,16 +363,16 @@ class Executor:
         layer = self._overlay.pending.below
         assert isinstance(layer, Layer), "expected an entry that is not stored yet"
         by_key = self.listeners.by_key
-        database_at = self._open_newest().database_map.database_at
+        database_at = self._open_uncommitted().database_map.database_at
         return [
             (database_at(row_key[1]), row_key[layout.KEY_OFFSET :])
             for row_key, row in layer.puts.items()
             if row_key[layout.KEY_OFFSET :] in by_key and row_key[0] == layout.KEYS and row
         ]
 
-    def peek_newest(self, db: int) -> Keyspace:
+    def peek_uncommitted(self, db: int) -> Keyspace:
         """Return the leader's uncommitted state, with `db` selected. No reply may be computed from it."""
-        keyspace = self._open_newest()
+        keyspace = self._open_uncommitted()
         keyspace.is_writing = False
         keyspace.enter(UNLIMITED)
         keyspace.db = db
@@ -384,7 +384,7 @@ class Executor:
         changes = payload.changes
         layer = self._overlay.layer_of(entry_id.term, entry_id.index)
         if layer is None:
-            self._drop_newest()
+            self._drop_uncommitted()
             layer = self._overlay.layer_from(changes.ranges, changes.puts, changes.deltas)
         self._advance(entry_id, payload.time_ms, self.applied.membership)
         self._overlay.unstored.add(layer.puts, layer.ranges)
@@ -416,14 +416,14 @@ class Executor:
         before = self.applied
         assert entry_id.index == before.index + 1, f"entry {entry_id.index} applied after {before.index}"
         if entry_id.term != before.term:
-            self._drop_newest()
+            self._drop_uncommitted()
         self.applied = AppliedState(entry_id.index, entry_id.term, time_ms, membership)
 
-    def _drop_newest(self) -> None:
+    def _drop_uncommitted(self) -> None:
         """Discard this node's uncommitted writes, because the next entry is from another leader or term."""
         self._is_cache_stale = True
-        if self._newest is not None:
-            self._newest = None
+        if self._uncommitted is not None:
+            self._uncommitted = None
             self.monitored.discard_after(self.applied.index)
             if self._overlay.discard(self.applied.index):
                 self._cache.clear()

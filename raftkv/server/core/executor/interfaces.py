@@ -51,7 +51,7 @@ class Publication(NamedTuple):
     message: bytes
     is_shard: bool
     #: True if the reply of the PUBLISH counts the receivers of all nodes. None if a script published it.
-    of_all: bool | None = None
+    all_nodes: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)

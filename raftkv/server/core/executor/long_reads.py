@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 #: Maximum number of concurrent long reads. Further reads are queued.
 _BEGUN_MAX: Final = 4
-#: A read is canceled after running this long for a client that `may_have_left`, as it could take hours.
+#: A read is canceled after running this long for a client that `may_be_disconnected`, as it could take hours.
 _UNATTENDED_MS_MAX: Final = 30_000
 #: A shorter limit for such a read, which applies while the reads of other clients wait. A client that has
 #: closed its side of the connection gets no such grace period.
@@ -137,7 +137,9 @@ class LongReads:
         Reads of clients that may have disconnected start last, and fail early if other clients wait.
         """
         queued = self._queued
-        present = (key for key, (sink, _) in queued.items() if not sink.session.connection.may_have_left)
+        present = (
+            key for key, (sink, _) in queued.items() if not sink.session.connection.may_be_disconnected
+        )
         client_id = next(present, None)
         if client_id is not None and len(self._begun) >= _BEGUN_MAX and self._runnable:
             read = self._runnable[0]
@@ -154,7 +156,7 @@ class LongReads:
         if not self._runnable:
             return
         read = self._runnable.popleft()
-        if read.sink.session.connection.may_have_left:
+        if read.sink.session.connection.may_be_disconnected:
             read.unattended_ms += slice_ms
             if read.unattended_ms > _UNATTENDED_MS_MAX:
                 self._end(read, _UNATTENDED)

@@ -37,12 +37,12 @@ from raftkv.server.core.session.session import split_context
 
 #: Maximum number of dry runs of one command. Moving a member of a large sorted set takes three paths through
 #: its trees.
-_REHEARSALS_MAX: Final = 16
+_DRY_RUNS_MAX: Final = 16
 #: A command gets a dry run if a large collection is among this many of its first keys.
-_REHEARSED_KEYS_MAX: Final = 4
+_DRY_RUN_KEYS_MAX: Final = 4
 #: A dry run stops after this time, or when its changes and its reply reach this size.
-_REHEARSAL_NS: Final = 5_000_000
-_REHEARSAL_BYTES_MAX: Final = 1 << 20
+_DRY_RUN_NS: Final = 5_000_000
+_DRY_RUN_BYTES_MAX: Final = 1 << 20
 
 
 class _NotInMemory(LimitExceeded):
@@ -124,7 +124,7 @@ class Prefetcher:
                     continue
                 transaction = decode_transaction(args[1])
                 for guard in transaction.guards:
-                    yield self._search(guard.db, guard.key, is_write=False, rehearse=None)
+                    yield self._search(guard.db, guard.key, is_write=False, dry_run=None)
                 for call in transaction.calls:
                     yield from self._for_command(call.db, call.args)
 
@@ -149,21 +149,21 @@ class Prefetcher:
         if spec is None or not spec.accepts(len(args)):
             return
         if spec.wrapped is not None:
-            yield self._search(db, args[1], is_write=True, rehearse=None)
+            yield self._search(db, args[1], is_write=True, dry_run=None)
             spec = spec.wrapped
             args = args[WRAPPED_AT:]
         elif "wraps" in spec.traits:  # it will be rejected
             return
-        rehearse = partial(self._rehearse, db, spec, args) if spec.route in (READ, WRITE) else None
+        dry_run = partial(self._dry_run, db, spec, args) if spec.route in (READ, WRITE) else None
         for position, key in enumerate(keys_of(spec, args)):
-            yield self._search(db, key, spec.may_write, rehearse if position < _REHEARSED_KEYS_MAX else None)
+            yield self._search(db, key, spec.may_write, dry_run if position < _DRY_RUN_KEYS_MAX else None)
 
     def _search(
-        self, db: int, key: bytes, is_write: bool, rehearse: Callable[[], bytes | None] | None
+        self, db: int, key: bytes, is_write: bool, dry_run: Callable[[], bytes | None] | None
     ) -> Search:
         """Yield the row keys that must be loaded from disk before a command uses `key`.
 
-        The key's own row comes first, then the pages of a large collection. `rehearse` does a dry run of the
+        The key's own row comes first, then the pages of a large collection. `dry_run` does a dry run of the
         command, and returns the first row that is not in memory.
         """
         stored = self._executor.keyspace
@@ -181,13 +181,13 @@ class Prefetcher:
                     return
             row = self._store.get(row_key)
             is_large = row is not None and has_pages(layout.unpack_value(row)[0], row[layout.VALUE_OFFSET :])
-        if is_large and rehearse is not None:
+        if is_large and dry_run is not None:
             loaded: list[bytes] = []
-            while len(loaded) < _REHEARSALS_MAX and (missing := rehearse()) and missing not in loaded:
+            while len(loaded) < _DRY_RUNS_MAX and (missing := dry_run()) and missing not in loaded:
                 loaded.append(missing)
                 yield missing
 
-    def _rehearse(self, db: int, spec: CommandSpec, args: list[bytes]) -> bytes | None:
+    def _dry_run(self, db: int, spec: CommandSpec, args: list[bytes]) -> bytes | None:
         """Do a dry run of a command. Return the key of the first needed row that is not in memory.
 
         Return None if the command finishes or reaches a limit without needing such a row.
@@ -196,8 +196,8 @@ class Prefetcher:
             scratch = self._open_scratch()
             self._rows.accepts_cached = spec.route is READ
             scratch.db = db
-            deadline_ns = self._now_ns() + _REHEARSAL_NS
-            scratch.enter(CallRules(deadline_ns, string_bytes_max=_REHEARSAL_BYTES_MAX))
+            deadline_ns = self._now_ns() + _DRY_RUN_NS
+            scratch.enter(CallRules(deadline_ns, string_bytes_max=_DRY_RUN_BYTES_MAX))
             savepoint = scratch.begin_outermost()
             try:
                 run_call(scratch, spec, args)
@@ -223,12 +223,12 @@ class Prefetcher:
             self._rows = _RowsInMemory(self._store, stored)
             self._scratch = Keyspace(
                 WriteBatch(self._rows),
-                RecordCache(_REHEARSAL_BYTES_MAX),
+                RecordCache(_DRY_RUN_BYTES_MAX),
                 index=stored.index,
                 lookups=Lookups(),
                 random=self._random,
                 timer_ns=self._now_ns,
             )
             self._scratch.advance(stored.index, stored.now_ms)
-            self._scratch.rows.size_bytes_max = _REHEARSAL_BYTES_MAX
+            self._scratch.rows.size_bytes_max = _DRY_RUN_BYTES_MAX
         return self._scratch

@@ -13,11 +13,11 @@ from typing import Any, Final, cast
 from raftkv.engine.group.clock import Clock
 from raftkv.engine.group.pending import BatchResult, PendingBatch
 from raftkv.engine.transport.rate_limited_log import RateLimitedLog
-from raftkv.server.core.command_table import goes_on_waiting
+from raftkv.server.core.command_table import is_still_blocked
 from raftkv.server.core.config.runtime import ServerSettings
 from raftkv.server.core.executor.transactions import EXEC, decode_transaction
 from raftkv.server.core.session.session import Session
-from raftkv.server.core.stats import THOROUGH_BELOW_US, Statistics
+from raftkv.server.core.stats import TIME_EACH_BELOW_US, Statistics
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ class WriteTimes:
         oldest: OldestWrite | None = batch.oldest
         sub_batches = batch.sub_batches
         config = self._settings.config
-        logs_all = not batch.synced_ns and 0 <= config.slowlog_slower_than_us < THOROUGH_BELOW_US
+        logs_all = not batch.synced_ns and 0 <= config.slowlog_slower_than_us < TIME_EACH_BELOW_US
         if logs_all and not was_answered and result.replies is not None:
             # Before the replies, because the next request of a pipeline may be SLOWLOG GET.
             self._log_forwarded(batch, result.replies, (now_ns - batch.begin_ns) // 1000)
@@ -94,7 +94,7 @@ class WriteTimes:
                     requests = [call.args for call in decode_transaction(command[1]).calls]
                 for args in requests:
                     spec = session.node.commands.find(args)  # None for an internal command
-                    if spec is not None and not spec.has_secrets and not goes_on_waiting(spec, args, reply):
+                    if spec is not None and not spec.has_secrets and not is_still_blocked(spec, args, reply):
                         self._log(session, args, took_us)
 
     def _log(self, session: Session, args: list[bytes], took_us: int) -> None:

@@ -67,13 +67,13 @@ def accepts(session: Session, user: User, password: bytes | None) -> bool:
     )
 
 
-def hears_too_much(session: Session) -> bool:
+def has_forbidden_subscription(session: Session) -> bool:
     """True if the client runs MONITOR or has a subscription that its user's permissions forbid."""
     node = session.node
     user = session.user
     for kind in TopicKind if session.is_subscribed else ():
         names = node.pubsub.subscriptions.names[kind].get(session.client_id)
-        if names and not user.may_listen(names, are_patterns=kind is PATTERN):
+        if names and not user.may_subscribe(names, are_patterns=kind is PATTERN):
             return True
     return session.is_monitor and not user.allows(node.commands.resolve([b"monitor"]), [b"monitor"])
 

@@ -76,11 +76,17 @@ class PubSubView(Protocol):
     subscriptions: Subscriptions
 
     def run(
-        self, verb: Verb, kind: TopicKind, args: list[bytes], shape: Callable[[Tally], Reply], *, of_all: bool
+        self,
+        verb: Verb,
+        kind: TopicKind,
+        args: list[bytes],
+        shape: Callable[[Tally], Reply],
+        *,
+        all_nodes: bool,
     ) -> Reply | LateReply:
         """Publish a message, count subscribers or list channels, depending on `verb`.
 
-        `shape` turns the resulting `Tally` into the reply. With `of_all`, the tallies of the peers are added
+        `shape` turns the resulting `Tally` into the reply. With `all_nodes`, the tallies of the peers are added
         first, so the result is a `LateReply` if there are peers.
         """
 

@@ -85,14 +85,14 @@ class Tracker:
         """Return the `keys` that the client may cache. With BCAST, they must have one of its prefixes."""
         return [key for key in keys if key.startswith(self.prefixes)] if self.prefixes else keys
 
-    def advance_caching(self, seq: int, *, is_in_multi: bool, is_of_client: bool) -> None:
+    def advance_caching(self, seq: int, *, is_in_multi: bool, is_client_command: bool) -> None:
         """End the effect of CLIENT CACHING after one command or transaction, not counting CLIENT itself.
 
         This is called before each batch. `seq` is the sequence number of the batch's first request.
         """
         if seq > self.caching_seq and not is_in_multi:
             self.has_caching = False
-        self.caching_seq = seq + is_of_client
+        self.caching_seq = seq + is_client_command
 
     def change_user(self, user: User, *, has_new_permissions: bool) -> None:
         self.user = user

@@ -23,7 +23,7 @@ from typing import Final
 from msgspec import json
 
 from raftkv.engine.status import ErrorCode
-from raftkv.server.core.checks import NOT_SHARDED, TABLE_CORRUPT, refusal_of_all
+from raftkv.server.core.checks import NOT_SHARDED, TABLE_CORRUPT, unavailable_error
 from raftkv.server.core.clients.tasks import wait_for_callback
 from raftkv.server.core.command_table import Needs, integer_of
 from raftkv.server.core.commands.data.scan import read_slot
@@ -97,7 +97,7 @@ async def on_shard(shards: Shards, session: Session, args: list[bytes]) -> Reply
         return SYNTAX_ERROR
     check_leader(session)
     if table is None:
-        return refusal_of_all(session.node.keyspace.ownership) or NOT_SHARDED
+        return unavailable_error(session.node.keyspace.ownership) or NOT_SHARDED
     return (
         OK
         if table.outgoing is None
@@ -164,7 +164,7 @@ def on_shards(shards: Shards, session: Session, _args: list[bytes]) -> Reply:
     if session.node.is_corrupt:
         return TABLE_CORRUPT
     if shards.map.own_table is None:
-        if (refusal := refusal_of_all(session.node.keyspace.ownership)) is None:
+        if (refusal := unavailable_error(session.node.keyspace.ownership)) is None:
             return NOT_SHARDED
         return Error(f"{ErrorCode.NO_SLOTS} {refusal.text.removeprefix('ERR ')}")
     return json.encode(cluster_view(shards, session.node, is_tls=session.connection.is_tls))

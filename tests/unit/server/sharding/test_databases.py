@@ -138,7 +138,7 @@ def test_ownership_follows_database_0_if_a_flush_undoes_an_old_swap() -> None:
     shards = Shards(1, nodes_count=1, is_initialized=False)
     ask_in(shards, 0, "SWAPDB 0 5")
     shards.init()
-    keyspace = shards.leader(1).executor._open_newest()
+    keyspace = shards.leader(1).executor._open_uncommitted()
     keyspace.flush_all()
     assert keyspace.ownership is not None
     assert keyspace.ownership.physical_db == keyspace.database_map.of(0) == 0

@@ -156,7 +156,7 @@ def test_a_script_can_not_rename_across_slots() -> None:
 
 def test_the_guard_of_a_key_that_has_left_fails() -> None:
     shards, _ = moving()
-    newest = shards.leader(1).executor._open_newest()
+    newest = shards.leader(1).executor._open_uncommitted()
     transaction = Transaction([Call(0, [b"SET", b"other", b"1"])], True, (guard_of(newest, b"{t}0"),))
     submit(shards, 1, Release(outgoing(shards)))
     shards.run(10)

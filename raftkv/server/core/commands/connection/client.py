@@ -322,7 +322,7 @@ def on_pause(session: Session, args: list[bytes]) -> Reply:
     mode = args[3].lower() if len(args) == 4 else b"all"
     if mode not in (b"all", b"write"):
         return _BAD_PAUSE_MODE
-    session.node.pause_clients(read_timeout_ms(session, args[2]), is_of_all=mode == b"all")
+    session.node.pause_clients(read_timeout_ms(session, args[2]), pauses_all=mode == b"all")
     return OK
 
 

@@ -27,7 +27,7 @@ from raftkv.server.core.session.auth import (
     accepts,
     default_user,
     find_user,
-    hears_too_much,
+    has_forbidden_subscription,
     log_out,
     must_authenticate,
     with_passwords,
@@ -164,7 +164,9 @@ def _authenticate(session: Session, name: bytes, password: bytes) -> bool:
         return False
     former = session.user
     session.become(user)
-    if user is not former and hears_too_much(session):  # ACL changes to the former user would not apply
+    if user is not former and has_forbidden_subscription(
+        session
+    ):  # ACL changes to the former user would not apply
         session.is_closing = True
     session.is_authenticated = True
     return True

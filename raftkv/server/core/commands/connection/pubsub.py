@@ -107,7 +107,7 @@ def on_publish(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | 
     if kind is SHARD:
         _check_shard(session, args[1])
     return session.node.pubsub.run(
-        Verb.PUBLISH, kind, args[1:], lambda tally: tally.counts[0], of_all=session.is_standalone
+        Verb.PUBLISH, kind, args[1:], lambda tally: tally.counts[0], all_nodes=session.is_standalone
     )
 
 
@@ -120,7 +120,7 @@ def _query(
     """
     if session.is_script and session.is_standalone:
         return shape(session.node.pubsub.reported_tally(verb, kind, args))
-    return session.node.pubsub.run(verb, kind, args, shape, of_all=session.is_standalone)
+    return session.node.pubsub.run(verb, kind, args, shape, all_nodes=session.is_standalone)
 
 
 def on_channels(kind: TopicKind, session: Session, args: list[bytes]) -> Reply | LateReply:

@@ -17,7 +17,7 @@ from raftkv.server.core.command_table import (
     Sliced,
     in_slices,
     integer_of,
-    try_at_once,
+    try_in_one_step,
 )
 from raftkv.server.core.commands.data.steps import PartialReply
 from raftkv.server.core.commands.specs import command
@@ -83,7 +83,7 @@ def on_scan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
             partial_reply.add,
         )
 
-    return page() if options.count >= ROWS_PER_STEP else try_at_once(page)
+    return page() if options.count >= ROWS_PER_STEP else try_in_one_step(page)
 
 
 def on_clusterscan(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
@@ -229,7 +229,7 @@ def on_randomkey(keyspace: Keyspace, _args: list[bytes]) -> Reply | Sliced:
             found, present_keys, choose, count_max=_CANDIDATES_MAX, bytes_max=keyspace.reply_bytes_max
         )
 
-    return try_at_once(search)
+    return try_in_one_step(search)
 
 
 def present_keys(found: list[Found]) -> list[bytes]:
