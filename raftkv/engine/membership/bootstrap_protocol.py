@@ -197,10 +197,10 @@ def _blocker(own: Identity, peers: list[Identity]) -> Blocked | None:
     for report in [own, *peers]:
         if report.seen_cluster_id:
             return Blocked(
-                f"{report.peer_address} has seen cluster {report.seen_cluster_id.hex()}, but no listed member is"
-                " reachable; start its members or add them to `members`. To bootstrap a new cluster instead,"
-                " remove this address from the old cluster if it is still running. Then stop all listed"
-                " nodes, empty their data directories, and restore a backup or restart them"
+                f"{report.peer_address} has seen cluster {report.seen_cluster_id.hex()}, but no listed"
+                " member is reachable; start its members or add them to `members`. To bootstrap a new"
+                " cluster, remove this address from the old cluster if it is still running. Then stop all"
+                " listed nodes, empty their data directories, and restore a backup or restart them"
             )
     for report in peers:
         if report.members != own.members:

@@ -52,7 +52,7 @@ def test_log_shows_entries_in_words(whole: Path) -> None:
         f"applied up to entry {APPLIED_INDEX}",
     ]
     assert lines[4] == "21 term 2 2023-11-14 22:13:20.019+00:00 1 commands, 3 rows, 338 bytes"
-    assert lines[-1] == f"{LAST_INDEX} term 3 membership: voters 2 3 4; newest id 5"
+    assert lines[-1] == f"{LAST_INDEX} term 3 membership: voters 2 3 4; highest id 5"
     assert len(lines) == 4 + LAST_INDEX - 20
 
 
@@ -152,5 +152,5 @@ def test_membership_in_words() -> None:
         newest_id=6,
     )
     assert membership_text(membership) == (
-        "voters 1 4 (h:17004); old voters 1 2; learners 5; 5 will replace 1; newest id 6"
+        "voters 1 4 (h:17004); old voters 1 2; learners 5; 5 will replace 1; highest id 6"
     )
