@@ -105,3 +105,82 @@ class LocalCluster:
         directory = Path(directory).absolute()
         if nodes < 1:
             raise ValueError(f"a cluster needs at least 1 node, not {nodes}")
+        directory.mkdir(parents=True, exist_ok=True)
+        with ExitStack() as stack:
+            ports = _reserve_ports(5 * nodes, stack)
+            # A node preallocates about 65 MB, which would add up over a test suite.
+            data = Path(stack.enter_context(TemporaryDirectory(prefix="data-", dir=directory)))
+            self.nodes = [
+                LocalNode(data / f"node{pos + 1}", directory / f"node{pos + 1}.log", ports[pos::nodes])
+                for pos in range(nodes)
+            ]
+            #: The (host, port) pairs for a Sentinel client. The master name is "mymaster".
+            self.sentinels = [(node.host, node.sentinel_port) for node in self.nodes]
+            members = (f"{node.host}:{node.cluster_port}@{node.peer_port}" for node in self.nodes)
+            settings["members"] = ",".join(members)
+            self._options = [f"--{key.replace('_', '-')}={value}" for key, value in settings.items()]
+            #: Linux stops a node when the *thread* that started it exits, so one thread starts them all.
+            self._launcher = stack.enter_context(ThreadPoolExecutor(1, "raftkv-launcher"))
+            for node in self.nodes:
+                stack.callback(node.kill)
+            self.restart(*self.nodes)
+            self._stack = stack.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Kill all nodes and delete their data. The logs are kept."""
+        self._stack.close()
+
+    def leader(self) -> LocalNode:
+        """Return the current leader, waiting for an election if necessary."""
+        return self._wait_for(self.nodes, "/leader", "a leader")
+
+    def kill_leader(self) -> LocalNode:
+        """Kill the leader with SIGKILL, and return it. Does not wait for the failover."""
+        leader = self.leader()
+        leader.kill()
+        return leader
+
+    def restart(self, *nodes: LocalNode) -> None:
+        """Restart the given nodes, or all nodes, and wait until they are ready, which requires a quorum.
+
+        Nodes that are still running are killed first.
+        """
+        for node in nodes or self.nodes:
+            node.kill()
+            self._launcher.submit(node._start, self._options).result()
+        for node in nodes or self.nodes:
+            self._wait_for([node], "/readyz", f"{node.url} to become ready")
+
+    def _wait_for(self, nodes: Sequence[LocalNode], path: str, goal: str) -> LocalNode:
+        """Return the first of `nodes` to pass the health check at `path`. `goal` is for the error message."""
+        deadline = time.monotonic() + _TIMEOUT_SECONDS
+        while time.monotonic() < deadline:
+            for node in nodes:
+                if node._passes(path):
+                    return node
+            time.sleep(_POLL_SECONDS)
+        logs = "\n".join(node._log_tail() for node in self.nodes)
+        raise TimeoutError(f"timed out waiting for {goal}; is a majority of the nodes running?\n{logs}")
+
+
+def _reserve_ports(count: int, stack: ExitStack) -> list[int]:
+    """Return distinct free ports. On Linux, they stay reserved until `stack` is closed.
+
+    A bound socket keeps the kernel from assigning its port to a parallel test or an outgoing connection while
+    the node is down. With SO_REUSEADDR the node can still listen on that port, but only on Linux.
+    """
+    holders = [stack.enter_context(socket.socket()) for _ in range(count)]
+    for holder in holders:
+        holder.bind((_HOST, 0))
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    ports = [holder.getsockname()[1] for holder in holders]
+    if sys.platform != "linux":
+        for holder in holders:
+            holder.close()
+    return ports
