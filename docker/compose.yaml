@@ -83,7 +83,7 @@ services:
     <<: *node
     profiles: [backup]
     command: >-
-      backup ${ARCHIVE:-/backups} --follow --keep 14d --user backup --password-file /run/secrets/backup.password
+      backup ${ARCHIVE:-/backups} --follow --retention 14d --user backup --password-file /run/secrets/backup.password
       --node node1:7001 --node node2:7002 --node node3:7003 --ready-file /tmp/ready
     # The credentials of the object storage.
     env_file: [{path: secrets/backup.env, required: false}]

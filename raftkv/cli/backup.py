@@ -104,7 +104,7 @@ def backup(
     retention: Annotated[
         str | None,
         typer.Option(
-            "--keep",
+            "--retention",
             metavar="DURATION",
             help="Retention period, such as 14d.",
         ),
@@ -138,7 +138,7 @@ def backup(
     """Back up all shards of a running cluster, or list or verify backups.
 
     Examples:
-        raftkv backup s3://bucket/prod --follow --keep 14d -u db1:7001,db2:7001
+        raftkv backup s3://bucket/prod --follow --retention 14d -u db1:7001,db2:7001
         raftkv backup list s3://bucket/prod
     """
     from raftkv.backup.agent import run_backup
@@ -153,7 +153,7 @@ def backup(
         raise ConfigError("requires --follow", source="--ready-file")
     if os.environ.get("RAFTKV_KEY_FILE") and not public_keys:
         raise ConfigError("only decrypts; pass the public key with --encrypt-to", source="RAFTKV_KEY_FILE")
-    retention_ms = None if retention is None else duration_ms_of(retention, option="--keep")
+    retention_ms = None if retention is None else duration_ms_of(retention, option="--retention")
     interval_ms = duration_ms_of(snapshot_interval, option="--snapshot-every")
     rate_bytes = rate_bytes_of(rate, option="--rate")
     archive = Archive(url, encrypt_to=public_keys or ())

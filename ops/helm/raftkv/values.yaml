@@ -62,7 +62,7 @@ backup:
   # An archive, such as s3://bucket/prod. Creates the user `backup`, and a pod that copies each change there.
   url: ""
   # How far back a restore can go.
-  keep: 14d
+  retention: 14d
   # Public keys of age, such as [age1...].
   encryptTo: []
 

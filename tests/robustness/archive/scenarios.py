@@ -249,7 +249,7 @@ def corruption(stage: Stage) -> None:
 
 def pruning(stage: Stage) -> None:
     """Two copiers add snapshots and prune at once, and are killed. The last seconds must stay restorable."""
-    options = "--snapshot-every=1s", f"--keep={_RETENTION_SECONDS}s"
+    options = "--snapshot-every=1s", f"--retention={_RETENTION_SECONDS}s"
     first = stage.catch_up()
     (oldest,) = Path(stage.url).glob("**/snapshots/*")
     steady = stage.start_agent(*options)

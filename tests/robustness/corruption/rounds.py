@@ -212,7 +212,7 @@ class Round:
         backup = str(self._cluster.directory / "archive")
         versions = list(self._clients.acknowledged)
         address = f"{self._victim.host.address}:{self._victim.port}"
-        done = self._command("backup", backup, "--node", address, "--keep", "60s")
+        done = self._command("backup", backup, "--node", address, "--retention", "60s")
         if done.returncode == 0:
             try:
                 with self._spare as restored:

@@ -27,7 +27,7 @@ class Backup:
 
     def start(self) -> None:
         seeds = [f"--node={address_of(node)}" for node in self._cluster.nodes]
-        options = ["--follow", "--keep=3m", "--snapshot-every=1m", *seeds, *self._tls_options]
+        options = ["--follow", "--retention=3m", "--snapshot-every=1m", *seeds, *self._tls_options]
         self.agent = self._tool("agent", "backup", str(self._path), *options)
 
     def size_bytes(self) -> int:

@@ -247,11 +247,11 @@ async def test_a_store_that_forbids_deletes_works(world: World, monkeypatch: pyt
         raise AccessDenied("deletes are forbidden")
 
     monkeypatch.setattr(stores.Directory, "delete", refuse)
-    agent = await backed_up(world, "--snapshot-every=4s", "--keep=1s")
+    agent = await backed_up(world, "--snapshot-every=4s", "--retention=1s")
     await agent.write("new")
     assert world.logged(text="failed to delete old backups")
     assert len(agent.objects("*/histories/*")) == 1
-    await world.cli("backup", agent.archive, "--keep=1s", node=agent.node)
+    await world.cli("backup", agent.archive, "--retention=1s", node=agent.node)
     assert await restored_value(world) == b"new"
 
 

@@ -44,7 +44,7 @@ spec:
             - backup
             - {{ quote .Values.backup.url }}
             - --follow
-            - --keep={{ .Values.backup.keep }}
+            - --retention={{ .Values.backup.retention }}
             - --user=backup
             - --ready-file=/tmp/ready
             {{- range include "raftkv.members" (list . 1) | splitList "," }}

@@ -30,7 +30,7 @@ def test_recovery_must_be_forced(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        (["--keep", "14"], "--keep: expected a duration such as 90s, 30m, 12h or 14d, not '14'"),
+        (["--retention", "14"], "--retention: expected a duration such as 90s, 30m, 12h or 14d, not '14'"),
         (["--follow", "--stale"], "--stale: cannot be used with --follow"),
     ],
 )

@@ -196,7 +196,7 @@ def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: 
 
     with Cluster(tmp_path / "nodes", node_count=1) as cluster:
         node = cluster.node(1)
-        with following(node, path, "--snapshot-every", "1s", "--keep", "1s"):
+        with following(node, path, "--snapshot-every", "1s", "--retention", "1s"):
             wait_until_archived(cluster.start_and_wait())
             node.kill()
             shutil.rmtree(node.data_dir)
