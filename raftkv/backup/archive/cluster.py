@@ -100,7 +100,7 @@ class ClusterArchive:
 
     def timelines(self) -> list[Timeline]:
         """List the group's snapshots and segments, and return their timelines in creation order."""
-        return timelines_of(self.store.names(f"{self.info.cluster_id}/histories"))
+        return timelines_of(self.store.names(f"{self.info.cluster_id}/timelines"))
 
     def stored_parts(self) -> set[str]:
         """Return the names of all objects in "files/"."""
@@ -356,7 +356,7 @@ class ClusterArchive:
         Only segments starting at `first_index` are listed. Return the `first_index` for the next check, so
         that the cost does not grow with the retention period.
         """
-        directory = f"{self.info.cluster_id}/histories/{timeline_name}"
+        directory = f"{self.info.cluster_id}/timelines/{timeline_name}"
         names = [f"snapshots/{name}" for name in self.store.names(f"{directory}/snapshots")]
         names += (f"log/{name}" for name in self.store.names(f"{directory}/log", after=f"{first_index:016}"))
         timeline = latest_timeline(timelines_of(f"{timeline_name}/{name}" for name in names))
@@ -419,7 +419,7 @@ class ClusterArchive:
                 if segment.first_index > index + 1:
                     missing = f"entries {index + 1} to {segment.first_index - 1} are missing"
                     yield (
-                        f"{self.url}/histories/{timeline.name}/log: {missing}",
+                        f"{self.url}/timelines/{timeline.name}/log: {missing}",
                         timeline.snapshots_until(index),
                     )
                 index = max(index, segment.last_index)

@@ -152,7 +152,7 @@ class StoredSnapshot:
     @property
     def name(self) -> str:
         at = self.position
-        return f"histories/{self.timeline}/snapshots/{at.index:016}-{at.term}-{at.time_ms}-{self.created_ms}"
+        return f"timelines/{self.timeline}/snapshots/{at.index:016}-{at.term}-{at.time_ms}-{self.created_ms}"
 
 
 @dataclass(slots=True)
@@ -182,7 +182,7 @@ class Segment:
     @property
     def name(self) -> str:
         return (
-            f"histories/{self.timeline}/log/{self.first_index:016}-{self.last_index:016}-{self.first_ms}"
+            f"timelines/{self.timeline}/log/{self.first_index:016}-{self.last_index:016}-{self.first_ms}"
             f"-{self.last_ms}-{self.size_bytes}{'-flush' * self.has_flush}{'-reset' * self.is_reset}"
         )
 

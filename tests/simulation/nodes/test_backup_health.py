@@ -89,7 +89,7 @@ async def restored_value(world: World, *options: str) -> bytes:
 
 
 @pytest.mark.parametrize(
-    "lost", ["*/files/*", "*/histories/*/snapshots/*", "*/histories/*/log/*", "*/INFO", "everything"]
+    "lost", ["*/files/*", "*/timelines/*/snapshots/*", "*/timelines/*/log/*", "*/INFO", "everything"]
 )
 @scenario
 async def test_a_backup_that_loses_an_object_becomes_restorable_again(world: World, lost: str) -> None:
@@ -140,8 +140,8 @@ async def test_shards_that_all_lose_their_snapshots_get_a_common_restore_point(w
     (first,), _ = await world.bootstrap_shards("a", "b")
     await world.cli("shard", "move", "0-99", "--to", "2", node=first)
     agent = Agent(world, first)
-    await world.until(lambda: len(agent.objects("*/histories/*/snapshots/*")) == 2, "both snapshots")
-    for path in agent.objects("*/histories/*/snapshots/*"):
+    await world.until(lambda: len(agent.objects("*/timelines/*/snapshots/*")) == 2, "both snapshots")
+    for path in agent.objects("*/timelines/*/snapshots/*"):
         path.unlink()
     await asyncio.sleep(CHECK_SECONDS + ROUND_SECONDS)
     assert "shard 2: the state" in (await world.cli("backup", "verify", agent.archive)).stdout
@@ -163,7 +163,7 @@ async def test_a_fault_of_one_shard_breaks_the_backup_of_all(world: World, fault
     elif fault == "clock":
         second.clock.error_seconds = 600
     else:
-        await world.until(lambda: len(agent.objects("*/histories/*/snapshots/*")) == 2, "both snapshots")
+        await world.until(lambda: len(agent.objects("*/timelines/*/snapshots/*")) == 2, "both snapshots")
         second.crash()
 
     async def failure() -> str | None:
@@ -198,7 +198,7 @@ async def test_a_drill_does_not_mistake_a_fault_for_the_end_of_a_lease(world: Wo
 async def test_a_removed_shard_that_hangs_does_not_hold_up_the_agent(world: World) -> None:
     (first,), (second,) = await world.bootstrap_shards("a", "b")
     agent = Agent(world, first)
-    await world.until(lambda: len(agent.objects("*/histories/*/snapshots/*")) == 2, "both snapshots")
+    await world.until(lambda: len(agent.objects("*/timelines/*/snapshots/*")) == 2, "both snapshots")
     await world.cli("shard", "remove", "2", node=first)
     world.network.cut([agent.host], [second])
     await asyncio.sleep(LEASE_MS / 1000 - 3 * ROUND_SECONDS)
@@ -213,7 +213,7 @@ async def test_an_outage_of_the_store_is_reported_and_not_mistaken_for_a_loss(wo
     assert "Input/output error" in str(await agent.failure())
     world.heal()
     await agent.write("new")
-    assert len(agent.objects("*/histories/*/snapshots/*")) == 1
+    assert len(agent.objects("*/timelines/*/snapshots/*")) == 1
 
 
 @scenario
@@ -236,7 +236,7 @@ async def test_an_idle_window_can_be_restored(world: World) -> None:
     at = format_time(agent.node.engine.group.now_ms())
     await asyncio.sleep(3 * ROUND_SECONDS)
     assert (await world.status(agent.node)).backup_lag_ms == 0
-    assert len(agent.objects("*/histories/*/snapshots/*")) == 1, "a check has found a fault"
+    assert len(agent.objects("*/timelines/*/snapshots/*")) == 1, "a check has found a fault"
     agent.node.crash()
     assert await restored_value(world, "--at", at) == b"old"
 
@@ -250,7 +250,7 @@ async def test_a_store_that_forbids_deletes_works(world: World, monkeypatch: pyt
     agent = await backed_up(world, "--snapshot-every=4s", "--retention=1s")
     await agent.write("new")
     assert world.logged(text="failed to delete old backups")
-    assert len(agent.objects("*/histories/*")) == 1
+    assert len(agent.objects("*/timelines/*")) == 1
     await world.cli("backup", agent.archive, "--retention=1s", node=agent.node)
     assert await restored_value(world) == b"new"
 

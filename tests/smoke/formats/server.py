@@ -160,7 +160,7 @@ def record(directory: Path, scratch: Path) -> None:
             """Wait until each archive has a snapshot, or a segment of the log that reaches an index."""
 
             def is_copied(archive: str) -> bool:
-                paths = directory.glob(f"{archive}/*/histories/*/{kind}/*")
+                paths = directory.glob(f"{archive}/*/timelines/*/{kind}/*")
                 return any(int(path.name.split("-")[1]) >= last_index for path in paths)
 
             cluster.wait_for(lambda: all(map(is_copied, archives)), f"the archives' {kind}")

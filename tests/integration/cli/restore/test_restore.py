@@ -332,7 +332,7 @@ def test_restore_that_was_cut_off_is_no_node_and_begins_anew(
 
 
 @pytest.mark.parametrize("is_missing", [False, True])
-@pytest.mark.parametrize("objects", ["files/*", "histories/*/snapshots/*", "histories/*/log/*"])
+@pytest.mark.parametrize("objects", ["files/*", "timelines/*/snapshots/*", "timelines/*/log/*"])
 def test_a_damaged_archive_leaves_no_node_behind(tmp_path: Path, objects: str, is_missing: bool) -> None:
     small_archive(tmp_path / "archive")
     archive = Archive(str(tmp_path / "archive"))

@@ -98,7 +98,7 @@ class Sample:
         return next(self.path.glob(f"files/{digest_of(data).hex()}-*"))
 
     def object_at(self, cluster_archive: str, index: int) -> Path:
-        return next(self.path.glob(f"histories/*/{cluster_archive}/{index:016}-*"))
+        return next(self.path.glob(f"timelines/*/{cluster_archive}/{index:016}-*"))
 
 
 def state(snapshot_index: int, last: int, **options: Any) -> tuple[bytes, list[Entry]]:

@@ -30,7 +30,7 @@ def test_single_backups_go_until_the_last_one(tmp_path: Path) -> None:
     assert sample.windows() == [(20, 20), (30, 30)]
     sample.prune(0)
     assert sample.windows() == [(30, 30)]
-    assert len(list(sample.path.glob("histories/*"))) == 1
+    assert len(list(sample.path.glob("timelines/*"))) == 1
 
 
 def test_other_clusters_and_unknown_objects_stay(tmp_path: Path) -> None:
