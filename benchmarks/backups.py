@@ -74,7 +74,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--mb", type=int, default=5000, help="data beside that of the mix (default 5000)")
     parser.add_argument("--keys", type=int, default=KEYS_COUNT, help="scales the data of the mix")
-    parser.add_argument("--rounds", type=int, default=5, help="runs with and without the copier (default 5)")
+    parser.add_argument("--rounds", type=int, default=5, help="runs with and without the agent (default 5)")
     parser.add_argument("--seconds", type=float, default=20, help="length of each run (default 20)")
     parser.add_argument("--dir", type=Path, help="directory for all data (default: the temporary one)")
     options = parser.parse_args(arguments)
@@ -114,7 +114,7 @@ def _measure(stack: contextlib.ExitStack, directory: Path, options: argparse.Nam
     began = time.perf_counter()
     during = []
     while not _info(leader, "log_archived_index"):
-        assert agent.process.poll() is None, "the copier has ended"
+        assert agent.process.poll() is None, "the agent has ended"
         during.append(_run_mix(cluster, keys, options.seconds / 4))
     yield f"first snapshot, within {time.perf_counter() - began:.0f} s: {_summary(during)}"
 
@@ -127,15 +127,15 @@ def _measure(stack: contextlib.ExitStack, directory: Path, options: argparse.Nam
         agent.process.send_signal(signal.SIGSTOP)
         alone.append(_run_mix(cluster, keys, options.seconds))
         agent.process.send_signal(signal.SIGCONT)
-    yield f"copier paused: {_summary(alone)}"
-    yield f"copier following: {_summary(following)}"
+    yield f"agent paused: {_summary(alone)}"
+    yield f"agent following: {_summary(following)}"
     costs = sorted(one.leader_us / other.leader_us - 1 for one, other in zip(following, alone, strict=True))
     yield f"cost to the leader: {statistics.median(costs):+.1%} (from {costs[0]:+.1%} to {costs[-1]:+.1%})"
     yield f"longest lag: {max(each.lag_seconds_max for each in following):.1f} s"
     _wait_until_archived(cluster)
     agent_seconds = cpu_seconds(agent.process.pid)
     agent.process.terminate()
-    yield f"copier: {agent.finish()}, {agent_seconds:.1f} s of processor time"
+    yield f"agent: {agent.finish()}, {agent_seconds:.1f} s of processor time"
     cluster.close()
 
     (node,) = Cluster(directory / "restored", node_count=1).nodes
@@ -187,7 +187,7 @@ def _info(node: NodeProcess, field: str) -> int:
 def _wait_until_archived(cluster: Cluster) -> None:
     leader = cluster.wait_for_leader()
     index = _info(leader, "log_applied_index")
-    cluster.wait_for(lambda: _info(leader, "log_archived_index") >= index, "the copier catches up")
+    cluster.wait_for(lambda: _info(leader, "log_archived_index") >= index, "the agent catches up")
 
 
 if __name__ == "__main__":

@@ -201,9 +201,9 @@ FAULTS: dict[str, tuple[Fault, dict[str, int]]] = {
     ),
     "broken backup": (lambda node_id, _: {"raftkv_backup_failing": node_id != 3}, {"BackupFailing": 1}),
     "backup heals": (lambda _id, minutes: {"raftkv_backup_failing": minutes == 0}, {}),
-    "copier stopped": (lambda _id, minutes: {BACKUP_LAG: 61 + 60 * minutes}, {"BackupLagging": 5}),
-    "copier stopped, and nodes restarted": (lambda _id, _: {BACKUP_LAG: STALE}, {"BackupLagging": 5}),
-    "copier does not reach a node": (lambda node_id, _: {BACKUP_LAG: 900} if node_id == 1 else {}, {}),
+    "agent stopped": (lambda _id, minutes: {BACKUP_LAG: 61 + 60 * minutes}, {"BackupLagging": 5}),
+    "agent stopped, and nodes restarted": (lambda _id, _: {BACKUP_LAG: STALE}, {"BackupLagging": 5}),
+    "agent does not reach a node": (lambda node_id, _: {BACKUP_LAG: 900} if node_id == 1 else {}, {}),
     "unfinished upgrade": (
         lambda node_id, _: {BUILD % 1: STALE, BUILD % 2: 1} if node_id == 1 else {},
         {"MixedVersions": DAY_MINUTES},

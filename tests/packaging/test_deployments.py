@@ -500,7 +500,7 @@ class Release:
         return {self.site.wait(f"{pod}.{DOMAIN}") for pod in pods}
 
     def back_up(self, groups_count: int) -> None:
-        """Run the copier until the archive has this many clusters or shards."""
+        """Run the agent until the archive has this many clusters or shards."""
         workload = self.installed["Deployment", "raftkv-backup"]
         (self._root / "bucket/LEASE").unlink(missing_ok=True)  # saves the wait for a predecessor's lease
         agent = container_of_pod(workload, "backup", self.installed, self._root)

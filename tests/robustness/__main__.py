@@ -132,7 +132,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--rounds", type=int, help="corruption: rounds, instead of --seconds; full-disks: runs of each case")
     add("--files", action="append", help="corruption: the pattern of the files to corrupt; repeatable")
     add("--corruption", choices=file_corruption.KINDS, help="corruption: use only this kind of corruption")
-    add("--moments", type=int, help="archive: restores per scenario (default 50)")
+    add("--restores", type=int, help="archive: restores per scenario (default 50)")
     add("--disk-mb", type=int, help="full-disks: the size of each disk (default 512)")
     add("--storage", choices=("rocksdb", "sqlite"), help="library (default rocksdb)")
     add("--network", choices=("tcp", "grpc"), help="library (default tcp)")

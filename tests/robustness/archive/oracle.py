@@ -2,7 +2,7 @@
 
 A leader journals the whole rows that its commands have changed, before they are spliced and encoded as an
 entry. Every node journals which entries it applies. The oracle puts the changes of those entries into a dict.
-So it shares no code with the log, snapshots, the copier, the archive or the replay.
+So it shares no code with the log, snapshots, the agent, the archive or the replay.
 """
 
 from __future__ import annotations

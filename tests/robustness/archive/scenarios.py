@@ -24,13 +24,13 @@ from tests.robustness.archive.stage import (
 from tests.robustness.options import MissingPrerequisite, Options, say
 from tests.support.file_corruption import KINDS, corrupt_file
 
-_FAULTS = ("kill leader", "kill all nodes", "kill copier", "second copier", "kill S3", "pause S3")
+_FAULTS = ("kill leader", "kill all nodes", "kill agent", "second agent", "kill S3", "pause S3")
 _SNAPSHOTS = "--snapshot-every=4s"
 _RETENTION_SECONDS = 2
 
 
 def faults(stage: Stage) -> None:
-    """Nodes, the copier and the S3 server are killed. Every moment must be restorable."""
+    """Nodes, the agent and the S3 server are killed. Every moment must be restorable."""
     agent = stage.start_agent(_SNAPSHOTS)
     firsts = stage.wait_until_archived(agent)
     deadline = time.monotonic() + stage.options.seconds
@@ -42,7 +42,7 @@ def faults(stage: Stage) -> None:
                 agent = _inject(stage, fault, agent)
                 stage.counts["faults"] += 1
                 stage.wait_for_writes(stage.source.randrange(10, 60))
-            # Nodes keep only a tail of the log across a restart, so a copier that never catches up has gaps.
+            # Nodes keep only a tail of the log across a restart, so an agent that never catches up has gaps.
             lasts = stage.wait_until_archived(agent)
             if time.monotonic() >= deadline:
                 break
@@ -61,8 +61,8 @@ def faults(stage: Stage) -> None:
 
 
 def _inject(stage: Stage, fault: str, agent: Tool) -> Tool:
-    """Cause a fault, and end it. Return the copier that runs afterwards."""
-    assert agent.process.poll() is None, f"the copier has ended: {agent.log_path.read_text()}"
+    """Cause a fault, and end it. Return the agent that runs afterwards."""
+    assert agent.process.poll() is None, f"the agent has ended: {agent.log_path.read_text()}"
     group = stage.source.choice(stage.groups)
     writes_count = stage.source.randrange(10, 120)
     match fault:
@@ -75,16 +75,16 @@ def _inject(stage: Stage, fault: str, agent: Tool) -> Tool:
             for node in group.nodes:
                 node.kill()
             group.start_and_wait()
-        case "kill copier":
+        case "kill agent":
             agent.kill()
             stage.wait_for_writes(writes_count)
             return stage.start_agent(_SNAPSHOTS)
-        case "second copier":
+        case "second agent":
             second = stage.start_agent(_SNAPSHOTS)
             stage.wait_for_writes(2 * writes_count)
             second.kill()
         case "kill S3":
-            stage.wait_until_archived(agent)  # a copier that has never written would exit
+            stage.wait_until_archived(agent)  # an agent that has never written would exit
             stage.s3.pause()  # so that the kill meets open requests
             stage.wait_for_writes(writes_count)
             stage.s3.kill()
@@ -92,7 +92,7 @@ def _inject(stage: Stage, fault: str, agent: Tool) -> Tool:
         case "pause S3":
             stage.s3.pause()
             stage.wait_for_writes(2 * writes_count)
-            if stage.source.random() < 0.5:  # the server then stores an object of a dead copier
+            if stage.source.random() < 0.5:  # the server then stores an object of a dead agent
                 agent.kill()
                 agent = stage.start_agent(_SNAPSHOTS)
             stage.s3.resume()
@@ -200,12 +200,12 @@ def reverted(stage: Stage) -> None:
 
 
 def gap(stage: Stage) -> None:
-    """The node drops its log while no copier runs. Only the moments in between may be refused."""
+    """The node drops its log while no agent runs. Only the moments in between may be refused."""
     (node,) = stage.cluster.nodes
     first = stage.catch_up()
     stage.write()
     before = stage.catch_up()
-    node.kill()  # it forgets that it holds the log for the copier
+    node.kill()  # it forgets that it holds the log for the agent
     stage.cluster.start_and_wait()
     stage.write()
     node.ask("RAFT", "COMPACT")
@@ -248,7 +248,7 @@ def corruption(stage: Stage) -> None:
 
 
 def pruning(stage: Stage) -> None:
-    """Two copiers add snapshots and prune at once, and are killed. The last seconds must stay restorable."""
+    """Two agents add snapshots and prune at once, and are killed. The last seconds must stay restorable."""
     options = "--snapshot-every=1s", f"--retention={_RETENTION_SECONDS}s"
     first = stage.catch_up()
     (oldest,) = Path(stage.url).glob("**/snapshots/*")

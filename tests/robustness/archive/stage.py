@@ -139,14 +139,14 @@ class Stage:
         goals = [max(_indexes(group, "log_applied_index")) for group in self.groups]
 
         def archived() -> list[int] | None:
-            assert agent.process.poll() is None, f"the copier has ended: {agent.log_path.read_text()}"
+            assert agent.process.poll() is None, f"the agent has ended: {agent.log_path.read_text()}"
             found = [max(_indexes(group, "log_archived_index")) for group in self.groups]
             return found if all(index >= goal for index, goal in zip(found, goals, strict=True)) else None
 
         return self.cluster.wait_for(archived, f"the archive reaches {goals}; see {agent.log_path}")
 
     def catch_up(self, *options: str) -> int:
-        """Run a copier until the archive has the new entries of the only group. Return the last one."""
+        """Run an agent until the archive has the new entries of the only group. Return the last one."""
         agent = self.start_agent(*options)
         (index,) = self.wait_until_archived(agent)
         agent.terminate()

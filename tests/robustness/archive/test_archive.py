@@ -15,9 +15,9 @@ pytestmark = pytest.mark.release
 def test_every_restore_point_restores_after_faults(shards_count: int, tmp_path: Path) -> None:
     """Each fault happens once."""
     restores_count = 50 if shards_count == 1 else 5
-    soak(tmp_path, f"archive --only faults --seconds 0 --shards {shards_count} --moments {restores_count}")
+    soak(tmp_path, f"archive --only faults --seconds 0 --shards {shards_count} --restores {restores_count}")
 
 
 @pytest.mark.parametrize("scenario", ["reverted", "gap", "corruption", "pruning"])
 def test_restore_gives_the_exact_rows_or_fails(scenario: str, tmp_path: Path) -> None:
-    soak(tmp_path, f"archive --only {scenario} --seconds 3 --moments 24")
+    soak(tmp_path, f"archive --only {scenario} --seconds 3 --restores 24")

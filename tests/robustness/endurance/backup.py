@@ -15,10 +15,10 @@ from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
 
 
 class Backup:
-    """The copier of a cluster and its archive. The methods block, and raise AssertionError."""
+    """The agent of a cluster and its archive. The methods block, and raise AssertionError."""
 
     def __init__(self, cluster: Cluster, tls_options: Sequence[str]) -> None:
-        """Start the copier. It ends with the namespaces of the run at the latest."""
+        """Start the agent. It ends with the namespaces of the run at the latest."""
         self._cluster = cluster
         self._tls_options = tls_options
         self._path = cluster.directory / "archive"
@@ -42,14 +42,14 @@ class Backup:
         """Wait until the archive has all entries that are applied now."""
 
         def highest(name: str) -> int:
-            assert self.agent.process.poll() is None, f"the copier has ended; see {self.agent.log_path}"
+            assert self.agent.process.poll() is None, f"the agent has ended; see {self.agent.log_path}"
             return max(int(node.fields("RAFT", "INFO").get(name) or 0) for node in self._cluster.nodes)
 
         goal = highest("log_applied_index")
         self._cluster.wait_for(lambda: highest("log_archived_index") >= goal, f"entry {goal} is archived")
 
     def take_gaps(self) -> list[str]:
-        """Return the copier's log lines about the gaps since the last call."""
+        """Return the agent's log lines about the gaps since the last call."""
         lines = [line for line in self.agent.log_path.read_text().splitlines() if "leaving a gap" in line]
         new = lines[self._gaps_count :]
         self._gaps_count = len(lines)

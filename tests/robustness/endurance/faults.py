@@ -56,7 +56,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
             "flipped bit in log": self._flip_in_log,
             "flipped bit in state": self._flip_in_state,
             "busy clients": self._flood,
-            "kill copier": self._kill_agent,
+            "kill agent": self._kill_agent,
         }
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -149,7 +149,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
         self._recorder.end_fault()
 
     async def _kill_agent(self) -> None:
-        self._begin("kill copier", [])
+        self._begin("kill agent", [])
         await asyncio.sleep(self._source.uniform(0.0, 5.0))  # to any point of its round
         await asyncio.to_thread(self._backup.agent.kill)
         await asyncio.sleep(self._some_seconds())

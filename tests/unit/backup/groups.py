@@ -1,4 +1,4 @@
-"""A state machine that writes its snapshots and entries to an archive, without a node or a copier."""
+"""A state machine that writes its snapshots and entries to an archive, without a node or an agent."""
 
 from __future__ import annotations
 

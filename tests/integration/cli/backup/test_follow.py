@@ -29,7 +29,7 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 
 @contextmanager
 def following(node: NodeProcess, path: Path, *options: str) -> Iterator[None]:
-    """Run a copier, and end it with SIGTERM."""
+    """Run an agent, and end it with SIGTERM."""
     words = ["backup", str(path), "--follow", "--node", f"127.0.0.1:{node.port}", *options]
     log = node.directory / "backup.log"
     with start_raftkv(*words, log=log) as process:
@@ -56,7 +56,7 @@ def replayed(cluster_archive: ClusterArchive) -> bytes:
 
 
 def copy_round(node: NodeProcess, path: Path, *members: NodeProcess) -> None:
-    """Do what a restarted copier does first."""
+    """Do what a restarted agent does first."""
     seeds = [Address("127.0.0.1", each.port) for each in (node, *members)]
     job = Job(
         seeds=seeds, login=Login(), is_following=True, snapshot_interval_ms=10**9, bucket=TokenBucket(0)
@@ -78,7 +78,7 @@ def copy_round(node: NodeProcess, path: Path, *members: NodeProcess) -> None:
 
 
 def test_the_log_is_copied_through_the_loss_of_the_only_named_node(tmp_path: Path) -> None:
-    """The last write, which is larger than a segment, is copied when the copier stops."""
+    """The last write, which is larger than a segment, is copied when the agent stops."""
     path = tmp_path / "archive"
     with Cluster(tmp_path / "nodes") as cluster:
         first = cluster.start_and_wait()
@@ -160,7 +160,7 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
 
 @pytest.mark.parametrize("writes_count", [1, 10])
 def test_a_reverted_disk_begins_a_new_timeline(tmp_path: Path, writes_count: int) -> None:
-    """Indexes and terms repeat. A copier that compares only those mixes the two histories."""
+    """Indexes and terms repeat. An agent that compares only those mixes the two histories."""
     path = tmp_path / "archive"
     with Cluster(tmp_path / "nodes", node_count=1) as cluster:
         node = cluster.start_and_wait()
@@ -185,7 +185,7 @@ def test_a_reverted_disk_begins_a_new_timeline(tmp_path: Path, writes_count: int
 
 
 def test_old_snapshots_are_pruned_but_not_those_of_a_replaced_cluster(tmp_path: Path) -> None:
-    """The copier starts before the cluster."""
+    """The agent starts before the cluster."""
     path = tmp_path / "archive"
 
     def wait_until_pruned(cluster_archive: ClusterArchive) -> None:

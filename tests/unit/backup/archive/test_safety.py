@@ -80,7 +80,7 @@ def test_retention_holds_if_the_clock_of_the_agent_is_ahead(sample: Sample) -> N
 
 
 def add_snapshot_while_pruning(sample: Sample, *, ahead_ms: int) -> None:
-    """Prune in another copier, once the snapshot has stored a file that no manifest lists."""
+    """Prune in another agent, once the snapshot has stored a file that no manifest lists."""
     other = Sample(sample.path.parent)
     other.now_ms += ahead_ms
     sample.fill(10)
