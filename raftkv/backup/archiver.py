@@ -373,8 +373,12 @@ class Archiver:
                 for node in sorted(states, key=rank)
                 if states[node].node_id not in corrupt_ids and (states[node].has_leader or job.may_be_stale)
             ]
+            if not sources and job.may_be_stale:
+                raise AdminError("all reachable nodes have corrupt or inconsistent data")
             if not sources:
-                raise AdminError("no healthy node has a leader; use --stale to accept possibly stale data")
+                supports_stale = not (job.is_following or job.is_temporary)
+                advice = "; use --stale to accept possibly stale data" if supports_stale else ""
+                raise AdminError(f"no healthy node has a leader{advice}")
             for node in sources:
                 try:
                     await self._wait_for_entry(node, index)

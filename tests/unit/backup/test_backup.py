@@ -50,6 +50,7 @@ class Node:
         self.reads: list[tuple[bytes, int]] = []
         #: How many times it will reply that there is no leader.
         self.leaderless_count = 0
+        self.is_corrupt_leader = False
         self.ended: list[list[bytes]] = []
         self._thread = threading.Thread(target=self._serve, daemon=True)
         self._thread.start()
@@ -80,7 +81,9 @@ class Node:
         if request[2] == b"STATE":
             self.leaderless_count -= 1
             has_leader = self.leaderless_count < 0
-            return bulk(json.encode(SourceState("ab" * 16, 7, 0, 1, has_leader, False, 10, [], [])))
+            corrupt_ids = [7] if self.is_corrupt_leader else []
+            state = SourceState("ab" * 16, 7, 0, 1, has_leader, self.is_corrupt_leader, 10, [], corrupt_ids)
+            return bulk(json.encode(state))
         if request[2] == b"HOLD":
             return b"+OK\r\n"
         if request[2] == b"BEGIN":
@@ -134,6 +137,16 @@ def test_a_node_without_a_leader_is_waited_for_or_has_to_be_asked_for_old_data(
         back_up(node.place, tmp_path)
     back_up(node.place, tmp_path, may_be_stale=True)
     assert snapshots_count(tmp_path) == 2
+
+
+def test_stale_is_suggested_only_where_it_can_be_added(node: Node, tmp_path: Path) -> None:
+    node.leaderless_count = 100
+    export = Job(seeds=[node.place], login=Login(), is_temporary=True)
+    with pytest.raises(AdminError, match=r"no healthy node has a leader$"):
+        agent.run_backup(Archive(str(tmp_path)), export)
+    node.is_corrupt_leader = True
+    with pytest.raises(AdminError, match=r"all reachable nodes have corrupt or inconsistent data$"):
+        back_up(node.place, tmp_path, may_be_stale=True)
 
 
 def test_files_that_the_archive_has_are_not_fetched_again(node: Node, tmp_path: Path) -> None:
