@@ -7,8 +7,10 @@ set `rich_help_panel` to a topic. A page only refers to that topic, so that it f
 from __future__ import annotations
 
 import inspect
+import os
 import textwrap
 from collections.abc import Sequence
+from difflib import get_close_matches
 from typing import Any, Final
 
 from typer.core import TyperCommand, TyperGroup
@@ -23,6 +25,11 @@ Click = Any
 SETTINGS_TOPIC: Final = "settings"
 #: The command that a `DefaultGroup` runs if no subcommand is given.
 DEFAULT_COMMAND: Final = "run"
+#: Words that users are likely to try as subcommands, by analogy with other raftkv commands or backup tools.
+_LIKELY_COMMANDS: Final = (
+    *("abort", "check", "create", "delete", "help", "info", "inspect", "list", "ls", "prune"),
+    *("remove", "restore", "run", "save", "show", "start", "status", "stop", "verify"),
+)
 _WIDTH: Final = 79
 _EXIT_CODES: Final = "Exit codes: 0 success, 1 failure, 2 invalid arguments or configuration."
 #: For each topic, the paragraph that is shown instead of its options.
@@ -54,7 +61,8 @@ class Group(TyperGroup):
 class DefaultGroup(Group):
     """A command that also has subcommands, such as `raftkv backup URL` and `raftkv backup list URL`.
 
-    Its command `DEFAULT_COMMAND` supplies the group's own help and parameters, and is not listed.
+    Its command `DEFAULT_COMMAND` supplies the group's own help and parameters, and is not listed. Its first
+    argument is rejected if it looks like a subcommand, so that a typo does not become a new directory.
     """
 
     def make_context(
@@ -62,7 +70,20 @@ class DefaultGroup(Group):
     ) -> Click:
         if args and args[0] in (*subcommands_of(self), "--help"):
             return super().make_context(info_name, args, parent, **extra)
-        return default_of(self).make_context(info_name, args, parent, **extra)
+        default = default_of(self)
+        context = default.make_context(info_name, args, parent, **extra)
+        path = context.params[default.params[0].name]
+        if path and not os.path.exists(path) and self._looks_like_command(path):
+            raise ConfigError(
+                f"unexpected subcommand {path!r}; `raftkv {self.name}` must be followed directly by"
+                f" {', '.join(subcommands_of(self))}, a URL or a path, such as ./{path}"
+            )
+        return context
+
+    def _looks_like_command(self, word: str) -> bool:
+        """True if `word` is a common command name, or a misspelling of one of this group's subcommands."""
+        is_typo = word.isalpha() and bool(get_close_matches(word, subcommands_of(self), cutoff=0.75))
+        return is_typo or word in _LIKELY_COMMANDS
 
 
 def default_of(command: Click) -> Click:
