@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 
 #: Buffered entries are uploaded when they reach this size, usually as one segment.
 SEGMENT_BYTES: Final = 4 << 20
-#: A snapshot is taken early once the log archived since the last one exceeds both that snapshot and this size.
+#: A snapshot is taken early once the log since the last one exceeds both that snapshot and this size.
 SNAPSHOT_LOG_BYTES_MIN: Final = 256 << 20
 #: With --follow: how long to wait for another node if the leader cannot continue the timeline. No writes are
 #: backed up during the wait, so it is just long enough for a restart or a short partition.

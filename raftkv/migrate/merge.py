@@ -48,7 +48,7 @@ _RETRY_SECONDS: Final = 0.2
 #: If a shard has no leader for this long, check whether it still owns its slots.
 _LEADER_SECONDS: Final = 10
 
-#: ARGV is the --keep-existing flag (1 or 0), then `_Chunk.arguments` for each chunk. The reply has one outcome
+#: ARGV is the --keep-existing flag (1 or 0), then `_Chunk.arguments` per chunk. The reply has one outcome
 #: per chunk and stops at the first error. No keys are declared, so that a batch can span slots.
 _SCRIPT: Final = """
 local keeps_existing = ARGV[1] == '1'

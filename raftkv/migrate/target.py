@@ -2,7 +2,7 @@
 
 The command is idempotent; see `server.rdb.imports`.
 
-Each shard has its own import state, with its own positions. The first shard is authoritative: it starts first,
+Each shard has its own import state and positions. The first shard is authoritative: it starts first,
 is reset first, and finishes last. No batch is sent until all shards have the same import id, so their states
 show which step was interrupted:
 

@@ -69,7 +69,7 @@ backup:
 restore:
   # A new cluster begins with the data of this archive. The value may stay set: a pod that finds a cluster joins it.
   url: ""
-  # A time such as 2027-01-31T10:41:07Z, or the number of an entry. Empty for the newest moment.
+  # A time such as 2027-01-31T10:41:07Z, or a log entry index. Empty for the latest restore point.
   at: ""
   # The id of the cluster to restore. Required if the archive has several, but only when a restore takes place.
   cluster: ""

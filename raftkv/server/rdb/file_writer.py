@@ -93,8 +93,8 @@ def write_rdb(
     hashes_count = sum(count.expiring_hashes for count in counts)
     if hashes_count and loader == "both":
         raise ExportRefused(
-            f"found expiring fields in {hashes_count} of the hashes; Redis and Valkey encode them differently,"
-            " so add --for redis, valkey, redis-before-8.8 (7.4 or later) or valkey-before-9.1 (9.0)"
+            f"found expiring fields in {hashes_count} of the hashes, which Redis and Valkey encode"
+            " differently; add --for redis, valkey, redis-before-8.8 (7.4 or later) or valkey-before-9.1 (9.0)"
         )
     version = REDIS_7_2 if not hashes_count else VALKEY_9 if "valkey" in loader else REDIS_7_4
     progress = ExportProgress(

@@ -212,7 +212,7 @@ def test_values_survive_the_way_from_a_later_release_and_back(ports: dict[str, i
     ("program", "writes", "lacking"),
     [
         (REDIS, "ARSET k 0 a", "an array"),
-        (REDIS, "VADD k VALUES 2 1 1 a", "the value of a module"),
+        (REDIS, "VADD k VALUES 2 1 1 a", "a module value"),
     ],
 )
 def test_restore_names_what_it_lacks(ports: dict[str, int], program: str, writes: str, lacking: str) -> None:
@@ -221,7 +221,7 @@ def test_restore_names_what_it_lacks(ports: dict[str, int], program: str, writes
         for write in writes.split(";"):
             wire.call(*write.split())
         reply, exists = single_node().ask([b"RESTORE", b"k", b"0", wire.call("DUMP", "k")], "EXISTS k")
-    assert f"raftkv can't restore {lacking};" in str(reply)
+    assert f"raftkv cannot restore {lacking};" in str(reply)
     assert not exists
 
 

@@ -43,5 +43,5 @@ def test_archive_works_in_a_bucket_and_explains_its_failures(
         ):
             with monkeypatch.context() as patch:
                 patch.setenv(name, value)
-                with pytest.raises(kind, match=f"^s3://backups/prod: listing failed: .*{text}.*$"):
+                with pytest.raises(kind, match=f"^s3://backups/prod: failed to list objects: .*{text}.*$"):
                     Archive(s3.url("prod")).clusters()

@@ -197,7 +197,7 @@ MUTANTS = [
         # Keys expire during the import, so a later command fails on a missing key, or the data differs.
         live_import=(
             "integration/cli/migrate/test_follow.py::test_a_server_is_copied_exactly_through_faults",
-            "raftkv refuses|they differ",
+            "raftkv rejected|they differ",
         ),
     ),
 ]

@@ -86,7 +86,7 @@ async def test_a_backup_while_slots_move_becomes_a_copy_beside_the_original(worl
     one = world.add("c", "c")
     two = world.add("d", "d", shard=2, first_shard=one.address, standalone_port=0)
     assert "select one with" in await restore(world, one, backup, code=1)
-    assert "node.toml has shard = 2" in await restore(world, two, backup, "--shard", 1, code=2)
+    assert "node.toml sets shard = 2" in await restore(world, two, backup, "--shard", 1, code=2)
     assert "restored shard 1" in await restore(world, one, backup, "--shard", 1)
     assert "raftkv shard repair" in await restore(world, two, backup)
     await start(world, one)

@@ -153,7 +153,7 @@ def test_a_damaged_file_changes_nothing(node: NodeProcess, redis: int, tmp_path:
     (tmp_path / "cut.rdb").write_bytes((tmp_path / "dump.rdb").read_bytes()[:20_000])
     done = run_import(node, tmp_path, "cut.rdb")
     assert done.returncode == 1
-    assert "cut.rdb can't be read at offset " in done.stderr
+    assert "failed to read cut.rdb at offset " in done.stderr
     assert "in key 'members': the file is truncated" in done.stderr
     assert (ask(node.standalone_port, "DBSIZE"), ask(node.standalone_port, "SET", "a", 1)) == (0, b"OK")
 
@@ -204,10 +204,10 @@ def test_keys_that_raftkv_lacks_are_listed_and_can_be_skipped(node: NodeProcess,
         checked = raftkv("import", "check", url_of(source), cwd=tmp_path)
     *lines, summary = checked.stdout.splitlines()
     assert (checked.returncode, summary) == (1, "5 keys, 4 cannot be imported")
-    assert sorted((line.split()[2], line.partition(": ")[2]) for line in lines) == [
+    assert sorted((line.split()[3], line.partition(": ")[2]) for line in lines) == [
         ("'array'", "raftkv does not support arrays"),
         ("'far'", "raftkv has only 16 databases"),
-        ("'log'", "RESTORE answers ERR Bad data format"),
+        ("'log'", "RESTORE failed: ERR Bad data format"),
         ("'ranks'", "it has a member of more than 1048576 bytes"),
     ]
     stopped = run_import(node, tmp_path, "dump.rdb")
@@ -364,7 +364,7 @@ def test_an_unknown_command_stops_the_import_and_abort_deletes_it(
     with following(node, tmp_path, redis) as tool:
         write(redis, ["SET before 1", "ARSET array 0 a", "SET after 1"])
         assert tool.wait_for_end() == 1
-    assert "raftkv refuses ARSET 'array' (offset " in tool.output()
+    assert "raftkv rejected ARSET 'array' (offset " in tool.output()
     assert ask(node.standalone_port, "MGET", "before", "after") == [b"1", None]
     assert run_import(node, tmp_path, "abort").returncode == 0
     assert (ask(node.standalone_port, "DBSIZE"), ask(node.standalone_port, "SET", "a", 1)) == (0, b"OK")

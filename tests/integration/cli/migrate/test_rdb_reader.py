@@ -161,9 +161,9 @@ def test_every_truncation_and_every_changed_byte_is_found(saved: bytes) -> None:
     with_key_count = 0
     for offset in range(len(saved)):
         for data in (saved[:offset], saved[:offset] + bytes([saved[offset] ^ 4]) + saved[offset + 1 :]):
-            with pytest.raises(CorruptFile, match=r"dump\.rdb can't be read at offset \d+") as failure:
+            with pytest.raises(CorruptFile, match=r"failed to read dump\.rdb at offset \d+") as failure:
                 steps_of(data)
-            with_key_count += " the key " in str(failure.value)
+            with_key_count += " key " in str(failure.value)
     assert with_key_count > 1.5 * len(saved)  # the others are before the first key
 
 

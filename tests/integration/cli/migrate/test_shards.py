@@ -174,7 +174,7 @@ def test_an_import_continues_with_shards_at_different_positions(
         store_behind_its_back("text")
         write(source, ["MULTI", "INCR {a}n", "INCR {b}n", "INCR {c}n", "EXEC"])
         assert tool.wait_for_end() == 1
-        assert "raftkv refuses INCR '{b}n'" in tool.output()
+        assert "raftkv rejected INCR '{b}n'" in tool.output()
         assert [ask(port, "GET", key) for key in ("{a}n", "{c}n")] == [b"1", b"1"]
         store_behind_its_back("0")
         tool.start()
@@ -192,7 +192,7 @@ def test_following_stops_at_a_command_across_slots_and_can_be_aborted(
         tool.wait_for(lambda: "following" in tool.output(), "the snapshot")
         write(source, ["RENAME a c"])
         assert tool.wait_for_end() == 1
-        assert "raftkv refuses RENAME 'a'" in tool.output()
+        assert "raftkv rejected RENAME 'a'" in tool.output()
         assert "its keys must be in one slot" in tool.output()
     assert _run(tmp_path, port, "import", "abort").returncode == 0
     for cluster in shards:

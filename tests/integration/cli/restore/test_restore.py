@@ -220,7 +220,7 @@ def test_an_encrypted_archive_needs_its_key(tmp_path: Path) -> None:
         group.write("SET b 2")
     command = "restore", "archive", "--data-dir", "data"
     told = raftkv(*command, "--key-file", "wrong", cwd=tmp_path)
-    assert (told.returncode, "no key in wrong decrypts" in told.stderr) == (1, True)
+    assert (told.returncode, "no key in wrong can decrypt" in told.stderr) == (1, True)
     assert_no_node_starts(tmp_path / "data")
     assert raftkv(*command, cwd=tmp_path, RAFTKV_KEY_FILE="right").returncode == 0
     assert_is_restored(tmp_path / "data")

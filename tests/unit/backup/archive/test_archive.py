@@ -184,7 +184,7 @@ def test_time_also_occurs_twice_if_the_clock_jumped_right_after_the_snapshot(sam
 
 
 def test_entries_with_a_hole_are_not_stored(sample: Sample) -> None:
-    with pytest.raises(TimelineMismatch, match="entry 13 of term 2 does not continue entry 11 "):
+    with pytest.raises(TimelineMismatch, match="entry 13 of term 2 does not follow entry 11 "):
         sample.cluster.add_entries(sample.timeline, position_at(10), [entry_at(11), entry_at(13)])
     assert sample.cluster.timelines() == []
 
@@ -304,7 +304,7 @@ def test_bad_arguments_get_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         ("AZ:container", {}, "an s3://"),
         ("a", {"encrypt_to": ["AGE-SECRET-KEY-1"]}, "must be an age public key"),
         ("a", {"key_file": tmp_path / "public"}, "must contain age secret keys"),
-        ("a", {"key_file": tmp_path / "missing"}, "cannot be read: No such file"),
+        ("a", {"key_file": tmp_path / "missing"}, "failed to read key file .*: No such file"),
     ):
         with pytest.raises(ArchiveError, match=advice):
             Archive(url, **options)
@@ -345,7 +345,7 @@ def test_list_shows_windows_gaps_and_flushes(sample: Sample) -> None:
     sample.log(28, 29, shift_ms=500)
     sample.archive.register("01" * 16, 1)
     assert [line.replace("1970-01-01T00:00:", "") for line in list_archive(sample.archive)] == [
-        f"cluster {CLUSTER_ID}, followed by {'01' * 16}",
+        f"cluster {CLUSTER_ID}, succeeded by {'01' * 16}",
         "  restorable from entry 10 (00.100Z) to entry 22 (00.220Z)",
         "    snapshot at entry 10 (00.100Z)",
         "    flush at entry 22 (00.220Z); to undo it, restore with --at 21",
