@@ -52,7 +52,7 @@ def test_a_splice_is_refused_without_a_base_and_a_second_time() -> None:
     delta = delta_of(b"\x01k", base, row := base[:500] + b"new" + base[500:])
     assert delta is not None
     for wrong in None, b"", base[:-1], row:
-        with pytest.raises(WrongBase, match="the row 016b differs"):
+        with pytest.raises(WrongBase, match="row 016b differs"):
             resolve(delta, wrong)
 
 

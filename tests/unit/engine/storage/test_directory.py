@@ -65,7 +65,7 @@ def test_the_identity_saved_last_is_found_again(tmp_path: Path) -> None:
 
 def test_a_directory_in_use_is_refused_until_it_is_closed(tmp_path: Path) -> None:
     directory = DataDir.open(tmp_path, 1)
-    assert refusal_of(tmp_path) == f"it is in use by process {os.getpid()}"
+    assert refusal_of(tmp_path) == f"in use by process {os.getpid()}"
     directory.close()
     DataDir.open(tmp_path, 1).close()
 
@@ -86,7 +86,7 @@ def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
     directory = DataDir.open(tmp_path, 1)
     directory.save_identity(NEW)
     directory.close()
-    assert refusal_of(tmp_path, 2) == "it belongs to node 1, not to node 2"
+    assert refusal_of(tmp_path, 2) == "belongs to node 1, not to node 2"
     DataDir.open(tmp_path, 1).close()
 
 
@@ -146,7 +146,7 @@ def test_a_directory_of_something_else_is_refused(tmp_path: Path) -> None:
 def test_a_file_in_place_of_the_directory_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("x")
-    assert refusal_of(path) == "it is not a directory"
+    assert refusal_of(path) == "not a directory"
 
 
 @pytest.mark.parametrize("data", ["log", "state", "state-3", "STATE", "incoming", "snapshots"])

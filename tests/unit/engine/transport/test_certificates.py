@@ -32,11 +32,11 @@ def test_expiry_is_known_by_file_and_is_no_error(tmp_path: Path, year: int) -> N
 @pytest.mark.parametrize(
     ("key", "value", "reason"),
     [
-        ("tls_cert_file", "missing", "missing: can't be read: No such file"),
+        ("tls_cert_file", "missing", "missing: cannot be read: No such file"),
         ("tls_cert_file", "pipe", "pipe: is not a regular file"),
         ("tls_cert_file", "large", "large: is larger than"),
         ("tls_cert_file", "node.key", "node.key: has no certificate"),
-        ("tls_cert_file", "corrupt", "damaged: contains a malformed certificate"),
+        ("tls_cert_file", "corrupt", "corrupt: contains a malformed certificate"),
         ("tls_key_file", "other/node.key", "other/node.key: does not match the certificate .*node.crt"),
         ("tls_key_file", "node.crt", "node.crt: is not a private key"),
         ("tls_key_file", "public", "public: is world-readable"),

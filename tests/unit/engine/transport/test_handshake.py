@@ -109,7 +109,9 @@ def test_the_highest_common_version_is_spoken(theirs: tuple[int, int]) -> None:
 
 @pytest.mark.parametrize("theirs", [(8, 9), (1, 3)])
 def test_nodes_without_a_common_version_say_so(theirs: tuple[int, int]) -> None:
-    with pytest.raises(ProtocolError, match=f"versions {theirs[0]} to {theirs[1]} .* this node 7 to 7"):
+    with pytest.raises(
+        ProtocolError, match=f"versions {theirs[0]} to {theirs[1]} .* this node supports 7 to 7"
+    ):
         common_version(theirs)
 
 
@@ -158,7 +160,7 @@ def test_a_member_of_the_same_cluster_is_welcome() -> None:
         (Hello(BULK, replace(DIALER, run_id=LISTENER.run_id), 1), "connected to itself"),
         (Hello(BULK, replace(DIALER, cluster_id=b"x" * 16), 1), "is not in cluster 7878"),
         (Hello(BULK, DIALER, 3), "this is node 1, not node 3"),
-        (Hello(BULK, replace(DIALER, node_id=1), 1), "another node with the id 1 is running"),
+        (Hello(BULK, replace(DIALER, node_id=1), 1), "another node with id 1 is running"),
         (Hello(BULK, replace(DIALER, node_id=4), 1), "node 4 was removed"),
     ],
 )

@@ -115,7 +115,7 @@ def with_strangers(with_net: WithNet, body: Callable[[Net, Node], Awaitable[None
         (PREAMBLE + dialed(HELLO, "short"), "invalid hello"),
         (GOOD_HELLO[:-1] + b"?", "checksum mismatch"),
         (PREAMBLE + GOOD_FRAME, "instead of a hello"),
-        (PREAMBLE + dialed(REQUEST, [1]), "invalid question"),
+        (PREAMBLE + dialed(REQUEST, [1]), "invalid peer request"),
         (GOOD_HELLO + encode_frame(HELLO, b""), "instead of a message"),
         (GOOD_HELLO + GOOD_FRAME[:-1] + b"?", "checksum mismatch"),
         (GOOD_HELLO + one_message(b"\xff\x00garbage"), ""),
@@ -180,7 +180,7 @@ def test_a_message_that_the_core_calls_nonsense_closes_its_connection(with_net: 
     [
         (Hello(BULK, replace(STRANGER, cluster_id=b"x" * 16), 1), b"cluster id mismatch"),
         (Hello(BULK, replace(STRANGER, node_id=9), 1), b"node 9 is not a member"),
-        (Hello(BULK, replace(STRANGER, node_id=1), 1), b"another node with the id 1 is running"),
+        (Hello(BULK, replace(STRANGER, node_id=1), 1), b"another node with id 1 is running"),
         (Hello(URGENT, STRANGER, 3), b"this is node 1, not node 3"),
     ],
 )

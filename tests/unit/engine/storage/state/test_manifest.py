@@ -96,7 +96,7 @@ def with_table(name: str, size_bytes: int = 1) -> Manifest:
 )
 def test_names_that_no_snapshot_has_are_refused(name: str) -> None:
     """Names from a peer become paths, so only the known kinds of plain names are allowed."""
-    with pytest.raises(ProtocolError, match="named"):
+    with pytest.raises(ProtocolError, match="invalid snapshot file name"):
         Manifest.decode(with_table(name).encode())
 
 

@@ -143,7 +143,7 @@ def test_snapshot_that_fails_leaves_no_files(tmp_path: Path, monkeypatch: pytest
 
 def test_an_empty_state_has_no_snapshot(tmp_path: Path) -> None:
     store = KvStore(tmp_path / "state", create=True)
-    with pytest.raises(AssertionError, match="nothing"):
+    with pytest.raises(AssertionError, match="no applied entries"):
         make_snapshot(store, tmp_path / "snapshots")
     store.close()
 
