@@ -20,7 +20,7 @@ MUTANTS = (
         "snapshot_tables_are_not_verified",
         combined(returning(snapshots, "verify_table", None), returning(incoming, "verify_tables", None)),
         killed_by=f"{_TESTS}::test_damage_does_not_travel_in_a_snapshot",
-        failure=": NotDone: .*damaged",
+        failure=": NotDone: .*corrupt",
     ),
     Mutant(
         "resync_discards_the_log",
