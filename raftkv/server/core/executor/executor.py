@@ -156,8 +156,8 @@ class Executor:
         self._runner: Runner | None = None
         #: The entries that are applied and not stored yet.
         self._unstored: list[tuple[Layer, Changes]] = []
-        #: True if an unstored entry was not made on `_uncommitted`, so the record cache lacks its changes. `store`
-        #: then drops the affected records.
+        #: True if an unstored entry was not made on `_uncommitted`, so the record cache lacks its changes.
+        #: `store` then drops the affected records.
         self._is_cache_stale = False
         self.digest_to_compare: PendingDigest | None = pending_digest(store.get(COMPARISON_ROW))
         self.users.load_all(self.keyspace)

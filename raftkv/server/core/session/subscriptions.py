@@ -86,8 +86,8 @@ class PubSubView(Protocol):
     ) -> Reply | LateReply:
         """Publish a message, count subscribers or list channels, depending on `verb`.
 
-        `shape` turns the resulting `Tally` into the reply. With `all_nodes`, the tallies of the peers are added
-        first, so the result is a `LateReply` if there are peers.
+        `shape` turns the resulting `Tally` into the reply. With `all_nodes`, the tallies of the peers are
+        added first, so the result is a `LateReply` if there are peers.
         """
 
     def reported_tally(self, verb: Verb, kind: TopicKind, args: list[bytes]) -> Tally:

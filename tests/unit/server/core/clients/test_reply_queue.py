@@ -64,7 +64,7 @@ def test_a_sequence_number_gets_one_reply(session: Session) -> None:
     with pytest.raises(AssertionError, match="already sent"):
         pipeline.fill(0, [b"a"])
     pipeline.fill(2, [b"c"])
-    with pytest.raises(AssertionError, match="second"):
+    with pytest.raises(AssertionError, match="duplicate"):
         pipeline.fill(2, [b"c"])
     with pytest.raises(AssertionError, match="not reserved"):
         pipeline.fill(3, [b"d"])

@@ -71,7 +71,7 @@ def test_lines_are_rate_limited(caplog: pytest.LogCaptureFixture) -> None:
     client.cluster.run(5000)
     ask_slowly(client, 60, "SET a 1")
     first, second = slow_lines(caplog)
-    assert first.endswith("applying")
+    assert first.endswith("apply 0")
     assert second.endswith("(2 similar lines omitted)")
 
 
