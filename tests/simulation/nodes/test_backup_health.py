@@ -114,7 +114,7 @@ async def test_a_backup_is_reported_as_broken_until_a_snapshot_succeeds(world: W
     (part, *_) = first.objects("*/files/*")
     part.unlink()
     listed = (await world.cli("backup", "list", first.archive)).stdout
-    assert f"can't be restored: {part} is missing" in listed
+    assert f"cannot be restored: {part} is missing" in listed
     assert "restorable" not in listed
     other = await node.connect()
     other.send([("RAFT", "BACKUP", "BEGIN")])

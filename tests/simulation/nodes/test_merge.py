@@ -191,7 +191,7 @@ async def test_a_key_that_exceeds_maxmemory_leaves_nothing_behind(
     await node.call("SET", "list", 1)
     await node.call("CONFIG", "SET", "maxmemory", 15_000, "maxmemory-policy", policy)
     output = await output_of(world, start_merge(world, node, archive), code=1)
-    assert "the key 'list' (database 0) was not restored" in output
+    assert "key 'list' (database 0) was not restored" in output
     assert advice in output
     assert (await node.call("INCR", "list"), await node.call("DBSIZE")) == (2, 1)
 

@@ -83,7 +83,7 @@ class Sample:
     def restore(self, index: int | None = None, *, time_ms: int | None = None) -> tuple[bytes, list[Entry]]:
         """Return the snapshot's own file, and the entries to replay."""
         restore_point = self.cluster.locate(RestoreTarget(index, time_ms))
-        shared, own = (b"".join(restore_point.pieces(file)) for file in restore_point.manifest.files)
+        shared, own = (b"".join(restore_point.chunks(file)) for file in restore_point.manifest.files)
         assert shared == b"shared"
         return own, list(restore_point.entries())
 

@@ -264,7 +264,7 @@ def test_memory_does_not_depend_on_the_size_of_a_file(tmp_path: Path) -> None:
     try:
         sample.snapshot(10, data=data)
         restore_point = sample.cluster.locate(RestoreTarget())
-        assert sum(map(len, restore_point.pieces(restore_point.manifest.files[1]))) == len(data)
+        assert sum(map(len, restore_point.chunks(restore_point.manifest.files[1]))) == len(data)
         assert tracemalloc.get_traced_memory()[1] < 4 * PART_BYTES
     finally:
         tracemalloc.stop()
