@@ -94,7 +94,7 @@ def write_rdb(
     if hashes_count and loader == "both":
         raise ExportRefused(
             f"found expiring fields in {hashes_count} of the hashes, which Redis and Valkey encode"
-            " differently; add --for redis, valkey, redis-before-8.8 (7.4 or later) or valkey-before-9.1 (9.0)"
+            " differently; add --for redis, valkey, redis-before-8.8 (7.4+) or valkey-before-9.1 (9.0)"
         )
     version = REDIS_7_2 if not hashes_count else VALKEY_9 if "valkey" in loader else REDIS_7_4
     progress = ExportProgress(

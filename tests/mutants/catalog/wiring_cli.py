@@ -15,7 +15,7 @@ MUTANTS = [
     Mutant(
         "retention_trusts_a_cluster_clock_that_is_ahead",
         edited(
-            pruning.prune, "min(latest.windows[-1].last.time_ms, now_ms)", "newest.periods[-1].last.time_ms"
+            pruning.prune, "min(latest.windows[-1].last.time_ms, now_ms)", "latest.windows[-1].last.time_ms"
         ),
         killed_by=(
             "unit/backup/archive/test_safety.py::test_retention_holds_if_the_clock_of_the_cluster_is_ahead"

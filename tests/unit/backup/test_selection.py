@@ -137,7 +137,7 @@ def test_the_shards_of_two_clusters_do_not_mix(archive: Archive) -> None:
     add(archive, "b", 10, 30, shard=2, first="a")
     add(archive, "c", 50, 60, shard=1, first="c")
     for shard in (1, 2):
-        with pytest.raises(NotRestorable, match="the backup of shard 2 in .* is ambiguous"):
+        with pytest.raises(NotRestorable, match=r"the backup of shard 2 in .* is ambiguous"):
             chosen(archive, cluster="c", shard=shard)
     add(archive, "d", 50, 60, shard=2, first="c")
     assert [chosen(archive, cluster=each, shard=2) for each in "ca"] == [("d", 60), ("b", 30)]

@@ -161,7 +161,7 @@ def test_both_timelines_can_be_restored_after_all_volumes_were_reverted(sample: 
     sample.cluster.add_entries(sample.timeline, position_at(12), later[1])
     assert sample.restore() == sample.restore(time_ms=1160) == later
     assert sample.restore(time_ms=150) == state(10, 15)
-    with pytest.raises(NotRestorable, match=r"has entry 15 more than once.*give --at the time"):
+    with pytest.raises(NotRestorable, match=r"contains entry 15 more than once.*set --at to a time"):
         sample.restore(15)
 
 
@@ -171,7 +171,7 @@ def test_time_that_occurs_twice_needs_an_entry(sample: Sample) -> None:
     sample.cluster.add_entries(sample.timeline, position_at(10), entries)
     assert sample.windows() == [(10, 15), (16, 24)]
     assert sample.restore(20) == sample.restore(time_ms=160) == (b"state 10", entries[:10])
-    with pytest.raises(NotRestorable, match=r"entry 13 .* and entry 17 .*give --at the entry"):
+    with pytest.raises(NotRestorable, match=r"entry 13 .* and entry 17 .*set --at to an entry index"):
         sample.restore(time_ms=130)
 
 
@@ -245,7 +245,7 @@ def test_only_a_restore_needs_the_secret_key(tmp_path: Path) -> None:
     with pytest.raises(WrongKey, match="is encrypted; pass the secret key with --key-file"):
         sample.restore()
     make_key(tmp_path / "other")
-    with pytest.raises(WrongKey, match=f"no key in {tmp_path}/other decrypts"):
+    with pytest.raises(WrongKey, match=f"no key in {tmp_path}/other can decrypt"):
         Sample(tmp_path, key_file=tmp_path / "other").restore()
     assert Sample(tmp_path, key_file=tmp_path / "key").restore() == state(20, 30)
 

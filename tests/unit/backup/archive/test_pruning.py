@@ -71,7 +71,7 @@ def test_lock_lasts_only_while_it_is_renewed(tmp_path: Path) -> None:
         for _ in range(3):
             lock.renew()
             sample.now_ms += LOCK_MS - 1
-            with pytest.raises(ArchiveBusy, match="locked by another process .pruning."):
+            with pytest.raises(ArchiveBusy, match=r"locked by another process \(pruning\)"):
                 sample.snapshot(10)
         sample.now_ms += 1
         sample.snapshot(10)
