@@ -25,7 +25,7 @@ from raftkv.backup.archive.errors import (
 from raftkv.engine.offline.owner import become_owner
 from raftkv.engine.storage.files import make_directory, sync_directory
 
-INSTALL_ADVICE: Final = "install it with `pip install 'raftkv[backup]'`"
+INSTALL_ADVICE: Final = "run `pip install '.[backup]'` in the raftkv source directory"
 #: The usual credential environment variables, by URL scheme.
 CREDENTIALS: Final = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",

@@ -309,7 +309,7 @@ def test_bad_arguments_get_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         with pytest.raises(ArchiveError, match=advice):
             Archive(url, **options)
     monkeypatch.setitem(sys.modules, "obstore.store", None)
-    with pytest.raises(ArchiveError, match=re.escape("pip install 'raftkv[backup]'")):
+    with pytest.raises(ArchiveError, match=re.escape("pip install '.[backup]'")):
         Archive("s3://bucket")
 
 
