@@ -2,8 +2,8 @@
 
 In most of them a learner replaces a voter, and the joint membership reaches only some nodes:
 
-  old voters  leader  keeper  replaced
-  new voters  leader  keeper            learner
+  old voters  leader  retained  replaced
+  new voters  leader  retained            learner
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def _begin_replacing(stage: Stage, joint_to: Callable[[_Cast], Collection[Node]]
 
 
 def test_the_new_voters_alone_can_neither_commit_nor_elect() -> None:
-    """The leader and the learner know the joint membership. The keeper and the replaced node use the old one.
+    """The leader and the learner have the joint membership. The other two nodes use the old one.
 
     The latter two are not a majority of the old voters, so they can neither commit nor elect a second leader.
     """
@@ -128,7 +128,7 @@ def test_the_old_voters_alone_cannot_elect() -> None:
 
     Leader and learner also have the new one, and commit a write with it.
 
-    The keeper and the replaced node are a majority of the old voters, but not of the new ones.
+    The retained and replaced nodes are a majority of the old voters, but not of the new ones.
     """
     stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.retained, cast.replaced, cast.learner])
@@ -149,7 +149,7 @@ def test_the_old_voters_alone_cannot_elect() -> None:
 
 
 def test_a_leader_that_is_deaf_to_the_old_voters_is_replaced() -> None:
-    """Replies of keeper and replaced node to the leader are lost. Those of the learner are not enough."""
+    """Replies from the retained and replaced nodes are lost. The learner alone is not enough."""
     stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.learner])
     for deaf_to in (cast.retained, cast.replaced):
@@ -159,7 +159,7 @@ def test_a_leader_that_is_deaf_to_the_old_voters_is_replaced() -> None:
 
 
 def test_a_leader_that_is_deaf_to_the_new_voters_is_replaced() -> None:
-    """Replies of keeper and learner to the leader are lost. Those of the replaced node are not enough."""
+    """Replies from the retained node and the learner are lost. The replaced node alone is not enough."""
     stage = Stage()
     cast = _begin_replacing(stage, lambda cast: [cast.replaced])
     for deaf_to in (cast.retained, cast.learner):
