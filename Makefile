@@ -171,7 +171,7 @@ test-lowest: $(VENV)/.installed-uv
 	$(BIN)/python -m venv --without-pip $(LOWEST)
 	$(BIN)/uv pip install --quiet --python $(LOWEST) --resolution lowest-direct --only-binary :all: \
 		--requirement pyproject.toml --extra backup --extra grpc
-	$(BIN)/uv pip install --quiet --python $(LOWEST) $(addprefix --constraint ,$(LOCK)) pytest pytest-xdist hypothesis redis
+	$(BIN)/uv pip install --quiet --python $(LOWEST) $(addprefix --constraint ,$(LOCK)) pytest pytest-xdist hypothesis redis greenlet
 	$(LOWEST)/bin/python $(PYTEST) tests/smoke
 
 fixtures: $(VENV)/.installed-dev

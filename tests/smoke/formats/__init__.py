@@ -2,8 +2,9 @@
 
 `make fixtures` records them in a folder that is named after the version:
 
-    messages.jsonl   a sample of each message and record, and the numbers that name their kinds (`messages`)
-    peers.json       a handshake, frames, and the writes that a follower has forwarded (`peers`)
-    server.tar.gz    data directories and archives, with requests and their replies (`server`)
-    library.tar.gz   data directories of the library (`library`)
+    messages.jsonl    a sample of each message and record, and the numbers that name their kinds (`messages`)
+    peers.json        a handshake, frames, and the writes that a follower has forwarded (`peers`)
+    server.tar.gz     data directories and archives, with requests and their replies (`server`)
+    migration.tar.gz  data directories of two shards during a slot migration (`migration`)
+    library.tar.gz    data directories of the library (`library`)
 """

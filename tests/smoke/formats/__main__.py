@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from raftkv import __version__
-from tests.smoke.formats import library, messages, peers, server
+from tests.smoke.formats import library, messages, migration, peers, server
 from tests.support.programs import run
 
 
@@ -35,13 +35,16 @@ def main() -> None:
         directory = Path(temporary, "fixtures")
         (directory / "server").mkdir(parents=True)
         (directory / "library").mkdir()
+        (directory / "migration").mkdir()
         (directory / "messages.jsonl").write_text(
             "".join(json.dumps(line) + "\n" for line in messages.record())
         )
         (directory / "peers.json").write_text(json.dumps(peers.record(), indent=1) + "\n")
         asyncio.run(library.record(directory / "library"))
         server.record(directory / "server", Path(temporary))
+        migration.record(directory / "migration")
         _pack(directory / "library")
+        _pack(directory / "migration")
         _pack(directory / "server")
         shutil.copytree(directory, Path(__file__).with_name(__version__), dirs_exist_ok=True)
 

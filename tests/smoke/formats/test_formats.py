@@ -101,6 +101,15 @@ def test_a_shard_keeps_its_slots(release: Path, tmp_path: Path, capsys: pytest.C
 
 
 @each_release
+@pytest.mark.needs_source
+def test_a_slot_migration_resumes_with_all_keys_intact(release: Path, tmp_path: Path) -> None:
+    from tests.smoke.formats import migration  # the simulator needs the interpreted build
+
+    unpack(release / "migration.tar.gz", tmp_path)
+    migration.check(tmp_path)
+
+
+@each_release
 @pytest.mark.parametrize("options", ["archive", "encrypted --key-file age.key"])
 def test_an_archive_is_restored(release: Path, options: str, tmp_path: Path) -> None:
     unpack(release / "server.tar.gz", tmp_path)
