@@ -129,7 +129,7 @@ async def test_a_cluster_with_data_becomes_shard_1_while_clients_write(world: Wo
     assert await standalone(0, "GET", "key1") == b"1"
     explained = " ".join((await shard(world, follower, "init", "--dry-run")).split())
     assert "Database 0 (309 keys)" in explained
-    assert "databases 1 to 15 (1 key)" in explained
+    assert "Databases 1 to 15 (1 key)" in explained
     assert f"by 1 connection from standalone or Sentinel clients (1 from {world.client.ip})" in explained
     assert "`SWAPDB 0 2`" in explained
     assert "use --yes" in await shard(world, follower, "init", code=1)

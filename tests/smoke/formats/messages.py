@@ -46,7 +46,7 @@ _CONSTANTS = {
     "engine.storage.state.store": "APPLIED_KEY",
     "engine.storage.errors": "DROPPED_TEXT SnapshotErrorCode",
     "engine.storage.log.rows": "HARD_STATE_KEY ENTRIES_FIRST BOUNDARY_KEY COUNT_KEY",
-    "engine.transport.frames": "HELLO WELCOME REFUSAL QUESTION MESSAGE CHALLENGE ANSWER",
+    "engine.transport.frames": "HELLO WELCOME REFUSAL REQUEST MESSAGE CHALLENGE RESPONSE",
     "engine.transport.handshake": """
         Channel RefusalCode BOOTSTRAP ADMISSION INVITE MOVED DIGEST REPORT DRAIN DIRECTORY CALL""",
     "replica.errors": "RESULT TRY_ANOTHER_REPLICA",
@@ -59,7 +59,7 @@ _CONSTANTS = {
     "server.core.session.subscriptions": "TopicKind Verb",
     "server.core.types.stream_records": "TIME_KEY.format",
     "server.scripting.stored_scripts": "_USE_PREFIX _CELL_PREFIX _INFO_ROW _UNUSED _USED",
-    "server.sharding.state.handover": "STEP_COMMAND.name",
+    "server.sharding.state.migration": "STEP_COMMAND.name",
     "server.sharding.state.repair": "REPAIR_COMMAND.name",
     "server.sharding.state.shared": "STORE_COPY",
 }

@@ -31,7 +31,7 @@ _ROW_BYTES: Final = 64
 LOG_BYTES: Final = 2 << 20
 #: The tables whose rows belong to a slot. Expiry rows are derived from the key rows.
 _TABLES: Final = (layout.KEYS, layout.ELEMENTS, layout.LAZY_FREE, layout.LARGE_VALUES)
-#: Replaces the `LARGE_VALUES` table byte on the wire, so that large values sort last. The target checks
+#: Replaces the `LARGE_VALUES` byte on the wire, so those rows sort last. The target checks
 #: `maxmemory` when a key arrives, and must be able to reject the key before storing its data.
 _SENT_LARGE: Final = 0xFE
 #: The value of `CopyPosition.cursor` once the scan has passed the last row of the slots.
@@ -182,7 +182,7 @@ def _changed_keys(
 
     The Raft log is searched from `position`, the progress of the target's copy.
 
-    The keys omit the database byte, and None marks the end of each log entry. About `available_bytes` of the
+    The keys omit the database byte. None marks the end of each entry. About `available_bytes` of the
     log are read. Raises Compacted if an entry is gone, and _Flushed if an entry cleared the database.
     """
     physical_db = stored.database_map.of(0)

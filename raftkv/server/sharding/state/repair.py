@@ -361,8 +361,8 @@ def read_step(text: bytes) -> Fence | Settle:
 def repair_command(group: ListedShard, step: RepairStep) -> list[bytes]:
     """Encode a repair `step` as an internal write command for the shard `group`.
 
-    `SurveyRequest` and `SharedCopyRequest` reply with JSON. `Fence` and `Settle` reply with 1, or with 0 if the step is
-    stale.
+    `SurveyRequest` and `SharedCopyRequest` reply with JSON. `Fence` and `Settle` reply with 1, or with 0 if
+    the step is stale.
     """
     return [REPAIR_COMMAND.name, msgpack.encode((group, step))]
 

@@ -370,4 +370,4 @@ def test_the_data_ports_refuse_sentinel_and_name_its_port(cluster: Cluster) -> N
     start = "ERR SENTINEL is not supported on this port: "
     for client in (cluster[2].connect(), cluster[2].connect_standalone()):
         assert texts(client, ADDRESS) == [start + "use this node's Sentinel port 26002"]
-    assert texts(three_nodes()[1].connect(), ADDRESS) == [start + "set sentinel_port, and use that port"]
+    assert texts(three_nodes()[1].connect(), ADDRESS) == [start + "set sentinel_port and use that port"]
