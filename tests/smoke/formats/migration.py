@@ -75,12 +75,13 @@ async def _resume(directory: Path, world: World) -> None:
     move = source.server.shards.stored.table.outgoing.move
     assert target.server.shards.stored.table.incoming == move
     copied_count = _keys_count(target)
+    progress = await world.until(lambda: source.server.shards._migrator.progress, "the source is sending")
 
     world.heal()
     await world.until(lambda: not is_sending(source), "the migration has ended")
     assert source.server.shards.map.slots_by_owner().get(2) == move.slots
     assert 0 < copied_count < _keys_count(target)
-    assert source.server.shards.sent_rows_count < _keys_count(target), "the copy restarted"
+    assert progress.restarts_count == 0
     replies = await routed(world, source, recorded["requests"])
     for request, reply, expected in zip(recorded["requests"], replies, recorded["replies"], strict=True):
         assert_reads_as(reply, expected, request)
