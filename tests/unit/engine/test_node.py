@@ -43,7 +43,7 @@ def test_a_restored_node_without_its_stores_does_not_start(tmp_path: Path) -> No
     """With new, empty stores it would tell the other nodes that it has the backup's data."""
     with closing(DataDir.open(tmp_path, 1)) as data_dir:
         data_dir.save_identity(replace(IDENTITY, agreed=(), cluster_id=None, restored=b"r" * 16))
-    with pytest.raises(StorageFailure, match="there is no"):
+    with pytest.raises(StorageFailure, match="no database at"):
         asyncio.run(open_and_close(tmp_path))
 
 

@@ -198,8 +198,8 @@ def test_unknown_key_names_its_source_and_the_nearest() -> None:
         ("clients_max", None, "an integer from 1 to 1000000"),
         ("log_tail_bytes", "64 parsecs", "a size from 1024 to "),
         ("log_tail_bytes", 1023, "a size from 1024 to "),
-        ("members", 3, "[ID=]HOST:PORT"),
-        ("members", [3], "[ID=]HOST:PORT"),
+        ("members", 3, "a comma-separated list of [ID=]HOST:PORT"),
+        ("members", [3], "a comma-separated list of [ID=]HOST:PORT"),
     ],
 )
 def test_wrong_value_says_what_is_allowed(key: str, raw: object, allowed: str) -> None:
