@@ -35,7 +35,9 @@ try:
     from google.protobuf.message import DecodeError
     from google.protobuf.wrappers_pb2 import BytesValue
 except ModuleNotFoundError as missing:
-    raise ModuleNotFoundError(f"gRPC needs {missing.name}: pip install 'raftkv[grpc]'") from missing
+    raise ModuleNotFoundError(
+        f"gRPC requires {missing.name}; run `pip install '.[grpc]'` in the raftkv source directory"
+    ) from missing
 
 _SERVICE: Final = "raftkv.v1.Raft"
 #: The initial metadata key that the listener sends. A failed call does not receive it.
