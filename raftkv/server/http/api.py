@@ -83,7 +83,7 @@ class _NewLeader(msgspec.Struct, forbid_unknown_fields=True):
 async def get_key(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:
     """Handle GET /v1/keys/KEY: respond with the key's string value, ETag and remaining TTL.
 
-    Raises HttpError if the key does not exist or the read fails.
+    Raises HttpError if the key is missing or the read fails.
     """
     await _read_query(request, caller)
     key = _key_of(request)
@@ -303,7 +303,7 @@ async def get_leader(request: web.BaseRequest, caller: Caller) -> web.StreamResp
     for member in await _members(caller):
         if member["role"] == "leader":
             return json_response({name: member[name] for name in ("id", "host", "port")})
-    raise HttpError("CLUSTERDOWN no leader is known")
+    raise HttpError("CLUSTERDOWN no leader available")
 
 
 async def change_leader(request: web.BaseRequest, caller: Caller) -> web.StreamResponse:

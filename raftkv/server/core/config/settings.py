@@ -318,7 +318,7 @@ class ServerConfig(EngineConfig):
     slowlog_count_max: int = _setting(
         128,
         Integer(0, 10_000),  # SLOWLOG GET returns them in one step, and each can have 5 KB
-        "maximum number of entries in the slow log",
+        "number of slow log entries to retain",
         scope=Scope.CLUSTER,
     )
     slow_request_ms: int = _setting(
