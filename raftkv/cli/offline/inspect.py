@@ -139,11 +139,13 @@ def run_log(
 
     Raises DataDirRefused, StorageFailure, OSError.
     """
+    is_intact = True
 
     def write(facts: Mapping[str, object], lines: Iterable[str]) -> None:
+        nonlocal is_intact
+        is_intact = is_intact and "corrupt" not in facts
         output.write("".join(f"{line}\n" for line in ([json.dumps(facts)] if is_json else lines)))
 
-    is_intact = True
     with locked_as_owner(path) as handle:
         path = handle.path
         # The path may also be a copy of just the log/ directory.
@@ -155,7 +157,6 @@ def run_log(
             except LogCorrupted as fault:
                 write({"corrupt": fault.detail}, [f"CORRUPT: {fault.detail}"])
             for entry in log.entries(first, None if last is None else last + 1):
-                is_intact = is_intact and not isinstance(entry, LogCorrupted)
                 write(*describe(entry, has_rows=has_rows))
         try:
             if storage == "rocksdb":
@@ -163,7 +164,6 @@ def run_log(
         except LogCorrupted as fault:
             # RocksDB mistook the corruption for the end of the log, which hides all later entries.
             write({"corrupt": fault.detail}, [f"CORRUPT: {fault.detail}"])
-            is_intact = False
     return 0 if is_intact else 1
 
 

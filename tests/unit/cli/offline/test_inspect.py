@@ -109,6 +109,16 @@ def test_log_that_damage_cuts_off_is_not_shown_as_whole(tmp_path: Path, is_json:
     assert last == (json.dumps({"corrupt": reason}) if is_json else f"CORRUPT: {reason}")
 
 
+def test_log_with_an_undecodable_entry_exits_with_1(tmp_path: Path) -> None:
+    store = LogStore(tmp_path / "log", create=True)
+    store.log().append(HardState(1, 1), [Entry(1, 1, COMMAND, b"\xc1")])
+    store.sync()
+    store.close()
+    output = io.StringIO()
+    assert run_log(tmp_path / "log", output) == 1
+    assert output.getvalue().splitlines()[-1].startswith("1 term 1 CORRUPT")
+
+
 @pytest.mark.slow
 def test_every_kind_of_change_is_shown_in_words_and_as_json() -> None:
     replica, shown_changes = Replica(), set[str]()
