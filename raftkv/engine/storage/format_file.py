@@ -15,19 +15,19 @@ from raftkv.engine.storage.errors import DataDirRefused
 from raftkv.engine.storage.files import decode_fields, encode_fields, read_file, replace_file
 from raftkv.engine.version import UnknownClusterVersion, newest_cluster_version, release_of
 
-_FORMAT: Final = 12
+_FORMAT: Final = 13
+_DEVELOPMENT_TEXT: Final = (
+    "unsupported format, written by a development build from before raftkv 0.1.0;"
+    " nothing was changed. Use an empty directory. To keep the data, run that build on this"
+    " directory and copy the keys to a new cluster with a client"
+)
 
 
 def refuse_development_format(path: Path) -> None:
     """Raise DataDirRefused if a pre-release development build created the directory. Raises OSError."""
     file = path / "FORMAT"
     if file.is_file() and read_file(file).startswith(b"raftkv "):
-        raise DataDirRefused(
-            path,
-            "unsupported format, written by a development build from before raftkv 0.1.0;"
-            " nothing was changed. Use an empty directory. To keep the data, run that build on this"
-            " directory and copy the keys to a new cluster with a client",
-        )
+        raise DataDirRefused(path, _DEVELOPMENT_TEXT)
 
 
 def write_format(path: Path, version: int) -> None:
@@ -49,7 +49,9 @@ def read_format(path: Path) -> int:
             "FORMAT file is missing or corrupt (you can copy it from another node)",
             is_data_loss=(path / "IDENTITY").exists(),  # otherwise the directory may not be raftkv's
         ) from error
-    if number != _FORMAT:
+    if number < _FORMAT:
+        raise DataDirRefused(path, _DEVELOPMENT_TEXT)
+    if number > _FORMAT:
         raise DataDirRefused(
             path, f"raftkv {__version__} does not support format {number}; use raftkv {release}"
         )

@@ -31,7 +31,7 @@ from zlib import crc32
 from raftkv.raft.types import ProtocolError
 
 #: Version of the handshake. Development builds before release 0.1.0 used the lower numbers.
-_HANDSHAKE_VERSION: Final = 5
+_HANDSHAKE_VERSION: Final = 6
 _MAGIC: Final = b"raftkv"
 _PREAMBLE: Final = struct.Struct(">6sH")
 PREAMBLE: Final = _PREAMBLE.pack(_MAGIC, _HANDSHAKE_VERSION)

@@ -66,7 +66,7 @@ def test_what_is_said_comes_back_as_it_was() -> None:
 
 def test_the_bytes_of_the_handshake_stay_as_they_are() -> None:
     """All later releases must understand them."""
-    assert PREAMBLE == b"raftkv\x00\x05"
+    assert PREAMBLE == b"raftkv\x00\x06"
     endpoint = b"\x02\xc4\x10cccccccccccccccc\xc4\x0822222222\x01\xa0"
     hello, request = b"\x01\xc0\x92\x07\x07", b"\x01\xc4\x01?\xc4\x0822222222\x92\x07\x07"
     assert decode_hello(b"\x95\x02\x95" + endpoint + hello) == HELLO_OF_2
