@@ -24,6 +24,7 @@ nav:
       - use/differences.md
       - use/applications.md
       - use/shards.md
+      - use/http-api.md
       - use/testing.md
   - Operate:
       - operate/install.md
@@ -51,6 +52,7 @@ nav:
       - reference/configuration.md
       - reference/limits.md
       - reference/metrics.md
+      - reference/import-export.md
       - reference/formats.md
       - reference/stability.md
   - Internals:

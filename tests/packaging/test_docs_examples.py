@@ -15,7 +15,7 @@ Any other block needs one of these comments in the line before it:
 
 The cluster is a `raftkv up` in a network namespace of its own, where the default ports are free.
 The examples in docs/library need no server, and test_library_reference.py runs them. Those of the pages
-"Switch from Redis", "Grow to four shards" and "Backups" need other servers, and have tests of their own.
+"Migrate from Redis", "Scale out with shards" and "Backups" need other servers, and have tests of their own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs the page "Grow to four shards, and back", block by block."""
+"""Runs the page "Scale out with shards", block by block."""
 
 from __future__ import annotations
 

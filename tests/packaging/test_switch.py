@@ -1,4 +1,4 @@
-"""Follows the page "Switch from Redis" with a real Redis and Sentinel, while a client keeps writing.
+"""Follows the page "Migrate from Redis" with a real Redis and Sentinel, while a client keeps writing.
 
 The test runs every block of the page. Between the sections it does what the page asks for in words.
 """
@@ -68,8 +68,8 @@ def test_no_write_is_lost_on_the_way_there_and_back(tmp_path: Path) -> None:
         # The client that the team forgets to stop.
         writer = shell.start(f"redis-cli -h {MASTER} -r -1 -i 0.01 INCR visits > replies")
 
-        follow("1. Check that raftkv fits", "2. Copy the settings")
-        preparation, importing = blocks.pop("3. Import")
+        follow("1. Check compatibility", "2. Copy the settings")
+        preparation, importing = blocks.pop("3. Import the data")
         shell.check(preparation)
         importer = shell.start(f"{importing.code.strip()} 2> progress")
         wait_for_output(shell, "cat progress", "following")
@@ -78,15 +78,15 @@ def test_no_write_is_lost_on_the_way_there_and_back(tmp_path: Path) -> None:
         wait_for_output(shell, "cat replies", "NOREPLICAS")
         writer.kill()
         acknowledged = int(re.findall(r"^\d+$", (tmp_path / "replies").read_text(), re.M)[-1])
-        follow("5. Move the applications")
+        follow("5. Switch the applications")
         visits = f'"{acknowledged + 1}"\n'
         assert shell.run("redis-cli --user reports --pass secret GET visits") == visits
 
-        follow("Back to Redis")
+        follow("Roll back to Redis")
         assert "NOPERM" in shell.run("redis-cli -p 6381 INCR visits")
         shutil.copy(tmp_path / "dump.rdb", tmp_path / MASTER)
         start_redis(shell, tmp_path)
-        follow("Check the way back", "Other sources")
+        follow("Verify the rollback", "Other sources")
         for host in HOSTS:
             assert shell.run(f"redis-cli -h {host} GET visits") == visits
     assert not blocks, "the page has sections that were not followed"

@@ -1,4 +1,4 @@
-"""The /v1 endpoints, which run Redis commands as the authenticated user; see docs/start/clients.md.
+"""The /v1 endpoints, which run Redis commands as the authenticated user; see docs/use/http-api.md.
 
 The route handlers raise HttpError, which `server` turns into an error response.
 """

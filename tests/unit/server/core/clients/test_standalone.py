@@ -179,7 +179,7 @@ def lose_the_leader(cluster: Cluster, clients: list[Client]) -> None:
 
 
 def test_what_a_lost_leader_had_taken_is_done_once_by_the_next() -> None:
-    """docs/start/clients.md: the clients only notice a pause."""
+    """docs/use/guarantees.md: the clients only notice a pause."""
     cluster = three_nodes()
     clients = [cluster[node_id].connect_standalone() for node_id in (2, 3, 2, 3)]
     lose_the_leader(cluster, clients)

@@ -1,0 +1,53 @@
+"""Checks that the documented Sentinel and cluster clients survive `kill -9` of the leader."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from pathlib import Path
+
+from tests.packaging.examples import SWITCH_PAGE, Shell, examples_of, running_cluster
+from tests.packaging.pages import ROOT
+
+#: Runs each example, then repeats its last line so that requests are in flight when the leader dies.
+DRIVER = """
+import os, signal, sys, threading
+from concurrent.futures import ThreadPoolExecutor
+from redis import Sentinel
+
+examples = sys.argv[1:]
+connected = threading.Barrier(len(examples) + 1, timeout=60)
+killed = threading.Event()
+
+def run(example):
+    scope = {}
+    exec(example, scope)
+    request = example.splitlines()[-1]
+    connected.wait()
+    while not killed.is_set():
+        exec(request, scope)
+    exec(request, scope)
+
+with ThreadPoolExecutor(len(examples)) as pool:
+    results = pool.map(run, examples)
+    try:
+        connected.wait()
+        leader = Sentinel([("127.0.0.1", 26379)]).master_for("mymaster")
+        os.kill(leader.info()["process_id"], signal.SIGKILL)
+    finally:
+        killed.set()
+    list(results)
+"""
+
+
+def test_documented_clients_see_no_error_when_the_leader_is_killed(tmp_path: Path) -> None:
+    examples = [
+        block.code
+        for page in (ROOT / "docs/start/clients.md", SWITCH_PAGE)
+        for block in examples_of(page, "python")
+        if "Sentinel(" in block.code or "RedisCluster(" in block.code
+    ]
+    assert examples
+    with running_cluster(tmp_path, "raftkv up --no-restart") as pid, contextlib.ExitStack() as stack:
+        done = Shell(pid, tmp_path, stack).attempt(sys.executable, "-c", DRIVER, *examples)
+    assert done.returncode == 0, done.stderr
