@@ -1,4 +1,4 @@
-# `make run` and `make test` need nothing but Python 3.11 to 3.14, git and make.
+# `make run` and `make test` require only Python 3.11 to 3.14, git and make.
 
 PYTHON ?= python3
 OTHER_PYTHONS := 3.12 3.13 3.14
@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 # The applications have their own environment, because some of them need an older redis-py.
 APPS := $(VENV)/apps
 
-# The source distribution of the installed redis-py, for its tests of the JSON commands.
+# The source distribution of the installed redis-py, which contains its JSON tests.
 REDIS_PY := $(VENV)/redis-py
 APPS_INSTALLED := $(APPS)/.installed tests/compat/apps/node_modules/.installed $(REDIS_PY)/.unpacked
 
@@ -18,17 +18,17 @@ SECONDS ?= 600
 # make run UP_ARGS="--nodes 5 --port 7101"
 UP_ARGS ?=
 PYTEST_ARGS ?=
-# make test WORKERS=0: one after the other, in one process
+# make test WORKERS=0: run the tests serially, in one process
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(1 + (len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()))')
 
-# The versions of all Python packages. `make test LOCK=` takes the newest ones instead, in a new environment.
+# Pins all Python packages. In a new environment, `make test LOCK=` installs the latest versions instead.
 LOCK ?= requirements.lock
 APPS_LOCK := $(if $(LOCK),tests/compat/apps/requirements.lock)
 
 # make test-compat BUILD=compiled: also test-smoke, test-integration, test-apps and test-limits
 BUILD := interpreted
 $(if $(filter compiled interpreted,$(BUILD)),,$(error BUILD must be compiled or interpreted))
-# A checkout whose raftkv/ is the compiled wheel. The rest are links to this one.
+# A second checkout, with raftkv/ from the compiled wheel and symlinks for everything else.
 COMPILED := build/compiled
 IN_COMPILED := cd $(COMPILED) && PYTHONPATH="$$PWD"
 ifeq ($(BUILD),compiled)
@@ -42,13 +42,13 @@ BENCH_ARGS ?=
 
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 INSTALL := $(BIN)/python $(PIP_INSTALL) $(addprefix --constraint ,$(LOCK))
-ADVISE := { echo "If pip has tried to compile a package, see 'Other systems' in docs/operate/install.md." >&2; exit 1; }
+ADVISE := { echo "If pip tried to compile a package, see 'Other systems' in docs/operate/install.md." >&2; exit 1; }
 INSTALL_APPS := $(APPS)/bin/python $(PIP_INSTALL) $(addprefix --constraint ,$(APPS_LOCK))
-# Tests often wait for elections and disks, so there is one process more than there are cores.
+# Tests often wait for elections and disk I/O, so use one more worker than there are cores.
 PYTEST_OPTIONS = -n $(WORKERS) --dist worksteal $(PYTEST_ARGS)
 QUICK_SUITES := tests/smoke tests/simulation tests/unit
 PYTEST = -m pytest $(PYTEST_OPTIONS)
-# With this variable, each of the hundreds of nodes would compile the code again.
+# If this variable were set, each of the hundreds of test nodes would recompile the bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help help-all run test static check fix docs \
@@ -61,44 +61,44 @@ help:
 	@echo "make run           start a three-node cluster on this machine"
 	@echo "make test          run the quick tests, in about two minutes"
 	@echo "make check         run the static checks and the quick tests"
-	@echo "make fix           format the code, and fix what the linter can"
-	@echo ".ci/run            run what a change must pass; installs system packages"
+	@echo "make fix           apply formatter and linter fixes"
+	@echo ".ci/run            run the full CI suite; installs system packages"
 	@echo "make help-all      list the other targets"
 
 help-all:
-	@echo "Steps of .ci/run. EFFORT=quick, ci or release sets the seeds, sizes and long tests."
-	@echo "  make static            format, lint, types, layers and rules of the compiler"
-	@echo "  make check-mutants     each mutant still applies, and its test exists"
-	@echo "  make test-slow         what 'make test EFFORT=ci' adds to 'make test': more seeds, and the slow unit tests"
-	@echo "  make test-integration  real processes: members, backups, TLS, HTTP, the CLI, the library; partly needs root"
-	@echo "  make test-robustness   short soak tests, hostile clients and memory limits; partly needs root"
-	@echo "  make test-compat       the comparison with Redis 7.2 and 8.8, and Valkey 9.1"
-	@echo "  make test-apps         real applications under failovers; needs npm, Sidekiq and HAProxy"
-	@echo "  make test-packaging    the wheel, containers, alerts and the documentation's examples"
-	@echo "  make test-smoke BUILD=compiled    a cluster of the compiled build"
+	@echo "CI steps (.ci/run). Set EFFORT to quick, ci or release to control seeds, data sizes and slow tests."
+	@echo "  make static            check formatting, lint, types, import rules and mypyc rules"
+	@echo "  make check-mutants     check that each mutant still applies and its test exists"
+	@echo "  make test-slow         run the additional seeds and slow unit tests that 'make test' skips"
+	@echo "  make test-integration  test membership, backups, TLS, HTTP, the CLI and the library; some tests need root"
+	@echo "  make test-robustness   run short soak, hostile client and memory limit tests; some need root"
+	@echo "  make test-compat       compare replies with Redis 7.2, Redis 8.8 and Valkey 9.1"
+	@echo "  make test-apps         test real applications during failover; needs npm, Sidekiq and HAProxy"
+	@echo "  make test-packaging    test the wheel, containers, alerts and documentation examples"
+	@echo "  make test-smoke BUILD=compiled    run the smoke tests on the compiled build"
 	@echo
-	@echo "make test-release runs these stages, which takes hours. '.ci/run STAGE' first installs their tools."
-	@echo "  make test-mutants      deliberate bugs, which the tests must detect; MUTANTS='raft_*' selects some"
-	@echo "  make test-interpreted  all suites with EFFORT=release: large data sets and backlogs"
-	@echo "  make test-compiled     the suites with real servers, on the compiled build"
-	@echo "  make test-pythons      Python $(OTHER_PYTHONS), interpreted and compiled"
-	@echo "  make test-lowest       the smoke tests with the lowest supported dependencies"
-	@echo "  make test-newest       the unit tests with the newest dependencies"
-	@echo "  make soak              the soak tests, SECONDS=$(SECONDS) each, from SEED"
-	@echo "  make soak-mixed        a soak test of compiled and interpreted nodes together"
-	@echo "  make endurance         90 minutes of all faults, with TLS and a backup; needs root"
+	@echo "Release stages (make test-release, several hours). Use '.ci/run STAGE' to install the required tools first."
+	@echo "  make test-mutants      check that the tests detect deliberate bugs; filter with MUTANTS='raft_*'"
+	@echo "  make test-interpreted  run all suites with EFFORT=release: large datasets and backlogs"
+	@echo "  make test-compiled     run the end-to-end suites on the compiled build"
+	@echo "  make test-pythons      test both builds on Python $(OTHER_PYTHONS)"
+	@echo "  make test-lowest       run the smoke tests with the minimum dependency versions"
+	@echo "  make test-newest       run the unit tests with the latest dependency versions"
+	@echo "  make soak              run each soak test for SECONDS=$(SECONDS), seeded with SEED"
+	@echo "  make soak-mixed        run a soak test on a mix of compiled and interpreted nodes"
+	@echo "  make endurance         inject all faults for 90 minutes, with TLS and backups; needs root"
 	@echo
-	@echo "Others"
-	@echo "  make test-kubernetes   the Helm chart with IMAGE, in the cluster that KUBECONFIG names"
-	@echo "  make coverage          branch coverage of the in-process tests, also in htmlcov/"
-	@echo "  make bench             the comparison with Redis and etcd; BENCH_ARGS=--help lists its parts"
-	@echo "  make apps-pauses       failover times of Sentinel clients, compared with Redis"
-	@echo "  make docs              the documentation as a web site, in site/"
-	@echo "  make compiled          the compiled build, in build/compiled; needs a C compiler"
-	@echo "  make wheel             a compiled wheel, in dist/"
-	@echo "  make dist              the release files that this machine can build, in dist/"
-	@echo "  make fixtures          record this version's formats in tests/smoke/formats"
-	@echo "  make lock              update the lock files; LOCK_ARGS=--upgrade for the newest versions"
+	@echo "Other targets"
+	@echo "  make test-kubernetes   test the Helm chart; needs KUBECONFIG and IMAGE"
+	@echo "  make coverage          report branch coverage of the in-process tests; writes htmlcov/"
+	@echo "  make bench             benchmark against Redis and etcd; see BENCH_ARGS=--help"
+	@echo "  make apps-pauses       compare Sentinel client failover times with Redis"
+	@echo "  make docs              build the documentation site in site/"
+	@echo "  make compiled          create the compiled build in build/compiled; needs a C compiler"
+	@echo "  make wheel             build a compiled wheel in dist/"
+	@echo "  make dist              build the release artifacts in dist/"
+	@echo "  make fixtures          record this version's format fixtures in tests/smoke/formats"
+	@echo "  make lock              update the lock files; add LOCK_ARGS=--upgrade for the latest versions"
 
 run: $(VENV)/.installed
 	@exec $(BIN)/raftkv up $(UP_ARGS)
@@ -129,15 +129,15 @@ test-packaging: $(VENV)/.installed-ops
 # make test-kubernetes KUBECONFIG=kind.yaml IMAGE=raftkv:test HELM_ARGS="--set storage.className=fast"
 test-kubernetes: WORKERS = 2
 test-kubernetes: $(VENV)/.installed-dev
-	$(if $(KUBECONFIG),,$(error set KUBECONFIG to the file of a cluster in which the tests may create namespaces))
-	$(if $(IMAGE),,$(error set IMAGE to an image of raftkv that the cluster can run))
+	$(if $(KUBECONFIG),,$(error KUBECONFIG must point to a cluster in which the tests can create namespaces))
+	$(if $(IMAGE),,$(error IMAGE must be a raftkv image that the cluster can run))
 	$(BIN)/python $(PYTEST) tests/kubernetes
 
-# The stages run in turn, because each uses all cores. `make --keep-going` continues after a failure.
+# The stages run serially, because each uses all cores. Use `make --keep-going` to continue after a failure.
 .NOTPARALLEL:
 test-release: test-mutants test-interpreted test-compiled test-pythons test-lowest test-newest soak soak-mixed endurance
 
-# The specification of slot migration has mutants of its own.
+# The slot migration model has its own mutants.
 test-mutants: $(VENV)/.installed-ops
 	EFFORT=ci $(BIN)/python -m tests.mutants --workers $(WORKERS) $(foreach each,$(MUTANTS),'$(each)')
 ifndef MUTANTS
@@ -164,7 +164,7 @@ test-newest: $(VENV)/.made
 	rm -rf $(VENV)/newest
 	$(MAKE) VENV=$(VENV)/newest LOCK= test EFFORT=ci
 
-# Where the lowest version has no wheel for this Python, it takes the first one that has.
+# If the minimum version has no wheel for this Python, the oldest version with a wheel is used.
 LOWEST := $(VENV)/lowest
 test-lowest: $(VENV)/.installed-uv
 	rm -rf $(LOWEST)
@@ -183,7 +183,7 @@ coverage: $(VENV)/.installed-dev
 docs: $(VENV)/.installed-docs
 	$(BIN)/zensical build --clean --strict
 
-# The later runs use the newest redis-py.
+# The later runs use the latest redis-py.
 test-apps: $(VENV)/.installed-dev $(APPS_INSTALLED) $(BUILT)
 	$(IN_BUILD) "$(abspath $(APPS))/bin/python" $(PYTEST) tests/compat/apps --ignore tests/compat/apps/test_redis_py_json.py
 	$(TEST_PYTHON) -m pytest tests/compat/apps/test_redis_py.py -k cache
@@ -233,8 +233,8 @@ check-version:
 	grep -qFx '## $(VERSION)' CHANGELOG.md
 	test -d tests/smoke/formats/$(VERSION)
 
-# Makes the target $(1) if the command $(2) succeeds.
-make_if = if $(2) >/dev/null 2>&1; then $(MAKE) $(1); else echo "skipped 'make $(1)', because '$(2)' fails"; fi
+# Builds target $(1) if command $(2) succeeds.
+make_if = if $(2) >/dev/null 2>&1; then $(MAKE) $(1); else echo "skipped 'make $(1)' because '$(2)' failed"; fi
 # make dist CC=false: without the compiled wheel
 dist: check-version
 	rm -rf dist
@@ -245,7 +245,7 @@ dist: check-version
 	@$(call make_if,dist-image,docker info)
 	@ls dist
 
-# uv builds the plain wheel from the source distribution, which shows that no file is missing there.
+# uv builds the pure Python wheel from the source distribution, which verifies that the latter is complete.
 dist-source: $(VENV)/.installed-uv
 	$(BIN)/uv build --quiet --python $(BIN)/python
 
@@ -263,7 +263,7 @@ dist-image:
 check-wheels: $(VENV)/.installed
 	$(BIN)/python -m tests.packaging.wheels dist/*.whl
 
-# A job queue that can't be installed leaves its row empty. .ci/run puts Redis 7.2 into .tools/bin.
+# If a job queue cannot be installed, its row is left empty. .ci/run installs Redis 7.2 in .tools/bin.
 bench: export PATH := $(CURDIR)/.tools/bin:$(PATH)
 bench: $(VENV)/.installed-dev
 	-@$(MAKE) --silent --keep-going $(APPS)/.installed tests/compat/apps/node_modules/.installed
@@ -281,7 +281,7 @@ clean:
 install-test-tools: $(VENV)/.installed-ops
 install-apps: $(APPS_INSTALLED)
 
-# The stamps are written last, so that an interrupted step is repeated.
+# Stamp files are written last, so that an interrupted step runs again.
 $(VENV)/.made:
 	@$(PYTHON) -c 'import raftkv, sys; sys.exit(raftkv.unsupported_reason() or 0)'
 	$(PYTHON) -m venv --clear $(VENV)
@@ -295,7 +295,7 @@ $(VENV)/.installed-dev: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --editable '.[dev]' || $(ADVISE)
 	@touch $@ $(VENV)/.installed
 
-# Otherwise each worker of the first run would compile all test modules to bytecode. That run reports any errors.
+# Precompile the test modules so that each worker does not have to. Errors are left for the test run to report.
 $(VENV)/.tests-compiled: $(VENV)/.installed-dev
 	-$(BIN)/python -m pytest --collect-only $(QUICK_SUITES) >/dev/null
 	@touch $@
@@ -319,7 +319,7 @@ $(COMPILED)/.made: $(VENV)/.made setup.py pyproject.toml $(shell find raftkv -ty
 	ln -s $(addprefix ../../,.venv README.md benchmarks docs examples ops pyproject.toml tests) $(COMPILED)
 	@touch $@
 
-# arq asks for redis-py 5, and Celery for 6.4 or newer. arq works with the newer one.
+# arq requires redis-py 5 and Celery requires 6.4 or later, but arq works with the newer version.
 $(APPS)/.installed: $(VENV)/.made pyproject.toml $(APPS_LOCK)
 	$(PYTHON) -m venv $(APPS)
 	$(INSTALL_APPS) --editable '.[apps]'

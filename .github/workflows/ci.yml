@@ -19,9 +19,9 @@ jobs:
         with:
           python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
-      - name: Allow the namespaces in which tests cut networks and fill disks
+      - name: Enable user namespaces for partition and full-disk tests
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      # Tests of power loss and file ownership need root. CI is set, so they would fail without it.
+      # The power loss and file ownership tests require root, and cannot be skipped in CI.
       - run: sudo --preserve-env --set-home env "PATH=$PATH" .ci/run
 
   macos:
@@ -50,7 +50,7 @@ jobs:
       - uses: azure/setup-helm@v4
         with:
           version: v4.2.0
-      # The runner has kind and kubectl.
+      # kind and kubectl are preinstalled on the runner.
       - run: kind create cluster --image kindest/node:v1.34.0 --wait 5m
       - run: docker build -f docker/Dockerfile -t "$IMAGE" .
       - run: kind load docker-image "$IMAGE"
@@ -72,7 +72,7 @@ jobs:
           openssl rand -hex 32 > docker/secrets/cluster.secret
           sudo chown 10001 docker/secrets/*
       - run: docker compose -f docker/compose.yaml up --build --wait
-      - name: Write at one node, kill it, and read at another
+      - name: Write to one node, kill it, and read from another
         run: |
           REDISCLI_AUTH=$(cat docker/secrets/requirepass)
           export REDISCLI_AUTH

@@ -9,7 +9,7 @@ permissions:
   contents: read
 
 jobs:
-  # The stages of `make test-release`, each on a runner of its own.
+  # Runs each stage of `make test-release` on a separate runner.
   release-stage:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
@@ -32,9 +32,9 @@ jobs:
         with:
           python-version: "3.11"
       - uses: mamba-org/setup-micromamba@v2
-      - name: Allow the namespaces in which tests cut networks and fill disks
+      - name: Enable user namespaces for partition and full-disk tests
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      # Tests of power loss and file ownership need root. CI is set, so they would fail without it.
+      # The power loss and file ownership tests require root, and cannot be skipped in CI.
       - run: sudo --preserve-env --set-home env "PATH=$PATH" .ci/run ${{ matrix.stage }}
 
   coverage:

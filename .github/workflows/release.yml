@@ -1,4 +1,4 @@
-# Builds the files of a release from a tag, and attaches them to a draft. It publishes nothing.
+# Builds the release artifacts for a tag and attaches them to a draft release. Nothing is published.
 name: Release
 
 on:
@@ -9,7 +9,7 @@ permissions:
   contents: read
 
 jobs:
-  # The source distribution, the plain wheel and the chart.
+  # The source distribution, the pure Python wheel and the Helm chart.
   source:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
@@ -33,7 +33,7 @@ jobs:
     needs: source
     uses: ./.github/workflows/ci.yml
 
-  # cibuildwheel compiles in a manylinux container, so that the wheels also run on older systems than the runner's.
+  # cibuildwheel compiles in a manylinux container, so that the wheels also work on older distributions.
   wheels:
     needs: source
     strategy:
