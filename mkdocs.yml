@@ -33,8 +33,10 @@ nav:
       - operate/kubernetes.md
       - operate/docker.md
       - operate/security.md
+      - operate/high-availability.md
       - operate/members.md
       - operate/backups.md
+      - operate/disaster-recovery.md
       - operate/shards.md
       - operate/import.md
       - operate/export.md
@@ -53,6 +55,9 @@ nav:
       - reference/limits.md
       - reference/metrics.md
       - reference/import-export.md
+      - reference/status-and-logs.md
+      - reference/admin-commands.md
+      - reference/recovery.md
       - reference/formats.md
       - reference/stability.md
   - Internals:

@@ -21,6 +21,7 @@ RUN_LANGUAGES = ("console", "sh", "python")
 SWITCH_PAGE = ROOT / "docs/start/switch.md"
 GROW_PAGE = ROOT / "docs/start/grow.md"
 BACKUPS_PAGE = ROOT / "docs/operate/backups.md"
+RECOVERY_PAGE = ROOT / "docs/operate/disaster-recovery.md"
 SECONDS_MAX = 300
 BLOCK = re.compile(r"^(?: *<!-- ([^\n]*) -->\n)? *```(\w*)[^\n]*\n(.*?)^ *```$", re.M | re.S)
 

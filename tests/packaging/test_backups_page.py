@@ -1,8 +1,9 @@
-"""Runs the page "Backups", block by block."""
+"""Runs the pages "Backups" and "Disaster recovery", block by block."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import subprocess
 from dataclasses import replace
@@ -12,6 +13,7 @@ import pytest
 
 from tests.packaging.examples import (
     BACKUPS_PAGE,
+    RECOVERY_PAGE,
     RUN_LANGUAGES,
     SECONDS_MAX,
     Shell,
@@ -36,7 +38,8 @@ def wait_for_listed(shell: Shell, pattern: str) -> str:
 
 @pytest.mark.needs_tool("redis-cli")
 def test_deleted_keys_and_a_lost_cluster_come_back(tmp_path: Path) -> None:
-    follow, verify, mistake, *bring_back, restore, restart, read = examples_of(BACKUPS_PAGE, *RUN_LANGUAGES)
+    follow, verify, mistake, *bring_back = examples_of(BACKUPS_PAGE, *RUN_LANGUAGES)
+    restore, restart, read, last_entry = examples_of(RECOVERY_PAGE, *RUN_LANGUAGES)
     with contextlib.ExitStack() as stack:
         shell = Shell(stack.enter_context(running_cluster(tmp_path)), tmp_path, stack)
         agent = shell.start(follow.code)
@@ -53,3 +56,7 @@ def test_deleted_keys_and_a_lost_cluster_come_back(tmp_path: Path) -> None:
     )
     with running_cluster(tmp_path, restart.code) as pid, contextlib.ExitStack() as stack:
         Shell(pid, tmp_path, stack).check(read)
+    output = subprocess.check_output(
+        ["bash", "-ec", last_entry.code], cwd=tmp_path, env=variables(), timeout=SECONDS_MAX
+    )
+    assert {"term", "index"} <= json.loads(output).keys()

@@ -15,7 +15,8 @@ Any other block needs one of these comments in the line before it:
 
 The cluster is a `raftkv up` in a network namespace of its own, where the default ports are free.
 The examples in docs/library need no server, and test_library_reference.py runs them. Those of the pages
-"Migrate from Redis", "Scale out with shards" and "Backups" need other servers, and have tests of their own.
+"Migrate from Redis", "Scale out with shards", "Backups" and "Disaster recovery" need other servers, and
+have tests of their own.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from raftkv.server.core.config.sources import config_from
 from tests.packaging.examples import (
     BACKUPS_PAGE,
     GROW_PAGE,
+    RECOVERY_PAGE,
     RUN_LANGUAGES,
     SWITCH_PAGE,
     Block,
@@ -95,7 +97,8 @@ def test_each_block_is_run_or_says_why_not(page: Path) -> None:
     [
         page
         for page in SERVER_PAGES
-        if page not in (SWITCH_PAGE, GROW_PAGE, BACKUPS_PAGE) and examples_of(page, *RUN_LANGUAGES)
+        if page not in (SWITCH_PAGE, GROW_PAGE, BACKUPS_PAGE, RECOVERY_PAGE)
+        and examples_of(page, *RUN_LANGUAGES)
     ],
     ids=name_of,
 )

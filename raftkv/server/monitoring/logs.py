@@ -1,4 +1,4 @@
-"""Writes a node's log to standard error, as text or JSON; see docs/operate/monitoring.md.
+"""Writes a node's log to standard error, as text or JSON; see docs/reference/status-and-logs.md.
 
 Modules use plain `logging`. Lines that operators search for pass an event name and fields in `extra`:
 

@@ -1,4 +1,4 @@
-# Prometheus alerting rules for raftkv. See docs/operate/monitoring.md for the runbook.
+# Prometheus alerting rules for raftkv. See docs/operate/monitoring.md#alerts for the runbook.
 # Scrape each cluster as one job whose name starts with "raftkv". No rule fires during a rolling restart.
 # All shards of a cluster share the job. The `shard` label is absent in unsharded clusters, and always on `up`.
 groups:
