@@ -32,9 +32,11 @@ nav:
       - operate/systemd.md
       - operate/kubernetes.md
       - operate/docker.md
+      - operate/production-checklist.md
       - operate/security.md
       - operate/high-availability.md
       - operate/members.md
+      - operate/rolling-upgrades.md
       - operate/backups.md
       - operate/disaster-recovery.md
       - operate/shards.md
@@ -53,6 +55,8 @@ nav:
       - reference/later-releases.md
       - reference/configuration.md
       - reference/limits.md
+      - reference/resources.md
+      - reference/access-control.md
       - reference/metrics.md
       - reference/import-export.md
       - reference/status-and-logs.md
@@ -66,4 +70,5 @@ nav:
       - internals/backups.md
       - internals/compiled.md
       - internals/verification.md
+      - internals/deployment-tests.md
       - internals/performance.md

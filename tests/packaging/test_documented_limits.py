@@ -57,7 +57,7 @@ def test_page_has_the_defaults_of_the_settings(name: str) -> None:
 
 
 def test_table_of_memory_has_the_sizes_of_small_and_large_nodes() -> None:
-    page = (ROOT / "docs/operate/install.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/resources.md").read_text(encoding="utf-8")
     rows = re.findall(rf"^\| `(\w+)`[^|]*\|[^|]*\| {NUMBER} \| {NUMBER} \|", page, re.M)
     assert rows
     for key, small, large in rows:
