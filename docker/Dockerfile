@@ -1,9 +1,9 @@
-# Build from the repository's root: docker build -f docker/Dockerfile -t raftkv .
+# Build from the repository root: docker build -f docker/Dockerfile -t raftkv .
 FROM python:3.13-slim AS build
 WORKDIR /src
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
-# The dependencies come first, so that a change of the source reuses their layer.
+# Install the dependencies first, so that their layer stays cached when the source changes.
 COPY pyproject.toml requirements.lock ./
 RUN python -c 'import sys, tomllib; project = tomllib.load(sys.stdin.buffer)["project"]; \
         print(*project["dependencies"], *project["optional-dependencies"]["backup"], sep="\n")' \
@@ -15,7 +15,7 @@ COPY raftkv ./raftkv
 RUN RAFTKV_COMPILE=1 /opt/raftkv/bin/pip install --no-cache-dir --no-deps .
 
 FROM python:3.13-slim
-# The base has no bytecode, and a node can't write any, so each start would compile the standard library.
+# Precompile the standard library, because the base image has no bytecode and the node cannot write any.
 # Debian keeps only the current version of a package, so a pinned one would break the build.
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install -y --no-install-recommends redis-tools tini && rm -rf /var/lib/apt/lists/* \
@@ -33,13 +33,13 @@ ENV PATH=/opt/raftkv/bin:$PATH \
     RAFTKV_STANDALONE_PORT=6379 \
     RAFTKV_SENTINEL_PORT=26379 \
     RAFTKV_HTTP_PORT=8001
-# A number, because Kubernetes can't check runAsNonRoot for a name.
+# Use a numeric ID, because Kubernetes cannot verify runAsNonRoot for a user name.
 USER 10001:10001
 VOLUME /data
 WORKDIR /data
 EXPOSE 6379 7001 8001 17001 26379
-# A node that runs a long command answers nothing for up to busy_ms_max. Three timeouts take longer.
+# A long-running command can block the node for up to busy_ms_max, so three timeouts must exceed that.
 HEALTHCHECK --interval=5s --timeout=32s --start-period=30s --retries=3 CMD ["bash", "/opt/image/healthcheck"]
-# As process 1, a node that hangs could not be killed by its watchdog.
+# Run under tini, because the watchdog cannot kill a hung node that is PID 1.
 ENTRYPOINT ["tini", "--", "sh", "/opt/image/entrypoint"]
 CMD ["serve"]

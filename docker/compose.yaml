@@ -1,9 +1,9 @@
-# Three nodes on one machine. Create the two secrets first, as docs/operate/docker.md shows. Then, from the
-# repository's root: docker compose -f docker/compose.yaml up --build --wait
+# A three-node cluster on one machine. Create the secrets as described in docs/operate/docker.md, then run
+# this from the repository root: docker compose -f docker/compose.yaml up --build --wait
 #
-# Cluster and Sentinel clients are sent to the service names. For those outside this network, set RAFTKV_PUBLIC_HOST.
-# Sentinel names the standalone port that a node listens on, so publish each port under its own number.
-# Traffic is not encrypted, so the ports are published on loopback unless RAFTKV_PUBLISH says otherwise.
+# Nodes announce their service names. For cluster and Sentinel clients outside this network, set RAFTKV_PUBLIC_HOST.
+# Sentinel reports the container's standalone port, so host and container port numbers must match.
+# Traffic is not encrypted, so ports are published on loopback unless RAFTKV_PUBLISH is set.
 name: raftkv
 
 x-node: &node
@@ -11,7 +11,7 @@ x-node: &node
     context: ..
     dockerfile: docker/Dockerfile
   restart: unless-stopped
-  # A node first finishes its running command, which may take busy_ms_max.
+  # Allow the current command to finish, which can take up to busy_ms_max.
   stop_grace_period: 120s
   secrets: [requirepass, cluster.secret]
   read_only: true
@@ -21,7 +21,7 @@ x-node: &node
   logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}}
 
 x-environment: &environment
-  RAFTKV_MEMORY: 2gb  # otherwise each of the three would count on half of the machine
+  RAFTKV_MEMORY: 2gb  # otherwise each node defaults to half of the host's memory
   RAFTKV_REQUIREPASS_FILE: /run/secrets/requirepass
   RAFTKV_CLUSTER_SECRET_FILE: /run/secrets/cluster.secret
   RAFTKV_MEMBERS: >-
@@ -78,17 +78,17 @@ services:
       - "${RAFTKV_PUBLISH:-127.0.0.1}:8003:8003"
     volumes: ["node3:/data"]
 
-  # Copies each change to an archive. It starts only with `--profile backup`.
+  # The backup agent. Enable it with `--profile backup`.
   backup:
     <<: *node
     profiles: [backup]
     command: >-
       backup ${ARCHIVE:-/backups} --follow --retention 14d --user backup --password-file /run/secrets/backup.password
       --node node1:7001 --node node2:7002 --node node3:7003 --ready-file /tmp/ready
-    # The credentials of the object storage.
+    # Object storage credentials.
     env_file: [{path: secrets/backup.env, required: false}]
     secrets: [backup.password]
-    # After a restore, the agent may wait a minute for the lease of the old cluster.
+    # After a restore, the agent may wait a minute for the old cluster's lease to expire.
     healthcheck: {test: [CMD, test, -e, /tmp/ready], start_period: 90s}
     volumes: ["./backups:/backups", /tmp]
 

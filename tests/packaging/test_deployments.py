@@ -553,7 +553,7 @@ def test_chart_has_the_version_of_the_release() -> None:
 @pytest.mark.needs_tool("helm")
 @pytest.mark.parametrize(
     ("value", "complaint"),
-    [("image=", "name the image"), ("replica=5", "replica"), ("settings.port=1", "remove settings.port")],
+    [("image=", "image is required"), ("replica=5", "replica"), ("settings.port=1", "remove settings.port")],
 )
 def test_chart_refuses_wrong_values(value: str, complaint: str) -> None:
     with pytest.raises(AssertionError, match=complaint):

@@ -3,5 +3,5 @@ name: raftkv
 description: A durable, strongly consistent key-value store that speaks the Redis protocol
 version: 0.1.0
 appVersion: 0.1.0
-# The pods are numbered from 1, which is a stable feature since this version.
+# The chart uses StatefulSet start ordinals, which are stable as of this version.
 kubeVersion: ">=1.31.0-0"

@@ -1,107 +1,107 @@
-# docs/operate/kubernetes.md has the steps for installing, resizing and repairing a cluster.
+# See docs/operate/kubernetes.md for how to install, resize and recover a cluster.
 
-# Required: the image that you have built from docker/Dockerfile, such as registry.example.com/raftkv:0.1.0.
+# Required. An image built from docker/Dockerfile, such as registry.example.com/raftkv:0.1.0.
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Voters in each shard. 3 survive one failure, and 5 survive two. 0 stops the cluster, and keeps its data.
+# Voters per shard. 3 tolerate one failure, and 5 tolerate two. 0 stops the cluster but keeps its data.
 replicas: 3
-# The highest number of a shard. 1 is a cluster without shards.
+# The highest shard number. Use 1 for an unsharded cluster.
 shards: 1
-# Numbers up to `shards` that `raftkv shard remove` has removed. They get no pods.
+# Shard numbers that were removed with `raftkv shard remove`. No pods are created for them.
 removedShards: []
 
-# Settings of the nodes, such as {maxmemory: 4gb, log_format: json}. For IPv6, set {bind: "::"}.
+# Node settings, such as {maxmemory: 4gb, log_format: json}. For IPv6, set {bind: "::"}.
 settings: {}
 
-# A Secret with the keys requirepass and cluster.secret, and with metrics.password and backup.password if you enable
-# those features. Without it, the chart generates one. Argo CD and other users of `helm template` must set it.
+# A Secret with the keys requirepass and cluster.secret, plus metrics.password and backup.password if those
+# features are enabled. Generated if empty. Required with Argo CD and other tools that run `helm template`.
 existingSecret: ""
 
 tls:
-  # A Secret with tls.crt, tls.key and ca.crt. It turns on TLS for all ports.
+  # A Secret with tls.crt, tls.key and ca.crt. Enables TLS on all ports.
   secret: ""
 
-# The volume of each node. Kubernetes refuses to change these values after the installation.
+# The persistent volume for each node. These values cannot be changed after installation.
 storage:
   size: 10Gi
-  # Empty for the default class.
+  # Leave empty to use the default storage class.
   className: ""
 
-# A node sizes its caches by the memory limit. A CPU limit would pause the leader, and with it all clients.
+# Cache sizes are derived from the memory limit. Avoid CPU limits, because throttling the leader stalls all clients.
 resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 2Gi}
 
-# Whether the nodes of a shard run on different machines, and evenly in the zones: required, preferred or none.
+# How to spread a shard's pods across machines and zones: required, preferred or none.
 spread:
   machines: required
   zones: preferred
 
 networkPolicy:
   enabled: true
-  # The peers that may use the ports for clients. By default, these are the pods with this label in any namespace.
+  # Sources allowed to connect to the client ports. Defaults to pods with this label in any namespace.
   clients:
     - namespaceSelector: {}
       podSelector:
         matchLabels: {raftkv-client: "true"}
 
 metrics:
-  # Creates the user `prometheus`, and admits scrapes from the namespace below.
+  # Creates the `prometheus` user, and allows scrapes from prometheusNamespace.
   enabled: false
   prometheusNamespace: monitoring
-  # These two need the Prometheus Operator. The alerts cover all clusters of a Prometheus, so enable them only once.
+  # Both require the Prometheus Operator. The alerts cover all clusters, so enable them in only one release.
   podMonitor: true
   alerts: true
-  # The labels by which your Prometheus selects PodMonitors and PrometheusRules.
+  # Labels that Prometheus uses to select PodMonitors and PrometheusRules.
   labels: {}
 
 # docs/operate/backups.md explains the next three sections.
 backup:
-  # An archive, such as s3://bucket/prod. Creates the user `backup`, and a pod that copies each change there.
+  # The archive URL, such as s3://bucket/prod. Creates the `backup` user and runs the backup agent.
   url: ""
-  # How far back a restore can go.
+  # Backup retention period.
   retention: 14d
-  # Public keys of age, such as [age1...].
+  # The age public keys to encrypt backups with, such as [age1...].
   encryptTo: []
 
 restore:
-  # A new cluster begins with the data of this archive. The value may stay set: a pod that finds a cluster joins it.
+  # The archive to bootstrap a new cluster from. Can be left set, because pods join an existing cluster instead.
   url: ""
   # A time such as 2027-01-31T10:41:07Z, or a log entry index. Empty for the latest restore point.
   at: ""
-  # The id of the cluster to restore. Required if the archive has several, but only when a restore takes place.
+  # The ID of the cluster to restore. Required when restoring from an archive that contains several clusters.
   cluster: ""
-  # The ids of later clusters in the archive, whose writes you give up.
+  # IDs of later clusters in the archive whose writes should be discarded.
   supersede: []
   # For an encrypted archive: a Secret with the private key as age.key. You can delete it after the restore.
   keySecret: ""
 
-# How a backup and a restore log in to the object storage.
+# Object storage credentials for backups and restores.
 archive:
-  # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.
+  # A Secret with environment variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.
   secret: ""
-  # Or a ServiceAccount with an identity in your cloud. While restore.url is set, the nodes' pods have it too.
+  # Alternatively, a ServiceAccount with a cloud identity. Node pods also use it while restore.url is set.
   serviceAccountName: ""
 
-# The pods mount their volumes, but run no node. This is for `raftkv recover`.
+# Starts the pods without running raftkv, so that you can run `raftkv recover` on their volumes.
 maintenance: false
 
-# A pod that is deleted goes on running while the majority needs it, but at most for this time.
+# Maximum time that a terminating pod keeps running while it is needed for quorum.
 terminationGracePeriodSeconds: 3600
-# An upgrade replaces the next pod when the previous one has been ready for this time.
+# How long a pod must be ready before a rolling upgrade moves on to the next pod.
 minReadySeconds: 10
 
-# For the pods of the nodes.
+# Applied to node pods.
 podAnnotations: {}
 podLabels: {}
 priorityClassName: ""
 
-# For all pods.
+# Applied to all pods.
 nodeSelector: {}
 tolerations: []
-# OpenShift assigns the three ids itself: set them to null there.
+# On OpenShift, set the three IDs to null, because they are assigned automatically.
 podSecurityContext:
   runAsUser: 10001
   runAsGroup: 10001

@@ -1,7 +1,7 @@
-# Precedes each of the other scripts.
+# Prepended to each of the other scripts.
 set -euo pipefail
 
-# Makes the first $REPLICAS pods of shard $1 its members. Further arguments are options of `member set`.
+# Sets the members of shard $1 to its first $REPLICAS pods. Remaining arguments are passed to `member set`.
 set_members() {
     local group=$NAME members=() number
     if (($1 > 1)); then group=$NAME-shard$1; fi
@@ -9,7 +9,7 @@ set_members() {
     raftkv member set "${@:2}" --node "${members[0]}" "${members[@]}"
 }
 
-# Runs redis-cli as the default user, with any ready node of shard 1.
+# Runs redis-cli as the default user against any ready node of shard 1.
 redis() {
     local tls=()
     if [[ $TLS == true ]]; then tls=(--tls --cacert "$RAFTKV_CACERT" --cert "$RAFTKV_CERT" --key "$RAFTKV_KEY"); fi

@@ -1,7 +1,7 @@
-# Runs before Helm changes anything. It refuses a change that would harm the cluster, and removes the members whose
-# pods are about to go. It needs the nodes only if the size changes, so an upgrade can repair a cluster that is down.
+# Runs before Helm applies a change. Rejects unsafe changes, and removes members before a scale-down.
+# Contacts the nodes only when resizing, so that an upgrade can still fix a cluster that is down.
 refuse() {
-    echo "refused: $*" >&2
+    echo "error: $*" >&2
     exit 1
 }
 
@@ -9,15 +9,15 @@ raftkv check-config
 if [[ ! -v INSTALLED_REPLICAS ]]; then exit 0; fi
 
 if [[ $TLS != "$INSTALLED_TLS" ]] && ((INSTALLED_REPLICAS > 0)); then
-    refuse "nodes with and without TLS can't reach each other. First stop the cluster with replicas=0"
+    refuse "cannot enable or disable TLS on a running cluster; stop it first with replicas=0"
 fi
 
 if [[ $SHARDS != "$INSTALLED_SHARDS" ]]; then
     listed=$(raftkv shard list --json --node "$SERVICE:7001") ||
-        refuse "the shards can only change while shard 1 serves, and after 'raftkv shard init'"
+        refuse "cannot change shards; check that shard 1 is available and that 'raftkv shard init' was run"
     for shard in $INSTALLED_SHARDS; do
         if [[ " $SHARDS " != *" $shard "* && $listed == *"\"shard\": $shard,"* ]]; then
-            refuse "shard $shard is part of the cluster. First move its slots away: 'raftkv shard remove $shard'"
+            refuse "shard $shard is still part of the cluster; run 'raftkv shard remove $shard' first"
         fi
     done
 fi

@@ -1,11 +1,11 @@
-# Runs once all pods vote. It removes other members, and creates the chart's users. It can be repeated.
+# Runs once all pods are voters. Removes other members and creates the chart's ACL users. Idempotent.
 
-# Creates or resets the user $1, with the passwords in the Secret's key $2, and the rights that follow.
+# Creates or resets user $1 with the passwords from Secret key $2. Remaining arguments are ACL rules.
 set_user() {
     local passwords password rules=()
     mapfile -t passwords <"/etc/raftkv/$2"
     for password in "${passwords[@]}"; do
-        # A digest, because the process list shows arguments.
+        # Pass a hash, because arguments are visible in the process list.
         if [[ $password ]]; then rules+=("#$(printf %s "$password" | sha256sum | cut -d ' ' -f 1)"); fi
     done
     # The Service has no endpoint until a pod has passed its probe.
@@ -16,7 +16,7 @@ set_user() {
 }
 
 if ((REPLICAS == 0)); then exit 0; fi
-# The timeout is short, so that $REPLICAS does not get old. The next attempt reads it again.
+# Use a short timeout so that $REPLICAS does not go stale. Each retry reads it again.
 for shard in $SHARDS; do set_members "$shard" --timeout 10; done
 if [[ $METRICS == true ]]; then set_user prometheus metrics.password +info; fi
 if [[ $BACKUP == true ]]; then set_user backup backup.password '+raft|backup' '+raft|shards'; fi

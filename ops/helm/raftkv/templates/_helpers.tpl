@@ -1,14 +1,14 @@
-{{/* Templates about one shard take (list $ SHARD). The others take the root context, unless they say otherwise. */}}
+{{/* Per-shard templates take (list $ SHARD). All other templates take the root context, unless noted. */}}
 
 {{- define "raftkv.name" -}}
 {{- $name := contains "raftkv" .Release.Name | ternary .Release.Name (print .Release.Name "-raftkv") -}}
 {{- if not (regexMatch "^[a-z][-a-z0-9]{0,41}$" $name) -}}
-{{- fail "choose a release name that begins with a letter, and has no dots and at most 35 characters" -}}
+{{- fail "release name must start with a letter, contain no dots, and have at most 35 characters" -}}
 {{- end -}}
 {{ $name }}
 {{- end }}
 
-{{/* The name of a shard's StatefulSet. Shard 1 keeps the name that it had without shards. */}}
+{{/* The name of a shard's StatefulSet. Shard 1 keeps its unsharded name. */}}
 {{- define "raftkv.group" -}}
 {{ include "raftkv.name" (first .) }}{{ if gt (int (last .)) 1 }}-shard{{ last . }}{{ end }}
 {{- end }}
@@ -37,7 +37,7 @@
 {{ join " " $numbers }}
 {{- end }}
 
-{{/* The addresses of a shard's voters. The settings of a stopped cluster must be valid too, so it lists three. */}}
+{{/* A shard's voter addresses. Lists three for a stopped cluster, so that its settings remain valid. */}}
 {{- define "raftkv.members" -}}
 {{- range until (int (first .).Values.replicas | default 3) -}}
 {{ if . }},{{ end }}{{ include "raftkv.group" $ }}-{{ add1 . }}.{{ include "raftkv.domain" (first $) }}:7001
@@ -59,14 +59,14 @@ app.kubernetes.io/component: node
 raftkv-shard: {{ quote (last .) }}
 {{- end }}
 
-{{/* The metadata of an object, except for its name. More labels may follow. */}}
+{{/* Common object metadata, except for the name. Callers can append labels. */}}
 {{- define "raftkv.metadata" -}}
 namespace: {{ quote .Release.Namespace }}
 labels:
   {{- include "raftkv.labels" . | nindent 2 }}
 {{- end }}
 
-{{/* The fields that all pods have. More volumes may follow. */}}
+{{/* Common pod fields. Callers can append volumes. */}}
 {{- define "raftkv.pod" -}}
 {{- /* Otherwise each Service named raftkv... adds variables that look like settings. */ -}}
 enableServiceLinks: false
@@ -88,9 +88,9 @@ volumes:
       defaultMode: 0440
 {{- end }}
 
-{{/* The fields that all containers have. More mounts may follow. */}}
+{{/* Common container fields. Callers can append mounts. */}}
 {{- define "raftkv.container" -}}
-image: {{ required "name the image: --set image=REPOSITORY:TAG" .Values.image | quote }}
+image: {{ required "image is required: --set image=REPOSITORY:TAG" .Values.image | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
@@ -104,14 +104,14 @@ volumeMounts:
   - {name: secrets, mountPath: /etc/raftkv, readOnly: true}
 {{- end }}
 
-{{/* The resources of a job or test pod. It has the nodes' memory limit, because valid settings depend on that. */}}
+{{/* Resources for job and test pods. Uses the node memory limit, because settings are validated against it. */}}
 {{- define "raftkv.toolResources" -}}
 resources:
   requests: {cpu: 100m, memory: 128Mi}
   limits: {{ dig "limits" dict (.Values.resources | default dict) | toJson }}
 {{- end }}
 
-{{/* The variables with which the command line logs in. */}}
+{{/* Environment variables that authenticate the CLI. */}}
 {{- define "raftkv.loginEnv" -}}
 - {name: RAFTKV_REQUIREPASS_FILE, value: /etc/raftkv/requirepass}
 {{- if .Values.tls.secret }}
@@ -121,7 +121,7 @@ resources:
 {{- end }}
 {{- end }}
 
-{{/* The container of a script in files/. It takes (list $ NAME). More variables may follow. */}}
+{{/* A container that runs a script from files/. Takes (list $ NAME). Callers can append variables. */}}
 {{- define "raftkv.script" -}}
 {{- $root := first . -}}
 - name: {{ last . }}
@@ -146,13 +146,13 @@ resources:
 - {name: SHARDS, valueFrom: {configMapKeyRef: {name: {{ include "raftkv.name" . }}, key: shards}}}
 {{- end }}
 
-{{/* The settings of a shard's nodes that the chart decides. */}}
+{{/* The node settings that the chart manages for a shard. */}}
 {{- define "raftkv.fixedSettings" -}}
 {{- $root := first . -}}
 {{- $isFirst := eq (int (last .)) 1 -}}
 members: {{ include "raftkv.members" . }}
 announce_host: $(POD).{{ include "raftkv.domain" $root }}
-# The top of the volume belongs to root, so the node could not make it private.
+# Use a subdirectory, because root owns the mount point and the node cannot restrict its permissions.
 data_dir: /data/raftkv
 cluster_secret_file: /etc/raftkv/cluster.secret
 announce_port: 7001
@@ -179,19 +179,19 @@ first_shard: {{ include "raftkv.members" (list $root 1) }}
 {{- end }}
 {{- end }}
 
-{{/* The settings of a shard's nodes, as variables. POD and ZONE must precede them. */}}
+{{/* A shard's node settings as environment variables. POD and ZONE must be defined first. */}}
 {{- define "raftkv.settingsEnv" -}}
 {{- $fixed := include "raftkv.fixedSettings" . | fromYaml -}}
 {{- $settings := dict "bind" "0.0.0.0" "availability_zone" "$(ZONE)" -}}
 {{- range $name, $value := (first .).Values.settings -}}
 {{- $key := lower $name | replace "-" "_" -}}
 {{- if or (hasKey $fixed $key) (has $key (list "node_id" "requirepass" "requirepass_file")) -}}
-{{- fail (printf "remove settings.%s: the chart derives it from its other values" $name) -}}
+{{- fail (printf "remove settings.%s: this setting is managed by the chart" $name) -}}
 {{- end -}}
 {{- $_ := set $settings $key $value -}}
 {{- end -}}
 {{- range $key, $value := merge $settings $fixed }}
-{{- /* Without toJson, a large number would get an exponent. */}}
+{{- /* Without toJson, large numbers would be rendered in scientific notation. */}}
 - {name: RAFTKV_{{ upper $key }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
 {{- end }}
 {{- end }}
@@ -209,7 +209,7 @@ env:
   {{- include "raftkv.settingsEnv" . | trim | nindent 2 }}
   {{- include "raftkv.loginEnv" $root | nindent 2 }}
   {{- if $root.Values.tls.secret }}
-  # For commands in the pod, because the certificate need not have 127.0.0.1.
+  # For CLI commands run in the pod, because the certificate may not include 127.0.0.1.
   - {name: RAFTKV_NODE, value: "$(RAFTKV_ANNOUNCE_HOST):7001"}
   {{- end }}
 {{- end }}

@@ -5,7 +5,7 @@ metadata:
   name: {{ include "raftkv.name" . }}-backup
   {{- include "raftkv.metadata" . | nindent 2 }}
 spec:
-  # During an update two agents run, which does no harm.
+  # Two agents run concurrently during a rollout, which is safe.
   replicas: {{ or .Values.maintenance (not .Values.replicas) | ternary 0 1 }}
   # No deadline, because the pod waits for the cluster, whose restore may take hours.
   progressDeadlineSeconds: 2147483647

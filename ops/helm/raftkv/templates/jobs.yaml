@@ -1,5 +1,5 @@
 {{- $name := include "raftkv.name" . -}}
-# What is installed now. The jobs read it when they run, because a rollback does not render the templates again.
+# The currently installed values. Jobs read them at run time, because a rollback does not re-render templates.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -21,7 +21,7 @@ metadata:
     helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 0
-  # Below Helm's default timeout, so that the job removes no member after Helm has given up.
+  # Shorter than Helm's default timeout, so that the job cannot remove members after Helm times out.
   activeDeadlineSeconds: 280
   template:
     metadata:

@@ -1,7 +1,7 @@
 {{- $name := include "raftkv.name" . }}
 {{- if and .Values.metrics.enabled .Values.metrics.podMonitor }}
 ---
-# A PodMonitor takes even the name of the user from a Secret.
+# A PodMonitor can only read the user name from a Secret.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -25,9 +25,9 @@ spec:
       path: /metrics
       interval: 15s
       relabelings:
-        # The alerts need one job for each cluster, whose name begins with raftkv.
+        # The alerts expect one job per cluster, with a name that starts with "raftkv".
         - {targetLabel: job, replacement: raftkv/{{ .Release.Namespace }}/{{ .Release.Name }}}
-        # Unlike its address, the name of a pod stays the same.
+        # Pod names are stable, unlike pod IP addresses.
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
       basicAuth:
         username: {name: {{ $name }}-metrics, key: username}

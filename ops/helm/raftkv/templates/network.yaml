@@ -1,4 +1,4 @@
-# Gives each node its name. All shards share this domain, so one wildcard certificate also covers later shards.
+# Gives each node a DNS name. All shards share this domain, so one wildcard certificate also covers future shards.
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,7 +14,7 @@ spec:
     - {name: cluster, port: 7001, targetPort: cluster}
     - {name: peer, port: 17001, targetPort: peer}
 ---
-# For clients: any node of shard 1 that is ready.
+# Routes clients to any ready node of shard 1.
 apiVersion: v1
 kind: Service
 metadata:
@@ -47,7 +47,7 @@ spec:
               {{- include "raftkv.nodeLabels" . | nindent 14 }}
       ports: [{port: peer}]
     - from:
-        # The jobs of this release, and commands in the pods of its nodes.
+        # This release's jobs, and CLI commands run in its node pods.
         - podSelector:
             matchLabels:
               {{- include "raftkv.labels" . | nindent 14 }}

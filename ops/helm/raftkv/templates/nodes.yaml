@@ -12,7 +12,7 @@ spec:
   serviceName: {{ include "raftkv.name" . }}
   replicas: {{ .Values.replicas }}
   ordinals: {start: 1}
-  # A new cluster needs all its nodes before one of them is ready. Updates still go one by one.
+  # All nodes must be running to bootstrap a cluster. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
   minReadySeconds: {{ .Values.minReadySeconds }}
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
@@ -34,7 +34,7 @@ spec:
       {{- with .Values.archive.serviceAccountName }}
       serviceAccountName: {{ quote . }}
       {{- end }}
-      # A container of its own, so that the node gets neither the archive's Secret nor its key.
+      # A separate container, so that the node cannot access the archive credentials or the private key.
       initContainers:
         - name: restore
           {{- include "raftkv.container" . | nindent 10 }}
@@ -103,15 +103,15 @@ spec:
           {{- if .Values.maintenance }}
           command: [tini, --, sleep, infinity]
           {{- else }}
-          # There is no liveness probe: the watchdog kills a node that hangs, and a restart cures no other fault.
+          # No liveness probe: the watchdog kills a hung node, and a restart does not fix other failures.
           readinessProbe:
             httpGet: {path: /readyz, port: http, scheme: {{ empty .Values.tls.secret | ternary "HTTP" "HTTPS" }}}
             periodSeconds: 2
-            # A node that runs a long command answers nothing for up to busy_ms_max. Three timeouts take longer.
+            # A long-running command can block the node for up to busy_ms_max, so three timeouts must exceed that.
             timeoutSeconds: {{ div (.Values.settings.busy_ms_max | default 90000) 3000 | add 2 }}
             failureThreshold: 3
           lifecycle:
-            # During the pause, the Service stops sending new clients. The timeout leaves time for a clean stop.
+            # The pause lets the Service remove this endpoint. The timeout leaves time for a graceful shutdown.
             preStop:
               exec: {command: [bash, -c, "sleep 3; exec raftkv drain --timeout {{ sub $grace 20 }}"]}
           {{- end }}

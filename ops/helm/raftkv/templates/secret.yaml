@@ -1,5 +1,5 @@
 {{- if not (or .Values.existingSecret (lookup "v1" "Secret" .Release.Namespace (include "raftkv.name" .))) }}
-# As a hook, it is not part of the release. So no upgrade, rollback or uninstallation changes or deletes it.
+# Created as a hook, so that upgrades, rollbacks and uninstalls never change or delete it.
 apiVersion: v1
 kind: Secret
 metadata:
