@@ -1,21 +1,21 @@
-"""Benchmarks raftkv on this machine, compared with Redis and etcd, or compares builds of raftkv.
+"""Benchmarks raftkv against Redis and etcd on this machine, or compares raftkv builds.
 
   python -m benchmarks                                    all sections except `latency`, `cloud` and `keys`
-  python -m benchmarks --section applications             the table and the plot of the README
+  python -m benchmarks --section applications             the main table and its chart
   python -m benchmarks --compare before=HEAD~1 after=.    the effect of a change, as ratios to the first build
 
 Sections:
-  applications   a mix of commands, job queues, SET and GET, one client, data larger than the cache
+  applications   a command mix, job queues, SET and GET, a single client, data larger than the cache
   commands       collections and pipelines, compared with Redis only
-  bulk           a bulk load, and one client's SET beside it, compared with Redis only
-  latency        single jobs, and clients beside a short bulk load, compared with Redis only
+  bulk           bulk load throughput, and SET latency during the load, compared with Redis only
+  latency        job latency, and latency during a short bulk load, compared with Redis only
   cloud          applications with simulated disk and network latency, on ext4 and XFS; needs root
-  failover       the time without a leader
-  shards         how the throughput grows with 1, 2 and 4 shards
-  keys           one node of this checkout with ten million keys
+  failover       the time from a leader crash to the next acknowledged write
+  shards         throughput with 1, 2 and 4 shards
+  keys           a single node with ten million keys
 
-docs/internals/performance.md describes the workloads and the method. The exit code is 2 if a system does not
-prove that it is durable, or if this machine can't simulate the cloud.
+See docs/internals/performance.md for the workloads and methodology. The exit code is 2 if a system fails the
+durability check, or if this machine cannot run the cloud simulation.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from benchmarks.systems.redis import Redis, WaitingRedis
 from benchmarks.workload import KEYS_COUNT, SECTIONS, WORKLOADS, Keys, Unsupported
 from tests.robustness.chaos import isolation
 
-#: By their names on the command line.
+#: The systems to compare with, keyed by their command-line names.
 _RIVALS: Mapping[str, tuple[str, Factory]] = {
     "redis": (Redis.name, Redis),
     "waitaof": (WaitingRedis.name, WaitingRedis),
@@ -50,7 +50,7 @@ _RIVALS: Mapping[str, tuple[str, Factory]] = {
 _DEFAULT_SECTIONS = ("applications", "commands", "bulk", "failover", scaling.SECTION)
 #: The default workloads of --compare.
 _COMPARED = ("mix", "fixed-rate", "bullmq", "set-16", "large-writes", "alone-bulk", "fixed-rate-bulk")
-#: The default workloads of the section `cloud`, by file system.
+#: The default workloads of the `cloud` section, by file system.
 _IN_CLOUD = {
     "ext4": ("mix", "mix-8", "fixed-rate", "set", "alone", "follower", "bullmq", "bullmq-1", "celery-1"),
     "XFS": ("set", "alone"),
@@ -63,7 +63,7 @@ _INTERRUPTED = 130
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Parse the command line, measure, print and write."""
+    """Run the benchmarks selected on the command line, write the report, and return the exit code."""
     words = sys.argv[1:] if words is None else words
     arguments = _parse(words)
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-", dir=arguments.dir) as name:
@@ -71,7 +71,7 @@ def main(words: Sequence[str] | None = None) -> int:
         is_cloud = "cloud" in arguments.section
         if is_cloud and not isolation.is_inside():
             if reason := machines.reason_against():
-                print(f"can't simulate the cloud: {reason}")
+                print(f"cannot run the cloud simulation: {reason}")
                 return _REFUSED
             return isolation.run_inside("benchmarks", [*words, "--dir", str(directory)])
         selected = builds.selected(arguments, directory)
@@ -81,10 +81,10 @@ def main(words: Sequence[str] | None = None) -> int:
         try:
             _measure(arguments, factories, directory, results)
         except NotDurable as refusal:
-            print(f"refused, since only durable systems are compared: {refusal}")
+            print(f"durability check failed: {refusal}")
             return _REFUSED
         except Unsupported as failure:
-            print(f"can't simulate the cloud: {failure}")
+            print(f"cannot run the cloud simulation: {failure}")
             return _REFUSED
         except KeyboardInterrupt:
             return _INTERRUPTED
@@ -94,7 +94,7 @@ def main(words: Sequence[str] | None = None) -> int:
         if "applications" in parts:
             plots.draw(parts["applications"], report.PLOT)
         report.publish(parts)
-        print("The README and the documentation have the new figures: see `git diff`.")
+        print("Updated the README and the documentation. Review the changes with `git diff`.")
     return 0
 
 
@@ -141,8 +141,8 @@ def _measure_in_cloud(
         with machines.simulated(directory, file_system) as cloud:
             with cloud.latency():
                 conditions = (
-                    f"**Simulated:** a round trip between nodes took {cloud.probe_round_trip_ms():.1f} ms, "
-                    f"and a device write {cloud.probe_disk_ms():.1f} ms. Each disk allows "
+                    f"**Simulated:** {cloud.probe_round_trip_ms():.1f} ms network round trips, "
+                    f"{cloud.probe_disk_ms():.1f} ms device writes. Each disk is limited to "
                     f"{devices.IOPS_MAX:,} IOPS and {devices.MEGABYTES_PER_SECOND_MAX} MB/s."
                 )
             print(f"{file_system}: {conditions}", flush=True)
@@ -167,7 +167,7 @@ def _write(results: Results, directory: Path, *, is_comparison: bool) -> dict[st
         (directory / f"{name}.md").write_text(text + "\n", encoding="utf-8")
     if "applications" in parts:
         plots.draw(parts["applications"], directory / report.PLOT.name)
-    print(f"The report and all runs are in {directory}/.")
+    print(f"Wrote the report and the raw results to {directory}/.")
     return parts
 
 
@@ -181,9 +181,9 @@ def _factories(arguments: argparse.Namespace, selected: Mapping[str, builds.Buil
 
 def _setup(directory: Path | None, compared: Mapping[str, builds.Build]) -> str:
     versions = {Redis.name: version_of("redis-server"), Etcd.name: version_of("etcd")}
-    rivals = [f"{name} is {version}." for name, version in versions.items() if version]
-    kinds = [f"`{name}` is {build.kind}, and runs on {build.python}." for name, build in compared.items()]
-    return " ".join([describe_setup(directory), *rivals, *kinds])
+    rivals = [f"{name} {version}" for name, version in versions.items() if version]
+    kinds = [f"`{name}` is {build.kind} and runs on {build.python}." for name, build in compared.items()]
+    return " ".join([describe_setup(directory, *rivals), *kinds])
 
 
 def _parse(words: Sequence[str]) -> argparse.Namespace:
@@ -192,29 +192,29 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     add = parser.add_argument
     names = list(WORKLOADS)
     add("--section", nargs="+", choices=(*_DEFAULT_SECTIONS, "latency", "cloud", "keys"), default=[])
-    add("--workload", nargs="+", choices=names, default=[], metavar="NAME", help=f"of: {', '.join(names)}")
+    add("--workload", nargs="+", choices=names, default=[], metavar="NAME", help=", ".join(names))
     builds.add_options(parser)
-    add("--rivals", nargs="*", choices=_RIVALS, help="default: all, or none with --compare; may be empty")
-    add("--rounds", type=int, help="runs of each workload (default: 9, or 8 with --compare)")
-    add("--seconds", type=float, help="length of one run (default: 1, or 0.5 with --compare)")
-    add("--starts", type=int, help="starts of each system (default: one per 3 rounds, or 1 with --compare)")
+    add("--rivals", nargs="*", choices=_RIVALS, help="other systems (default: all, or none with --compare)")
+    add("--rounds", type=int, help="number of runs per workload (default: 9, or 8 with --compare)")
+    add("--seconds", type=float, help="duration of each run (default: 1, or 0.5 with --compare)")
+    add("--starts", type=int, help="times to start each system (default: rounds / 3, or 1 with --compare)")
     add("--rate", type=float, default=0, help="fixed arrival rate (default: half the first build's capacity)")
-    add("--nodes", type=int, choices=(1, 3), default=3, help="of each build in --compare (default: 3)")
-    add("--keys", type=int, default=KEYS_COUNT, help="scales the data of the workloads (default: 100000)")
-    add("--keys-loaded", type=int, default=10_000_000, help="in the section `keys` (default: 10000000)")
+    add("--nodes", type=int, choices=(1, 3), default=3, help="cluster size for --compare (default: 3)")
+    add("--keys", type=int, default=KEYS_COUNT, help="dataset size in keys (default: 100000)")
+    add("--keys-loaded", type=int, default=10_000_000, help="keys for the `keys` section (default: 10000000)")
     add("--takeovers", type=int, default=7, help="number of failovers (default: 7)")
-    add("--dir", type=Path, help="directory for the data (default: the one for temporary files)")
-    add("--out", type=Path, default=Path("bench"), help="directory for the results (default: bench/)")
+    add("--dir", type=Path, help="data directory (default: the system's temporary directory)")
+    add("--out", type=Path, default=Path("bench"), help="output directory (default: bench/)")
     arguments = parser.parse_args(words)
     if arguments.publish and (arguments.workload or arguments.keys != KEYS_COUNT):
-        parser.error("the documentation describes whole sections, with the default of --keys")
+        parser.error("--publish cannot be combined with --workload or --keys")
     sections = set(arguments.section)
     if "cloud" in sections and len(sections) > 1:
-        parser.error("the section `cloud` runs in its own namespaces, so run the other sections separately")
+        parser.error("the `cloud` section runs in its own namespaces, so run the other sections separately")
     if arguments.compare and sections & {"keys", scaling.SECTION}:
         parser.error("`keys` and `shards` measure only this checkout; try --compare with --nodes 1 --keys N")
     if arguments.nodes == 1 and (not arguments.compare or arguments.rivals or "failover" in sections):
-        parser.error("--nodes 1 needs --compare, and excludes rivals and failovers")
+        parser.error("--nodes 1 requires --compare, and cannot be combined with --rivals or `failover`")
 
     if arguments.compare:
         parser.set_defaults(rivals=[], rounds=8, seconds=0.5, starts=1)
@@ -224,7 +224,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     if arguments.starts is None:
         arguments.starts = math.ceil(arguments.rounds / _ROUNDS_PER_START)
     if not 1 <= arguments.starts <= arguments.rounds or arguments.seconds <= 0 or arguments.rate < 0:
-        parser.error("--rounds, --seconds and --rate must be positive, and --starts from 1 to --rounds")
+        parser.error("--rounds, --seconds and --rate must be positive, and --starts between 1 and --rounds")
     if not arguments.section and not arguments.workload:
         if arguments.compare:
             arguments.workload = _COMPARED

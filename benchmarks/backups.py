@@ -1,8 +1,8 @@
-"""Measures `raftkv backup --follow` and `raftkv restore` beside three nodes that serve the application mix.
+"""Benchmarks `raftkv backup --follow` and `raftkv restore` with three nodes running the application mix.
 
   python -m benchmarks.backups --mb 5000
 
-The archive is encrypted, on a local S3 server: the program `weed` of SeaweedFS. The run needs about seven
+The archive is encrypted and stored on a local S3 server (SeaweedFS's `weed`). The run needs about seven
 times `--mb` of disk space.
 """
 
@@ -41,13 +41,13 @@ _TOOL_SAMPLE_SECONDS = 0.02
 @dataclass(frozen=True, slots=True)
 class _Run:
     per_second: float
-    #: The leader's processor time per operation.
+    #: The leader's CPU time per operation.
     leader_us: float
     lag_seconds_max: float
 
 
 class _Tool:
-    """A process of the command line."""
+    """A running `raftkv` command."""
 
     def __init__(self, stack: contextlib.ExitStack, environment: dict[str, str], *words: str) -> None:
         self._began = time.perf_counter()
@@ -58,28 +58,28 @@ class _Tool:
         stack.callback(self.process.kill)
 
     def finish(self) -> str:
-        """Wait for the end, which must be a success. Return the duration and the peak of memory."""
+        """Wait for the command to succeed. Return its duration and peak memory usage as text."""
         peak_kb = 0
         while self.process.poll() is None:
             # The peak that wait4(2) reports would include this process's memory from before the exec.
             _, _, rest = Path(f"/proc/{self.process.pid}/status").read_text().partition("VmHWM:")
             peak_kb = int(rest.split()[0]) if rest else peak_kb
             time.sleep(_TOOL_SAMPLE_SECONDS)
-        assert self.process.returncode == 0, f"{self.process.args!r} has failed"
-        return f"{time.perf_counter() - self._began:.1f} s, at most {peak_kb >> 10} MB resident"
+        assert self.process.returncode == 0, f"{self.process.args!r} failed"
+        return f"{time.perf_counter() - self._began:.1f} s, peak RSS {peak_kb >> 10} MB"
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Parse the command line, measure, and print the figures. Raises LoadFailed."""
+    """Run the backup benchmark and print the results. Raises LoadFailed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--mb", type=int, default=5000, help="data beside that of the mix (default 5000)")
-    parser.add_argument("--keys", type=int, default=KEYS_COUNT, help="scales the data of the mix")
+    parser.add_argument("--mb", type=int, default=5000, help="additional cold data in MB (default 5000)")
+    parser.add_argument("--keys", type=int, default=KEYS_COUNT, help="number of keys in the application mix")
     parser.add_argument("--rounds", type=int, default=5, help="runs with and without the agent (default 5)")
-    parser.add_argument("--seconds", type=float, default=20, help="length of each run (default 20)")
-    parser.add_argument("--dir", type=Path, help="directory for all data (default: the temporary one)")
+    parser.add_argument("--seconds", type=float, default=20, help="duration of each run (default 20)")
+    parser.add_argument("--dir", type=Path, help="data directory (default: the system's temporary directory)")
     options = parser.parse_args(arguments)
     if not shutil.which("weed"):
-        parser.error("install SeaweedFS, so that the program weed is on PATH")
+        parser.error("weed not found on PATH: install SeaweedFS")
     with tempfile.TemporaryDirectory(dir=options.dir) as directory, contextlib.ExitStack() as stack:
         for line in _measure(stack, Path(directory).absolute(), options):
             print(f"* {line}", flush=True)
@@ -87,7 +87,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _measure(stack: contextlib.ExitStack, directory: Path, options: argparse.Namespace) -> Iterator[str]:
-    """Yield each figure as a line of text."""
+    """Run the benchmark, and yield each result as a line of text."""
     s3 = stack.enter_context(S3Server(directory / "s3"))
     url = s3.url("bench")
     key = x25519.Identity.generate()
@@ -114,7 +114,7 @@ def _measure(stack: contextlib.ExitStack, directory: Path, options: argparse.Nam
     began = time.perf_counter()
     during = []
     while not _info(leader, "log_archived_index"):
-        assert agent.process.poll() is None, "the agent has ended"
+        assert agent.process.poll() is None, "the backup agent exited"
         during.append(_run_mix(cluster, keys, options.seconds / 4))
     yield f"first snapshot, within {time.perf_counter() - began:.0f} s: {_summary(during)}"
 
@@ -130,12 +130,12 @@ def _measure(stack: contextlib.ExitStack, directory: Path, options: argparse.Nam
     yield f"agent paused: {_summary(alone)}"
     yield f"agent following: {_summary(following)}"
     costs = sorted(one.leader_us / other.leader_us - 1 for one, other in zip(following, alone, strict=True))
-    yield f"cost to the leader: {statistics.median(costs):+.1%} (from {costs[0]:+.1%} to {costs[-1]:+.1%})"
-    yield f"longest lag: {max(each.lag_seconds_max for each in following):.1f} s"
+    yield f"leader overhead: {statistics.median(costs):+.1%} (from {costs[0]:+.1%} to {costs[-1]:+.1%})"
+    yield f"maximum lag: {max(each.lag_seconds_max for each in following):.1f} s"
     _wait_until_archived(cluster)
     agent_seconds = cpu_seconds(agent.process.pid)
     agent.process.terminate()
-    yield f"agent: {agent.finish()}, {agent_seconds:.1f} s of processor time"
+    yield f"agent: {agent.finish()}, {agent_seconds:.1f} s of CPU time"
     cluster.close()
 
     (node,) = Cluster(directory / "restored", node_count=1).nodes
@@ -176,11 +176,11 @@ def _run_mix(cluster: Cluster, keys: Keys, seconds: float) -> _Run:
 def _summary(runs: list[_Run]) -> str:
     per_second = statistics.median(each.per_second for each in runs)
     leader_us = statistics.median(each.leader_us for each in runs)
-    return f"{per_second:,.0f} operations per second, {leader_us:.1f} µs each at the leader"
+    return f"{per_second:,.0f} ops/s, leader CPU {leader_us:.1f} µs/op"
 
 
 def _info(node: NodeProcess, field: str) -> int:
-    """Return a field of RAFT INFO, or 0 if the node does not answer in time."""
+    """Return a field of RAFT INFO, or 0 if the request times out."""
     return int(node.fields("RAFT", "INFO").get(field, 0))
 
 

@@ -1,4 +1,4 @@
-"""Provides the builds of raftkv to measure: checkouts, commits and wheels, each with its Python."""
+"""Prepares the raftkv builds to benchmark: checkouts, commits and wheels, each with its interpreter."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.cluster import CHECKOUT, Cluster, Host
 class Build:
     """A version of raftkv, and the interpreter that runs it."""
 
-    #: The directory that contains the package `raftkv`.
+    #: The directory that contains the `raftkv` package.
     source: Path = CHECKOUT
     python: str = sys.executable
 
@@ -44,7 +44,7 @@ class Build:
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that `selected` reads."""
     add = parser.add_argument
-    add("--compiled", metavar="WHEEL", help="also measure this result of `make wheel` or `make compiled`")
+    add("--compiled", metavar="WHEEL", help="also measure the output of `make wheel` or `make compiled`")
     add(
         "--compare",
         nargs="+",
@@ -59,28 +59,28 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def selected(options: argparse.Namespace, directory: Path) -> dict[str, Build]:
     """Return the builds that the options select, by name.
 
-    Wheels and commits are extracted into `directory`. Exits with a message if the options can't be followed.
+    Wheels and commits are extracted into `directory`. Exits with an error if the options are invalid.
     """
     if options.compare:
         if options.publish or options.compiled:
-            sys.exit("--compare lists all builds, and can't be combined with --compiled or --publish")
+            sys.exit("--compare cannot be combined with --compiled or --publish")
         builds = {}
         for number, text in enumerate(options.compare):
             named_source, _, python = text.partition(",python=")
             name, _, source = named_source.rpartition("=")
             name = name or source
             if name in builds:
-                sys.exit(f"two builds are called {name}: name them, as in before={source}")
+                sys.exit(f"duplicate build name {name}: give each build a name, such as before={source}")
             builds[name] = _checked(source, python or sys.executable, directory / f"build-{number}")
         return builds
     if not is_python_optimized():
-        print("This Python seems to lack profile-guided optimization, which costs raftkv about a tenth.")
-        print("For that of your distribution: make bench VENV=.venv/bench PYTHON=/usr/bin/python3")
+        print("This Python appears to be built without PGO, which makes raftkv about 10% slower.")
+        print("To use your distribution's Python: make bench VENV=.venv/bench PYTHON=/usr/bin/python3")
     if not options.compiled:
         return {"raftkv": Build()}
     compiled = _checked(options.compiled, sys.executable, directory / "compiled")
     if compiled.kind != "compiled":
-        sys.exit(f"{options.compiled} has no compiled modules: `make wheel` builds a wheel that has them")
+        sys.exit(f"{options.compiled} has no compiled modules: build a compiled wheel with `make wheel`")
     return {"raftkv compiled": compiled, "raftkv": Build()}
 
 
@@ -92,7 +92,7 @@ def _checked(source: str, python: str, directory: Path) -> Build:
     """
     program = shutil.which(python)
     if program is None:
-        sys.exit(f"{python} is not a program: give the Python of a virtual environment")
+        sys.exit(f"{python} is not executable: specify the interpreter of a virtual environment")
     # Resolving the symbolic link would leave the virtual environment.
     build = Build(_extracted(source, directory), str(Path(program).absolute()))
     command = [build.python, "-m", "raftkv", "--version"]
@@ -100,7 +100,7 @@ def _checked(source: str, python: str, directory: Path) -> Build:
     if version.returncode != 0:
         sys.exit(f"{python} can't run {source}. Are raftkv's dependencies installed?\n{version.stderr}")
     if build.kind == "compiled" and "(compiled)" not in version.stdout:
-        sys.exit(f"{source} was compiled for another Python than {python}, and would run interpreted")
+        sys.exit(f"{source} was compiled for another Python version, so {python} would run it interpreted")
     return build
 
 

@@ -25,7 +25,7 @@ from tests.support.wire import packed
 def prepared(
     client: load.Client, port: int, workload: Workload, keys: Keys, arrivals: Iterator[float] | None
 ) -> Iterator[load.WarmClients]:
-    """Connect and encode the load. Delete its key at the end. Raises LoadFailed.
+    """Open the connections and encode the bulk load. Delete the loaded key on exit. Raises LoadFailed.
 
     With `arrivals`, the other clients run in an open loop.
     """
@@ -46,7 +46,7 @@ def prepared(
             requests = map(client.encode, workload.draw(keys))
 
             def is_during_load(arrival: float) -> bool:
-                # Requests that have arrived during the load count, even if they are still unsent at its end.
+                # Requests that arrive during the load count, even if they are only sent after it finishes.
                 return not receiving.done() or began + arrival < receiving.result()
 
             latencies = []

@@ -1,12 +1,12 @@
-"""Counts the Python calls and bytecodes that an operation costs each node, however busy the machine is.
+"""Counts the Python calls and bytecodes per operation on each node, independently of machine load.
 
     python -m benchmarks.calls set:1 mix:50 "zadd large:8"
-    python -m benchmarks.calls set:1 --top 40      also lists the leader's functions, by their bytecodes
+    python -m benchmarks.calls set:1 --top 40      also lists the leader's top functions by bytecode count
     python -m benchmarks.calls bullmq              counts per job of the real library; see `benchmarks.jobs`
 
-Three servers with RocksDB run in one process, in virtual time, on a network in memory. A packet takes 0.05 ms
-and a sync 0.25 ms. Computing takes no time, so batches and ticks differ from those of a real cluster.
-Only interpreted code of the package raftkv counts. A job queue runs in real time, so its counts vary a bit.
+Three servers with RocksDB run in one process, in virtual time, on an in-memory network. A packet takes 0.05
+ms and an fsync 0.25 ms. Computation takes no time, so batching and ticks differ from a real cluster. Only
+interpreted code in the raftkv package is counted. Job queues run in real time, so their counts vary slightly.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _PACKAGE = f"{Path(raftkv.__file__).parent}/"
 _SIMULATED = ("/memory_network.py", "/transport/streams.py", "/virtual_time.py")
 _PACKET_MS = 0.05
 _SYNC_SECONDS = 250e-6
-#: After this much silence, a job queue has probably sent all requests that it can send without a reply.
+#: A job queue that has been idle for this long is probably waiting for replies.
 _SILENCE_SECONDS = 0.02
 #: These columns count the calls of one function each.
 _COLUMNS = {
@@ -188,7 +188,7 @@ class Client(asyncio.Transport):
 async def start_node(
     node_id: int, network: MemoryNetwork, directory: str, stack: AsyncExitStack
 ) -> tuple[Server, Meter]:
-    """Start one of three nodes. If it fails later, the program ends."""
+    """Start one of the three nodes. The program exits if the node fails later."""
     members = [{"id": each, "host": LOOPBACK, "port": each, "peer_port": 10 + each} for each in (1, 2, 3)]
     table = {"node_id": node_id, "port": node_id, "peer_port": 10 + node_id, "members": members}
     config = config_from({**table, "data_dir": f"{directory}/{node_id}", "memory": "2gb"}, {}, {})
@@ -202,7 +202,7 @@ async def start_node(
     )
 
     def on_failure(error: BaseException) -> None:
-        sys.exit(f"node {node_id} has failed: {error!r}")
+        sys.exit(f"node {node_id} failed: {error!r}")
 
     server: Server
 
@@ -249,7 +249,7 @@ async def run_requests(
 async def run_jobs(nodes: list[tuple[Server, Meter]], library: str, pending_count: int, count: int) -> int:
     """Connect a real job queue to the leader, warm up, and count at least `count` jobs. Return their number.
 
-    The queue and the cluster take turns, so the batches hardly depend on the machine's speed.
+    The queue and the cluster run alternately, so batch sizes barely depend on the speed of the machine.
     Raises Unsupported, LoadFailed.
     """
 
@@ -266,7 +266,7 @@ async def run_jobs(nodes: list[tuple[Server, Meter]], library: str, pending_coun
         listener = sockets.enter_context(socket.create_server((LOOPBACK, 0)))
         jobs_count = threads.submit(run_program, listener.getsockname()[1])
         clients: dict[socket.socket, Client] = {}
-        with suppress(ConnectionError):  # the program has ended
+        with suppress(ConnectionError):  # the job queue exited
             while not jobs_count.done():
                 while ready := select.select([listener, *clients], [], [], _SILENCE_SECONDS)[0]:
                     if ready[0] is listener:
@@ -282,7 +282,7 @@ async def run_jobs(nodes: list[tuple[Server, Meter]], library: str, pending_coun
 
 
 async def measure(workload: Workload, clients_count: int, keys: Keys, count: int) -> tuple[list[Meter], int]:
-    """Run a load on a new cluster. Return the meters, the leader's first, and the number of operations."""
+    """Run a workload on a new cluster. Return the meters (leader first) and the number of operations."""
     random.seed(0)
     network = MemoryNetwork(delay_ms=(_PACKET_MS, _PACKET_MS))
     async with AsyncExitStack() as stack:
@@ -308,15 +308,15 @@ def main() -> None:
     )
     parser.add_argument("loads", nargs="+", metavar="NAME[:CLIENTS]", help=", ".join(_WORKLOADS))
     parser.add_argument("--count", type=int, default=500, help="requests or jobs to count (default: 500)")
-    parser.add_argument("--keys", type=int, default=20_000, help="size of the data (default: 20000)")
-    parser.add_argument("--top", type=int, default=0, help="list so many functions of the leader")
-    parser.add_argument("--follower", action="store_true", help="list those of a follower instead")
+    parser.add_argument("--keys", type=int, default=20_000, help="dataset size in keys (default: 20000)")
+    parser.add_argument("--top", type=int, default=0, help="number of the leader's top functions to list")
+    parser.add_argument("--follower", action="store_true", help="list a follower's functions instead")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
     for load in options.loads:
         name, _, clients = load.partition(":")
         if name not in _WORKLOADS or (clients and not clients.isdecimal()):
-            parser.error(f"{load!r} is no load: write it like set:8, with a name that --help lists")
+            parser.error(f"invalid workload {load!r}: expected NAME[:CLIENTS], such as set:8 (see --help)")
         workload = _WORKLOADS[name]
         clients_count = int(clients or workload.connections)
         try:

@@ -1,4 +1,4 @@
-"""Limits processes to a share of a core, with Linux's control groups of version 1 or 2."""
+"""Limits processes to a fraction of a core, using cgroups v1 or v2."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pathlib import Path
 from benchmarks.workload import Unsupported
 
 _ROOT = Path("/sys/fs/cgroup")
-#: A process that has used its share waits for the next period. That must be far below the election timeout.
+#: A process that exhausts its quota is throttled for up to this long, far less than the election timeout.
 _PERIOD_US = 20_000
 
 
 @contextlib.contextmanager
 def limited(pids: Sequence[int], percent: int) -> Iterator[None]:
-    """Give each process at most `percent` of a core. Raises Unsupported if this user may not do that."""
+    """Limit each process to `percent` of a core. Raises Unsupported if the cgroups cannot be set up."""
     is_unified = (_ROOT / "cgroup.controllers").exists()
     hierarchy = _ROOT if is_unified else _ROOT / "cpu"
     quota_us = _PERIOD_US * percent // 100
@@ -37,14 +37,14 @@ def limited(pids: Sequence[int], percent: int) -> Iterator[None]:
                 stack.callback(_move_back, pid, home)
         except OSError as error:
             raise Unsupported(
-                f"The nodes could not be limited to a share of a core ({error.strerror}):"
-                " that needs root, and the controller `cpu` of Linux's control groups."
+                f"Failed to set a CPU quota for the nodes ({error.strerror})."
+                " This requires root and the cgroup `cpu` controller."
             ) from error
         yield
 
 
 def _group_of(pid: int, hierarchy: Path, controller: str) -> Path:
-    """Return the directory of a process's group (cgroups(7), /proc/pid/cgroup)."""
+    """Return the cgroup directory of a process (cgroups(7), /proc/pid/cgroup)."""
     for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
         _, controllers, path = line.split(":", 2)
         if controller in controllers.split(","):

@@ -1,8 +1,8 @@
-"""Checks that all systems sync a write before they acknowledge it, since other comparisons would be unfair.
+"""Checks that every system fsyncs a write before acknowledging it, so that the comparison is fair.
 
-Each system must give two proofs: the settings that its running processes report, and that a single write
-takes at least as long as the fastest sync of this disk. The second proof detects settings without an effect
-(and libraries that skip syncs) on disks where a sync takes longer than a request.
+There are two checks: the running processes must report durable settings, and a single write must take at
+least as long as the fastest fsync on this disk. The second check detects ineffective settings (and libraries
+that skip fsync), provided that an fsync takes longer than a request.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ class NotDurable(Exception):
 
 
 def prove(system: System, directory: Path) -> str:
-    """Return both proofs as text.
+    """Check a system's durability settings and write latency, and return the evidence as text.
 
     `directory` must be on the system's disk. Raises NotDurable.
     """
     promise = system.prove_durable()
     floor = fastest_sync_seconds(directory)
     alone = median_write_seconds(system)
-    figures = f"one write alone {alone * 1e6:,.0f} us, fastest sync of this disk {floor * 1e6:,.0f} us"
+    figures = f"single write {alone * 1e6:,.0f} us, fastest fsync on this disk {floor * 1e6:,.0f} us"
     if alone < floor:
-        raise NotDurable(f"{system.name}: {figures}; this is too fast for a sync")
+        raise NotDurable(f"{system.name}: {figures}; the write is too fast to include an fsync")
     return f"{promise}; {figures}"
 
 
 def fastest_sync_seconds(directory: Path) -> float:
-    """Return the fastest sync.
+    """Return the lowest fsync latency measured in `directory`.
 
     Overwrites the same block of a file repeatedly, which is the cheapest write.
     """
@@ -55,7 +55,7 @@ def fastest_sync_seconds(directory: Path) -> float:
 
 
 def median_write_seconds(system: System) -> float:
-    """Return the duration of a write without any other load."""
+    """Return the median write latency of an otherwise idle system."""
     leader, *_ = system.members()
     write = leader.writer()
 

@@ -2,7 +2,7 @@
 
 In a closed loop (`drive`), each connection sends a request, waits for all its replies, and then sends the
 next one. That measures capacity, but hides stalls, because a stalled server gets no more requests. In an open
-loop (`drive_on_schedule`), requests arrive at given times, as those of independent users do.
+loop (`drive_on_schedule`), requests arrive on a schedule, as if they came from independent users.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ WARM_UP_SHARE = 0.25
 #: Bounds the memory of the requests that are prepared for a run. The run ends early if it uses them all.
 _PREPARED_OPERATIONS_MAX = 500_000
 _READ_BYTES = 1 << 16
-#: Commands in a pipeline while keys are created. They use one connection, because several would take turns
-#: at the server, in small batches.
+#: The pipeline depth for loading keys. Loading uses one connection, because the server would interleave
+#: several connections in small batches.
 _FILL_PIPELINE = 4000
 
 
 @dataclass(slots=True)
 class Request:
-    """The bytes to send at once, and the names of the commands in them."""
+    """The bytes to send in one write, and the names of the commands that they encode."""
 
     data: bytes
     names: list[bytes]
-    #: The position of the shard that gets it, in a sharded cluster.
+    #: The index of the target shard in a sharded cluster.
     shard: int = 0
 
 
@@ -55,20 +55,20 @@ class Connection(Protocol):
         """Send a request."""
 
     def receive(self) -> bool:
-        """Read once. Return True if the request has all its replies now. Raises LoadFailed for an error."""
+        """Read from the socket once. Return True if all replies have arrived. Raises LoadFailed on error."""
 
     def close(self) -> None:
         """Close the sockets."""
 
 
 class Client(Protocol):
-    """The protocol of a system."""
+    """A client for the wire protocol of a benchmarked system."""
 
     def connect(self, port: int, /) -> Connection:
         """Open a connection."""
 
     def encode(self, commands: Sequence[Command]) -> Request:
-        """Return the request for commands that are sent at once."""
+        """Encode a pipeline of commands as one request."""
 
     def fill(self, port: int, /, commands: Iterator[Command]) -> None:
         """Run the commands as fast as possible, in any order. Raises LoadFailed."""
@@ -79,7 +79,7 @@ class WarmClients:
     """Clients that are ready for one run."""
 
     run: Callable[[], Outcome]
-    #: Returns their processor time so far.
+    #: Returns the CPU time that the clients have used so far.
     cpu_seconds: Callable[[], float]
 
 
@@ -106,7 +106,7 @@ class RespConnection:
 
 
 class RespClient:
-    """The Redis protocol."""
+    """A client for the Redis protocol."""
 
     def connect(self, port: int) -> Connection:
         return RespConnection(port)
@@ -127,15 +127,15 @@ def open_socket(port: int) -> socket.socket:
 
 
 def read(source: socket.socket) -> bytes:
-    """Return the next bytes. Raises LoadFailed at the end of the connection."""
+    """Return the next bytes from a socket. Raises LoadFailed at EOF."""
     if data := source.recv(_READ_BYTES):
         return data
-    raise LoadFailed("the server has closed a connection")
+    raise LoadFailed("connection closed by the server")
 
 
 @contextlib.contextmanager
 def connected(client: Client, port: int, count: int) -> Iterator[list[Connection]]:
-    """Open connections, and close them at the end. Turns errors of the sockets into LoadFailed."""
+    """Open `count` connections, and close them on exit. Socket errors are raised as LoadFailed."""
     connections: list[Connection] = []
     try:
         connections.extend(client.connect(port) for _ in range(count))
@@ -151,10 +151,10 @@ def connected(client: Client, port: int, count: int) -> Iterator[list[Connection
 def warmed_up(
     client: Client, port: int, workload: Workload, keys: Keys, *, seconds: float
 ) -> Iterator[WarmClients]:
-    """Connect and warm up. Raises LoadFailed.
+    """Connect and warm up the clients for a closed-loop run. Raises LoadFailed.
 
-    The requests of the run are encoded in advance, which saves the generator's time. None is sent twice,
-    since it would find its key in a cache, or change nothing.
+    Requests are encoded in advance to save CPU time during the run. No request is sent twice, because a
+    repeat would hit a cache or be a no-op.
     """
     requests = map(client.encode, workload.draw(keys))
     with connected(client, port, workload.connections) as connections:
@@ -175,7 +175,7 @@ def warmed_up(
 def scheduled(
     client: Client, port: int, workload: Workload, keys: Keys, arrivals: Iterator[float], *, seconds: float
 ) -> Iterator[WarmClients]:
-    """Like `warmed_up`, for an open loop with the `arrivals` of the first `seconds`."""
+    """Like `warmed_up`, but for an open-loop run that follows `arrivals` for `seconds`."""
     requests = map(client.encode, workload.draw(keys))
     times = [next(arrivals), *itertools.takewhile(lambda arrival: arrival < seconds, arrivals)]
     schedule = list(zip(times, requests, strict=False))
@@ -191,7 +191,7 @@ def scheduled(
 
 
 def poisson_arrivals(per_second: float, *, seed: int) -> Iterator[float]:
-    """Yield the arrival times of independent requests, in seconds from the start, endlessly."""
+    """Yield an endless sequence of Poisson arrival times, in seconds from the start."""
     generator = random.Random(seed)
     return itertools.accumulate(generator.expovariate(per_second) for _ in itertools.count())
 
@@ -240,7 +240,7 @@ def drive_on_schedule(
 def drive(
     connections: Sequence[Connection], requests: Iterable[Request], *, seconds: float = float("inf")
 ) -> list[float]:
-    """Send requests until they or the time are used up. Return the seconds that each took."""
+    """Send requests in a closed loop until none are left or `seconds` pass. Return latencies in seconds."""
     unsent = iter(requests)
     by_descriptor = {connection.socket.fileno(): connection for connection in connections}
     sent_at: dict[int, float] = {}

@@ -1,4 +1,4 @@
-"""Describes what the figures depend on: processor, disk, versions."""
+"""Describes the benchmark environment: CPU, disk and software versions."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from pathlib import Path
 from tests.support.cluster import CHECKOUT
 
 
-def describe_setup(directory: Path | None) -> str:
-    """Return a sentence about this checkout and this machine.
+def describe_setup(directory: Path | None, *software: str) -> str:
+    """Return a note on the commit, the machine, and the versions of Python and other `software`.
 
-    `directory` is for the data. None if the disks are simulated.
+    `directory` is the data directory, or None if the disks are simulated.
     """
-    disk = f" and one disk ({_filesystem_of(directory.resolve())})" if directory else ""
+    disk = [f"one disk ({_filesystem_of(directory.resolve())})"] if directory else []
     commit = _output("git", "-C", str(CHECKOUT), "rev-parse", "--short=8", "HEAD").strip() or "unknown"
-    cores = f"{len(os.sched_getaffinity(0))} cores ({_cpu_name()})"
-    kind = "an optimized" if is_python_optimized() else "an unoptimized"
+    kind = "optimized" if is_python_optimized() else "unoptimized"
+    environment = [_cpu_name(), *disk, f"{kind} Python {platform.python_version()}", *software]
     return (
-        f"Measured at commit {commit} with {kind} Python {platform.python_version()}. "
-        f"Servers and clients share {cores}{disk}."
+        f"Measured at commit {commit} on {len(os.sched_getaffinity(0))} cores shared by servers and clients. "
+        f"Environment: {', '.join(environment)}."
     )
 
 
 def is_python_optimized() -> bool:
     """True if this Python seems to be built with profile-guided optimization. pyenv's is not, by default.
 
-    Debian optimizes its Python without the usual option, so the Python of a distribution always counts.
+    Debian optimizes its Python without the usual option, so a system Python is assumed to be optimized.
     """
     return sys.base_prefix == "/usr" or "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")
 
@@ -50,7 +50,7 @@ def _cpu_name() -> str:
 
 
 def _filesystem_of(directory: Path) -> str:
-    """Return the type of the file system. On a tmpfs a sync takes no time, so the figures mean little."""
+    """Return the file system type of `directory`, with a warning if it is in memory, where fsync is free."""
     mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
     under = [(len(place), kind) for _, place, kind, *_ in mounts if directory.is_relative_to(place)]
     kind = max(under)[1]

@@ -1,4 +1,4 @@
-"""Measures one node with millions of keys: its memory, disk use, rates and the time of a restart."""
+"""Measures the memory usage, disk usage, throughput and restart time of a node with millions of keys."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ _SCATTER = 2_654_435_761
 _RUN_LENGTH_FACTOR = 5
 _RESTARTS = 3
 _WORKLOADS = (
-    Workload("get", "GET, 50 connections", {"get": 1}),
-    Workload("get-alone", "GET, one client", {"get": 1}, connections=1),
-    Workload("set-alone", "SET, one client", {"set": 1}, connections=1),
-    Workload("set", "SET, 50 connections", {"set": 1}),
+    Workload("get", "GET, 50 clients", {"get": 1}),
+    Workload("get-alone", "GET, 1 client", {"get": 1}, connections=1),
+    Workload("set-alone", "SET, 1 client", {"set": 1}, connections=1),
+    Workload("set", "SET, 50 clients", {"set": 1}),
 )
 
 
 def measure(directory: Path, found: ManyKeys, *, count: int, seconds: float) -> None:
-    """Load a new node with default settings, and add each figure to `found`. Raises LoadFailed."""
+    """Load `count` keys into a new node, and record the results in `found`. Raises LoadFailed."""
     client = load.RespClient()
     with Cluster(directory, node_count=1) as cluster:
         (node,) = cluster.nodes
-        node.may_be_forked = False  # a restart includes the start of Python
+        node.may_be_forked = False  # the restart time includes interpreter startup
         cluster.start_and_wait()
 
         step = min(_STEP_KEYS_MAX, math.ceil(count / 10))

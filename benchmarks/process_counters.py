@@ -1,4 +1,4 @@
-"""Reads the kernel's counters of processes: processor time and memory."""
+"""Reads the CPU time and memory usage of processes from the kernel."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ _CALM_SECONDS = 0.1
 
 
 def cpu_seconds(pid: int) -> float:
-    """Return the processor time of all threads. Raises OSError if the process has ended."""
-    # The id that clock_getcpuclockid(3) returns. The times in /proc have steps of 10 ms.
+    """Return the CPU time of all threads of a process. Raises OSError if it has exited."""
+    # The id that clock_getcpuclockid(3) returns. The times in /proc only have a resolution of 10 ms.
     return time.clock_gettime(~pid << 3 | 2)
 
 
 def family_cpu_seconds(pid: int) -> float:
-    """Return the processor time of a process and of its running descendants."""
+    """Return the CPU time of a process and of its running descendants."""
     with contextlib.suppress(OSError):
         children = Path(f"/proc/{pid}/task/{pid}/children")
         pids = children.read_text().split() if children.exists() else []
@@ -26,7 +26,7 @@ def family_cpu_seconds(pid: int) -> float:
 
 
 def wait_until_calm(pids: Sequence[int], *, cores: float = 0.3, seconds_max: float = 30) -> None:
-    """Wait until the processes together use less than `cores`, as after the end of a compaction."""
+    """Wait until the total CPU usage of the processes drops below `cores`, or `seconds_max` pass."""
     for _ in range(round(seconds_max / _CALM_SECONDS)):
         before = sum(map(family_cpu_seconds, pids))
         time.sleep(_CALM_SECONDS)

@@ -1,6 +1,6 @@
-"""Writes the results as Markdown, in named parts, and puts the parts into the README and the documentation.
+"""Formats the results as named Markdown parts, and publishes them in the README and the documentation.
 
-A page marks the place of a part like this:
+A page marks where a part belongs like this:
 
     <!-- benchmarks: applications -->
     ...
@@ -27,15 +27,19 @@ from tests.support.cluster import CHECKOUT
 
 PERFORMANCE_PAGE = CHECKOUT / "docs/internals/performance.md"
 PAGES = (CHECKOUT / "README.md", PERFORMANCE_PAGE, CHECKOUT / "docs/operate/sizing.md")
-#: The plot of the part `applications`.
+#: The chart of the `applications` part.
 PLOT = PERFORMANCE_PAGE.with_name("bench.svg")
 PLACE = re.compile(r"(<!-- benchmarks: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
-#: Clients that use this share of a core may be the limit. They compete with the servers for the cores.
+#: Clients that use this fraction of a core may be the bottleneck, because they share cores with the servers.
 _CLIENTS_BUSY_CORES = 0.8
-_BUSY_NOTE = "† The clients used most of a core or more, so the server may be capable of more."
+_BUSY_NOTE = "† The clients used most of a core or more, and may have been the bottleneck."
 EMPTY = "-"
 _LINE_LENGTH = 120
+
+#: The parts that the README shows in short form, with the heading of each, and the workloads that it keeps.
+_SHORT_HEADINGS = {"applications": "Loopback", "cloud": "Simulated cloud"}
+_SHORT_WORKLOADS = ("mix", "set", "alone")
 
 
 def parts_of(results: Results) -> dict[str, str]:
@@ -61,13 +65,13 @@ def parts_of(results: Results) -> dict[str, str]:
 def comparison(results: Results) -> str:
     """Return a table that compares each system with the first one, round by round."""
     figures: dict[str, Callable[[Run], float]] = {
-        "leader CPU, µs": lambda run: run.leader_us,
-        "per second": lambda run: run.outcome.per_second,
-        "median, ms": lambda run: run.outcome.p50_ms,
-        "p99, ms": lambda run: run.outcome.p99_ms,
+        "Leader CPU (µs/op)": lambda run: run.leader_us,
+        "Ops/s": lambda run: run.outcome.per_second,
+        "p50 (ms)": lambda run: run.outcome.p50_ms,
+        "p99 (ms)": lambda run: run.outcome.p99_ms,
     }
     baseline = results.systems[0]
-    rows = [["", "build", "rounds", *figures]]
+    rows = [["Workload", "Build", "Rounds", *figures]]
     for workload in WORKLOADS:
         for system in results.systems:
             if not (runs := results.of(system, workload)):
@@ -85,7 +89,7 @@ def comparison(results: Results) -> str:
             if _is_limited_by_clients(runs):
                 row[1] += " †"
             rows.append(row)
-    legend = f"Each cell has the median, then the median ratio to `{baseline}` with its quartiles."
+    legend = f"Each cell shows the median, followed by the median ratio to `{baseline}` and its quartiles."
     return _with_notes(f"{table(rows)}\n\n{paragraph(legend)}", results, list(WORKLOADS.values()))
 
 
@@ -96,7 +100,11 @@ def show(parts: Mapping[str, str]) -> None:
 
 
 def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
-    """Replace these parts wherever a page has a place for them. Other parts stay as they are."""
+    """Update these parts and their short forms in every page that has a marker for them."""
+    parts = dict(parts)
+    for name, heading in _SHORT_HEADINGS.items():
+        if name in parts:
+            parts[f"{name}-short"] = _shortened(parts[name], heading)
 
     def replaced(place: re.Match[str]) -> str:
         opening, name, closing = place.groups()
@@ -104,6 +112,29 @@ def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
 
     for page in pages:
         page.write_text(PLACE.sub(replaced, page.read_text(encoding="utf-8")), encoding="utf-8")
+
+
+def _shortened(summary: str, heading: str) -> str:
+    """Reduce a `_summary` to its main rows and one provenance line, leaving out the compiled build."""
+    (_, *systems), *body = rows_of(summary)
+    labels = {_label(WORKLOADS[name]) for name in _SHORT_WORKLOADS}
+    rows = [[heading, *systems], *(row for row in body if row[0] in labels)]
+    columns = [column for column in zip(*rows, strict=True) if column[0] != "raftkv compiled"]
+    text = table(list(zip(*columns, strict=True))).replace(" / ", "/")
+    notes = [_BUSY_NOTE] if "†" in text else []
+    provenance = re.findall(r"(?:\*\*Simulated|Measured).*?\.(?!\d)", summary.replace("\n", " "))
+    return "\n\n".join([text, *notes, paragraph(" ".join(provenance))])
+
+
+def _is_latency_workload(workload: Workload) -> bool:
+    return workload.connections == 1 or workload.is_open_loop
+
+
+def _label(workload: Workload) -> str:
+    """Return the row label of a workload in a summary table: its title and unit."""
+    if _is_latency_workload(workload):
+        return f"{workload.title} (p50 / p99, ms)"
+    return f"{workload.title} ({'jobs' if workload.library else 'ops'}/s)"
 
 
 def _measured_workloads(results: Results, workloads: Sequence[Workload]) -> list[Workload]:
@@ -123,26 +154,26 @@ def _rate_cell(runs: Sequence[Run]) -> str:
 
 
 def latencies(outcomes: Sequence[Outcome]) -> str:
-    """Return the median and the 99th percentile, each as the median of the rounds."""
+    """Format the p50 and p99 latencies, each as the median across rounds."""
     p50_ms = statistics.median(outcome.p50_ms for outcome in outcomes)
     p99_ms = statistics.median(outcome.p99_ms for outcome in outcomes)
     return f"{rounded(p50_ms, 2)} / {rounded(p99_ms, 2)}"
 
 
 def rounded(number: float, digits: int = 3) -> str:
-    """Return a positive number with this many significant digits."""
+    """Format a positive number with `digits` significant digits."""
     decimals = digits - 1 - math.floor(math.log10(number))
     return f"{round(number, decimals):,.{max(decimals, 0)}f}"
 
 
 def table(rows: Sequence[Sequence[str]]) -> str:
-    """Return a table whose first row has the headings."""
+    """Format a Markdown table. The first row is the header."""
     headings, *body = (f"| {' | '.join(row)} |" for row in rows)
     return "\n".join([headings, "|---" * len(rows[0]) + "|", *body])
 
 
 def rows_of(markdown: str) -> list[list[str]]:
-    """Return the cells of the table in `markdown`, as `table` has got them."""
+    """Parse the table in `markdown` into rows of cells. This is the inverse of `table`."""
     return [line[2:-2].split(" | ") for line in markdown.splitlines() if line.startswith("| ")]
 
 
@@ -156,21 +187,20 @@ def _summary(results: Results, workloads: Sequence[Workload]) -> str:
     gaps = [gap for gap in results.gaps if gap.workload in names]
     present = {run.system for run in results.runs if run.workload in names} | {gap.system for gap in gaps}
     systems = [system for system in results.systems if system in present]
-    rows = [["", *systems]]
+    rows = [["Workload", *systems]]
     for workload in workloads:
         columns = [results.of(system, workload.name) for system in systems]
-        if workload.connections == 1 or workload.is_open_loop:
+        if _is_latency_workload(workload):
             cells = [latencies([run.outcome for run in runs]) if runs else EMPTY for runs in columns]
-            rows.append([f"{workload.title}, ms: median / 99th percentile", *cells])
         else:
             cells = [_rate_cell(runs) if runs else EMPTY for runs in columns]
-            rows.append([f"{workload.title}, per second", *cells])
+        rows.append([_label(workload), *cells])
         if workload is APPLICATION_MIX:
             cells = [_leader_cell(runs) if runs else EMPTY for runs in columns]
-            rows.append([f"{workload.title}, processor time of the leader, µs", *cells])
+            rows.append([f"{workload.title} (leader CPU, µs/op)", *cells])
     for library, counts in results.fsyncs_per_job.items():
         cells = [f"{counts[system]:.1f}" if system in counts else EMPTY for system in systems]
-        rows.append([f"fsyncs in series per {library} job", *cells])
+        rows.append([f"Sequential fsyncs per {library} job", *cells])
     return _with_notes(table(rows), results, workloads)
 
 
@@ -187,8 +217,9 @@ def _with_notes(text: str, results: Results, workloads: Sequence[Workload]) -> s
 
 def _details(results: Results, workloads: Sequence[Workload]) -> str:
     """Return a table with a row for each workload and system."""
-    ratio = "first / this"
-    rows = [["", "system", "per second", ratio, "latency, ms", "leader, µs", ratio, "clients, cores"]]
+    rows = [
+        ["Workload", "System", "Ops/s", "Ratio", "p50 / p99 (ms)", "Leader CPU (µs)", "Ratio", "Client cores"]
+    ]
     for workload in workloads:
         title = workload.title
         for system in results.systems:
@@ -221,9 +252,9 @@ def _leader_cell(runs: Sequence[Run]) -> str:
 def _disks(by_file_system: Mapping[str, Results]) -> str:
     """Return a table of the device writes at the leader, for the workloads that ran on all file systems."""
     first, *_ = by_file_system.values()
-    rows = [["", "system", "file system", "per second", "median, ms", "device writes each", "write IOPS"]]
+    rows = [["Workload", "System", "File system", "Ops/s", "p50 (ms)", "Device writes/op", "Write IOPS"]]
     for workload in WORKLOADS.values():
-        clients = "one client" if workload.connections == 1 else f"{workload.connections} clients"
+        clients = "1 client" if workload.connections == 1 else f"{workload.connections} clients"
         title = workload.title if clients in workload.title else f"{workload.title}, {clients}"
         for system in first.systems:
             found = {name: results.of(system, workload.name) for name, results in by_file_system.items()}
@@ -240,56 +271,55 @@ def _disks(by_file_system: Mapping[str, Results]) -> str:
 
 
 def _takeovers(results: Results) -> str:
-    rows = [["", "failovers", "median, s", "worst, s"]]
+    rows = [["System", "Failovers", "Median (s)", "Maximum (s)"]]
     for system, seconds in results.takeovers.items():
         rows.append([system, str(len(seconds)), f"{statistics.median(seconds):.2f}", f"{max(seconds):.2f}"])
     return f"{table(rows)}\n\n{paragraph(results.setup)}"
 
 
 def _shards(results: Results) -> str:
-    """Return the two curves, as tables with a column for each number of shards."""
+    """Return the scaling tables with and without a CPU quota, with a column for each shard count."""
     counts = sorted({run.shards_count for run in results.shards_runs})
     headings = [f"{count} shards" if count > 1 else "1 shard" for count in counts]
     limited = [
-        [f"{scaling.CORE_PERCENT} % of a core per node, {scaling.CLIENTS} clients per shard", *headings]
+        [f"{scaling.CORE_PERCENT}% of a core per node, {scaling.CLIENTS} clients per shard", *headings]
     ]
-    fixed = [[f"no limit, {scaling.CLIENTS} clients in all", *headings]]
+    fixed = [[f"No CPU quota, {scaling.CLIENTS} clients in total", *headings]]
 
     def medians(runs: Sequence[ShardsRun], figure: Callable[[ShardsRun], float]) -> list[float]:
         return [statistics.median(figure(run) for run in runs if run.shards_count == n) for n in counts]
 
     for workload in scaling.WORKLOADS:
-        title = workload.title
         own = [run for run in results.shards_runs if run.workload == workload.name]
         for rows, is_limited in ((limited, True), (fixed, False)):
             runs = [run for run in own if run.is_limited == is_limited]
             if {run.shards_count for run in runs} != set(counts):
                 continue
             rates = medians(runs, lambda run: run.outcome.per_second)
-            rows.append([f"{title}, per second", *(f"{rounded(n)} ({n / rates[0]:.1f})" for n in rates)])
+            rows.append([_label(workload), *(f"{rounded(n)} ({n / rates[0]:.1f})" for n in rates)])
             if not is_limited:
                 rows.append(
-                    ["µs of the busiest node", *map(rounded, medians(runs, lambda run: run.busiest_us))]
+                    ["Busiest node CPU (µs/op)", *map(rounded, medians(runs, lambda run: run.busiest_us))]
                 )
-                rows.append(["µs of all nodes", *map(rounded, medians(runs, lambda run: run.total_us))])
+                rows.append(["Total CPU (µs/op)", *map(rounded, medians(runs, lambda run: run.total_us))])
     tables = [table(rows) for rows in (limited, fixed) if len(rows) > 1]
     notes = [gap.reason for gap in results.gaps if gap.workload == scaling.SECTION]
     return "\n\n".join([*tables, *map(paragraph, [*notes, results.setup])])
 
 
 def _many_keys(found: ManyKeys, setup: str) -> str:
-    loading = [["keys", "loaded per second", "resident memory, MB", "data directory, MB"]]
+    loading = [["Keys", "Load rate (keys/s)", "Resident memory (MB)", "Data directory (MB)"]]
     for each in found.growth:
         sizes = (f"{each.resident_bytes >> 20:,}", f"{each.disk_bytes >> 20:,}")
         loading.append([f"{each.keys_count:,}", rounded(each.per_second), *sizes])
     count = found.growth[-1].keys_count
-    serving = [[f"random keys of {count:,}", "per second", "ms: median / 99th percentile"]]
+    serving = [[f"Random access to {count:,} keys", "Ops/s", "p50 / p99 (ms)"]]
     for title, outcome in found.outcomes.items():
         serving.append([title, rounded(outcome.per_second), latencies([outcome])])
     restarts = ", ".join(f"{seconds:.1f} s" for seconds in found.restart_seconds)
     text = (
-        f"Each value has {VALUE_BYTES} random bytes. Resident memory never exceeded "
-        f"{found.resident_peak_bytes >> 20:,} MB. The node was then killed with `kill -9`, first "
-        f"directly after the writes. It accepted a write again after {restarts}."
+        f"Values are {VALUE_BYTES} random bytes. Resident memory peaked at "
+        f"{found.resident_peak_bytes >> 20:,} MB. Immediately after the writes, the node was repeatedly "
+        f"killed with `kill -9` and restarted. Time to the first acknowledged write: {restarts}."
     )
     return "\n\n".join([table(loading), table(serving), paragraph(text), paragraph(setup)])

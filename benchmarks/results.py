@@ -1,4 +1,4 @@
-"""The results of the benchmarks, and the values that are computed from them."""
+"""Benchmark results, and the statistics derived from them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """The rate and the latencies that the clients saw in one run."""
+    """The throughput and latencies that the clients observed in one run."""
 
     #: Number of operations.
     count: int
@@ -21,7 +21,7 @@ class Outcome:
 
     @classmethod
     def of(cls, latencies_s: Sequence[float], *, seconds: float, pipeline: int = 1) -> Outcome:
-        """Summarize a run. Each latency is that of `pipeline` operations."""
+        """Summarize a run. Each latency sample covers `pipeline` operations."""
         ascending = sorted(latencies_s)
         count = len(ascending) * pipeline
         return cls(
@@ -33,7 +33,7 @@ class Outcome:
 
 
 def _percentile(ascending: Sequence[float], percent: int) -> float:
-    """Return the smallest element that is not below `percent` percent of all (nearest rank)."""
+    """Return a percentile of sorted values, using the nearest-rank method."""
     return ascending[-(-len(ascending) * percent // 100) - 1]
 
 
@@ -45,9 +45,9 @@ class Run:
     workload: str
     round: int
     outcome: Outcome
-    #: Processor time of all threads of the leader, per operation.
+    #: CPU time of all threads of the leader, per operation.
     leader_us: float
-    #: Processor seconds of the clients per second of the run.
+    #: The average number of cores that the clients used.
     client_cores: float
     #: Write requests to the leader's disk, per operation. Only simulated disks count them.
     device_writes: float = 0.0
@@ -64,10 +64,10 @@ class Gap:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Growth:
-    """The state of a node while it is loaded with keys."""
+    """A sample of a node's resource usage while keys are being loaded."""
 
     keys_count: int
-    #: The rate since the previous state.
+    #: The load rate since the previous sample.
     per_second: float
     resident_bytes: int
     disk_bytes: int
@@ -75,10 +75,10 @@ class Growth:
 
 @dataclass(slots=True)
 class ManyKeys:
-    """The cost of many keys on one node."""
+    """The results of the `keys` section, which loads millions of keys into one node."""
 
     growth: list[Growth] = field(default_factory=list)
-    #: By the title of the workload, with all keys loaded.
+    #: The results with all keys loaded, by workload title.
     outcomes: dict[str, Outcome] = field(default_factory=dict)
     resident_peak_bytes: int = 0
     #: For each `kill -9`: the time from the start of the new process to its first acknowledged write.
@@ -91,33 +91,33 @@ class ShardsRun:
 
     workload: str
     shards_count: int
-    #: True if each node had only a share of a core, and the clients grew with the shards.
+    #: True if each node had a CPU quota, and the number of clients was proportional to the shard count.
     is_limited: bool
     outcome: Outcome
-    #: Processor time per operation of the cluster: of its busiest node, and of all nodes.
+    #: CPU time per operation, on the busiest node and summed over all nodes.
     busiest_us: float
     total_us: float
 
 
 @dataclass(slots=True)
 class Results:
-    """Filled while the benchmarks run."""
+    """All results of a benchmark session, filled in as it runs."""
 
-    #: In the order of the tables' columns. Ratios compare the first system with each other one.
+    #: The system names in column order. Ratios compare the first system with each of the others.
     systems: Sequence[str]
     #: A sentence about the machine and the versions.
     setup: str
-    #: By system: the proofs that it syncs a write before it replies.
+    #: By system: the evidence that it fsyncs a write before replying.
     durability: dict[str, str] = field(default_factory=dict)
     runs: list[Run] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
-    #: By system: the seconds of each failover.
+    #: By system: the duration of each failover, in seconds.
     takeovers: dict[str, list[float]] = field(default_factory=dict)
     many_keys: ManyKeys = field(default_factory=ManyKeys)
     shards_runs: list[ShardsRun] = field(default_factory=list)
     #: Requests per second of the open-loop workloads. 0 until the first of them runs.
     arrival_rate: float = 0.0
-    #: By job queue and system: the fsyncs that one job waits for in series.
+    #: By job queue and system: the number of sequential fsyncs that one job waits for.
     fsyncs_per_job: dict[str, dict[str, float]] = field(default_factory=dict)
     #: By file system: the results with simulated latency.
     cloud: dict[str, Results] = field(default_factory=dict)
@@ -131,7 +131,7 @@ class Results:
         return [run for run in self.runs if run.system == system and run.workload == workload]
 
     def ratio(self, other: str, workload: str, figure: Callable[[Run], float]) -> float | None:
-        """Return the first system's figure divided by that of `other`, as the median of the rounds.
+        """Return the median across rounds of the first system's metric divided by that of `other`.
 
         None if no round has both.
         """
@@ -139,7 +139,7 @@ class Results:
         return statistics.median(ratios) if ratios else None
 
     def ratios(self, system: str, other: str, workload: str, figure: Callable[[Run], float]) -> list[float]:
-        """Return the figure of `system` divided by that of `other`, for each round that has both."""
+        """Return the metric of `system` divided by that of `other`, for each round that has both."""
         ours = {run.round: figure(run) for run in self.of(system, workload)}
         theirs = {run.round: figure(run) for run in self.of(other, workload)}
         return [ours[number] / theirs[number] for number in ours if number in theirs]

@@ -1,8 +1,8 @@
-"""Measures how the throughput grows with the number of shards.
+"""Measures how throughput scales with the number of shards.
 
-On one machine, more shards only compete for its cores. So the first curve limits each node to a small share
-of a core, which stands for a machine of its own, and lets the clients grow with the shards. The second one
-has no limit and a fixed number of clients. It shows what smaller batches cost.
+On one machine, additional shards only compete for the same cores. The first series therefore gives each node
+a small CPU quota to emulate a dedicated machine, and adds clients with each shard. The second series has no
+quota and a fixed number of clients, which shows the cost of smaller batches.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ SECTION = "shards"
 WORKLOADS = (Workload("set", "SET", {"set": 1}), APPLICATION_MIX)
 SHARDS_COUNTS = (1, 2, 4)
 CLIENTS = 48
-#: Twelve such nodes leave room for the clients on two cores.
+#: On two cores, twelve nodes with this quota leave enough CPU for the clients.
 CORE_PERCENT = 10
 #: Limited nodes are slow, so their runs are longer than usual.
 _RUN_LENGTH_FACTOR = 2
 
 
 class _ClusterConnection:
-    """A cluster client: it has a socket to each leader, and one pending request in all."""
+    """A cluster client with a socket to each leader and at most one request in flight."""
 
     def __init__(self, ports: Sequence[int]) -> None:
         self._connections = [RespConnection(port) for port in ports]
@@ -55,7 +55,7 @@ class _ClusterConnection:
 
 
 class _ClusterClient:
-    """Sends each request to the leader of its slot, whichever port is named. A MOVED fails the run."""
+    """Routes each request to its slot's leader, ignoring the port argument. A MOVED reply fails the run."""
 
     def __init__(self, cluster: ShardedCluster) -> None:
         self.ports = [shard.wait_for_leader().port for shard in cluster.shards]
@@ -85,11 +85,11 @@ class _ClusterClient:
 
 
 def measure(directory: Path, results: Results, *, keys: Keys, rounds: int, seconds: float) -> None:
-    """Start a cluster of each size, and measure them in turns. Raises LoadFailed."""
+    """Start a cluster of each size, and measure them in interleaved rounds. Raises LoadFailed."""
     with ExitStack() as stack:
         clusters = []
         for count in SHARDS_COUNTS:
-            print(f"shards: starting and filling a cluster of {count}", flush=True)
+            print(f"shards: starting and loading a {count}-shard cluster", flush=True)
             cluster = stack.enter_context(ShardedCluster(directory / str(count), count))
             cluster.start_and_spread()
             client = _ClusterClient(cluster)

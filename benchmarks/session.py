@@ -1,4 +1,4 @@
-"""Starts the systems, checks that they are durable, and measures them in turns."""
+"""Starts the systems, checks that they are durable, and measures them in interleaved rounds."""
 
 from __future__ import annotations
 
@@ -36,21 +36,21 @@ _PROGRESS_COMMANDS = 500_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How much is measured."""
+    """The dataset size, and the number and duration of the runs."""
 
     keys: Keys
     #: Runs of each workload on each system, and the length of one run.
     rounds: int
     seconds: float
-    #: The rounds are divided among this many starts of the systems. A Python process can be 10 % slower than
-    #: another one with the same code, and more runs after the same start don't change that.
+    #: How often the systems are started over the course of the rounds. A Python process can stay 10% slower
+    #: than an identical one for its lifetime, which more rounds without a restart would not average out.
     starts: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class _Started:
     system: System
-    #: The `Operation.data` that the system has got.
+    #: The `Operation.data` generators whose keys are already loaded.
     filled: set[object] = field(default_factory=set)
 
 
@@ -58,7 +58,7 @@ class Session:
     """Measures workloads and failovers, and adds them to `results`."""
 
     def __init__(self, directory: Path, results: Results, plan: Plan, cloud: Machines | None = None) -> None:
-        """`directory` is for all files. With `cloud`, the systems use its disks and network."""
+        """All files go in `directory`. With `cloud`, the systems use its simulated disks and network."""
         self._directory = directory
         self._results = results
         self._plan = plan
@@ -70,7 +70,7 @@ class Session:
     def measure_workloads(self, factories: Mapping[str, Factory], workloads: Sequence[Workload]) -> None:
         """Measure each workload on each system in each round. Raises NotDurable.
 
-        Data that exceeds the cache takes long to load, so its rounds always share one start.
+        Data larger than the cache is slow to load, so those workloads run without restarts between rounds.
         """
         plan = self._plan
         rounds = range(1, plan.rounds + 1)
@@ -87,7 +87,7 @@ class Session:
                     self._measure_interleaved(started, workload, rounds)
 
     def measure_takeovers(self, factories: Mapping[str, Factory], *, times: int) -> None:
-        """Measure failovers of the systems that have them. Raises NotDurable."""
+        """Measure the failover time of each system that has automatic failover. Raises NotDurable."""
         with self._running(factories, []) as started:
             for system in (each.system for each in started if each.system.takes_over):
                 print(f"failover: {system.name}", flush=True)
@@ -97,7 +97,7 @@ class Session:
     def _running(
         self, factories: Mapping[str, Factory], workloads: Sequence[Workload], cache_bytes: int | None = None
     ) -> Iterator[list[_Started]]:
-        """Start the systems that are installed, and check that each is durable. Remove them at the end."""
+        """Start the installed systems, and check that each is durable. Remove them on exit."""
         started: list[_Started] = []
         volumes = self._cloud.volumes if self._cloud else ()
         peer_host = PEER_HOST if self._cloud else LOOPBACK
@@ -113,7 +113,7 @@ class Session:
                 try:
                     system = factory(deployment)
                 except Unsupported as reason:
-                    print(f"{name} is left out: {reason}", flush=True)
+                    print(f"skipping {name}: {reason}", flush=True)
                     for workload in workloads:
                         self._note_gap(name, workload, str(reason))
                     continue
@@ -140,8 +140,8 @@ class Session:
                         run = self._measure(system, workload, round_number)
                         self._results.runs.append(run)
                         title = f"round {round_number}: {workload.title:32} {system.name:16}"
-                        rate = f"{run.outcome.per_second:9,.0f} per second"
-                        print(f"{title} {rate}, {run.leader_us:7,.1f} µs at the leader", flush=True)
+                        rate = f"{run.outcome.per_second:9,.0f} ops/s"
+                        print(f"{title} {rate}, leader CPU {run.leader_us:7,.1f} µs/op", flush=True)
             is_single_job = workload.library and workload.connections == 1
             if self._cloud and is_single_job and workload.library not in self._results.fsyncs_per_job:
                 self._count_fsyncs(self._cloud, systems, workload)
@@ -157,7 +157,7 @@ class Session:
                 print(f"{workload.title}: {system.name}, {counts[system.name]:.1f} fsyncs", flush=True)
 
     def _prepare(self, started: list[_Started], workload: Workload) -> list[System]:
-        """Create the missing keys, on several systems at once. Return the systems that can run the workload.
+        """Load the missing keys into the systems in parallel. Return the systems that can run the workload.
 
         No system is measured before all have their keys, because its first run would otherwise follow its
         own load directly, or compete with the compactions of another system.
@@ -174,7 +174,7 @@ class Session:
         return ready
 
     def _fill(self, started: _Started, workload: Workload) -> None:
-        """Raises Unsupported, LoadFailed."""
+        """Load the keys that a workload needs into one system. Raises Unsupported, LoadFailed."""
         system = started.system
         system.check(workload)
         for data in dict.fromkeys(OPERATIONS[name].data for name in workload.mix):
@@ -191,7 +191,7 @@ class Session:
         return statistics.median(run.outcome.per_second for run in runs)
 
     def _measure(self, system: System, workload: Workload, round_number: int) -> Run:
-        """Measure until a run ends with the leader that it began with."""
+        """Measure one run, retrying if the leader changes during it."""
         for _ in range(_TRIES):
             members = system.members()
             if any(follower.port in self._queues for follower in members[1:]):
@@ -203,7 +203,7 @@ class Session:
                 wait_until_calm([member.pid for member in members])  # the next system gets the whole machine
             if system.members()[0].pid == members[0].pid:
                 return run
-        raise LoadFailed(f"the leader changed in each of {_TRIES} tries")
+        raise LoadFailed(f"the leader changed during all {_TRIES} attempts")
 
     def _run(self, system: System, members: list[Member], workload: Workload, round_number: int) -> Run:
         leader = members[0]

@@ -1,4 +1,4 @@
-"""Measures the time without a leader, from kill -9 of the old one to the first write at another node."""
+"""Measures failover time, from kill -9 of the leader to the first write acknowledged by another node."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from benchmarks.systems.system import System
 
 #: Maximum seconds until another node accepts writes.
 _SECONDS_MAX = 60.0
-#: Seconds between two attempts at one process.
+#: The retry interval for each process.
 _TRY_SECONDS = 0.005
 
 
 def takeover_seconds(system: System, *, times: int) -> list[float]:
-    """Kill the leader this number of times, each time after the system has recovered."""
+    """Kill the leader `times` times, waiting for recovery in between. Return each failover's duration."""
     found: list[float] = []
     for _ in range(times):
         system.wait_until_whole()

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 Command = tuple[bytes, ...]
 
 VALUE_BYTES = 64
-#: The usual number of strings, and of elements in a large collection.
+#: The default number of strings, and of elements in a large collection.
 KEYS_COUNT = 100_000
 #: Elements of a small collection. There is one small collection of each type for this many strings.
 _SMALL = 10
@@ -30,7 +30,7 @@ class LoadFailed(Exception):
 
 
 class Unsupported(Exception):
-    """A workload can't run on a system, or on this machine. The message is a sentence for the reader."""
+    """A workload cannot run on a system or on this machine. The message appears in the report."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Keys:
 
     @property
     def small_cache_bytes(self) -> int:
-        """A fifth of the size of the long strings: 64 MB with the usual number of keys."""
+        """A fifth of the total size of the large strings: 64 MB with the default number of keys."""
         return self._long_count * _LARGE_VALUE_BYTES // 5
 
     @property
@@ -191,9 +191,9 @@ READS = frozenset((b"GET", b"HGETALL", b"ZRANGE", b"LRANGE"))
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A row of a table."""
+    """An operation mix or job queue, with the client settings to run it with."""
 
-    #: For the command line.
+    #: The name that --workload accepts.
     name: str
     title: str
     #: The weight of each operation.
@@ -202,7 +202,7 @@ class Workload:
     library: str = ""
     #: For a job queue, the number of pending jobs.
     connections: int = 50
-    #: Operations that a connection sends at once.
+    #: The pipeline depth, in operations.
     pipeline: int = 1
     is_at_follower: bool = False
     #: True if raftkv runs with `Keys.small_cache_bytes`.
@@ -211,11 +211,11 @@ class Workload:
     has_bulk_load: bool = False
     #: The fraction of `Keys.bulk_load` that is sent.
     bulk_share: float = 1.0
-    #: True if requests arrive at a fixed rate, whether or not earlier ones were answered.
+    #: True if requests arrive at a fixed rate, whether or not earlier ones have completed.
     is_open_loop: bool = False
 
     def draw(self, keys: Keys) -> Iterator[list[Command]]:
-        """Yield the commands that a connection sends at once, endlessly."""
+        """Yield an endless sequence of random pipelines."""
         choices = [OPERATIONS[each].draw for each, weight in self.mix.items() for _ in range(weight)]
         while True:
             yield [command for _ in range(self.pipeline) for command in choices[_below(len(choices))](keys)]
@@ -223,7 +223,7 @@ class Workload:
 
 APPLICATION_MIX = Workload(
     "mix",
-    "application mix",
+    "Application mix",
     {
         "get session": 35,
         "set session": 20,
@@ -240,48 +240,44 @@ APPLICATION_MIX = Workload(
 SECTIONS = {
     "applications": (
         APPLICATION_MIX,
-        Workload("mix-8", "the mix with 8 clients", APPLICATION_MIX.mix, connections=8),
-        Workload("mix-1", "the mix with one client", APPLICATION_MIX.mix, connections=1),
-        Workload("fixed-rate", "the mix at a fixed rate", APPLICATION_MIX.mix, is_open_loop=True),
-        Workload("bullmq", "BullMQ jobs", library="BullMQ"),
-        Workload("celery", "Celery jobs", library="Celery", connections=10),
+        Workload("mix-8", "Mix with 8 clients", APPLICATION_MIX.mix, connections=8),
+        Workload("mix-1", "Mix with 1 client", APPLICATION_MIX.mix, connections=1),
+        Workload("fixed-rate", "Mix at a fixed rate", APPLICATION_MIX.mix, is_open_loop=True),
+        Workload("bullmq", "BullMQ", library="BullMQ"),
+        Workload("celery", "Celery", library="Celery", connections=10),
         Workload("set", "SET", {"set": 1}),
         Workload("get", "GET", {"get": 1}),
-        Workload("alone", "one client's SET at the leader", {"set": 1}, connections=1),
-        Workload(
-            "follower", "one client's SET at a follower", {"set": 1}, connections=1, is_at_follower=True
-        ),
-        Workload(
-            "uncached", "data five times the cache", {"get long": 9, "set long": 1}, has_small_cache=True
-        ),
+        Workload("alone", "SET, 1 client", {"set": 1}, connections=1),
+        Workload("follower", "SET via follower, 1 client", {"set": 1}, connections=1, is_at_follower=True),
+        Workload("uncached", "Dataset 5x the cache", {"get long": 9, "set long": 1}, has_small_cache=True),
     ),
     "commands": (
-        Workload("small-reads", "reads of small collections", {"hgetall": 1, "zrange": 1, "lrange": 1}),
+        Workload("small-reads", "Small collection reads", {"hgetall": 1, "zrange": 1, "lrange": 1}),
         Workload(
             "large-writes",
-            "writes to large collections",
+            "Large collection writes",
             {"hset large": 1, "sadd large": 1, "zadd large": 1, "lpush large": 1},
         ),
-        Workload("set-16", "pipelined SET", {"set": 1}, pipeline=16),
-        Workload("get-16", "pipelined GET", {"get": 1}, pipeline=16),
-        Workload("incr-16", "pipelined INCR", {"incr": 1}, pipeline=16),
-        Workload("hset-16", "pipelined HSET, small hashes", {"hset": 1}, pipeline=16),
-        Workload("lpush-16", "pipelined LPUSH, one list", {"lpush large": 1}, pipeline=16),
-        Workload("zadd-16", "pipelined ZADD, one large set", {"zadd large": 1}, pipeline=16),
-        Workload("xadd-16", "pipelined XADD, one stream", {"xadd": 1}, pipeline=16),
+        Workload("set-16", "Pipelined SET", {"set": 1}, pipeline=16),
+        Workload("get-16", "Pipelined GET", {"get": 1}, pipeline=16),
+        Workload("incr-16", "Pipelined INCR", {"incr": 1}, pipeline=16),
+        Workload("hset-16", "Pipelined HSET, small hashes", {"hset": 1}, pipeline=16),
+        Workload("lpush-16", "Pipelined LPUSH, one list", {"lpush large": 1}, pipeline=16),
+        Workload("zadd-16", "Pipelined ZADD, one large set", {"zadd large": 1}, pipeline=16),
+        Workload("xadd-16", "Pipelined XADD, one stream", {"xadd": 1}, pipeline=16),
     ),
     "bulk": (
         Workload(
             "beside-bulk",
-            "one client's SET beside a bulk load",
+            "SET during a bulk load",
             {"set": 1},
             connections=1,
             has_bulk_load=True,
         ),
-        Workload("bulk", "the bulk load alone", connections=0, has_bulk_load=True),
+        Workload("bulk", "Bulk load", connections=0, has_bulk_load=True),
         Workload(
             "beside-bulk-follower",
-            "one client's SET beside a bulk load, at a follower",
+            "SET during a bulk load, via follower",
             {"set": 1},
             connections=1,
             is_at_follower=True,
@@ -289,18 +285,18 @@ SECTIONS = {
         ),
         Workload(
             "bulk-follower",
-            "the bulk load alone, at a follower",
+            "Bulk load via follower",
             connections=0,
             is_at_follower=True,
             has_bulk_load=True,
         ),
     ),
     "latency": (
-        Workload("bullmq-1", "one BullMQ job", library="BullMQ", connections=1),
-        Workload("celery-1", "one Celery job", library="Celery", connections=1),
+        Workload("bullmq-1", "Single BullMQ job", library="BullMQ", connections=1),
+        Workload("celery-1", "Single Celery job", library="Celery", connections=1),
         Workload(
             "alone-bulk",
-            "one client's SET beside a short bulk load",
+            "SET during a short bulk load",
             {"set": 1},
             connections=1,
             has_bulk_load=True,
@@ -308,7 +304,7 @@ SECTIONS = {
         ),
         Workload(
             "fixed-rate-bulk",
-            "the mix at a fixed rate beside a short bulk load",
+            "Mix at a fixed rate during a short bulk load",
             APPLICATION_MIX.mix,
             has_bulk_load=True,
             bulk_share=0.05,

@@ -1,6 +1,6 @@
 """The process that delays network packets and disk requests. `machines` starts it.
 
-The kernel's netem and dm-delay do the same, but the kernels of many virtual machines lack them. This needs
+The kernel's netem and dm-delay do the same, but many virtual machines do not have them. This process needs
 only TUN, FUSE and loop devices:
 
     node -> TCP to 127.0.0.2 -> TUN device -> this process -> TUN device -> another node at 127.0.0.1
@@ -29,12 +29,12 @@ import time
 from typing import Self
 
 MACHINES_COUNT = 3
-#: The limits of each disk. They are the baseline of a gp3 volume at AWS.
+#: Per-disk limits, equal to the baseline of an AWS gp3 volume.
 IOPS_MAX = 3000
 MEGABYTES_PER_SECOND_MAX = 125
 #: The latency of a disk request varies by this much in both directions.
 _JITTER_SECONDS = 0.0002
-#: A disk may save up its limits for this long.
+#: An idle disk accumulates burst credit for up to this long.
 _BURST_SECONDS = 0.1
 _REQUEST_BYTES_MAX = 256 << 10
 _PR_SET_TIMERSLACK = 29
@@ -81,7 +81,7 @@ class Link:
         self._controls = controls
 
     def respond(self, packet: memoryview, now: float) -> tuple[float, bytes]:
-        """Return when to deliver the packet, and its bytes. They are empty if it is dropped."""
+        """Return the delivery time and the packet to deliver, which is empty if it is dropped."""
         if packet[0] >> 4 != 4:
             return now, b""
         # Swapping the source and destination addresses changes no checksum.
@@ -130,7 +130,7 @@ class Disk:
         return due, _OUT_HEADER.pack(_OUT_HEADER.size + len(body), error, request_id) + body
 
     def schedule(self, size_bytes: int, now: float) -> float:
-        """Charge a request to the limits, and return the time of its completion."""
+        """Charge a request against the disk's rate limits, and return its completion time."""
         latency: float = self._controls.disk_seconds
         if not latency:
             return now

@@ -54,7 +54,7 @@ def reason_against() -> str:
         return "needs root, to mount file systems"
     for program, package in _PACKAGES.items():
         if shutil.which(program) is None:
-            return f"needs the program {program}: `apt-get install {package}`"
+            return f"{program} not found: run `apt-get install {package}`"
     for device in ("/dev/net/tun", "/dev/fuse", "/dev/loop-control"):
         if not Path(device).exists():
             return f"needs {device}: load its kernel module, or use a privileged container"
@@ -115,9 +115,9 @@ class Machines:
 
 @contextmanager
 def simulated(directory: Path, file_system: str) -> Iterator[Machines]:
-    """Create the network, and the disks with mount points in `directory`. Remove them at the end.
+    """Create the simulated network and disks, with mount points in `directory`. Remove them on exit.
 
-    `file_system` is a key of FILE_SYSTEMS. Raises Unsupported if the kernel refuses a step.
+    `file_system` is a key of FILE_SYSTEMS. Raises Unsupported if a setup step fails.
     """
     assert isolation.is_inside(), "the machine's own routes and mounts must not be changed"
     make_file_system, mount_options = FILE_SYSTEMS[file_system]
@@ -153,13 +153,13 @@ def simulated(directory: Path, file_system: str) -> Iterator[Machines]:
 
 
 def _memory_file(size_bytes: int) -> int:
-    descriptor: int = ctypes.CDLL(None).memfd_create(b"benchmark", 0)  # the `os` of conda's Python lacks it
+    descriptor: int = ctypes.CDLL(None).memfd_create(b"benchmark", 0)  # missing from `os` in conda's Python
     os.ftruncate(descriptor, size_bytes)
     return descriptor
 
 
 def _open_network() -> int:
-    """Route PEER_HOST to a new TUN device, and return its descriptor. Closing that removes both."""
+    """Route PEER_HOST to a new TUN device. Closing the returned descriptor removes the device and route."""
     tun = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(tun, _TUNSETIFF, struct.pack("16sH22x", _INTERFACE.encode(), _TUN_FLAGS))
     Path("/proc/sys/net/ipv4/conf/all/route_localnet").write_text("1")
@@ -177,7 +177,7 @@ def _mount_fuse(file: Path) -> int:
     fuse = os.open("/dev/fuse", os.O_RDWR)
     options = b"fd=%d,rootmode=100000,user_id=0,group_id=0,allow_other" % fuse
     if ctypes.CDLL(None, use_errno=True).mount(b"disk", bytes(file), b"fuse", 0, options) != 0:
-        raise Unsupported(f"can't mount a FUSE file system: {os.strerror(ctypes.get_errno())}")
+        raise Unsupported(f"failed to mount a FUSE file system: {os.strerror(ctypes.get_errno())}")
     return fuse
 
 

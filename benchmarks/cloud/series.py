@@ -1,4 +1,4 @@
-"""Estimates how many fsyncs a job waits for, one after the other.
+"""Estimates how many sequential fsyncs a job waits for.
 
 A single SET waits for one fsync. So if much slower disks add three times as much to the latency of a job as
 to that of a SET, the job waits for three. CPU time and round trips cancel out.
@@ -14,7 +14,7 @@ from benchmarks.jobs import JobQueue
 from benchmarks.systems.system import Member
 from benchmarks.workload import LoadFailed
 
-#: Both latencies are so high that CPU time hides no fsync.
+#: Both latencies are high enough that no fsync is hidden behind CPU time.
 _FAST_DISK_MS = 5.0
 _SLOW_DISK_MS = 20.0
 _SAMPLES_COUNT = 4
@@ -23,7 +23,7 @@ _PAUSE_WRITES = 15
 
 
 def fsyncs_per_job(machines: Machines, leader: Member, queue: JobQueue) -> float:
-    """Return the fsyncs in series between adding a job for an idle worker and its result.
+    """Return the number of sequential fsyncs between enqueuing a job for an idle worker and its result.
 
     Raises LoadFailed.
     """

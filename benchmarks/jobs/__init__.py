@@ -1,8 +1,8 @@
-"""Runs real job queues, each as a program of its own. They are those of `make test-apps`.
+"""Runs real job queues in separate processes, using the libraries that `make test-apps` installs.
 
-A program gets a port as its argument. Each line of its input starts a run, and has the number of pending jobs
-and the seconds of the run. During the run, the program adds a new job whenever one has ended. It answers with
-a JSON array of the seconds that each job took.
+Each program takes a port as its argument. An input line starts a run, and gives the number of pending jobs
+and the duration in seconds. During the run, the program adds a new job whenever one finishes. It then prints
+the job latencies in seconds as a JSON array.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _IDLE_SECONDS = 0.03
 
 
 def command_of(library: str) -> list[str]:
-    """Return the command that starts the program of a library. Raises Unsupported."""
+    """Return the command line of the benchmark program for `library`. Raises Unsupported."""
     if library == "BullMQ":
         if not (shutil.which("node") and (_NODE_MODULES / "bullmq").exists()):
             raise Unsupported("BullMQ is missing: install Node.js and npm, and run `make bench` again.")
@@ -53,7 +53,7 @@ class JobQueue:
         self._errors = errors
 
     def latencies(self, pending_count: int, *, seconds: float) -> list[float]:
-        """Run at least `pending_count` jobs, and return the seconds that each took. Raises LoadFailed."""
+        """Run at least `pending_count` jobs, and return their latencies in seconds. Raises LoadFailed."""
         process = self._process
         assert process.stdin is not None, "it was started with pipes"
         assert process.stdout is not None, "it was started with pipes"
@@ -64,7 +64,7 @@ class JobQueue:
                 return list(json.loads(line))
         self._errors.seek(0)
         last_words = " ".join(self._errors.read().decode(errors="replace").split())[-300:]
-        raise LoadFailed(f"{self._library} has ended, or does not answer: {last_words}")
+        raise LoadFailed(f"{self._library} exited or is unresponsive: {last_words}")
 
     def clients(self, pending_count: int, *, seconds: float) -> WarmClients:
         """Return the clients for one run. With one pending job, each job finds the worker idle."""
@@ -85,7 +85,7 @@ class JobQueue:
 
 @contextlib.contextmanager
 def started(library: str, port: int) -> Iterator[JobQueue]:
-    """Start a program, and wait for its first job. Raises Unsupported, LoadFailed."""
+    """Start a job queue, and wait for its first job to finish. Raises Unsupported, LoadFailed."""
     command = [*command_of(library), str(port)]
     with (
         tempfile.TemporaryFile() as errors,

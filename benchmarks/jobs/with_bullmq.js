@@ -9,7 +9,7 @@ const connection = { host: "127.0.0.1", port };
 const queue = new Queue("mail", { connection });
 const worker = new Worker("mail", async () => ({ sent: true }), { connection, concurrency: CONCURRENCY });
 
-// By the number of a pending job: the function that reports its end.
+// The completion callback of each pending job, keyed by job number.
 const pending = new Map();
 let jobsCount = 0;
 worker.on("completed", (job) => pending.get(job.data.number)?.());

@@ -19,7 +19,7 @@ def _send(address: str) -> dict[str, str]:
 
 
 def _run_for(task: Any, pending_count: int, seconds: float) -> list[float]:
-    """Return the seconds that each job took."""
+    """Keep `pending_count` jobs in flight for `seconds`, and return their latencies in seconds."""
     end = time.perf_counter() + seconds
     pending = deque((time.perf_counter(), task.delay("user@example.com")) for _ in range(pending_count))
     latencies = []

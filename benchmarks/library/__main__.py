@@ -1,6 +1,6 @@
-"""Measures raftkv.replica and PySyncObj in turns: three replicas in three processes, and 64 callers in one.
+"""Benchmarks raftkv.replica against PySyncObj, with three replica processes and 64 callers in one of them.
 
-PySyncObj is installed by `pip install -e '.[bench]'`. docs/internals/performance.md describes the method.
+Install PySyncObj with `pip install -e '.[bench]'`. See docs/internals/performance.md for the methodology.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ _SYSTEMS: Final = {
     "PySyncObj, tuned, no flush": ("with_pysyncobj", "tuned", "never"),
 }
 _READERS: Final = (_OURS, "PySyncObj, tuned, flush per batch")
-#: Whether the load reads, its number of keys, and whether its callers are at the leader.
+#: For each workload: whether it reads, its number of keys, and whether the callers run on the leader.
 _LOADS: Final = {
-    "write, 100,000 keys": (False, 100_000, True),
-    "write, one key": (False, 1, True),
-    "read at the leader": (True, 100_000, True),
-    "read at a follower": (True, 100_000, False),
+    "Write, 100,000 keys": (False, 100_000, True),
+    "Write, one key": (False, 1, True),
+    "Leader read": (True, 100_000, True),
+    "Follower read": (True, 100_000, False),
 }
 #: Time that a process may need beyond the length of a run.
 _TIMEOUT_SECONDS: Final = 60
@@ -53,7 +53,7 @@ def _ask(process: subprocess.Popen[bytes], order: Order | None) -> bytes:
     process.stdin.write(msgspec.json.encode(order) + b"\n")
     is_ready = select.select([process.stdout], [], [], _TIMEOUT_SECONDS + (order.seconds if order else 0))[0]
     if not (is_ready and (line := process.stdout.readline())):
-        raise LoadFailed("a replica has ended, or does not answer")
+        raise LoadFailed("a replica exited or is unresponsive")
     return line
 
 
@@ -79,7 +79,7 @@ def measure(system: str, directory: Path, seconds: float) -> Iterator[tuple[str,
             try:
                 leads = [msgspec.json.decode(_ask(each, None)) for each in processes]
                 if sum(leads) != 1:
-                    raise LoadFailed("the leader has changed")
+                    raise LoadFailed("the leader changed")
                 line = _ask(processes[leads.index(is_at_leader)], Order(is_read, keys_count, seconds))
             except (LoadFailed, BrokenPipeError) as failure:
                 raise LoadFailed(f"{failure}\n{Path(log.name).read_text()[-2000:]}") from None
@@ -87,7 +87,7 @@ def measure(system: str, directory: Path, seconds: float) -> Iterator[tuple[str,
 
 
 def _table(outcomes: Mapping[tuple[str, str], Sequence[Outcome]]) -> str:
-    rows = [["workload", "system", "per second", f"{_OURS} / this", "median / 99th percentile, ms"]]
+    rows = [["Workload", "System", "Ops/s", f"{_OURS} speedup", "p50 / p99 (ms)"]]
     for load in _LOADS:
         for system in _SYSTEMS:
             if found := outcomes.get((load, system)):
@@ -100,13 +100,13 @@ def _table(outcomes: Mapping[tuple[str, str], Sequence[Outcome]]) -> str:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.library", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="each starts all systems anew (default 3)")
-    parser.add_argument("--seconds", type=float, default=2.5, help="length of one run (default 2.5)")
-    parser.add_argument("--directory", type=Path, default=tempfile.gettempdir(), help="on the disk to use")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds, each on new clusters (default 3)")
+    parser.add_argument("--seconds", type=float, default=2.5, help="duration of each run (default 2.5)")
+    parser.add_argument("--directory", type=Path, default=tempfile.gettempdir(), help="data directory")
     parser.add_argument("--publish", action="store_true", help="write the table into the documentation")
     options = parser.parse_args(arguments)
     if options.rounds < 1 or options.seconds < 0.5 or not options.directory.is_dir():
-        parser.error("it needs at least one round, half a second, and a directory that exists")
+        parser.error("--rounds must be at least 1, --seconds at least 0.5, and --directory must exist")
     try:
         version = importlib.metadata.version("pysyncobj")
     except importlib.metadata.PackageNotFoundError:
@@ -122,7 +122,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             except LoadFailed as failure:
                 print(f"{system}: {failure}", file=sys.stderr)
                 return 1
-    setup = report.paragraph(f"{describe_setup(options.directory)} PySyncObj is {version}.")
+    setup = report.paragraph(describe_setup(options.directory, f"PySyncObj {version}"))
     parts = {"library": f"{_table(outcomes)}\n\n{setup}"}
     report.show(parts)
     if options.publish:

@@ -1,7 +1,7 @@
-"""What the benchmark asks of a replica's process, and how that process times its calls.
+"""The protocol between the benchmark and its replica processes, and the timing of their calls.
 
-Each order is a line of JSON on standard input, and each answer a line on standard output. `null` asks whether
-the replica leads, and an `Order` is answered with an `Outcome`.
+Requests and responses are JSON lines on standard input and output. The response to `null` is whether the
+replica is the leader, and the response to an `Order` is an `Outcome`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from benchmarks.results import Outcome
 
 CALLERS_COUNT = 64
 VALUE = b"x" * 64
-#: Calls that end in the first part of a run are not counted.
+#: Calls that finish during this initial fraction of a run are not counted.
 _WARM_UP_SHARE = 0.2
 
 
@@ -30,7 +30,7 @@ class Order:
 
 
 def next_order() -> Order | None:
-    """Wait for an order. The end of the input ends the process."""
+    """Read the next request from standard input. Exit the process at EOF."""
     if not (line := sys.stdin.readline()):
         os._exit(0)
     order: Order | None = msgspec.json.decode(line, type=Order | None)
@@ -42,7 +42,7 @@ def answer(value: Outcome | bool) -> None:
 
 
 class Stopwatch:
-    """Times the calls of one order."""
+    """Records the call latencies of one run."""
 
     def __init__(self, order: Order) -> None:
         self._keys_count = order.keys_count
@@ -55,7 +55,7 @@ class Stopwatch:
         return f"key:{random.randrange(self._keys_count)}"
 
     def note_call(self, began: float) -> bool:
-        """Count a call that has just ended. Return True if the caller is to make another one."""
+        """Record a call that just finished. Return True if the caller should make another one."""
         now = time.perf_counter()
         if self._first <= now < self._end:
             self._latencies.append(now - began)

@@ -1,11 +1,11 @@
-"""A replica of PySyncObj. Arguments: TUNING FLUSHING DIRECTORY OWN OTHER OTHER.
+"""Runs a PySyncObj replica. Arguments: TUNING FLUSHING DIRECTORY ADDRESS PEER PEER.
 
 TUNING is "default" or "tuned". PySyncObj never flushes its journal while it runs, so `Values` adds that:
 
     "entry"   after each entry that is added to the journal
     "batch"   once for all new entries: at a follower before it confirms them, and at the leader after it has
               sent them, so that the three flushes overlap
-    "never"   as PySyncObj is
+    "never"   unmodified PySyncObj
 
 The callers are callbacks on the thread that runs the replica, which is the cheapest way to call it.
 """
@@ -26,8 +26,8 @@ from benchmarks.library.orders import CALLERS_COUNT, VALUE, Order, Stopwatch, an
 from benchmarks.results import Outcome
 from benchmarks.workload import LoadFailed
 
-#: By default the leader sends entries every 0.1 s. These were the fastest periods for each way of flushing.
-#: With shorter ones, it sends entries again that a follower is still flushing.
+#: By default the leader sends entries every 0.1 s. These intervals were the fastest for each flush mode.
+#: With shorter intervals, the leader resends entries that a follower is still flushing.
 _SEND_SECONDS = {"entry": 0.02, "batch": 0.0015, "never": 0.0015}
 #: By default it writes a dump every 5000 entries. raftkv flushes its data every 100,000.
 _TUNED = {"autoTickPeriod": 0.001, "logCompactionMinEntries": 100_000}
@@ -56,7 +56,7 @@ class Values(SyncObj):  # type: ignore[misc]  # PySyncObj has no types
 
     @replicated  # type: ignore[untyped-decorator]  # as above
     def get(self, key: str) -> bytes | None:
-        """A read is only linearizable if it goes through the log."""
+        """Read a value through the log, which is the only way to make the read linearizable."""
         return self.values.get(key)
 
     def _SyncObj__sendAppendEntries(self) -> None:

@@ -1,4 +1,4 @@
-"""A replica of raftkv with default settings, on asyncio's own loop. Arguments: DIRECTORY OWN OTHER OTHER."""
+"""Runs a raftkv replica with the default settings and event loop. Arguments: DIRECTORY ADDRESS PEER PEER."""
 
 from __future__ import annotations
 

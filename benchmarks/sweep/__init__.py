@@ -1,1 +1,1 @@
-"""Measures how the processor time of single commands grows with their data, compared with Redis."""
+"""Measures how the CPU time of individual commands scales with data size, compared with Redis."""

@@ -1,10 +1,10 @@
-"""Looks for cliffs: commands whose cost grows faster with their data than it does in Redis.
+"""Looks for performance cliffs: commands whose cost grows faster with data size than it does in Redis.
 
-  python -m benchmarks.sweep                     all cells
-  python -m benchmarks.sweep --only 'zset|geo'   the cells whose "family: step" matches
-  python -m benchmarks.sweep --quick             former cliffs; the exit code is 1 if one is back
+  python -m benchmarks.sweep                     all cases
+  python -m benchmarks.sweep --only 'zset|geo'   the cases whose "family: step" matches
+  python -m benchmarks.sweep --quick             previously fixed cliffs; exits with 1 on a regression
 
-A cell is the processor time of one step at one size, in microseconds, on a single node and on one Redis. Both
+A case is the CPU time of one step at one size, in microseconds, on a single node and on one Redis. Both
 sync each write. Some steps need Redis 8.8.
 """
 
@@ -34,7 +34,7 @@ from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 
 _REDIS = "Redis"
-#: Cells above this multiple of Redis's time are listed.
+#: Cases above this multiple of Redis's time are listed.
 _RATIO_MAX = 40
 #: Family, step, sizes and bound. With two sizes, the bound is for the growth of raftkv's time between them.
 #: With one size, it is for the ratio to Redis.
@@ -50,12 +50,12 @@ _FORMER_CLIFFS = (
 
 
 @dataclass(slots=True)
-class _Cell:
+class _Case:
     family: str
     step: str
     size: int
     pipeline: int | None = None
-    #: By the name of each server that knows the commands.
+    #: By server name, for the servers that support the commands.
     times_us: dict[str, float] = field(default_factory=dict)
 
     def ratio(self, build: str) -> float:
@@ -63,7 +63,7 @@ class _Cell:
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Parse the command line, measure and print. Raises LoadFailed if raftkv refuses a step."""
+    """Run the sweep and print the results. Raises LoadFailed if raftkv rejects a step."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.sweep", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--only", default="", metavar="REGEX", type=re.compile)
@@ -73,9 +73,9 @@ def main(words: Sequence[str] | None = None) -> int:
     builds.add_options(parser)
     options = parser.parse_args(words)
     if not shutil.which(options.redis):
-        parser.error(f"{options.redis} is missing: install Redis, or name its program with --redis")
+        parser.error(f"{options.redis} not found: install Redis, or specify the executable with --redis")
     if options.publish and (options.only.pattern or options.quick or options.smallest):
-        parser.error("the documentation describes all cells")
+        parser.error("--publish cannot be combined with --only, --quick or --smallest")
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with tempfile.TemporaryDirectory(prefix="raftkv-sweep-") as name, ExitStack() as stack:
@@ -85,13 +85,13 @@ def main(words: Sequence[str] | None = None) -> int:
         print(f"microseconds: {' / '.join(servers)}")
         if options.quick:
             return 1 if _count_cliffs(servers) else 0
-        cells = []
+        cases = []
         for family_name, family in FAMILIES.items():
             if steps := [step for step in family.steps if options.only.search(f"{family_name}: {step}")]:
                 for size in family.sizes[:1] if options.smallest else family.sizes:
-                    cells += _measure(servers, family_name, steps, size)
-        setup = f"{describe_setup(directory)} Redis is {version_of(options.redis)}."
-    if compared := [cell for cell in cells if _REDIS in cell.times_us]:
+                    cases += _measure(servers, family_name, steps, size)
+        setup = describe_setup(directory, f"Redis {version_of(options.redis)}")
+    if compared := [case for case in cases if _REDIS in case.times_us]:
         parts = {"sweep": f"{_tables(compared, list(sources))}\n\n{report.paragraph(setup)}"}
         report.show(parts)
         if options.publish:
@@ -114,41 +114,41 @@ def _start(
     log = directory / "redis.log"
     redis = stack.enter_context(closing(ServerProcess(command, port=port, log=log)))
     redis.start()
-    wait_until(lambda: "Ready to accept" in log.read_text(), "Redis serves")
+    wait_until(lambda: "Ready to accept" in log.read_text(), "Redis is ready")
     servers[_REDIS] = stack.enter_context(closing(Server(port, redis.pid)))
     return servers
 
 
-def _measure(servers: Mapping[str, Server], family_name: str, steps: Sequence[str], size: int) -> list[_Cell]:
-    """Measure and print steps of a family at one size, on one server after the other."""
+def _measure(servers: Mapping[str, Server], family_name: str, steps: Sequence[str], size: int) -> list[_Case]:
+    """Measure and print the steps of a family at one size, one server at a time."""
     family = FAMILIES[family_name]
-    cells = [_Cell(family_name, step, size) for step in steps]
+    cases = [_Case(family_name, step, size) for step in steps]
     for name, server in servers.items():
-        # Redis may lack the JSON module, or be too old for an argument. Its cell then stays empty.
+        # Redis may lack the JSON module, or be too old for an argument. Its case then stays empty.
         tolerated = (LoadFailed,) if name == _REDIS else ()
         with suppress(*tolerated):
             family.prepare(server, size)
             server.settle()
-            for cell in cells:
+            for case in cases:
                 with suppress(*tolerated):
-                    step = family.steps[cell.step]
-                    cell.times_us[name], cell.pipeline = server.cost(step, size, cell.pipeline)
+                    step = family.steps[case.step]
+                    case.times_us[name], case.pipeline = server.cost(step, size, case.pipeline)
         server.reset()
-    for cell in cells:
+    for case in cases:
         times = " / ".join(
-            f"{cell.times_us[name]:,.1f}" if name in cell.times_us else "-" for name in servers
+            f"{case.times_us[name]:,.1f}" if name in case.times_us else "-" for name in servers
         )
-        print(f"{family_name:14} {size:>9,}  {cell.step:80} {times}", flush=True)
-    return cells
+        print(f"{family_name:14} {size:>9,}  {case.step:80} {times}", flush=True)
+    return cases
 
 
 def _count_cliffs(servers: Mapping[str, Server]) -> int:
-    """Measure the former cliffs, print a verdict for each build, and return the number of failures."""
+    """Check each build for previously fixed cliffs, print the results, and return the number of failures."""
     count = 0
     for family, step, sizes, bound in _FORMER_CLIFFS:
-        *smaller, cell = (_measure(servers, family, [step], size)[0] for size in sizes)
+        *smaller, case = (_measure(servers, family, [step], size)[0] for size in sizes)
         for build in list(servers)[:-1]:
-            ratio = cell.times_us[build] / smaller[0].times_us[build] if smaller else cell.ratio(build)
+            ratio = case.times_us[build] / smaller[0].times_us[build] if smaller else case.ratio(build)
             count += ratio > bound
             print(
                 f"  {'CLIFF' if ratio > bound else 'ok'}: {build} has a ratio of {ratio:.1f}, bound {bound}"
@@ -156,22 +156,22 @@ def _count_cliffs(servers: Mapping[str, Server]) -> int:
     return count
 
 
-def _tables(cells: Sequence[_Cell], names: Sequence[str]) -> str:
-    """Return a summary for each build, and the cells in which any build is expensive."""
-    ratios = [[cell.ratio(build) for cell in cells] for build in names]
+def _tables(cases: Sequence[_Case], names: Sequence[str]) -> str:
+    """Return a summary for each build, and the cases in which any build is expensive."""
+    ratios = [[case.ratio(build) for case in cases] for build in names]
     summary = [
-        [f"{len(cells)} cells", *names],
-        ["median, times Redis", *(f"{statistics.median(each):.1f}" for each in ratios)],
-        [f"above {_RATIO_MAX} times", *(str(sum(ratio > _RATIO_MAX for ratio in each)) for each in ratios)],
+        [f"{len(cases)} cases", *names],
+        ["Median CPU time ratio to Redis", *(f"{statistics.median(each):.1f}" for each in ratios)],
+        [f"Cases above {_RATIO_MAX}x", *(str(sum(ratio > _RATIO_MAX for ratio in each)) for each in ratios)],
     ]
-    by_step: dict[tuple[str, str], list[_Cell]] = {}
-    for cell in cells:
-        if any(cell.ratio(build) > _RATIO_MAX for build in names):
-            by_step.setdefault((cell.family, cell.step), []).append(cell)
-    expensive = [["data", "step", "sizes", *(f"{build}, up to" for build in names)]]
+    by_step: dict[tuple[str, str], list[_Case]] = {}
+    for case in cases:
+        if any(case.ratio(build) > _RATIO_MAX for build in names):
+            by_step.setdefault((case.family, case.step), []).append(case)
+    expensive = [["Data", "Step", "Sizes", *(f"Worst ratio, {build}" for build in names)]]
     for (family, step), own in by_step.items():
-        worst = [f"{max(cell.ratio(build) for cell in own):.0f}" for build in names]
-        expensive.append([family, f"`{step}`", "; ".join(f"{cell.size:,}" for cell in own), *worst])
+        worst = [f"{max(case.ratio(build) for case in own):.0f}" for build in names]
+        expensive.append([family, f"`{step}`", "; ".join(f"{case.size:,}" for case in own), *worst])
     return "\n\n".join(report.table(rows) for rows in (summary, expensive) if len(rows) > 1)
 
 

@@ -26,7 +26,7 @@ _CLIENTS = (10, 500, 5000)
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """Creates data of each size, and has steps by their names. Steps run in order, on the same data."""
+    """A dataset generator, its sizes, and the named steps to measure. Steps run in order on the same data."""
 
     sizes: Sequence[int]
     prepare: Callable[[Server, int], None]
@@ -132,7 +132,7 @@ def _geo(server: Server, size: int) -> None:
     """,
 )
 def _stream(server: Server, size: int) -> None:
-    """All entries are pending."""
+    """Create a stream in which all entries are pending."""
     server.load(f"XADD k {i}-1 f value{i}" for i in range(size))
     server.run("XGROUP CREATE k g 0")
     server.load(["XREADGROUP GROUP g c COUNT 5000 STREAMS k >"] * (size // 5000 + 1), pipeline=1)
@@ -233,13 +233,13 @@ def _lua_memory(server: Server, size: int) -> None:
     ),
 )
 def _lua_held(server: Server, _size: int) -> None:
-    """The size is the MB that the script holds during its loop."""
+    """Store the value from which the script builds `size` MB of live data before its loop."""
     server.run(["SET", "k", "x" * 64 * KB])
 
 
 @_family((1, 100, 400), loop=_script("local s=0 for i=1,20000 do s=s+i%7 end return s"))
 def _lua_cached(server: Server, size: int) -> None:
-    """So many other scripts of 10 KB have run before."""
+    """Fill the script cache with `size` other scripts of 10 KB each."""
     server.run("SCRIPT FLUSH")
     body = "".join(f"if ARGV[1]=='{i}' then return redis.call('GET','{i}') end " for i in range(180))
     server.load((("EVAL", f"{body} return {i}", 0) for i in range(size)), pipeline=50)
@@ -314,7 +314,7 @@ def _eviction(server: Server, size: int) -> None:
 
 
 def _add_ballast(server: Server) -> None:
-    """Store 100 MB in another database. A smaller state would be compacted at once."""
+    """Store 100 MB in another database, because a smaller dataset would be compacted immediately."""
     server.run("SELECT 1")
     _add_strings(server, 100, MB)
     server.run("SELECT 0")
@@ -328,14 +328,14 @@ def _let_a_key_expire(server: Server, _size: int) -> None:
 
 @_family((10, 30_000), a_key_expires=_let_a_key_expire)
 def _renewals(server: Server, size: int) -> None:
-    """Up to 1,000 sessions have been renewed so many times in all."""
+    """Renew the TTLs of up to 1,000 sessions, `size` times in total."""
     _add_ballast(server)
     server.load(f"SET session:{i % 1000} 1 PX {3_600_000 + i}" for i in range(size))
 
 
 @_family((10, 30_000), "!RANDOMKEY | !SCAN 0 COUNT 100 | !KEYS job:*")
 def _deleted(server: Server, size: int) -> None:
-    """So many keys have come and gone, and three are left."""
+    """Create and delete `size` keys, leaving three live keys."""
     _add_ballast(server)
     server.run("MSET a 1 b 2 c 3")
     server.fill("MSET", size, lambda i: f"job:{i} 1")

@@ -1,4 +1,4 @@
-"""Sends the commands of the sweep to one server, and measures its processor time."""
+"""Sends the commands of the sweep to one server, and measures its CPU time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from benchmarks.process_counters import cpu_seconds, wait_until_calm
 from benchmarks.workload import LoadFailed
 from tests.support.wire import Request, Wire, error_prefix, packed
 
-#: The work of a cell: a function of the server and the size, or commands that are separated by ";".
+#: The work of a case: a function of the server and the size, or commands that are separated by ";".
 #:
 #:     {n}, {h}   the size, and half of it          <...>    repeated, with {i} from 0 to 99
 #:     {r}        a random number below the size    a=>b     only b is measured
@@ -26,7 +26,7 @@ _ROUNDS = 3
 _PIPELINED_US_MAX = 5_000
 _REPEATED_US_MAX = 100_000
 _ELEMENTS_PER_COMMAND = 5_000
-#: The kernel adds to the time of a thread when the thread goes to sleep.
+#: The kernel updates a thread's CPU time when the thread goes to sleep.
 _FALLING_ASLEEP_SECONDS = 0.002
 _IDLE_CORES = 0.04
 
@@ -36,7 +36,7 @@ class Server:
 
     def __init__(self, port: int, pid: int) -> None:
         self.port = port
-        #: Further connections, which `reset` closes.
+        #: Additional connections, which `reset` closes.
         self.clients: list[Wire] = []
         self.serial_numbers = itertools.count(1)
         self._pid = pid
@@ -51,13 +51,13 @@ class Server:
         return replies
 
     def load(self, commands: Iterable[Request], pipeline: int = 500) -> None:
-        """Run any number of commands."""
+        """Run commands in batches of `pipeline`, discarding the replies."""
         unsent = iter(commands)
         while some := list(itertools.islice(unsent, pipeline)):
             self.run(*some)
 
     def fill(self, head: str, count: int, element: Callable[[int], str]) -> None:
-        """Run the command that begins with `head`, with the arguments of `count` elements."""
+        """Run the command prefix `head` with `count` generated elements as arguments, in batches."""
         for first in range(0, count, _ELEMENTS_PER_COMMAND):
             numbers = range(first, min(count, first + _ELEMENTS_PER_COMMAND))
             self.run(" ".join([head, *map(element, numbers)]))
@@ -71,7 +71,7 @@ class Server:
         return client
 
     def settle(self) -> None:
-        """Wait up to three seconds for the end of background work."""
+        """Wait up to three seconds for background work to finish."""
         wait_until_calm([self._pid], cores=_IDLE_CORES, seconds_max=3)
 
     def reset(self) -> None:
@@ -88,7 +88,7 @@ class Server:
     def cost(self, step: Step, size: int, pipeline: int | None) -> tuple[float, int]:
         """Return the microseconds per step in the best round, and the steps per pipeline.
 
-        Without `pipeline`, that number is chosen by the cost. Other servers must then use the same.
+        If `pipeline` is None, the depth is chosen from the step's cost. Use the same depth on other servers.
         """
         alone_us = min(self._once(step, size, 1) for _ in range(2))
         if alone_us > _REPEATED_US_MAX:

@@ -1,1 +1,1 @@
-"""The measured systems, one module each. They have three durable processes on loopback."""
+"""The benchmarked systems, one per module. Each runs as three durable processes on loopback."""

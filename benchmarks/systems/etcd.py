@@ -1,4 +1,4 @@
-"""etcd: three members with default settings, except for the maximum size of the database, which is 8 GB."""
+"""etcd: three members with default settings, except for a storage quota of 8 GB."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ _UNSAFE = ("unsafe-no-fsync", "ETCD_UNSAFE_NO_FSYNC")
 _QUOTA_BYTES = 8 << 30
 _NODE_COUNT = 3
 _OPERATIONS = frozenset(("get", "set", "get long", "set long"))
-#: Maximum seconds of an attempt to write. A member without a leader holds a write for 7 s, longer than the
-#: election, and then refuses it. A new attempt succeeds earlier.
+#: The timeout of a write attempt. A member without a leader blocks a write for 7 s, longer than an election
+#: takes, and then rejects it, so retrying succeeds sooner.
 _TRY_SECONDS = 0.2
-#: Maximum seconds until a running member replies.
+#: The timeout of a status request.
 _ANSWER_SECONDS = 3.0
 
 
 class EtcdMember(ServerProcess):
-    """A member. Single requests go to its JSON gateway, which is too slow for a workload."""
+    """An etcd member. Individual requests use its JSON gateway, which is too slow for workloads."""
 
     def writer(self) -> Callable[[], bool]:
         gateway = http.client.HTTPConnection(LOOPBACK, self.port, timeout=_TRY_SECONDS)
@@ -43,7 +43,7 @@ class EtcdMember(ServerProcess):
         return bool(status) and status.get("leader") == status["header"]["member_id"]
 
     def leader_id(self) -> str:
-        """Return the id of the member's leader, or "0" if it is down or knows none."""
+        """Return the leader id that this member reports, or "0" if it is down or has no leader."""
         return str(self._status().get("leader", "0"))
 
     def _status(self) -> Any:
@@ -53,14 +53,14 @@ class EtcdMember(ServerProcess):
 
 
 class Etcd:
-    """Two members sync each write before it is acknowledged."""
+    """An etcd cluster, in which two members fsync each write before it is acknowledged."""
 
     name = "etcd"
     takes_over = True
     client = GrpcClient()
 
     def __init__(self, deployment: Deployment) -> None:
-        """Raises Unsupported."""
+        """Configure the members without starting them. Raises Unsupported if etcd is not installed."""
         require("etcd", package="etcd-server")
         peer_ports = free_ports(_NODE_COUNT)
         peers = [f"http://{deployment.peer_host}:{port}" for port in peer_ports]
@@ -105,7 +105,7 @@ class Etcd:
     def check(self, workload: Workload) -> None:
         if workload.library or not workload.mix.keys() <= _OPERATIONS:
             raise Unsupported(
-                "etcd has no collections and no scripts, which the mix and the job queues need."
+                "etcd does not support the collections and scripts that the mix and job queues use."
             )
 
     def wait_until_whole(self) -> None:
@@ -122,7 +122,7 @@ class Etcd:
 
 
 def post(gateway: http.client.HTTPConnection, path: str, request: Mapping[str, Any]) -> Any:
-    """Return the answer of a member, or None if it is down or has refused the request."""
+    """POST a JSON request. Return the response, or None if the member is down or rejects the request."""
     try:
         gateway.request("POST", path, json.dumps(request))
         response = gateway.getresponse()

@@ -1,7 +1,7 @@
 """A minimal gRPC client for etcd: SET is a Put, and GET a linearizable Range.
 
 Existing tools would distort the comparison. h2load repeats one request, so it can use only one key, and
-grpcio needs more processor time per request than a load generator can spare.
+grpcio needs more CPU time per request than a load generator can spare.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _END_HEADERS = 4
 #: The length in the upper three bytes and the type in the lowest, the flags, and the stream.
 _FRAME_HEADER = struct.Struct(">IBI")
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-#: The bytes that a connection may receive. Each one is new, and is used for a few seconds.
+#: The flow control window. It is never replenished, because a connection only lasts a few seconds.
 _WINDOW_BYTES = 1 << 30
-#: The methods of etcd's service KV. They are the names in a `Request`.
+#: The methods of etcd's KV service, used as `Request.names`.
 _METHODS = (b"Put", b"Range", b"Txn")
 
 #: A transaction fits into one frame of 16 KB, and has at most the 128 operations that etcd allows.
@@ -38,7 +38,7 @@ _FILL_CONNECTIONS = 32
 
 
 class GrpcConnection:
-    """Has one pending request of one frame, so it never reaches the limits of the server's flow control."""
+    """An HTTP/2 connection with one single-frame request in flight, so flow control never blocks it."""
 
     def __init__(self, port: int) -> None:
         self.socket = load.open_socket(port)
@@ -57,7 +57,7 @@ class GrpcConnection:
         self.socket.sendall(headers + _frame(_DATA, _END_STREAM, self._stream, request.data))
 
     def receive(self) -> bool:
-        """Headers are not decoded: a call has failed if its stream ends without a message."""
+        """Return True once the response is complete. A stream that ends without a message is an error."""
         data = self._unparsed + load.read(self.socket)
         is_complete = False
         while len(data) >= _FRAME_HEADER.size:
@@ -74,7 +74,7 @@ class GrpcConnection:
             elif ends_stream and self._has_message:
                 is_complete = True
             elif ends_stream or kind in (_RST_STREAM, _GOAWAY):
-                raise LoadFailed("etcd has refused a request")
+                raise LoadFailed("etcd rejected a request")
             elif kind in (_SETTINGS, _PING) and not flags & _ACK:
                 self.socket.sendall(_frame(kind, _ACK, 0, payload if kind == _PING else b""))
         self._unparsed = data
@@ -91,7 +91,10 @@ class GrpcClient:
         return GrpcConnection(port)
 
     def encode(self, commands: Sequence[Command]) -> Request:
-        """RangeRequest has key = 1. Several SETs are a TxnRequest: success = 2, RequestOp.request_put = 2."""
+        """Encode a GET as a Range, a SET as a Put, and several SETs as a Txn.
+
+        Field numbers: RangeRequest.key = 1, TxnRequest.success = 2, RequestOp.request_put = 2.
+        """
         if len(commands) > 1:
             puts = b"".join(_field(2, _field(2, _put(each))) for each in commands)
             return Request(_message(puts), [b"Txn"])
@@ -148,7 +151,7 @@ def _put(command: Command) -> bytes:
 
 
 def _field(number: int, content: bytes) -> bytes:
-    """Encode a field of the wire type 2, which has a length."""
+    """Encode a length-delimited protobuf field (wire type 2)."""
     return varint(number << 3 | 2) + varint(len(content)) + content
 
 

@@ -17,7 +17,7 @@ _SYNC_SETTINGS = {b"appendonly": b"yes", b"appendfsync": b"always"}
 
 
 class RaftkvMember:
-    """A node."""
+    """A raftkv node, adapted to the `Member` interface."""
 
     def __init__(self, node: NodeProcess) -> None:
         self.port = node.standalone_port
@@ -40,13 +40,13 @@ class RaftkvMember:
 
 
 class Raftkv:
-    """Two nodes sync each write before it is acknowledged."""
+    """A raftkv cluster, in which two of three nodes fsync each write before it is acknowledged."""
 
     takes_over = True
     client = RespClient()
 
     def __init__(self, name: str, build: Build, deployment: Deployment, *, node_count: int = 3) -> None:
-        """Nodes have 2 GB of memory, and default settings."""
+        """Configure nodes with 2 GB of memory and default settings, without starting them."""
         self.name = name
         settings = {"cache_bytes_max": deployment.cache_bytes} if deployment.cache_bytes else {}
         hosts = [Host(name=deployment.peer_host)] * node_count
@@ -68,7 +68,7 @@ class Raftkv:
             }
             if about != _SYNC_SETTINGS:
                 raise NotDurable(f"{self.name}, node {node.node_id}: unexpected settings: {about}")
-        return "no setting turns syncs off"
+        return "fsync cannot be disabled"
 
     def members(self) -> list[Member]:
         leader = self._cluster.wait_for_leader()

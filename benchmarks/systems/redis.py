@@ -21,21 +21,21 @@ _WAITAOF = request_bytes("WAITAOF 1 1 1")
 
 
 class RedisMember(ServerProcess):
-    """A redis-server."""
+    """A redis-server process."""
 
     def writer(self) -> Callable[[], bool]:
         return resp_writer(self.port)
 
 
 class Redis:
-    """An acknowledged write may be only on the disk of the master. There is no automatic failover."""
+    """A master with two asynchronous replicas, and no automatic failover."""
 
     name = "Redis"
     takes_over = False
     client = RespClient()
 
     def __init__(self, deployment: Deployment, *, appendfsync: str = "always") -> None:
-        """Raises Unsupported."""
+        """Configure the servers without starting them. Raises Unsupported if Redis is not installed."""
         require("redis-server", package="redis-server")
         self._servers: list[RedisMember] = []
         master, *replicas = free_ports(3)
@@ -71,7 +71,7 @@ class Redis:
 
     def check(self, workload: Workload) -> None:
         if workload.is_at_follower:
-            raise Unsupported("A replica of Redis accepts no writes.")
+            raise Unsupported("Redis replicas are read-only.")
 
     def wait_until_whole(self) -> None:
         def both_follow() -> bool:
@@ -81,7 +81,7 @@ class Redis:
                 return False
             return isinstance(reply, bytes) and reply.count(b"state=online") == 2
 
-        wait_until(both_follow, "Redis serves with two replicas")
+        wait_until(both_follow, "both Redis replicas are online")
 
     def close(self) -> None:
         for server in self._servers:
@@ -91,9 +91,9 @@ class Redis:
 class WaitingConnection(RespConnection):
     """Sends WAITAOF after the replies to a write, and repeats it until both disks are confirmed.
 
-    This is the fastest way that we found. A replica answers the master's question at once, even if it has not
-    synced the write yet, and by itself reports only once a second. So a WAITAOF without a timeout, or one in
-    the same packet as the write, often blocks for most of a second. Each repetition asks the replicas again.
+    This is the fastest method that we found. A replica responds to the master's ack request immediately, even
+    before its fsync, and otherwise reports only once a second. A WAITAOF without a timeout, or in the same
+    packet as the write, therefore often blocks for most of a second. Each retry polls the replicas again.
     """
 
     def __init__(self, port: int) -> None:
@@ -135,17 +135,17 @@ class WaitingClient(RespClient):
 
 
 class WaitingRedis(Redis):
-    """Clients wait until each write is on the disks of the master and of one replica."""
+    """Redis with clients that wait until the master and one replica have fsynced each write."""
 
     name = "Redis + WAITAOF"
     client = WaitingClient()
 
     def __init__(self, deployment: Deployment) -> None:
-        """Raises Unsupported."""
+        """Configure the servers. Raises Unsupported unless Redis 7.2 or later is installed."""
         super().__init__(deployment)
         version = version_of("redis-server")
         if [int(number) for number in re.findall(r"\d+", version)] < [7, 2]:
-            raise Unsupported(f"WAITAOF needs Redis 7.2, and this is {version}.")
+            raise Unsupported(f"WAITAOF requires Redis 7.2, but {version} is installed.")
 
     def check(self, workload: Workload) -> None:
         super().check(workload)

@@ -11,7 +11,7 @@ from benchmarks.workload import Unsupported
 
 
 class ServerProcess:
-    """A process that can be killed and started again. It runs after `start`."""
+    """A process that can be killed and restarted. It does not run until `start` is called."""
 
     def __init__(self, command: Sequence[str], *, port: int, log: Path, machine: int = 0) -> None:
         self.machine = machine
@@ -27,7 +27,7 @@ class ServerProcess:
         return self._process.pid
 
     def start(self) -> None:
-        """Start the process, after the previous one has ended."""
+        """Start the process, after waiting for the previous one to exit."""
         if self._process is not None:
             self._process.wait()
         with self._log.open("ab") as log:
@@ -36,12 +36,12 @@ class ServerProcess:
             )
 
     def kill(self) -> None:
-        """Send SIGKILL without waiting for the end."""
+        """Send SIGKILL without waiting for the process to exit."""
         assert self._process is not None, "it was started"
         self._process.kill()
 
     def close(self) -> None:
-        """Stop the process in any state."""
+        """Kill the process if it is running, and wait for it to exit."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()

@@ -1,4 +1,4 @@
-"""The interface of measured systems."""
+"""The interface that each benchmarked system implements."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ class Deployment:
 
 
 class Member(Protocol):
-    """A process of a system."""
+    """One server process of a benchmarked system."""
 
-    #: The port for clients.
+    #: The client port.
     port: int
-    #: The number of its machine, from 0.
+    #: The zero-based index of its machine.
     machine: int
 
     @property
@@ -45,31 +45,31 @@ class Member(Protocol):
         """The id of the running process."""
 
     def kill(self) -> None:
-        """Send SIGKILL without waiting for the end."""
+        """Send SIGKILL without waiting for the process to exit."""
 
     def start(self) -> None:
-        """Start the process with its old directory, after it has ended. Return before it serves."""
+        """Restart the process on its existing data once it has exited. Does not wait until it is ready."""
 
     def writer(self) -> Callable[[], bool]:
-        """Open a connection. Return a function that tries a write on it and returns if it was acknowledged.
+        """Connect, and return a function that attempts a write and returns True if it was acknowledged.
 
         After a broken connection it always returns False. Raises NoAnswer.
         """
 
 
 class System(Protocol):
-    """Three processes with the same data."""
+    """A benchmarked system: three processes that replicate the same data."""
 
     name: str
-    #: True if the others continue without the process that accepts writes.
+    #: True if the system fails over automatically when its leader dies.
     takes_over: bool
 
     @property
     def client(self) -> Client:
-        """The protocol of its clients."""
+        """The client for this system's wire protocol."""
 
     def start(self) -> None:
-        """Start all processes, and wait until they serve."""
+        """Start all processes, and wait until they are ready."""
 
     def prove_durable(self) -> str:
         """Return the settings that guarantee a sync before each reply. Raises NotDurable."""
@@ -78,10 +78,10 @@ class System(Protocol):
         """Return the leader, then the other processes."""
 
     def check(self, workload: Workload) -> None:
-        """Raise Unsupported if the system has no counterpart of the workload."""
+        """Raise Unsupported if the system cannot run the workload."""
 
     def wait_until_whole(self) -> None:
-        """Wait until all processes serve."""
+        """Wait until all members are healthy."""
 
     def close(self) -> None:
         """Stop all processes."""

@@ -41,7 +41,7 @@ def test_etcd_stores_what_is_sent_and_its_errors_are_noticed(tmp_path: Path) -> 
         with load.connected(client, port, 1) as connections:
             commands = [(b"SET", b"put", b"v" * 1000), *[(b"GET", b"put")] * 200]
             assert len(load.drive(connections, (client.encode([each]) for each in commands))) == 201
-            with pytest.raises(LoadFailed, match="refused"):
+            with pytest.raises(LoadFailed, match="rejected"):
                 load.drive(connections, [client.encode([(b"SET", b"twice", b"1"), (b"SET", b"twice", b"2")])])
 
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as gateway:

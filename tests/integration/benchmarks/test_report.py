@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -35,7 +36,7 @@ def test_comparison_divides_each_round_by_that_of_the_first_build() -> None:
     rates = {"old": (100.0, 10.0, 100.0), "new": (110.0, 15.0, 130.0)}
     runs = [run_of(name, "mix", rate, number=n) for name in rates for n, rate in enumerate(rates[name])]
     rows = report.rows_of(report.comparison(Results(list(rates), "", runs=runs)))
-    assert [row[4] for row in rows] == ["per second", "100", "110: **1.30** (1.20 to 1.40)"]
+    assert [row[4] for row in rows] == ["Ops/s", "100", "110: **1.30** (1.20 to 1.40)"]
 
 
 def test_table_explains_its_marks_and_empty_cells() -> None:
@@ -45,14 +46,14 @@ def test_table_explains_its_marks_and_empty_cells() -> None:
     parts = report.parts_of(Results(["raftkv", "etcd"], "Measured here.", runs=runs, gaps=gaps))
     assert list(parts) == ["applications-details", "applications"]
     assert parts["applications"].splitlines() == [
-        "|  | raftkv | etcd |",
+        "| Workload | raftkv | etcd |",
         "|---|---|---|",
-        "| application mix, per second | 12,300 | - |",
-        "| application mix, processor time of the leader, µs | 28.9 | - |",
-        "| Celery jobs, per second | 64.1 † | - |",
-        "| one client's SET at the leader, ms: median / 99th percentile | 0.51 / 100 | 0.51 / 100 |",
+        "| Application mix (ops/s) | 12,300 | - |",
+        "| Application mix (leader CPU, µs/op) | 28.9 | - |",
+        "| Celery (jobs/s) | 64.1 † | - |",
+        "| SET, 1 client (p50 / p99, ms) | 0.51 / 100 | 0.51 / 100 |",
         "",
-        "† The clients used most of a core or more, so the server may be capable of more.",
+        "† The clients used most of a core or more, and may have been the bottleneck.",
         "",
         "Empty cells: etcd can't.",
         "",
@@ -75,19 +76,48 @@ def test_publishing_replaces_only_the_measured_parts(tmp_path: Path) -> None:
     assert page.read_text() == f"before\n<!-- benchmarks: failover -->\n\nnew\n\n<!-- end -->\n{other}"
 
 
-def test_plot_has_exactly_the_figures_of_the_readme() -> None:
-    place = report.PLACE.search(report.PAGES[0].read_text())
+def test_short_table_keeps_the_main_rows_of_the_default_build(tmp_path: Path) -> None:
+    systems = ["raftkv compiled", "raftkv"]
+    runs = [run_of(system, name, 100, cores=1) for system in systems for name in ("mix", "get", "alone")]
+    page = tmp_path / "page.md"
+    page.write_text("<!-- benchmarks: applications-short -->\n<!-- end -->")
+    report.publish(report.parts_of(Results(systems, "Measured on 1.5 cores. Details.", runs=runs)), [page])
+    assert page.read_text().splitlines()[2:-2] == [
+        "| Loopback | raftkv |",
+        "|---|---|",
+        "| Application mix (ops/s) | 100 † |",
+        "| SET, 1 client (p50/p99, ms) | 0.51/100 |",
+        "",
+        "† The clients used most of a core or more, and may have been the bottleneck.",
+        "",
+        "Measured on 1.5 cores.",
+    ]
+
+
+def test_readme_matches_the_performance_page(tmp_path: Path) -> None:
+    readme = report.PAGES[0].read_text()
+    copy = tmp_path / "README.md"
+    copy.write_text(report.PLACE.sub(r"\1\3", readme))
+    places = report.PLACE.finditer(report.PERFORMANCE_PAGE.read_text())
+    report.publish({place[2]: place[0] for place in places}, [copy])
+    assert copy.read_text() == readme
+
+
+def test_chart_matches_the_performance_page() -> None:
+    place = report.PLACE.search(report.PERFORMANCE_PAGE.read_text())
     assert place
     (_, *systems), *rows = report.rows_of(place[0])
     *drawn, _legend = (each.text for each in ElementTree.parse(report.PLOT).iterfind(".//{*}text"))
-    assert drawn == [text for title, *cells in rows for text in (*systems, *cells, *title.split(", ", 1))]
+    assert drawn == [
+        text for title, *cells in rows for text in (*systems, *cells, *re.split(r" (?=\()", title))
+    ]
 
 
 def test_documentation_has_a_place_for_each_published_part() -> None:
     readme, performance, sizing = (
         [name for _, name, _ in report.PLACE.findall(page.read_text())] for page in report.PAGES
     )
-    assert readme == ["applications"]
+    assert readme == ["applications-short", "cloud-short"]
     assert sizing == ["cloud-disks"]
     assert performance == [
         "applications",

@@ -37,7 +37,7 @@ def test_every_mix_runs_on_raftkv_and_redis(tmp_path: Path) -> None:
     assert all(run["leader_us"] > 0 and run["client_cores"] > 0 for run in results["runs"])
     assert sorted(results["durability"]) == ["Redis", "raftkv"]
     assert {system: len(seconds) for system, seconds in results["takeovers"].items()} == {"raftkv": 1}
-    assert "application mix" in (tmp_path / "out/bench.svg").read_text()
+    assert "Application mix" in (tmp_path / "out/bench.svg").read_text()
 
 
 def test_builds_take_turns_each_on_its_own_python(tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -78,7 +78,10 @@ def test_shards_are_measured_with_and_without_a_limit(tmp_path: Path) -> None:
     cells = {(run["workload"], run["shards_count"], run["is_limited"]) for run in results["shards_runs"]}
     curves = (False,) if results["gaps"] else (False, True)  # only root may limit processes
     assert cells == set(itertools.product(("set", "mix"), (1, 2, 4), curves))
-    assert "| no limit, 48 clients in all | 1 shard | 2 shards |" in (tmp_path / "out/shards.md").read_text()
+    assert (
+        "| No CPU quota, 48 clients in total | 1 shard | 2 shards |"
+        in (tmp_path / "out/shards.md").read_text()
+    )
 
 
 def test_many_keys_are_loaded_in_steps_and_survive_restarts(tmp_path: Path) -> None:
@@ -86,4 +89,4 @@ def test_many_keys_are_loaded_in_steps_and_survive_restarts(tmp_path: Path) -> N
     assert [each["keys_count"] for each in found["growth"]] == [*range(100, 1000, 100), 995]
     assert len(found["outcomes"]) == 4
     assert len(found["restart_seconds"]) == 3
-    assert "random keys of 995" in (tmp_path / "out/keys.md").read_text()
+    assert "Random access to 995 keys" in (tmp_path / "out/keys.md").read_text()

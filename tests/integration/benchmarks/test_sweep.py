@@ -15,4 +15,4 @@ def test_steps_are_compared_where_redis_knows_their_commands(capsys: pytest.Capt
     output = capsys.readouterr().out
     assert re.findall(r"^(\w+) .* [\d,.]+ / [\d,.]+$", output, re.MULTILINE) == ["hash", "hash", "blocked"]
     assert re.search(r"^json .* [\d,.]+ / -$", output, re.MULTILINE)
-    assert "3 cells" in output
+    assert "3 cases" in output
