@@ -42,7 +42,7 @@ from benchmarks.workload import KEYS_COUNT, SECTIONS, WORKLOADS, Keys, Unsupport
 from tests.robustness.chaos import isolation
 
 #: The systems to compare with, keyed by their command-line names.
-_RIVALS: Mapping[str, tuple[str, Factory]] = {
+_OTHER_SYSTEMS: Mapping[str, tuple[str, Factory]] = {
     "redis": (Redis.name, Redis),
     "waitaof": (WaitingRedis.name, WaitingRedis),
     "etcd": (Etcd.name, Etcd),
@@ -113,7 +113,7 @@ def _measure(
         ]
         for section, workloads in SECTIONS.items()
     }
-    if not arguments.rivals:  # all sections have the same systems, so they can share the loaded keys
+    if not arguments.against:  # all sections have the same systems, so they can share the loaded keys
         session.measure_workloads(factories, [each for workloads in chosen.values() for each in workloads])
     else:
         for section, workloads in chosen.items():
@@ -122,7 +122,7 @@ def _measure(
                 {name: each for name, each in factories.items() if name not in without}, workloads
             )
     if "failover" in arguments.section:
-        session.measure_takeovers(factories, times=arguments.takeovers)
+        session.measure_failovers(factories, times=arguments.failovers)
     if scaling.SECTION in arguments.section:
         scaling.measure(
             directory / "shards", results, keys=keys, rounds=arguments.rounds, seconds=arguments.seconds
@@ -176,14 +176,14 @@ def _factories(arguments: argparse.Namespace, selected: Mapping[str, builds.Buil
         name: functools.partial(Raftkv, name, build, node_count=arguments.nodes)
         for name, build in selected.items()
     }
-    return {**ours, **dict(_RIVALS[name] for name in arguments.rivals)}
+    return {**ours, **dict(_OTHER_SYSTEMS[name] for name in arguments.against)}
 
 
 def _setup(directory: Path | None, compared: Mapping[str, builds.Build]) -> str:
     versions = {Redis.name: version_of("redis-server"), Etcd.name: version_of("etcd")}
-    rivals = [f"{name} {version}" for name, version in versions.items() if version]
+    software = [f"{name} {version}" for name, version in versions.items() if version]
     kinds = [f"`{name}` is {build.kind} and runs on {build.python}." for name, build in compared.items()]
-    return " ".join([describe_setup(directory, *rivals), *kinds])
+    return " ".join([describe_setup(directory, *software), *kinds])
 
 
 def _parse(words: Sequence[str]) -> argparse.Namespace:
@@ -194,7 +194,12 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     add("--section", nargs="+", choices=(*_DEFAULT_SECTIONS, "latency", "cloud", "keys"), default=[])
     add("--workload", nargs="+", choices=names, default=[], metavar="NAME", help=", ".join(names))
     builds.add_options(parser)
-    add("--rivals", nargs="*", choices=_RIVALS, help="other systems (default: all, or none with --compare)")
+    add(
+        "--against",
+        nargs="*",
+        choices=_OTHER_SYSTEMS,
+        help="other systems (default: all, or none with --compare)",
+    )
     add("--rounds", type=int, help="number of runs per workload (default: 9, or 8 with --compare)")
     add("--seconds", type=float, help="duration of each run (default: 1, or 0.5 with --compare)")
     add("--starts", type=int, help="times to start each system (default: rounds / 3, or 1 with --compare)")
@@ -202,7 +207,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     add("--nodes", type=int, choices=(1, 3), default=3, help="cluster size for --compare (default: 3)")
     add("--keys", type=int, default=KEYS_COUNT, help="dataset size in keys (default: 100000)")
     add("--keys-loaded", type=int, default=10_000_000, help="keys for the `keys` section (default: 10000000)")
-    add("--takeovers", type=int, default=7, help="number of failovers (default: 7)")
+    add("--failovers", type=int, default=7, help="number of failovers (default: 7)")
     add("--dir", type=Path, help="data directory (default: the system's temporary directory)")
     add("--out", type=Path, default=Path("bench"), help="output directory (default: bench/)")
     arguments = parser.parse_args(words)
@@ -213,13 +218,13 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
         parser.error("the `cloud` section runs in its own namespaces, so run the other sections separately")
     if arguments.compare and sections & {"keys", scaling.SECTION}:
         parser.error("`keys` and `shards` measure only this checkout; try --compare with --nodes 1 --keys N")
-    if arguments.nodes == 1 and (not arguments.compare or arguments.rivals or "failover" in sections):
-        parser.error("--nodes 1 requires --compare, and cannot be combined with --rivals or `failover`")
+    if arguments.nodes == 1 and (not arguments.compare or arguments.against or "failover" in sections):
+        parser.error("--nodes 1 requires --compare, and cannot be combined with --against or `failover`")
 
     if arguments.compare:
-        parser.set_defaults(rivals=[], rounds=8, seconds=0.5, starts=1)
+        parser.set_defaults(against=[], rounds=8, seconds=0.5, starts=1)
     else:
-        parser.set_defaults(rivals=list(_RIVALS), rounds=9, seconds=1.0)
+        parser.set_defaults(against=list(_OTHER_SYSTEMS), rounds=9, seconds=1.0)
     arguments = parser.parse_args(words)
     if arguments.starts is None:
         arguments.starts = math.ceil(arguments.rounds / _ROUNDS_PER_START)

@@ -28,7 +28,7 @@ from msgspec import json
 from pyrage import x25519
 
 from benchmarks import load
-from benchmarks.process_counters import cpu_seconds, wait_until_calm
+from benchmarks.process_counters import cpu_seconds, wait_until_idle
 from benchmarks.workload import APPLICATION_MIX, KEYS_COUNT, OPERATIONS, Keys, name, value
 from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
 from tests.support.s3 import S3Server
@@ -105,7 +105,7 @@ def _measure(stack: contextlib.ExitStack, directory: Path, options: argparse.Nam
     for data in dict.fromkeys(OPERATIONS[each].data for each in APPLICATION_MIX.mix):
         if data is not None:
             client.fill(leader.standalone_port, data(keys))
-    wait_until_calm([node.pid for node in cluster.nodes])
+    wait_until_idle([node.pid for node in cluster.nodes])
     yield f"state on disk: {_info(leader, 'state_bytes') >> 20:,} MB"
 
     agent = _Tool(

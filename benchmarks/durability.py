@@ -32,10 +32,10 @@ def prove(system: System, directory: Path) -> str:
     promise = system.prove_durable()
     floor = fastest_sync_seconds(directory)
     alone = median_write_seconds(system)
-    figures = f"single write {alone * 1e6:,.0f} us, fastest fsync on this disk {floor * 1e6:,.0f} us"
+    numbers = f"single write {alone * 1e6:,.0f} us, fastest fsync on this disk {floor * 1e6:,.0f} us"
     if alone < floor:
-        raise NotDurable(f"{system.name}: {figures}; the write is too fast to include an fsync")
-    return f"{promise}; {figures}"
+        raise NotDurable(f"{system.name}: {numbers}; the write is too fast to include an fsync")
+    return f"{promise}; {numbers}"
 
 
 def fastest_sync_seconds(directory: Path) -> float:

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from benchmarks import load
-from benchmarks.process_counters import resident_bytes, wait_until_calm
+from benchmarks.process_counters import resident_bytes, wait_until_idle
 from benchmarks.results import Growth, ManyKeys
 from benchmarks.workload import Keys, Workload, name, value
 from tests.support.cluster import Cluster, NodeProcess
@@ -57,7 +57,7 @@ def measure(directory: Path, found: ManyKeys, *, count: int, seconds: float) -> 
             print(f"{end:,} keys: {growth.per_second:,.0f} per second, {sizes}", flush=True)
 
         for workload in _WORKLOADS:
-            wait_until_calm([node.pid])
+            wait_until_idle([node.pid])
             print(workload.title, flush=True)
             with load.warmed_up(
                 client, node.standalone_port, workload, Keys(count), seconds=seconds * _RUN_LENGTH_FACTOR

@@ -15,8 +15,8 @@ from matplotlib.figure import Figure
 
 from benchmarks import report
 
-_OUR_COLOUR = "#c8102e"
-_OTHER_COLOUR = "#4477aa"
+_OUR_COLOR = "#c8102e"
+_OTHER_COLOR = "#4477aa"
 _COLUMNS = 3
 _PANEL_WIDTH_INCHES = 3.5
 _PANEL_HEIGHT_INCHES = 1.6
@@ -40,9 +40,9 @@ def draw(markdown: str, path: Path) -> None:
 def _paint(axes: Axes, title: str, systems: Sequence[str], cells: Sequence[str]) -> None:
     """Draw the panel for one table row. Each bar shows the first number in its cell (p50 for latencies)."""
     lengths = [0.0 if cell == report.EMPTY else float(cell.split()[0].replace(",", "")) for cell in cells]
-    colours = [_OUR_COLOUR if system.startswith("raftkv") else _OTHER_COLOUR for system in systems]
+    colors = [_OUR_COLOR if system.startswith("raftkv") else _OTHER_COLOR for system in systems]
     hatch = "" if title.endswith("/s)") else "//"
-    bars = axes.barh(systems, lengths, color=colours, hatch=hatch, edgecolor="white")
+    bars = axes.barh(systems, lengths, color=colors, hatch=hatch, edgecolor="white")
     axes.bar_label(bars, cells, padding=3, fontsize=9)
     axes.set_title(title.replace(" (", "\n(", 1), loc="left", fontsize=9, fontweight="bold")
     axes.set_xlim(0, max(lengths) * _LABEL_SPACE or 1)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-_CALM_SECONDS = 0.1
+_IDLE_SECONDS = 0.1
 
 
 def cpu_seconds(pid: int) -> float:
@@ -16,21 +16,21 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
-def family_cpu_seconds(pid: int) -> float:
+def tree_cpu_seconds(pid: int) -> float:
     """Return the CPU time of a process and of its running descendants."""
     with contextlib.suppress(OSError):
         children = Path(f"/proc/{pid}/task/{pid}/children")
         pids = children.read_text().split() if children.exists() else []
-        return cpu_seconds(pid) + sum(family_cpu_seconds(int(child)) for child in pids)
+        return cpu_seconds(pid) + sum(tree_cpu_seconds(int(child)) for child in pids)
     return 0.0
 
 
-def wait_until_calm(pids: Sequence[int], *, cores: float = 0.3, seconds_max: float = 30) -> None:
+def wait_until_idle(pids: Sequence[int], *, cores: float = 0.3, seconds_max: float = 30) -> None:
     """Wait until the total CPU usage of the processes drops below `cores`, or `seconds_max` pass."""
-    for _ in range(round(seconds_max / _CALM_SECONDS)):
-        before = sum(map(family_cpu_seconds, pids))
-        time.sleep(_CALM_SECONDS)
-        if abs(sum(map(family_cpu_seconds, pids)) - before) < cores * _CALM_SECONDS:
+    for _ in range(round(seconds_max / _IDLE_SECONDS)):
+        before = sum(map(tree_cpu_seconds, pids))
+        time.sleep(_IDLE_SECONDS)
+        if abs(sum(map(tree_cpu_seconds, pids)) - before) < cores * _IDLE_SECONDS:
             return
 
 

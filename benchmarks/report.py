@@ -29,7 +29,7 @@ PERFORMANCE_PAGE = CHECKOUT / "docs/internals/performance.md"
 PAGES = (CHECKOUT / "README.md", PERFORMANCE_PAGE, CHECKOUT / "docs/operate/sizing.md")
 #: The chart of the `applications` part.
 PLOT = PERFORMANCE_PAGE.with_name("bench.svg")
-PLACE = re.compile(r"(<!-- benchmarks: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+REGION = re.compile(r"(<!-- benchmarks: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 #: Clients that use this fraction of a core may be the bottleneck, because they share cores with the servers.
 _CLIENTS_BUSY_CORES = 0.8
@@ -53,8 +53,8 @@ def parts_of(results: Results) -> dict[str, str]:
         first = next(iter(simulated.values()))
         parts["cloud"] = _summary(first, _measured_workloads(first, list(WORKLOADS.values())))
         parts["cloud-disks"] = _disks(simulated)
-    if results.takeovers:
-        parts["failover"] = _takeovers(results)
+    if results.failovers:
+        parts["failover"] = _failovers(results)
     if results.shards_runs:
         parts["shards"] = _shards(results)
     if results.many_keys.restart_seconds:
@@ -64,22 +64,22 @@ def parts_of(results: Results) -> dict[str, str]:
 
 def comparison(results: Results) -> str:
     """Return a table that compares each system with the first one, round by round."""
-    figures: dict[str, Callable[[Run], float]] = {
+    metrics: dict[str, Callable[[Run], float]] = {
         "Leader CPU (µs/op)": lambda run: run.leader_us,
         "Ops/s": lambda run: run.outcome.per_second,
         "p50 (ms)": lambda run: run.outcome.p50_ms,
         "p99 (ms)": lambda run: run.outcome.p99_ms,
     }
     baseline = results.systems[0]
-    rows = [["Workload", "Build", "Rounds", *figures]]
+    rows = [["Workload", "Build", "Rounds", *metrics]]
     for workload in WORKLOADS:
         for system in results.systems:
             if not (runs := results.of(system, workload)):
                 continue
             row = [workload, system, str(len(runs))]
-            for figure in figures.values():
-                cell = rounded(statistics.median(map(figure, runs)))
-                ratios = results.ratios(system, baseline, workload, figure) if system != baseline else []
+            for metric in metrics.values():
+                cell = rounded(statistics.median(map(metric, runs)))
+                ratios = results.ratios(system, baseline, workload, metric) if system != baseline else []
                 if ratios:
                     cell += f": **{statistics.median(ratios):.2f}**"
                 if len(ratios) > 1:
@@ -111,7 +111,7 @@ def publish(parts: Mapping[str, str], pages: Sequence[Path] = PAGES) -> None:
         return f"{opening}\n{parts[name]}\n\n{closing}" if name in parts else place[0]
 
     for page in pages:
-        page.write_text(PLACE.sub(replaced, page.read_text(encoding="utf-8")), encoding="utf-8")
+        page.write_text(REGION.sub(replaced, page.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 def _shortened(summary: str, heading: str) -> str:
@@ -264,15 +264,15 @@ def _disks(by_file_system: Mapping[str, Results]) -> str:
                 p50_ms = statistics.median(run.outcome.p50_ms for run in runs)
                 writes = statistics.median(run.device_writes for run in runs)
                 iops = statistics.median(run.device_writes * run.outcome.per_second for run in runs)
-                figures = [_rate_cell(runs), rounded(p50_ms, 2), f"{writes:.2f}", f"{iops:,.0f}"]
-                rows.append([title, system, name, *figures])
+                metrics = [_rate_cell(runs), rounded(p50_ms, 2), f"{writes:.2f}", f"{iops:,.0f}"]
+                rows.append([title, system, name, *metrics])
                 title = ""
     return _with_notes(table(rows), first, [])
 
 
-def _takeovers(results: Results) -> str:
+def _failovers(results: Results) -> str:
     rows = [["System", "Failovers", "Median (s)", "Maximum (s)"]]
-    for system, seconds in results.takeovers.items():
+    for system, seconds in results.failovers.items():
         rows.append([system, str(len(seconds)), f"{statistics.median(seconds):.2f}", f"{max(seconds):.2f}"])
     return f"{table(rows)}\n\n{paragraph(results.setup)}"
 
@@ -286,8 +286,8 @@ def _shards(results: Results) -> str:
     ]
     fixed = [[f"No CPU quota, {scaling.CLIENTS} clients in total", *headings]]
 
-    def medians(runs: Sequence[ShardsRun], figure: Callable[[ShardsRun], float]) -> list[float]:
-        return [statistics.median(figure(run) for run in runs if run.shards_count == n) for n in counts]
+    def medians(runs: Sequence[ShardsRun], metric: Callable[[ShardsRun], float]) -> list[float]:
+        return [statistics.median(metric(run) for run in runs if run.shards_count == n) for n in counts]
 
     for workload in scaling.WORKLOADS:
         own = [run for run in results.shards_runs if run.workload == workload.name]

@@ -112,7 +112,7 @@ class Results:
     runs: list[Run] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
     #: By system: the duration of each failover, in seconds.
-    takeovers: dict[str, list[float]] = field(default_factory=dict)
+    failovers: dict[str, list[float]] = field(default_factory=dict)
     many_keys: ManyKeys = field(default_factory=ManyKeys)
     shards_runs: list[ShardsRun] = field(default_factory=list)
     #: Requests per second of the open-loop workloads. 0 until the first of them runs.
@@ -130,16 +130,16 @@ class Results:
         """Return the runs of a workload on a system."""
         return [run for run in self.runs if run.system == system and run.workload == workload]
 
-    def ratio(self, other: str, workload: str, figure: Callable[[Run], float]) -> float | None:
+    def ratio(self, other: str, workload: str, metric: Callable[[Run], float]) -> float | None:
         """Return the median across rounds of the first system's metric divided by that of `other`.
 
         None if no round has both.
         """
-        ratios = self.ratios(self.systems[0], other, workload, figure)
+        ratios = self.ratios(self.systems[0], other, workload, metric)
         return statistics.median(ratios) if ratios else None
 
-    def ratios(self, system: str, other: str, workload: str, figure: Callable[[Run], float]) -> list[float]:
+    def ratios(self, system: str, other: str, workload: str, metric: Callable[[Run], float]) -> list[float]:
         """Return the metric of `system` divided by that of `other`, for each round that has both."""
-        ours = {run.round: figure(run) for run in self.of(system, workload)}
-        theirs = {run.round: figure(run) for run in self.of(other, workload)}
+        ours = {run.round: metric(run) for run in self.of(system, workload)}
+        theirs = {run.round: metric(run) for run in self.of(other, workload)}
         return [ours[number] / theirs[number] for number in ours if number in theirs]

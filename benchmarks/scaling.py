@@ -15,7 +15,7 @@ from pathlib import Path
 
 from benchmarks import cpu_quota, load
 from benchmarks.load import Connection, Request, RespClient, RespConnection
-from benchmarks.process_counters import cpu_seconds, wait_until_calm
+from benchmarks.process_counters import cpu_seconds, wait_until_idle
 from benchmarks.results import Gap, Results, ShardsRun
 from benchmarks.workload import APPLICATION_MIX, OPERATIONS, Command, Keys, Unsupported, Workload
 from raftkv.server.core.keyspace.slots import SLOT_COUNT, slot_of
@@ -103,12 +103,12 @@ def measure(directory: Path, results: Results, *, keys: Keys, rounds: int, secon
             for round_number in range(1, rounds + 1):
                 for workload in WORKLOADS:
                     for cluster in clusters if round_number % 2 else reversed(clusters):
-                        wait_until_calm(pids)
+                        wait_until_idle(pids)
                         run = _run(cluster, workload, keys, seconds, is_limited=is_limited)
                         results.shards_runs.append(run)
                         what = f"{workload.title}, {'limited' if is_limited else 'fixed clients'}"
-                        figures = f"{run.shards_count} shards {run.outcome.per_second:9,.0f} per second"
-                        print(f"round {round_number}: {what:32} {figures}", flush=True)
+                        numbers = f"{run.shards_count} shards {run.outcome.per_second:9,.0f} per second"
+                        print(f"round {round_number}: {what:32} {numbers}", flush=True)
 
         measure_interleaved(is_limited=False)
         try:

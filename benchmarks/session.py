@@ -15,10 +15,10 @@ from pathlib import Path
 from benchmarks import bulk, durability, jobs, load
 from benchmarks.cloud import series
 from benchmarks.cloud.machines import PEER_HOST, Machines
-from benchmarks.process_counters import cpu_seconds, wait_until_calm
+from benchmarks.failover import failover_seconds
+from benchmarks.process_counters import cpu_seconds, wait_until_idle
 from benchmarks.results import Gap, Results, Run
 from benchmarks.systems.system import Deployment, Member, System
-from benchmarks.takeover import takeover_seconds
 from benchmarks.workload import APPLICATION_MIX, OPERATIONS, Command, Keys, LoadFailed, Unsupported, Workload
 from tests.support.wire import LOOPBACK
 
@@ -86,12 +86,12 @@ class Session:
                 for workload in uncached:
                     self._measure_interleaved(started, workload, rounds)
 
-    def measure_takeovers(self, factories: Mapping[str, Factory], *, times: int) -> None:
+    def measure_failovers(self, factories: Mapping[str, Factory], *, times: int) -> None:
         """Measure the failover time of each system that has automatic failover. Raises NotDurable."""
         with self._running(factories, []) as started:
-            for system in (each.system for each in started if each.system.takes_over):
+            for system in (each.system for each in started if each.system.has_failover):
                 print(f"failover: {system.name}", flush=True)
-                self._results.takeovers[system.name] = takeover_seconds(system, times=times)
+                self._results.failovers[system.name] = failover_seconds(system, times=times)
 
     @contextmanager
     def _running(
@@ -182,7 +182,7 @@ class Session:
                 title = f"{system.name}: loading {data.__name__.replace('_', ' ')}"
                 system.client.fill(system.members()[0].port, _with_progress(data(self._plan.keys), title))
                 started.filled.add(data)
-        wait_until_calm([member.pid for member in system.members()])
+        wait_until_idle([member.pid for member in system.members()])
 
     def _capacity(self, system: System) -> float:
         """Return the rate of the application mix in a closed loop. Measure it if it is not known yet."""
@@ -200,7 +200,7 @@ class Session:
                 with self._latency():
                     run = self._run(system, members, workload, round_number)
             finally:
-                wait_until_calm([member.pid for member in members])  # the next system gets the whole machine
+                wait_until_idle([member.pid for member in members])  # the next system gets the whole machine
             if system.members()[0].pid == members[0].pid:
                 return run
         raise LoadFailed(f"the leader changed during all {_TRIES} attempts")

@@ -268,7 +268,7 @@ SECTIONS = {
     ),
     "bulk": (
         Workload(
-            "beside-bulk",
+            "during-bulk",
             "SET during a bulk load",
             {"set": 1},
             connections=1,
@@ -276,7 +276,7 @@ SECTIONS = {
         ),
         Workload("bulk", "Bulk load", connections=0, has_bulk_load=True),
         Workload(
-            "beside-bulk-follower",
+            "during-bulk-follower",
             "SET during a bulk load, via follower",
             {"set": 1},
             connections=1,

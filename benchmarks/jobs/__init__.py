@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import IO
 
 from benchmarks.load import WarmClients
-from benchmarks.process_counters import family_cpu_seconds
+from benchmarks.process_counters import tree_cpu_seconds
 from benchmarks.results import Outcome
 from benchmarks.workload import LoadFailed, Unsupported
 from tests.support.cluster import CHECKOUT
@@ -63,8 +63,8 @@ class JobQueue:
             if is_ready and (line := process.stdout.readline()):
                 return list(json.loads(line))
         self._errors.seek(0)
-        last_words = " ".join(self._errors.read().decode(errors="replace").split())[-300:]
-        raise LoadFailed(f"{self._library} exited or is unresponsive: {last_words}")
+        stderr_tail = " ".join(self._errors.read().decode(errors="replace").split())[-300:]
+        raise LoadFailed(f"{self._library} exited or is unresponsive: {stderr_tail}")
 
     def clients(self, pending_count: int, *, seconds: float) -> WarmClients:
         """Return the clients for one run. With one pending job, each job finds the worker idle."""
@@ -80,7 +80,7 @@ class JobQueue:
                     latencies += self.latencies(1, seconds=0)
             return Outcome.of(latencies, seconds=time.perf_counter() - began)
 
-        return WarmClients(run, lambda: family_cpu_seconds(self._process.pid))
+        return WarmClients(run, lambda: tree_cpu_seconds(self._process.pid))
 
 
 @contextlib.contextmanager

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from benchmarks import report
-from benchmarks.library.orders import Order
+from benchmarks.library.protocol import RunRequest
 from benchmarks.machine import describe_setup
 from benchmarks.results import Outcome
 from benchmarks.workload import LoadFailed
@@ -48,10 +48,12 @@ _LOADS: Final = {
 _TIMEOUT_SECONDS: Final = 60
 
 
-def _ask(process: subprocess.Popen[bytes], order: Order | None) -> bytes:
+def _ask(process: subprocess.Popen[bytes], request: RunRequest | None) -> bytes:
     assert process.stdin and process.stdout, "it was started with pipes"  # noqa: PT018 - not a test
-    process.stdin.write(msgspec.json.encode(order) + b"\n")
-    is_ready = select.select([process.stdout], [], [], _TIMEOUT_SECONDS + (order.seconds if order else 0))[0]
+    process.stdin.write(msgspec.json.encode(request) + b"\n")
+    is_ready = select.select(
+        [process.stdout], [], [], _TIMEOUT_SECONDS + (request.seconds if request else 0)
+    )[0]
     if not (is_ready and (line := process.stdout.readline())):
         raise LoadFailed("a replica exited or is unresponsive")
     return line
@@ -77,10 +79,12 @@ def measure(system: str, directory: Path, seconds: float) -> Iterator[tuple[str,
             if is_read and system not in _READERS:
                 continue
             try:
-                leads = [msgspec.json.decode(_ask(each, None)) for each in processes]
-                if sum(leads) != 1:
+                is_leader = [msgspec.json.decode(_ask(each, None)) for each in processes]
+                if sum(is_leader) != 1:
                     raise LoadFailed("the leader changed")
-                line = _ask(processes[leads.index(is_at_leader)], Order(is_read, keys_count, seconds))
+                line = _ask(
+                    processes[is_leader.index(is_at_leader)], RunRequest(is_read, keys_count, seconds)
+                )
             except (LoadFailed, BrokenPipeError) as failure:
                 raise LoadFailed(f"{failure}\n{Path(log.name).read_text()[-2000:]}") from None
             yield load, msgspec.json.decode(line, type=Outcome)

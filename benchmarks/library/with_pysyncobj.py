@@ -22,7 +22,7 @@ from typing import Any
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
-from benchmarks.library.orders import CALLERS_COUNT, VALUE, Order, Stopwatch, answer, next_order
+from benchmarks.library.protocol import CALLERS_COUNT, VALUE, RunRequest, Stopwatch, next_request, respond
 from benchmarks.results import Outcome
 from benchmarks.workload import LoadFailed
 
@@ -74,18 +74,18 @@ class Values(SyncObj):  # type: ignore[misc]  # PySyncObj has no types
             self._flushed_entry = journal[-1]
 
 
-def _measure(values: Values, order: Order) -> Outcome:
-    watch = Stopwatch(order)
+def _measure(values: Values, request: RunRequest) -> Outcome:
+    watch = Stopwatch(request)
     callers_count = CALLERS_COUNT
 
     def call() -> None:
-        callback = partial(on_answer, time.perf_counter())
-        if order.is_read:
+        callback = partial(on_reply, time.perf_counter())
+        if request.is_read:
             values.get(watch.random_key(), callback=callback)
         else:
             values.put(watch.random_key(), VALUE, callback=callback)
 
-    def on_answer(began: float, _result: object, failure: int) -> None:
+    def on_reply(began: float, _result: object, failure: int) -> None:
         nonlocal callers_count
         if failure != FAIL_REASON.SUCCESS:
             raise LoadFailed(f"a call failed with FAIL_REASON {failure}")
@@ -107,18 +107,18 @@ def _serve(tuning: str, flushing: str, directory: str, *addresses: str) -> None:
     settings = {**_TUNED, "appendEntriesPeriod": _SEND_SECONDS[flushing]} if tuning == "tuned" else {}
     conf = SyncObjConf(autoTick=False, connectionRetryTime=0.1, **files, **settings)
     values = Values(list(addresses), conf, flushing)
-    orders: queue.SimpleQueue[Order | None] = queue.SimpleQueue()
+    requests: queue.SimpleQueue[RunRequest | None] = queue.SimpleQueue()
 
-    def read_orders() -> None:
+    def read_requests() -> None:
         while True:
-            orders.put(next_order())
+            requests.put(next_request())
 
-    threading.Thread(target=read_orders, daemon=True).start()
+    threading.Thread(target=read_requests, daemon=True).start()
     while True:
         values.doTick(conf.autoTickPeriod)
-        if values.isReady() and not orders.empty():
-            order = orders.get()
-            answer(values._isLeader() if order is None else _measure(values, order))
+        if values.isReady() and not requests.empty():
+            request = requests.get()
+            respond(values._isLeader() if request is None else _measure(values, request))
 
 
 if __name__ == "__main__":

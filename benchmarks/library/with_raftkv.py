@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 
-from benchmarks.library.orders import CALLERS_COUNT, VALUE, Order, Stopwatch, answer, next_order
+from benchmarks.library.protocol import CALLERS_COUNT, VALUE, RunRequest, Stopwatch, next_request, respond
 from raftkv.replica import Replica, State, Table, command
 
 
@@ -21,10 +21,10 @@ class Values(State):
         return self.values.get(key)
 
 
-async def _keep_calling(replica: Replica[Values], order: Order, watch: Stopwatch) -> None:
+async def _keep_calling(replica: Replica[Values], request: RunRequest, watch: Stopwatch) -> None:
     while True:
         began = time.perf_counter()
-        if order.is_read:
+        if request.is_read:
             await replica.read(Values.get, watch.random_key())
         else:
             await replica.apply(Values.put, watch.random_key(), VALUE)
@@ -36,12 +36,12 @@ async def _serve(directory: str, *addresses: str) -> None:
     async with Replica(Values, directory, address=addresses[0], members=addresses) as replica:
         await replica.ready()
         while True:
-            if (order := await asyncio.to_thread(next_order)) is None:
-                answer(replica.leader == replica.id)
+            if (request := await asyncio.to_thread(next_request)) is None:
+                respond(replica.leader == replica.id)
                 continue
-            watch = Stopwatch(order)
-            await asyncio.gather(*(_keep_calling(replica, order, watch) for _ in range(CALLERS_COUNT)))
-            answer(watch.outcome())
+            watch = Stopwatch(request)
+            await asyncio.gather(*(_keep_calling(replica, request, watch) for _ in range(CALLERS_COUNT)))
+            respond(watch.outcome())
 
 
 if __name__ == "__main__":

@@ -362,7 +362,7 @@ def _connections(server: Server, size: int) -> None:
         server.connect()
 
 
-def _hand_over_a_job(server: Server, _size: int) -> None:
+def _deliver_a_job(server: Server, _size: int) -> None:
     server.run("LPUSH q x")
     first = server.clients.pop(0)
     server.clients.append(first)
@@ -370,7 +370,7 @@ def _hand_over_a_job(server: Server, _size: int) -> None:
     first.send_bytes(request_bytes("BRPOP a b q 900"))
 
 
-@_family(_CLIENTS, "!SET k 1", half_a_second=_idle, one_job=_hand_over_a_job)
+@_family(_CLIENTS, "!SET k 1", half_a_second=_idle, one_job=_deliver_a_job)
 def _blocked(server: Server, size: int) -> None:
     for _ in range(size):
         server.connect("BRPOP a b q 900")

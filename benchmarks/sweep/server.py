@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
-from benchmarks.process_counters import cpu_seconds, wait_until_calm
+from benchmarks.process_counters import cpu_seconds, wait_until_idle
 from benchmarks.workload import LoadFailed
 from tests.support.wire import Request, Wire, error_prefix, packed
 
@@ -72,7 +72,7 @@ class Server:
 
     def settle(self) -> None:
         """Wait up to three seconds for background work to finish."""
-        wait_until_calm([self._pid], cores=_IDLE_CORES, seconds_max=3)
+        wait_until_idle([self._pid], cores=_IDLE_CORES, seconds_max=3)
 
     def reset(self) -> None:
         """Remove the clients and the data."""

@@ -27,7 +27,7 @@ _OPERATIONS = frozenset(("get", "set", "get long", "set long"))
 #: takes, and then rejects it, so retrying succeeds sooner.
 _TRY_SECONDS = 0.2
 #: The timeout of a status request.
-_ANSWER_SECONDS = 3.0
+_STATUS_SECONDS = 3.0
 
 
 class EtcdMember(ServerProcess):
@@ -38,7 +38,7 @@ class EtcdMember(ServerProcess):
         put = {"key": base64.b64encode(b"alone").decode(), "value": base64.b64encode(b"1").decode()}
         return lambda: bool(post(gateway, "/v3/kv/put", put))
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         status = self._status()
         return bool(status) and status.get("leader") == status["header"]["member_id"]
 
@@ -47,7 +47,7 @@ class EtcdMember(ServerProcess):
         return str(self._status().get("leader", "0"))
 
     def _status(self) -> Any:
-        gateway = http.client.HTTPConnection(LOOPBACK, self.port, timeout=_ANSWER_SECONDS)
+        gateway = http.client.HTTPConnection(LOOPBACK, self.port, timeout=_STATUS_SECONDS)
         with contextlib.closing(gateway):
             return post(gateway, "/v3/maintenance/status", {}) or {}
 
@@ -56,7 +56,7 @@ class Etcd:
     """An etcd cluster, in which two members fsync each write before it is acknowledged."""
 
     name = "etcd"
-    takes_over = True
+    has_failover = True
     client = GrpcClient()
 
     def __init__(self, deployment: Deployment) -> None:
@@ -98,7 +98,7 @@ class Etcd:
 
     def members(self) -> list[Member]:
         leader, *_ = wait_until(
-            lambda: [member for member in self._members if member.leads()], "etcd has a leader"
+            lambda: [member for member in self._members if member.is_leader()], "etcd has a leader"
         )
         return [leader, *(member for member in self._members if member is not leader)]
 

@@ -42,7 +42,7 @@ class RaftkvMember:
 class Raftkv:
     """A raftkv cluster, in which two of three nodes fsync each write before it is acknowledged."""
 
-    takes_over = True
+    has_failover = True
     client = RespClient()
 
     def __init__(self, name: str, build: Build, deployment: Deployment, *, node_count: int = 3) -> None:

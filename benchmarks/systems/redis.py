@@ -31,7 +31,7 @@ class Redis:
     """A master with two asynchronous replicas, and no automatic failover."""
 
     name = "Redis"
-    takes_over = False
+    has_failover = False
     client = RespClient()
 
     def __init__(self, deployment: Deployment, *, appendfsync: str = "always") -> None:

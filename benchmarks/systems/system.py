@@ -62,7 +62,7 @@ class System(Protocol):
 
     name: str
     #: True if the system fails over automatically when its leader dies.
-    takes_over: bool
+    has_failover: bool
 
     @property
     def client(self) -> Client:

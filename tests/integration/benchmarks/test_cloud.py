@@ -68,7 +68,7 @@ def test_all_systems_use_the_slow_disks(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("can_simulate")
 @pytest.mark.release
 def test_killed_benchmark_leaves_no_devices_or_mounts(tmp_path: Path) -> None:
-    options = f"--section cloud --rivals --workload set --keys 100 --dir {tmp_path} --out {tmp_path}"
+    options = f"--section cloud --against --workload set --keys 100 --dir {tmp_path} --out {tmp_path}"
     command = [sys.executable, "-m", "benchmarks", *options.split()]
     with subprocess.Popen(command, cwd=CHECKOUT, stdout=subprocess.PIPE, text=True) as process:
         try:

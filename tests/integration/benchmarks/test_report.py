@@ -97,14 +97,14 @@ def test_short_table_keeps_the_main_rows_of_the_default_build(tmp_path: Path) ->
 def test_readme_matches_the_performance_page(tmp_path: Path) -> None:
     readme = report.PAGES[0].read_text()
     copy = tmp_path / "README.md"
-    copy.write_text(report.PLACE.sub(r"\1\3", readme))
-    places = report.PLACE.finditer(report.PERFORMANCE_PAGE.read_text())
+    copy.write_text(report.REGION.sub(r"\1\3", readme))
+    places = report.REGION.finditer(report.PERFORMANCE_PAGE.read_text())
     report.publish({place[2]: place[0] for place in places}, [copy])
     assert copy.read_text() == readme
 
 
 def test_chart_matches_the_performance_page() -> None:
-    place = report.PLACE.search(report.PERFORMANCE_PAGE.read_text())
+    place = report.REGION.search(report.PERFORMANCE_PAGE.read_text())
     assert place
     (_, *systems), *rows = report.rows_of(place[0])
     *drawn, _legend = (each.text for each in ElementTree.parse(report.PLOT).iterfind(".//{*}text"))
@@ -115,7 +115,7 @@ def test_chart_matches_the_performance_page() -> None:
 
 def test_documentation_has_a_place_for_each_published_part() -> None:
     readme, performance, sizing = (
-        [name for _, name, _ in report.PLACE.findall(page.read_text())] for page in report.PAGES
+        [name for _, name, _ in report.REGION.findall(page.read_text())] for page in report.PAGES
     )
     assert readme == ["applications-short", "cloud-short"]
     assert sizing == ["cloud-disks"]

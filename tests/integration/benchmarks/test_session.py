@@ -28,15 +28,15 @@ def results_of(directory: Path, options: str) -> Any:
 def test_every_mix_runs_on_raftkv_and_redis(tmp_path: Path) -> None:
     names = [each.name for workloads in SECTIONS.values() for each in workloads if not each.library]
     results = results_of(
-        tmp_path, f"--rivals redis --section failover --takeovers 1 --workload {' '.join(names)}"
+        tmp_path, f"--against redis --section failover --failovers 1 --workload {' '.join(names)}"
     )
     assert [run["workload"] for run in results["runs"] if run["system"] == "raftkv"] == names
     assert [(gap["system"], gap["workload"]) for gap in results["gaps"]] == [
-        ("Redis", name) for name in ("follower", "beside-bulk-follower", "bulk-follower")
+        ("Redis", name) for name in ("follower", "during-bulk-follower", "bulk-follower")
     ]
     assert all(run["leader_us"] > 0 and run["client_cores"] > 0 for run in results["runs"])
     assert sorted(results["durability"]) == ["Redis", "raftkv"]
-    assert {system: len(seconds) for system, seconds in results["takeovers"].items()} == {"raftkv": 1}
+    assert {system: len(seconds) for system, seconds in results["failovers"].items()} == {"raftkv": 1}
     assert "Application mix" in (tmp_path / "out/bench.svg").read_text()
 
 
@@ -66,7 +66,7 @@ def test_build_that_would_run_interpreted_is_not_measured_as_compiled(tmp_path: 
 
 def test_missing_programs_leave_explained_gaps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    results = results_of(tmp_path, "--rivals redis etcd --workload bullmq")
+    results = results_of(tmp_path, "--against redis etcd --workload bullmq")
     assert results["runs"] == []
     text = (tmp_path / "out/applications.md").read_text()
     assert all(f"{name} is missing" in " ".join(text.split()) for name in ("redis-server", "etcd", "BullMQ"))

@@ -1,7 +1,7 @@
 """The protocol between the benchmark and its replica processes, and the timing of their calls.
 
 Requests and responses are JSON lines on standard input and output. The response to `null` is whether the
-replica is the leader, and the response to an `Order` is an `Outcome`.
+replica is the leader, and the response to a `RunRequest` is an `Outcome`.
 """
 
 from __future__ import annotations
@@ -23,32 +23,32 @@ _WARM_UP_SHARE = 0.2
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class RunRequest:
     is_read: bool
     keys_count: int
     seconds: float
 
 
-def next_order() -> Order | None:
+def next_request() -> RunRequest | None:
     """Read the next request from standard input. Exit the process at EOF."""
     if not (line := sys.stdin.readline()):
         os._exit(0)
-    order: Order | None = msgspec.json.decode(line, type=Order | None)
-    return order
+    request: RunRequest | None = msgspec.json.decode(line, type=RunRequest | None)
+    return request
 
 
-def answer(value: Outcome | bool) -> None:
+def respond(value: Outcome | bool) -> None:
     print(msgspec.json.encode(value).decode(), flush=True)
 
 
 class Stopwatch:
     """Records the call latencies of one run."""
 
-    def __init__(self, order: Order) -> None:
-        self._keys_count = order.keys_count
+    def __init__(self, request: RunRequest) -> None:
+        self._keys_count = request.keys_count
         now = time.perf_counter()
-        self._first = now + order.seconds * _WARM_UP_SHARE
-        self._end = now + order.seconds
+        self._first = now + request.seconds * _WARM_UP_SHARE
+        self._end = now + request.seconds
         self._latencies: list[float] = []
 
     def random_key(self) -> str:

@@ -14,7 +14,7 @@ _SECONDS_MAX = 60.0
 _TRY_SECONDS = 0.005
 
 
-def takeover_seconds(system: System, *, times: int) -> list[float]:
+def failover_seconds(system: System, *, times: int) -> list[float]:
     """Kill the leader `times` times, waiting for recovery in between. Return each failover's duration."""
     found: list[float] = []
     for _ in range(times):
