@@ -71,7 +71,9 @@ def _never_tick_an_idle_leader(tick_due_ns: Callable[..., int], state: RaftState
     return 1 << 62 if due_ns and state.role is LEADER else due_ns
 
 
-_ALWAYS_BOOTSTRAP = replaced(bootstrap_protocol, "decide", lambda own, _: bootstrap_protocol.Form(own.nonce))
+_ALWAYS_BOOTSTRAP = replaced(
+    bootstrap_protocol, "decide", lambda own, _: bootstrap_protocol.Bootstrap(own.nonce)
+)
 
 MUTANTS = (
     # Raft §5.2: a vote is durable before it is sent.
@@ -88,7 +90,7 @@ MUTANTS = (
         killed_by=ROUGH_RUNS,
         failure=violation("HardStateNeverForgotten"),
     ),
-    # Raft §5.4.1: a candidate whose log lacks entries of the voter gets no vote.
+    # Raft §5.4.1: a voter rejects a candidate whose log is less up-to-date than its own.
     Mutant(
         "vote_goes_to_a_shorter_log",
         returning(RaftLog, "is_up_to_date", True),
@@ -164,7 +166,7 @@ MUTANTS = (
         killed_by=scenario("partial_failures", "test_a_deaf_leader_is_replaced"),
         failure="AssertionError: .*can't lead, but no other node does",
     ),
-    # Thesis §4.2.3, §9.6: nodes that hear from the leader must not vote for those that don't.
+    # Thesis §4.2.3, §9.6: a node with recent leader contact must reject vote requests.
     Mutant(
         "follower_votes_against_a_live_leader",
         returning(election, "_refuses_votes", False),
@@ -175,14 +177,14 @@ MUTANTS = (
         returning(election, "_refuses_votes", False),
         killed_by=scenario("partial_failures", "test_a_leader_on_one_side_of_a_bridge_stays"),
     ),
-    # A leader that rests must still send heartbeats, or its followers campaign.
+    # An idle leader must still send heartbeats, or its followers campaign.
     Mutant(
         "idle_leader_sends_no_heartbeats",
         wrapped(liveness, "tick_due_ns", _never_tick_an_idle_leader),
         killed_by=scenario("disturbances", "test_a_returning_follower_does_not_depose_the_leader"),
         failure=violation("liveness"),
     ),
-    # A node with an empty directory must not join a formed cluster, because it has forgotten its votes.
+    # A wiped node must not rejoin under its old id, because it has lost the record of its votes.
     Mutant(
         "wiped_voter_keeps_its_id",
         _ALWAYS_BOOTSTRAP,

@@ -1,4 +1,4 @@
-"""Bugs that let an outdated or replaced shard serve, or that stop a healthy one."""
+"""Bugs that let a stale or replaced shard serve requests, or that stop a healthy shard."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ MUTANTS = (
         edited(
             migration.stop_if_stale,
             "step.proof_in(keyspace, table, keyspace.now_ms)",
-            "Proof('outdated', 'lags')",
+            "Proof('stale', 'lags')",
         ),
         "test_a_lagging_follower_stops_nothing",
     ),
