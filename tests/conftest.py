@@ -1,4 +1,4 @@
-"""For all tests: tiers and markers, checked patches, Hypothesis settings, garbage collection."""
+"""Shared pytest configuration: tiers, markers, checked patches, Hypothesis and garbage collection."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def pytest_report_header() -> str:
 def pytest_configure() -> None:
     """Collect garbage less often. With Python's default, that takes a fifth of this process's CPU time."""
     gc.set_threshold(100_000, 10, 10)
-    raise_open_files_limit(4096)  # macOS begins with 256
+    raise_open_files_limit(4096)  # the default on macOS is 256
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -88,5 +88,5 @@ def monkeypatch() -> Iterator[pytest.MonkeyPatch]:
 
 @pytest.fixture
 def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pretend that this process runs release 0.2.0, which knows cluster version 2."""
+    """Pretend that this process runs release 0.2.0, which supports cluster version 2."""
     monkeypatch.setattr(version, "RELEASES", {1: "0.1.0", 2: "0.2.0"})

@@ -33,7 +33,7 @@ from tests.mutants.catalog import all_mutants
 from tests.mutants.mutant import Mutant
 
 _ROOT: Final = Path(__file__).parents[2]
-#: Ends a run that a mutant has sent into an endless loop. That does not count as a kill.
+#: Timeout for a mutant that causes an infinite loop. A timeout does not count as a kill.
 _RUN_SECONDS_MAX: Final = 900
 _PYTEST_OPTIONS: Final = ("-qq", "--all-tiers", "-p", "no:cacheprovider")
 _FORK: Final = multiprocessing.get_context("fork")
@@ -96,7 +96,7 @@ class Run:
             what = "fails in an unexpected way" if self.mutant_name else "fails without a mutant"
             return "\n".join(f"{test} {what}: {failure[:2000]}" for test, failure in self.failures.items())
         if not self.has_passed:
-            return f"pytest has timed out, crashed or not found the tests:\n{self.output}"
+            return f"pytest timed out, crashed or did not find the tests:\n{self.output}"
         return f"survived {self.passed_count} tests" if self.mutant_name and self.passed_count else ""
 
     @property
@@ -137,7 +137,7 @@ def _execute(run: Run, parent: Connection) -> None:
 
 
 def _execute_all(runs: Iterable[Run], workers_count: int) -> Iterator[Run]:
-    """Execute each run in a process of its own, so that no mutant outlasts it. Yield the finished runs."""
+    """Execute each run in a separate process to isolate its mutant. Yield the finished runs."""
     waiting = list(runs)
     running: dict[Connection, tuple[Run, multiprocessing.process.BaseProcess]] = {}
     while waiting or running:
@@ -214,7 +214,7 @@ def main() -> int:
     )
     parser.add_argument("patterns", nargs="*", default=["*"], help="names of mutants, with wildcards")
     parser.add_argument("--list", action="store_true", help="print each mutant and its test")
-    parser.add_argument("--check", action="store_true", help="find outdated mutants, without running tests")
+    parser.add_argument("--check", action="store_true", help="find stale mutants, without running tests")
     parser.add_argument(
         "--tests", nargs="+", help="run these tests, relative to tests/, instead of killed_by"
     )

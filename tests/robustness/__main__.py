@@ -5,8 +5,8 @@
   python -m tests.robustness consistency --hosts namespaces --only cut --only "full disk"
 
 The seed determines the requests and the faults, but not the timing, so a failing seed may need several runs.
-A failing run exits with 1, and keeps its directory with the histories and each node's data and log. If this
-machine lacks a prerequisite, the run exits with 77, or fails if the environment variable CI is set.
+A failing run exits with 1, and keeps its directory with the histories and each node's data and log. If a
+prerequisite is missing, the run exits with 77, or fails if the environment variable CI is set.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-#: The runner's exit code if this machine lacks a prerequisite, unless CI is set.
+#: The runner's exit code if a prerequisite is missing, unless CI is set.
 EXIT_SKIPPED: Final = 77
 
 
@@ -50,5 +50,5 @@ class Options:
 
 
 def say(text: str) -> None:
-    """Print a line at once, also to a pipe."""
+    """Print a line and flush it."""
     print(text, flush=True)

@@ -32,7 +32,7 @@ def test_a_command_over_the_limit_is_refused_and_nothing_else() -> None:
 
 
 def test_a_command_over_the_limit_is_refused_at_once_when_it_comes_alone() -> None:
-    """Before, the error waited for the writes of other clients."""
+    """Regression: the error used to wait for other clients' writes."""
     node = single_node(command_bytes_max=1 << 20)
     client = node.connect()
     for count in (1, 3):
@@ -54,11 +54,11 @@ def test_too_many_requests_that_wait_stop_the_reading() -> None:
 
 
 def test_a_long_pipeline_does_not_hold_up_the_node() -> None:
-    """docs/reference/limits.md: long pipelines run in turns of 20 ms. 40,000 GETs once took a second."""
+    """docs/reference/limits.md: long pipelines run in 20 ms time slices. 40,000 GETs once took a second."""
     node = single_node()
     greedy, other = node.connect(), node.connect()
     node.cluster.run(20)
-    node.group.ticker.on_input()  # another client's, which takes long
+    node.group.ticker.on_input()  # a slow request from another client
     node.clock.advance(60)
     greedy.send(*[f"ECHO {place}" for place in range(150)])
     begun = greedy.replies()
@@ -77,7 +77,7 @@ def test_a_pipeline_of_long_requests_does_not_hold_up_the_node() -> None:
     node = single_node()
     client = node.connect()
     node.cluster.run(20)
-    node.group.ticker.on_input()  # another client's, which takes long
+    node.group.ticker.on_input()  # a slow request from another client
     node.clock.advance(60)
     client.send_bytes((b"MGET" + b" a" * 300 + b"\n") * 5)
     node.loop.run_once()
@@ -101,7 +101,7 @@ def test_writes_that_return_or_copy_small_values_are_taken_together(request_: st
 
 
 def test_a_long_pipeline_of_confirmed_reads_does_not_hold_up_the_node() -> None:
-    """At a follower, the reads of each turn need a read index."""
+    """At a follower, the reads of each iteration need a read index."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
     follower = cluster[2]
@@ -123,7 +123,7 @@ def test_clients_with_long_pipelines_take_turns() -> None:
     node = single_node()
     first, second, gone = node.connect(), node.connect(), node.connect()
     node.cluster.run(20)
-    node.group.ticker.on_input()  # another client's, which takes long
+    node.group.ticker.on_input()  # a slow request from another client
     node.clock.advance(60)
     for client in (first, second, gone):
         client.send(*["PING"] * 150)
@@ -171,7 +171,7 @@ def test_queued_reads_survive_what_comes_between() -> None:
 
 
 def test_queued_reads_wait_for_a_leader_when_the_lease_has_run_out() -> None:
-    """The lease is checked at the end of the turn."""
+    """The lease is checked at the end of the iteration."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
     client = cluster[1].connect()
@@ -261,7 +261,7 @@ def test_a_long_pipeline_runs_before_its_replies_are_read(settings: dict[str, An
 
 @pytest.mark.parametrize("last", ["QUIT", [b"ECHO", bytes(200_000)]], ids=["quit", "long reply"])
 def test_a_slow_client_is_not_closed_inside_resume_writing(last: Any) -> None:
-    """The loop of asyncio logged an error. `Socket.read_some` checks the rule."""
+    """Regression: the asyncio loop logged an error. `Socket.read_some` checks the rule."""
     node = single_node(output_buffer_bytes_max=100_000, output_buffer_soft_bytes_max=20_000)
     client = node.connect()
     client.socket.is_stuck = True
@@ -274,7 +274,7 @@ def test_a_slow_client_is_not_closed_inside_resume_writing(last: Any) -> None:
 
 
 def test_a_subscriber_with_a_long_pipeline_stays_below_its_own_limits() -> None:
-    """Its replies grew towards 128 MB, so it was closed at 32 MB even if it was reading."""
+    """Regression: its replies grew toward 128 MB, so it was closed at 32 MB even if it was reading."""
     node = single_node()
     client = node.connect()
     client.ask("HELLO 3", "SUBSCRIBE news")
@@ -284,7 +284,7 @@ def test_a_subscriber_with_a_long_pipeline_stays_below_its_own_limits() -> None:
 
 
 def test_a_long_pipeline_runs_that_arrived_during_a_blocking_pop() -> None:
-    """Only arriving bytes made a pipeline count as long, but the node had stopped reading."""
+    """Regression: only arriving bytes made a pipeline count as long, but the node had stopped reading."""
     node = single_node(output_buffer_bytes_max=32 << 20)
     client = node.connect()
     client.socket.is_stuck = True
@@ -312,7 +312,7 @@ def test_a_client_that_only_drains_the_kernels_buffer_is_not_closed(monkeypatch:
         for _ in range(4):
             node.cluster.run(1000)
             ours.send(b"x")
-            theirs.send(theirs.recv(1))  # the echo carries the acknowledgement
+            theirs.send(theirs.recv(1))  # the echo carries the acknowledgment
             ours.recv(1)
         assert not client.is_closed
         node.cluster.run(4000)
@@ -397,7 +397,7 @@ def test_a_client_whose_requests_pile_up_is_closed() -> None:
 
 
 def test_tiny_chunks_count_with_the_memory_that_they_take() -> None:
-    """Waiting chunks of two bytes took 17 times the memory that the limits counted."""
+    """Regression: queued two-byte chunks used 17 times the memory that the limits counted."""
     node = single_node()
     client = node.connect()
     client.send("WAIT 9 0")
@@ -408,7 +408,7 @@ def test_tiny_chunks_count_with_the_memory_that_they_take() -> None:
 
 
 def test_an_argument_far_beyond_any_write_is_refused_before_it_arrives() -> None:
-    """GET with a key of 500 MB blocked the leader for 7 s."""
+    """Regression: GET with a 500 MB key blocked the leader for 7 s."""
     client = single_node().connect()
     client.send_bytes(b"*2\r\n$3\r\nGET\r\n$%d\r\n" % (65 << 20))
     assert client.take() == b"-ERR Protocol error: invalid bulk length\r\n"
@@ -444,7 +444,7 @@ def test_too_many_clients_are_turned_away() -> None:
     assert fourth.take() == b"+PONG\r\n"
 
 
-# -- all limits at once -----------------------------------------------------------------------
+# -- all limits combined ----------------------------------------------------------------------
 
 _BIG = b"x" * 9000
 #: Writes, reads, local and invalid commands. Some are long, have many arguments or get long replies.
@@ -518,7 +518,7 @@ def test_all_requests_are_answered_in_order_however_a_client_sends_and_takes(
 
 
 def test_a_node_stops_reading_from_a_client_whose_requests_wait() -> None:
-    """It buffered up to 1 GB for each client that was paused, blocked or behind large copies."""
+    """Regression: up to 1 GB was buffered for each client that was paused, blocked or behind large copies."""
     node = single_node()
     node.ask("CLIENT PAUSE 100 WRITE")
     client = node.connect()

@@ -1,7 +1,7 @@
 """Lets the tests run on the compiled build.
 
 `make compiled` makes a second checkout in build/compiled. Its raftkv/ is the compiled wheel, and its other
-folders are links to the source's. So tests that are started there import and run the compiled build.
+directories are symlinks to the source tree, so tests started there import and run the compiled build.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.support.cluster import SOURCE
 
 
 class CheckedPatch(pytest.MonkeyPatch):
-    """Refuses the patches that compiled code would ignore, with which a test could pass in vain."""
+    """Rejects patches that compiled code would ignore, because they could make a test pass vacuously."""
 
     def setattr(self, target: Any, name: Any, *value: Any, **options: Any) -> None:
         owner, attribute = target, name

@@ -1,4 +1,4 @@
-"""Makes certificates for tests, as files and as the settings that name them."""
+"""Creates test certificates, and the settings that refer to their files."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Authority:
         }
 
     def redated(self, file_name: str, first_year: int, end_year: int) -> bytes:
-        """Return the certificate in one of this CA's files, signed again for other years."""
+        """Return the certificate in one of this CA's files, re-signed with a different validity period."""
         old = x509.load_pem_x509_certificate((self.directory / file_name).read_bytes())
         dates = (datetime(year, 1, 1, tzinfo=UTC) for year in (first_year, end_year))
         new = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1, *dates, [*old.extensions])

@@ -37,7 +37,7 @@ def raftkv(*arguments: str, cwd: Path, **variables: str) -> subprocess.Completed
 
 
 def start_raftkv(*arguments: str, log: Path, cwd: Path | None = None) -> ForkedProcess:
-    """Start the command in the background, by default in the folder of `log`, which gets its output."""
+    """Start the command in the background, by default in the directory of `log`, which gets its output."""
     return ForkedProcess(arguments, environment(), log, cwd=cwd)
 
 

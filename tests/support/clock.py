@@ -1,6 +1,6 @@
-"""The fake clock of all tests, with its queue of scheduled events.
+"""The fake clock shared by all tests, with its queue of scheduled events.
 
-Events of the same time happen in the order in which they were scheduled.
+Simultaneous events run in the order in which they were scheduled.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable
 MICROSECOND = 1_000
 MILLISECOND = 1_000_000
 SECOND = 1_000_000_000
-#: The time of day at which a clock reads 0.
+#: The wall-clock time at which a clock reads 0.
 START_MS = 1_700_000_000_000
 
 _PPM = 1_000_000
@@ -27,7 +27,7 @@ class DrivenClock:
         self.step_ns = step_ns
         #: A second clock of the machine. Only `advance` moves it, so a change of `ns` looks like a jump.
         self.reference_ns = 0
-        #: Difference between the time of day and this clock.
+        #: Difference between the wall-clock time and this clock.
         self.wall_offset_ms = START_MS
         #: The time in which the process has not run, and how much of it a `spin` adds.
         self.waited_ns = 0
@@ -72,7 +72,7 @@ class DrivenClock:
         action()
 
     def take_due(self) -> list[Callable[[], None]]:
-        """Remove the events whose time has come, and return their actions."""
+        """Remove the events that are due, and return their actions."""
         due = []
         while self._events and self._events[0][0] <= self.ns:
             due.append(heapq.heappop(self._events)[2])

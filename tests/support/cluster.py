@@ -3,7 +3,7 @@
 It uses only the command line, the ports and the replies of the nodes. The directory of each node contains its
 configuration, data and log. After a failed test, it can be examined and started by hand.
 
-Invariant: `close` ends all processes that were started here, and no others.
+Invariant: `close` kills all processes that were started here, and no others.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _Found = TypeVar("_Found")
 CHECKOUT = Path(__file__).parents[2]
 #: The interpreted source. It differs from CHECKOUT while the compiled build is tested; see `builds`.
 SOURCE = CHECKOUT.joinpath("tests").resolve().parent
-#: Maximum seconds for the answer of a running node about itself.
+#: Timeout for a status request to a running node.
 _STATUS_SECONDS = 3.0
 _LOG_BYTES_SHOWN = 6_000
 #: Prefixes of the variables that a node reads at run time, so that they also work in a fork.
@@ -47,7 +47,7 @@ class Host:
     address: str = LOOPBACK
     #: The command that starts a program on this host. It must replace itself with the program (exec).
     entry: tuple[str, ...] = ()
-    #: The name by which the cluster knows this host. Without one, that is its address.
+    #: The hostname that is advertised to the cluster. If empty, the address is used.
     name: str = ""
 
     @classmethod
@@ -127,14 +127,14 @@ class NodeProcess:
         return texts.get(psutil.Process(self.pid).status(), "runs")
 
     def has_died(self) -> bool:
-        """True if the process has ended without being told to."""
+        """True if the process exited unexpectedly."""
         if self._process is None or self._was_ended:
             return False
         return self._process.poll() is not None
 
     def start(self) -> None:
-        """Start the process. Return before it serves."""
-        assert not self.is_running(), f"node {self.node_id} runs already"
+        """Start the process, without waiting until it is ready."""
+        assert not self.is_running(), f"node {self.node_id} is already running"
         environment = {name: text for name, text in os.environ.items() if not name.startswith("RAFTKV_")}
         # Other modules patch the code. With MIXED_BUILDS, every second node is interpreted.
         needs_source = self.module != "raftkv" or ("MIXED_BUILDS" in os.environ and self.node_id % 2 == 0)
@@ -156,12 +156,12 @@ class NodeProcess:
                     stdout=output,
                     stderr=subprocess.STDOUT,
                 )
-        # Set last, because another thread may check it: the old process has ended, but the new one has not.
+        # Set last, because another thread may check it: the old process has exited, but the new one has not.
         self._was_ended = self.is_paused = False
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal. SIGSTOP pauses the process, and SIGCONT continues it."""
-        assert self.is_running(), f"node {self.node_id} does not run"
+        assert self.is_running(), f"node {self.node_id} is not running"
         assert self._process is not None, "a running process was started"
         self._was_ended = self._was_ended or number in (signal.SIGKILL, signal.SIGTERM)
         if number in (signal.SIGSTOP, signal.SIGCONT):
@@ -169,19 +169,19 @@ class NodeProcess:
         self._process.send_signal(number)
 
     def expect_end(self) -> None:
-        """The process may end by itself from now on."""
+        """Allow the process to exit on its own from now on."""
         self._was_ended = True
 
     def expect_no_end(self) -> None:
-        """The process must not end by itself any more."""
+        """Treat a process exit as a failure again."""
         self._was_ended = False
 
     def send_kill(self) -> None:
-        """Send SIGKILL without waiting for the end."""
+        """Send SIGKILL without waiting for the process to exit."""
         self.signal(signal.SIGKILL)
 
     def kill(self) -> None:
-        """Send SIGKILL, and wait for the end."""
+        """Send SIGKILL, and wait for the process to exit."""
         self.send_kill()
         self.wait_for_end()
 
@@ -194,15 +194,15 @@ class NodeProcess:
         return code
 
     def wait_for_end(self) -> int:
-        """Wait for the end, and return the exit code."""
+        """Wait for the process to exit, and return the exit code."""
         assert self._process is not None, f"node {self.node_id} was never started"
         try:
             return self._process.wait(SECONDS_MAX)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"node {self.node_id} does not end\n{self.log_tail()}") from None
+            raise AssertionError(f"node {self.node_id} did not exit\n{self.log_tail()}") from None
 
     def end_with_stacks(self) -> None:
-        """End the process with SIGABRT, which writes the stacks of all threads to its log."""
+        """Kill the process with SIGABRT, which writes the stacks of all threads to its log."""
         if self.is_running():
             self.signal(signal.SIGCONT)
             self.signal(signal.SIGABRT)
@@ -210,7 +210,7 @@ class NodeProcess:
             self.wait_for_end()
 
     def close(self) -> None:
-        """Kill the process if it runs."""
+        """Kill the process if it is running."""
         if self._process is not None and self._process.poll() is None:
             self._process.kill()
             self._process.wait()
@@ -240,7 +240,7 @@ class NodeProcess:
             return wire.call(*request)
 
     def fields(self, *request: str) -> dict[str, str]:
-        """Return the fields of INFO or CLUSTER INFO, or nothing if the node does not answer."""
+        """Return the fields of INFO or CLUSTER INFO, or nothing if the node does not respond."""
         try:
             reply = self.ask(*request, seconds_max=_STATUS_SECONDS)
         except NoAnswer:
@@ -251,7 +251,7 @@ class NodeProcess:
         return {name: value for name, colon, value in lines if colon}
 
     def raft(self) -> dict[str, str]:
-        """Return the fields of INFO raft, or nothing if the node does not answer."""
+        """Return the fields of INFO raft, or nothing if the node does not respond."""
         return self.fields("INFO", "raft")
 
 
@@ -277,8 +277,8 @@ class Cluster:
 
         `peer_relays`: ports at which the nodes reach each other, if there is a relay in between. The relay
         listens there and connects to the nodes' `peer_port`s. `hosts`: one per node, by default this machine.
-        `tls`: the context of clients, if the nodes are to serve them only with TLS.
-        `look_seconds`: the pause between two checks of a condition, each of which opens connections.
+        `tls`: the client context, if the client ports require TLS.
+        `look_seconds`: the polling interval for conditions. Each poll opens connections.
         """
         self.look_seconds = look_seconds
         self.directory = directory
@@ -312,7 +312,7 @@ class Cluster:
 
     @property
     def newest_id(self) -> int:
-        """The id of the newest node."""
+        """The id of the latest node."""
         return self._first_id - 1 + len(self._made)
 
     def join(self, target: NodeProcess, *, is_learner: bool = False, **settings: int | str) -> NodeProcess:
@@ -386,7 +386,7 @@ class Cluster:
         if self._with_http:
             own["http_port"] = node.http_port = free_ports(1)[0]
         own |= {**self._settings, **settings}
-        if any(self._checkout.glob("raftkv/server/**/config/memory.py")):  # an older commit lacks these too
+        if any(self._checkout.glob("raftkv/server/**/config/memory.py")):  # also missing in older commits
             own.setdefault("memory", "2gb")  # the limits must not depend on this machine
             if sizes := [f"{key}={own.pop(key)}" for key in DERIVED_FROM if key in own]:
                 own["debug_sizes"] = " ".join(sizes)
@@ -401,7 +401,7 @@ class Cluster:
         return node
 
     def start(self) -> None:
-        """Start all nodes that don't run."""
+        """Start all nodes that are not running."""
         for node in self.nodes:
             if not node.is_running():
                 node.start()
@@ -419,14 +419,14 @@ class Cluster:
         node.start()
 
     def mend(self) -> None:
-        """Continue all paused nodes, and start all others that don't run."""
+        """Resume all paused nodes, and start all stopped nodes."""
         for node in self.nodes:
             if node.is_running() and node.is_paused:
                 node.signal(signal.SIGCONT)
         self.start()
 
     def start_and_wait(self) -> NodeProcess:
-        """Start all nodes, and wait until they serve. Return the leader."""
+        """Start all nodes, and wait until they are ready. Return the leader."""
         self.start()
         return self.wait_until_whole()
 
@@ -435,11 +435,11 @@ class Cluster:
         return next(node for node in self.nodes if node.node_id == node_id)
 
     def awake(self) -> list[NodeProcess]:
-        """Return the nodes that run and are not paused."""
+        """Return the nodes that are running and not paused."""
         return [node for node in self.nodes if node.is_running() and not node.is_paused]
 
     def leader(self) -> NodeProcess | None:
-        """Return the leader with the highest term, or None if it does not serve."""
+        """Return the leader with the highest term, or None if it is not serving requests."""
         leaders = [
             (raft, node) for node in self.awake() if (raft := node.raft()).get("raft_role") == "leader"
         ]
@@ -450,11 +450,11 @@ class Cluster:
         return newest if state == "ok" else None
 
     def wait_for_leader(self) -> NodeProcess:
-        """Wait until a leader serves, and return it."""
+        """Wait until a leader is serving requests, and return it."""
         return self.wait_for(self.leader, "a leader")
 
     def wait_until_whole(self) -> NodeProcess:
-        """Wait until all nodes serve and follow the same leader. Return the leader."""
+        """Wait until all nodes are healthy and agree on the leader. Return the leader."""
         return self.wait_for(self._whole, "all nodes follow one leader that serves")
 
     def followers(self) -> list[NodeProcess]:
@@ -491,11 +491,11 @@ class Cluster:
         return digest
 
     def wait_for(self, condition: Callable[[], _Found | None], what: str) -> _Found:
-        """Wait for a condition. Fails with all logs, at once if a process has ended by itself."""
+        """Wait for a condition. Fail with all logs on a timeout, or as soon as a node exits unexpectedly."""
 
         def looked() -> _Found | None:
             ended = [node.node_id for node in self.nodes if node.has_died()]
-            assert not ended, f"node {ended} ended by itself while waiting for {what}"
+            assert not ended, f"node {ended} exited unexpectedly while waiting for {what}"
             return condition()
 
         try:
@@ -506,7 +506,7 @@ class Cluster:
         return found
 
     def logs(self) -> str:
-        """Return the ends of all logs."""
+        """Return the tail of each node's log."""
         return "\n".join(node.log_tail() for node in self.nodes)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The one setting for how much the tests do: the environment variable EFFORT.
+"""Scales the test suite according to the environment variable EFFORT.
 
 quick    `make test`: few seeds and examples, and no tests marked `slow` or `release`
 ci       `.ci/run`, and the default: more seeds and examples, and the tests marked `slow`

@@ -49,7 +49,7 @@ from tests.support.memory_rows import MemoryRows
 
 
 class Replica:
-    """A state machine that makes entries as a leader, or follows those of another."""
+    """A state machine that creates entries as a leader, or applies another replica's entries."""
 
     def __init__(
         self, store: RowStore | None = None, *, commands: CommandTable | None = None, **settings: Any
@@ -60,7 +60,7 @@ class Replica:
         self.store = store
         self.commands = build_table() if commands is None else commands
         self.settings = ServerSettings(ServerConfig(**settings))
-        #: What the machine's timer shows.
+        #: The current reading of the state machine's timer.
         self.now_ns = 0
         statistics = Statistics(SlowLog(count_max=0), LatencyMonitor(threshold_ms=0))
         self.executor = Executor(
@@ -75,7 +75,7 @@ class Replica:
         #: The entries that it has made and not applied, and the last one that it has made, encoded.
         self.proposed: list[tuple[EntryId, Payload]] = []
         self.last_entry = b""
-        #: Number of due keys that an entry without commands removes.
+        #: Number of expired keys that an entry without commands removes.
         self.cleanup_count = CLEANUP_COUNT_MAX
 
     def next_id(self) -> EntryId:
@@ -84,7 +84,7 @@ class Replica:
         return EntryId(max(1, applied.term), applied.index + len(self.proposed) + 1)
 
     def propose(self, *commands: list[bytes], time_ms: int = 1, db: int = 0) -> list[Reply]:
-        """Make an entry, however large it gets. Without commands, it removes what is due."""
+        """Create an entry with no size limit. Without commands, the entry removes expired data."""
         executor, entry_id, answer = self.executor, self.next_id(), Answer(None)
         executor.begin_entry(entry_id.index, time_ms, may_add=True)
         if not commands:
@@ -172,7 +172,7 @@ def check_all_rows(rows: dict[bytes, bytes]) -> None:
         if row_key[0] != KEYS:
             continue
         db = row_key[1]
-        assert row_key == key_row(db, key_of(row_key)), "a key's row stands where nobody looks for it"
+        assert row_key == key_row(db, key_of(row_key)), "a key is stored under the wrong row key"
         expires_ms = unpack_value(value)[1]
         count = counts.setdefault(db, [0, 0, 0, 0])
         count[0] += 1

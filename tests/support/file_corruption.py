@@ -1,4 +1,4 @@
-"""Damages a file as a failing disk or a careless operator would."""
+"""Corrupts a file as a failing disk or a careless operator would."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _PAGE_BYTES = 4096
 def corrupt_file(path: Path, kind: str, source: random.Random) -> str:
     """Flip a bit, zero a page, truncate or delete the file, and return a description. Raises OSError.
 
-    The file is changed in place, so open descriptors and hard links see the damage. An empty one is deleted.
+    The file is modified in place, which affects open descriptors and hard links. An empty file is deleted.
     """
     size = path.stat().st_size
     if kind == "delete" or size == 0:

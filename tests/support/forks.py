@@ -1,4 +1,4 @@
-"""Runs `raftkv` in forks of a process that has already imported it. The imports take most of a real start.
+"""Runs `raftkv` in forks of a process that has already imported it, because imports dominate startup time.
 
 A fork gets its own arguments, environment, working directory and standard streams. It differs from a new
 interpreter in these ways, so tests of them need a real start:
@@ -47,7 +47,7 @@ class ForkedProcess:
         stderr: Path | None = None,
         cwd: Path | None = None,
     ) -> None:
-        """Append its output to the files. `stderr` defaults to `stdout`, and `cwd` to that file's folder."""
+        """Append output to the files. `stderr` defaults to `stdout`, and `cwd` to that file's directory."""
         stderr = stderr or stdout
         stdout.touch()
         stderr.touch()
@@ -75,7 +75,7 @@ class ForkedProcess:
             return self._process.exitcode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait for the end, and return the exit code. Raises TimeoutExpired."""
+        """Wait for the process to exit, and return the exit code. Raises TimeoutExpired."""
         multiprocessing.connection.wait([self._process.sentinel], timeout)
         code = self.poll()
         if code is None:
@@ -83,7 +83,7 @@ class ForkedProcess:
         return code
 
     def send_signal(self, number: int) -> None:
-        """Send a signal, unless the process has ended."""
+        """Send a signal, unless the process has exited."""
         if self.poll() is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)

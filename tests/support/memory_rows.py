@@ -19,7 +19,7 @@ class MemoryRows:
         self.rows: dict[bytes, bytes] = {}
         self.applied = AppliedState()
         self.written_bytes = 0
-        #: Refuse writes, like a store that is stalled.
+        #: Reject writes, like a store that is stalled.
         self.is_stalled = False
         #: Number of rows that were read one by one.
         self.gets_count = 0
@@ -66,5 +66,5 @@ class MemoryRows:
         self.applied = applied
 
     def is_write_stopped(self) -> bool:
-        """True if a write would be refused."""
+        """True if a write would be rejected."""
         return self.is_stalled

@@ -1,6 +1,6 @@
-"""Free ports for the servers of tests.
+"""Allocates free ports for test servers.
 
-Tests run in several processes, and the port of a stopped node looks free. So each process uses its own range
+Tests run in several processes, and the port of a stopped node looks free, so each process uses its own range
 of ports. All are below the range from which the kernel takes ports for outgoing connections (32768 and up),
 because such a connection could take the port of a stopped node.
 """
@@ -15,18 +15,18 @@ import random
 import socket
 from collections.abc import Iterator, Sequence
 
-#: For clusters with successive ports, as of `raftkv up`. Their peer ports are 10000 higher.
+#: For clusters with consecutive ports, as in `raftkv up`. Their peer ports are 10000 higher.
 _RUNS = range(10_500, 14_000)
 #: For everything else. The default Sentinel ports of `raftkv up` stay free.
 _PORTS = [port for port in range(24_000, 32_000) if not 26_379 <= port < 26_400]
 _SHARE_COUNT = 16
-#: A process owns a share while it has bound that share's port here. So several suites can run at once.
+#: A process reserves a share by binding that share's port here, so several suites can run concurrently.
 _LOCK_PORTS = range(32_000, 32_000 + _SHARE_COUNT)
 
 
 @functools.cache
 def _share_number() -> int:
-    """Reserve one share of the ports until this process ends, and return its number."""
+    """Reserve one share of the ports until this process exits, and return its number."""
     for number, port in enumerate(_LOCK_PORTS):
         with contextlib.suppress(OSError), socket.socket() as lock:
             lock.bind(("127.0.0.1", port))

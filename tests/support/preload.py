@@ -1,4 +1,4 @@
-"""What the fork server of `forks` loads once, so that its children don't have to. Nothing else imports it."""
+"""Preloads modules in the fork server of `forks`, for its children to inherit. Nothing else imports it."""
 
 from __future__ import annotations
 

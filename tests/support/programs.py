@@ -1,4 +1,4 @@
-"""Runs other programs: to their end, on a terminal, or as a server."""
+"""Runs external programs: to completion, on a terminal, or as a server."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def running_redis(
     process = subprocess.Popen([*command, *map(str, words), *options])
 
     def serves() -> bool:
-        assert process.poll() is None, f"redis-server ended by itself, see {directory}/redis.log"
+        assert process.poll() is None, f"redis-server exited unexpectedly, see {directory}/redis.log"
         try:
             return bool(ask(port, "PING") == b"PONG")
         except NoAnswer:

@@ -1,4 +1,4 @@
-"""Simulates two successive releases. The older one lacks DECRBY, KEEPTTL of SET, and a cluster version.
+"""Simulates two successive releases. The newer one adds DECRBY, SET KEEPTTL and a cluster version.
 
 Apart from that, both are the current release. `python -m tests.support.releases` runs the newer one.
 """
@@ -17,7 +17,7 @@ from raftkv.server.core.keyspace.keyspace import Keyspace
 from raftkv.server.core.resp.replies import SYNTAX_ERROR, Reply
 from raftkv.server.server import build_table
 
-#: The newest cluster version of each release, and the version of the newer one.
+#: The latest cluster version of each release, and the version of the newer one.
 OLDER_VERSION: Final = version.newest_cluster_version()
 NEWER_VERSION: Final = OLDER_VERSION + 1
 NEWER_RELEASE: Final = "9.0.0"

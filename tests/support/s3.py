@@ -23,7 +23,7 @@ _PARTS = ("master", "volume", "filer", "s3")
 
 
 class S3Server:
-    """Runs while its `with` block does. It checks signatures, and keeps objects and ports across restarts."""
+    """An S3 server as a context manager. It checks signatures, and keeps data and ports across restarts."""
 
     def __init__(self, directory: Path) -> None:
         """`directory` gets the objects and the server's log."""
@@ -32,7 +32,7 @@ class S3Server:
         self._ports = dict(zip(options, free_ports(len(options)), strict=True))
         self._process: subprocess.Popen[bytes] | None = None
         self.endpoint = f"http://{LOOPBACK}:{self._ports['-s3.port']}"
-        #: The variables with which a program reaches the bucket.
+        #: Environment variables for accessing the bucket.
         self.environment = {
             "AWS_ENDPOINT_URL": self.endpoint,
             "AWS_ALLOW_HTTP": "true",
@@ -56,7 +56,7 @@ class S3Server:
         return f"s3://{BUCKET}/{prefix}"
 
     def store(self) -> S3Store:
-        """Return a client of the bucket that repeats no request."""
+        """Return a client for the bucket, with retries disabled."""
         return S3Store(
             BUCKET,
             endpoint=self.endpoint,
@@ -82,7 +82,7 @@ class S3Server:
         store = self.store()
 
         def maybe_store() -> bool:
-            assert process.poll() is None, f"SeaweedFS has ended: {log_path.read_text()[-2000:]}"
+            assert process.poll() is None, f"SeaweedFS exited: {log_path.read_text()[-2000:]}"
             try:
                 store.put("probe", bytes(4096))  # this also creates the bucket
                 store.delete("probe")
@@ -93,7 +93,7 @@ class S3Server:
         wait_until(maybe_store, f"SeaweedFS stores an object; see {log_path}", interval_seconds=0.1)
 
     def kill(self) -> None:
-        """Send SIGKILL if the server runs, and wait for its end."""
+        """Send SIGKILL if the server is running, and wait for it to exit."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()

@@ -15,7 +15,7 @@ from tests.support.cli import raftkv
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.wire import NoAnswer
 
-#: A leader that has rows to purge makes an entry at each tick. So none are left after this time without one.
+#: A leader appends an entry on every tick while purging, so this long without one means the purge is done.
 _IDLE_SECONDS = 1.0
 
 
@@ -83,7 +83,7 @@ class ShardedCluster(Cluster):
         return any(node.ask("RAFT", "SHARD", "INIT") == b"OK" for node in leaders)
 
     def wait_until_whole(self) -> NodeProcess:
-        """Wait until all nodes serve and know all shards, and no slots move. Return the leader of shard 1."""
+        """Wait until all nodes are healthy, list all shards and migrate no slots. Return shard 1's leader."""
 
         def is_settled(node: NodeProcess) -> bool:
             state = _view_at(node)
@@ -93,7 +93,9 @@ class ShardedCluster(Cluster):
             is_loading = any(each.shared is None for each in shards)
             return len(shards) == len(self.shards) and not is_busy and not is_loading
 
-        self.wait_for(lambda: all(map(is_settled, self.nodes)), "all shards to report, and all moves to end")
+        self.wait_for(
+            lambda: all(map(is_settled, self.nodes)), "all shards to report, and all migrations to end"
+        )
         first, *_ = [shard.wait_until_whole() for shard in self.shards]
         return first
 
@@ -108,7 +110,7 @@ class ShardedCluster(Cluster):
         self.wait_for(lambda: all(map(knows, self.nodes)), f"the shards {numbers} to report their keys")
 
     def wait_for_equal_digests(self) -> bytes:
-        """Wait until the logs rest. The replicas of each shard must be equal. Return the shards' digests."""
+        """Wait until the logs are idle. Assert that each shard's replicas match, and return the digests."""
 
         def have_settled() -> bool:
             before = [node.raft().get("raft_current_index") for node in self.nodes]
@@ -145,7 +147,7 @@ class ShardedCluster(Cluster):
 
 
 def _view_at(node: NodeProcess) -> ClusterView | None:
-    """Return a node's RAFT SHARDS, or None if it does not tell it."""
+    """Return a node's reply to RAFT SHARDS, or None if it is unavailable."""
     try:
         reply = node.ask("RAFT", "SHARDS")
     except NoAnswer:

@@ -10,13 +10,13 @@ import time
 
 from raftkv.server.scripting.python import Key, Redis, command
 
-#: Its functions do not release the interpreter's lock, just as those of RocksDB.
+#: Like RocksDB's functions, these do not release the GIL.
 _LIBC = ctypes.PyDLL(None)
 
 
 @command(readonly=True)
 def stall(_redis: Redis, kind: str, seconds: int) -> int:
-    """Compute, hang in a system call, or let another thread hang with the interpreter's lock."""
+    """Spin, hang in a system call, or make another thread hang while it holds the GIL."""
     if kind == "hang":
         _LIBC.sleep(seconds)
     elif kind == "hang-on-thread":

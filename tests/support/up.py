@@ -59,7 +59,7 @@ class Up:
         raise AssertionError("no node answers")
 
     def wait_until_whole(self) -> dict[str, Any]:
-        """Return the status once all nodes answer. `up` says "ready" as soon as a majority serves."""
+        """Return the status once all nodes respond. `up` prints "ready" as soon as there is a quorum."""
 
         def whole_status() -> dict[str, Any]:
             status = self.status()
@@ -68,7 +68,7 @@ class Up:
         return wait_until(whole_status, "all nodes to answer")
 
     def client(self) -> RedisCluster:
-        """Connect like any program."""
+        """Return a redis-py cluster client."""
         return RedisCluster(host="127.0.0.1", port=self.port)
 
     def stop(self) -> int:

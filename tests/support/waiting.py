@@ -1,4 +1,4 @@
-"""Waits for real processes: for a condition with a long time limit, never for a fixed time."""
+"""Polls for a condition with a generous timeout, so that tests never sleep for a fixed time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TypeVar
 
 _Found = TypeVar("_Found")
 
-#: Maximum seconds. It only ends tests that hang, so it is long enough for any busy machine.
+#: The default timeout. It only catches hung tests, so it is long enough for any busy machine.
 SECONDS_MAX = 120.0
 #: Seconds between two checks that are cheap.
 _LOOK_SECONDS = 0.02
@@ -23,7 +23,7 @@ def wait_until(
     seconds_max: float = SECONDS_MAX,
     interval_seconds: float = _LOOK_SECONDS,
 ) -> _Found:
-    """Wait until `condition` returns a true value, and return it. After the time limit, fail with `what`.
+    """Wait until `condition` returns a true value, and return it. After the timeout, fail with `what`.
 
     A slow check is followed by a longer pause than `interval_seconds`. Asking three nodes for INFO or
     starting a program takes tens of milliseconds of CPU time, so polling would otherwise occupy a core.

@@ -1,4 +1,4 @@
-"""The Redis client of all tests: it uses one connection and never retries a request.
+"""The Redis client shared by all tests. It uses one connection and never retries a request.
 
 `Wire` blocks, `AsyncWire` is for an event loop. MOVED and other errors are replies, returned as
 `hiredis.ReplyError`. A timeout or a lost connection raises `NoAnswer`, so that a test can't mistake a
@@ -109,7 +109,7 @@ class Wire:
         return received
 
     def end(self) -> None:
-        """Close the sending direction. Replies can still be read."""
+        """Half-close the connection. Replies can still be read."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
 
@@ -166,7 +166,7 @@ class AsyncWire:
         return reply
 
     def end(self) -> None:
-        """Close the sending direction, behind the commands that were sent. Raises NoAnswer."""
+        """Half-close the connection, behind the commands that were sent. Raises NoAnswer."""
         try:
             self._writer.write_eof()
         except OSError as failure:
@@ -180,7 +180,7 @@ class AsyncWire:
         self.close()
 
     def close(self) -> None:
-        """Close the connection at once and discard pending replies."""
+        """Close the connection immediately and discard pending replies."""
         self._writer.transport.abort()
 
 

@@ -1,4 +1,4 @@
-"""The list of all mutants. Each module of this package contributes those of one area, as `MUTANTS`."""
+"""The mutant catalog. Each module lists the mutants for one area in `MUTANTS`."""
 
 from __future__ import annotations
 

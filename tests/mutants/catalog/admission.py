@@ -1,4 +1,4 @@
-"""Bugs that let an empty, copied or restored node enter a cluster when it must wait."""
+"""Bugs that let an empty, copied or restored node join a cluster when it must wait."""
 
 from __future__ import annotations
 

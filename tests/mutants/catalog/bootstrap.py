@@ -1,4 +1,4 @@
-"""Bugs in forming a cluster, and in restoring a backup while it forms."""
+"""Bugs in cluster bootstrap, including bootstrap from a backup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs that let a process use another directory than the one that it locked."""
+"""Bugs that let a process use a directory other than the one it locked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bugs in the expiry of hash fields, in long values, and in collections that a script keeps open."""
+"""Bugs in the expiry of hash fields, in large values, and in collections that a script keeps open."""
 
 from __future__ import annotations
 

@@ -117,7 +117,7 @@ MUTANTS = (
         killed_by=scenario("leases", "test_an_unnoticed_leadership_transfer_causes_no_stale_read"),
         failure=violation("LinearizableReads"),
     ),
-    # A node does not vote in the first election timeout after a start: it has forgotten its promises.
+    # A node does not vote for one election timeout after startup, because promises are not persisted.
     Mutant(
         "restarted_node_votes_at_once",
         returning(election, "_is_quiet", False),

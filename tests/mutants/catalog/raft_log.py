@@ -114,7 +114,7 @@ MUTANTS = (
         killed_by=ROUGH_RUNS,
         failure=violation("AcknowledgedWrites"),
     ),
-    # A sync covers what was written before it BEGAN.
+    # An fsync covers only the writes made before it started.
     Mutant(
         "sync_reports_later_writes",
         wrapped(SyncWriter, "_finish", _report_the_newest_write),
@@ -152,14 +152,14 @@ MUTANTS = (
         killed_by=ROUGH_RUNS,
         failure=violation("AppliedWithinLog"),
     ),
-    # The report of a sync is about a certain write.
+    # An fsync completion applies to one specific write.
     Mutant(
         "sync_of_a_truncated_write_counts",
         replaced(RaftLog, "persist_to", _persist_by_position),
         killed_by=scenario("replication", "test_the_sync_of_a_truncated_write_makes_nothing_durable"),
         failure=violation("AppliedWithinLog"),
     ),
-    # Raft Figure 2, AppendEntries 3: only a conflict cuts the log.
+    # Raft Figure 2, AppendEntries 3: only a conflict truncates the log.
     Mutant(
         "repeated_append_truncates_the_log",
         replaced(RaftLog, "append_from_leader", _always_truncate),

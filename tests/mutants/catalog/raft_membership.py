@@ -144,7 +144,7 @@ MUTANTS = (
         killed_by=scenario("joint_consensus", "test_the_new_voters_alone_can_neither_commit_nor_elect"),
         failure=violation("LeaderCompleteness"),
     ),
-    # Raft §6 and §5.3: if the entry of a membership is cut, the previous membership is valid again.
+    # Raft §6 and §5.3: truncating a membership entry restores the previous membership.
     Mutant(
         "truncated_membership_stays_in_force",
         replaced(reconfiguration, "on_appended", _keep_truncated_memberships),
@@ -206,7 +206,7 @@ MUTANTS = (
         killed_by=scenario("members", "test_a_learner_does_not_campaign"),
         failure=violation("liveness"),
     ),
-    # A learner is still one after a restart.
+    # A learner remains a learner after a restart.
     Mutant(
         "restart_makes_learners_voters",
         wrapped(Process, "membership_at_start", _load_learners_as_voters),
@@ -233,7 +233,7 @@ MUTANTS = (
         killed_by=CHURN_RUNS,
         failure=violation("liveness"),
     ),
-    # A change is refused if too few of the new voters respond. It could be neither completed nor undone.
+    # A change is rejected if too few of the new voters respond. It could be neither completed nor undone.
     Mutant(
         "change_starts_without_an_active_quorum",
         returning(reconfiguration, "_check_majority_is_active", None),
@@ -274,7 +274,7 @@ MUTANTS = (
         killed_by=scenario("members", "test_a_node_campaigns_until_its_removal_is_committed"),
         failure=violation("liveness"),
     ),
-    # Raft §5.2: a vote is durable before it counts, also that of the only voter.
+    # Raft §5.2: a vote must be durable before it counts, even in a single-voter cluster.
     Mutant(
         "sole_voter_leads_at_once",
         wrapped(election, "become_candidate", _lead_at_once),

@@ -47,7 +47,7 @@ def _number_reads_from_one(
 
 
 MUTANTS = (
-    # Another leader may still commit a proposed write, so a deposed leader must not refuse it.
+    # Another leader may still commit a proposed write, so a deposed leader must not reject it.
     Mutant(
         "deposed_leader_refuses_pending_writes",
         wrapped(Process, "begin_iteration", _refuse_pending_writes),

@@ -68,7 +68,7 @@ MUTANTS = (
         killed_by=scenario("snapshots", "test_an_outdated_leader_cannot_overrule_a_snapshot"),
         failure="AssertionError: .*committed entry .* conflicts with the leader's log",
     ),
-    # An old leader may contradict a snapshot, also after a restart.
+    # An old leader may contradict a snapshot, even after a restart.
     Mutant(
         "outdated_leader_is_trusted_after_a_restart",
         wrapped(RaftCore, "__init__", _start_as_confirmed),
@@ -82,7 +82,7 @@ MUTANTS = (
         killed_by=scenario("snapshots", "test_a_snapshot_replaces_the_membership_durably"),
         failure=violation("MembershipInForce"),
     ),
-    # Raft §7: the newest membership is stored with the state.
+    # Raft §7: the latest membership is stored with the state.
     Mutant(
         "restart_forgets_the_snapshot_membership",
         returning(Process, "membership_at_start", None),

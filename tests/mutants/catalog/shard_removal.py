@@ -1,4 +1,4 @@
-"""Bugs that remove a shard while it has slots, or can still get some."""
+"""Bugs that remove a shard while it owns slots or can still receive them."""
 
 from __future__ import annotations
 

@@ -108,7 +108,7 @@ def _keep_the_records_of_lost_entries(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _answer_without_an_entry(monkeypatch: pytest.MonkeyPatch, *, waits: bool) -> None:
-    """If a write has changed nothing, answer it at once, or with the previous entry."""
+    """If a write has changed nothing, answer it immediately, or with the previous entry."""
 
     def answer(self: PendingEntries, _: object) -> None:
         *earlier, proposal = self._by_index.values()
@@ -175,7 +175,7 @@ def _delete_ranges_last(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _use_the_other_state(owner: type, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give a method the newest state instead of the stored one, or the other way round."""
+    """Pass a method the uncommitted state instead of the stored state, or vice versa."""
     method, others = getattr(owner, name), {}
 
     def pair(self: Executor, newest: Keyspace) -> None:

@@ -1,1 +1,1 @@
-"""Restores random moments from an archive that was written under faults. Start with `scenarios.py`."""
+"""Tests point-in-time recovery from an archive written under faults. Start with `scenarios.py`."""

@@ -1,4 +1,4 @@
-"""Clients that write keys of all types, and move their slots if the cluster has shards."""
+"""Clients that write keys of all types, and migrate their slots if the cluster is sharded."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.support.wire import NoAnswer, error_prefix
 
 #: One client writes the keys with each hash tag. The tag itself is the key of the client's ledger.
 TAGS = ("{a}", "{b}", "{c}")
-#: In each command, @ stands for the tag and a digit, # for a number, and % for a text of up to 2 KB. So
-#: collections soon have pages, and their entries have splices.
+#: In each command, @ stands for the tag and a digit, # for a number, and % for up to 2 KB of text, so that
+#: collections soon have pages and their log entries contain deltas.
 _COMMANDS = (
     "SET @string# %",
     "SET @expiring# % PX #",
@@ -75,7 +75,7 @@ class Clients:
         self._must_stop = threading.Event()
         #: By tag: the node that is believed to serve it.
         self._owners = dict.fromkeys(TAGS, nodes[0])
-        #: By tag and number: the time of the acknowledgement, in milliseconds of the Unix epoch.
+        #: By tag and number: the time of the acknowledgment, in milliseconds of the Unix epoch.
         self.acknowledged: dict[str, dict[int, int]] = {tag: {} for tag in TAGS}
 
     @property
@@ -84,7 +84,7 @@ class Clients:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Write during the block."""
+        """Run the write load for the duration of the `with` block."""
         self._must_stop.clear()
         with ThreadPoolExecutor(len(TAGS) + 1) as pool:
             jobs = [pool.submit(self._write, tag, random.Random(self._source.random())) for tag in TAGS]
@@ -117,7 +117,7 @@ class Clients:
             self._owners[tag] = named_node(reply, self._nodes) or source.choice(self._nodes)
 
     def _move(self, source: random.Random) -> None:
-        """Ask for moves. A node that has no say about the slot refuses."""
+        """Request random slot migrations. A node that is not responsible for the slot rejects them."""
         while not self._must_stop.wait(_MOVE_PAUSE_SECONDS):
             tag = source.choice(TAGS)
             node = self._owners[tag]

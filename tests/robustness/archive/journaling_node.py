@@ -1,6 +1,6 @@
 """A node that writes a journal for `oracle` into its working directory. It takes the arguments of `raftkv`.
 
-Its time of day is ahead by the variable CLOCK_LEAD_MS.
+The environment variable CLOCK_LEAD_MS sets how far its wall clock runs ahead.
 """
 
 from __future__ import annotations

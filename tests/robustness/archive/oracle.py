@@ -1,8 +1,8 @@
-"""Tells the rows after any log entry, from journals that the nodes write. It imports nothing from raftkv.
+"""Computes the expected rows after any log entry from the nodes' journals. Imports nothing from raftkv.
 
-A leader journals the whole rows that its commands have changed, before they are spliced and encoded as an
-entry. Every node journals which entries it applies. The oracle puts the changes of those entries into a dict.
-So it shares no code with the log, snapshots, the agent, the archive or the replay.
+A leader journals the full rows that its commands changed, before they are delta-encoded into an entry. Every
+node journals which entries it applies. The oracle replays those changes into a dict, so it shares no code
+with the log, snapshots, the backup agent, the archive or the restore.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _SIZE_BYTES = 4
 
 
 class Made(Struct, array_like=True, tag=True):
-    """The changes of an entry that a leader has made. It may never be committed."""
+    """The changes in an entry proposed by a leader. The entry may never be committed."""
 
     term: int
     index: int
@@ -76,7 +76,7 @@ class Oracle:
     """The history of one Raft group."""
 
     def __init__(self, records: Iterable[Made | Applied]) -> None:
-        """`records` are those of all the group's nodes, in any order."""
+        """`records` contains the journals of all nodes in the group, in any order."""
         self._made: dict[tuple[int, int], Made] = {}
         #: The committed entries by index.
         self.entries: dict[int, Applied] = {}
@@ -92,9 +92,9 @@ class Oracle:
         return max(index for index, entry in self.entries.items() if entry.time_ms <= time_ms)
 
     def draw(self, source: Random, first: int, last: int) -> tuple[str, int]:
-        """Return a value of --at from entry `first` to `last`, and the entry that it means.
+        """Return a random --at value between entries `first` and `last`, and the index it resolves to.
 
-        It is an entry, the time of an entry, or the millisecond before that time.
+        The value is an index, an entry's timestamp, or the millisecond before that timestamp.
         """
         index = source.randint(first, last)
         time_ms = self.entries[index].time_ms - source.randrange(2)
@@ -122,9 +122,9 @@ class Oracle:
         return rows
 
     def difference(self, data_dir: Path, index: int | None = None) -> str:
-        """Return how a stopped node's state differs from that after entry `index`, or "" if it does not.
+        """Compare a stopped node's state with the expected state at `index`. Return "" if they match.
 
-        By default, that is the entry which the state itself names.
+        `index` defaults to the node's applied index.
         """
         named, found = stored_state(data_dir)
         entry = self.entries.get(index or named[0])

@@ -1,4 +1,4 @@
-"""Each scenario writes an archive, and then restores moments from it. No restore may give a wrong state."""
+"""Scenarios that write an archive and restore points in time from it. No restore may yield a wrong state."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _RETENTION_SECONDS = 2
 
 
 def faults(stage: Stage) -> None:
-    """Nodes, the agent and the S3 server are killed. Every moment must be restorable."""
+    """Kill nodes, the backup agent and the S3 server. Every point in time must be restorable."""
     agent = stage.start_agent(_SNAPSHOTS)
     firsts = stage.wait_until_archived(agent)
     deadline = time.monotonic() + stage.options.seconds
@@ -61,8 +61,8 @@ def faults(stage: Stage) -> None:
 
 
 def _inject(stage: Stage, fault: str, agent: Tool) -> Tool:
-    """Cause a fault, and end it. Return the agent that runs afterwards."""
-    assert agent.process.poll() is None, f"the agent has ended: {agent.log_path.read_text()}"
+    """Inject a fault and recover from it. Return the agent that is running afterward."""
+    assert agent.process.poll() is None, f"the agent exited: {agent.log_path.read_text()}"
     group = stage.source.choice(stage.groups)
     writes_count = stage.source.randrange(10, 120)
     match fault:
@@ -85,7 +85,7 @@ def _inject(stage: Stage, fault: str, agent: Tool) -> Tool:
             second.kill()
         case "kill S3":
             stage.wait_until_archived(agent)  # an agent that has never written would exit
-            stage.s3.pause()  # so that the kill meets open requests
+            stage.s3.pause()  # so that the kill interrupts requests in flight
             stage.wait_for_writes(writes_count)
             stage.s3.kill()
             stage.s3.start()
@@ -100,7 +100,7 @@ def _inject(stage: Stage, fault: str, agent: Tool) -> Tool:
 
 
 def _cut_times(stage: Stage, oracles: Sequence[Oracle], firsts: list[int], lasts: list[int]) -> list[int]:
-    """Return times that all shards have archived. Half are within 1 ms of a release or a last piece."""
+    """Return times that all shards have archived. Half are within 1 ms of a release or a last chunk."""
     first_ms = max(oracle.entries[index].time_ms for oracle, index in zip(oracles, firsts, strict=True))
     end_ms = min(oracle.entries[index].time_ms for oracle, index in zip(oracles, lasts, strict=True))
     steps = sorted(
@@ -140,7 +140,7 @@ def _check_cut(stage: Stage, oracles: Sequence[Oracle], time_ms: int) -> None:
             due = {
                 number for number, done_ms in acknowledged.items() if done_ms + CLOCK_LEAD_MS_MAX < time_ms
             }
-            assert not (lost := due.difference(ledgers[0])), f"{tag} lacks the writes {sorted(lost)} at {at}"
+            assert not (lost := due.difference(ledgers[0])), f"{tag} is missing writes {sorted(lost)} at {at}"
         terminate(spare)
     ranges = [
         each
@@ -153,7 +153,7 @@ def _check_cut(stage: Stage, oracles: Sequence[Oracle], time_ms: int) -> None:
 
 
 def reverted(stage: Stage) -> None:
-    """The node's volume is reverted, so that indexes and terms repeat. The two histories must not mix."""
+    """Roll back the node's volume, so that indexes and terms repeat. The two timelines must not mix."""
     (node,) = stage.cluster.nodes
     volume = stage.directory / "volume"
 
@@ -168,7 +168,7 @@ def reverted(stage: Stage) -> None:
         stage.stop()
         shutil.copytree(node.directory, volume)
         start_and_write("lost", 10)
-        # The log ends with the entry of a new leader. It has no content that tells the histories apart.
+        # The log ends with a new leader's empty entry, which cannot distinguish the timelines.
         node.kill()
         stage.cluster.start_and_wait()
         lost_last = stage.catch_up()
@@ -200,12 +200,12 @@ def reverted(stage: Stage) -> None:
 
 
 def gap(stage: Stage) -> None:
-    """The node drops its log while no agent runs. Only the moments in between may be refused."""
+    """Compact the log while no agent is running. Only restore points in the gap may be rejected."""
     (node,) = stage.cluster.nodes
     first = stage.catch_up()
     stage.write()
     before = stage.catch_up()
-    node.kill()  # it forgets that it holds the log for the agent
+    node.kill()  # after the restart, it no longer retains the log for the agent
     stage.cluster.start_and_wait()
     stage.write()
     node.ask("RAFT", "COMPACT")
@@ -220,11 +220,11 @@ def gap(stage: Stage) -> None:
     for _ in range(stage.options.restores):
         at, index = oracle.draw(stage.source, first, last)
         refusal = stage.restore(at, (oracle, index))
-        assert not refusal or before <= index < after, f"lost moment {at}: {refusal}"
+        assert not refusal or before <= index < after, f"lost restore point {at}: {refusal}"
 
 
 def corruption(stage: Stage) -> None:
-    """One object at a time is damaged, deleted, or replaced by its neighbour. A restore may then fail."""
+    """Corrupt, delete or overwrite one archive object at a time. A restore is then allowed to fail."""
     first = last = stage.catch_up()
     for options in ((), ("--snapshot-every=1s",), (), ()):
         stage.write()
@@ -236,8 +236,8 @@ def corruption(stage: Stage) -> None:
         content = path.read_bytes()
         kind = stage.source.choice([*KINDS, "replace"])
         if kind == "replace":
-            neighbour = stage.source.choice([each for each in objects if each.parent == path.parent])
-            path.write_bytes(neighbour.read_bytes())
+            neighbor = stage.source.choice([each for each in objects if each.parent == path.parent])
+            path.write_bytes(neighbor.read_bytes())
         else:
             corrupt_file(path, kind, stage.source)
         at, index = oracle.draw(stage.source, first, last)
@@ -248,7 +248,7 @@ def corruption(stage: Stage) -> None:
 
 
 def pruning(stage: Stage) -> None:
-    """Two agents add snapshots and prune at once, and are killed. The last seconds must stay restorable."""
+    """Kill two agents that snapshot and prune concurrently. The last few seconds must stay restorable."""
     options = "--snapshot-every=1s", f"--retention={_RETENTION_SECONDS}s"
     first = stage.catch_up()
     (oldest,) = Path(stage.url).glob("**/snapshots/*")
@@ -270,7 +270,7 @@ def pruning(stage: Stage) -> None:
     for _ in range(stage.options.restores):
         at, index = oracle.draw(stage.source, stage.source.choice((first, min(kept, last))), last)
         refusal = stage.restore(at, (oracle, index))
-        assert not refusal or index < kept, f"lost moment {at}: {refusal}"
+        assert not refusal or index < kept, f"lost restore point {at}: {refusal}"
     stage.start_tool("backup", "verify", stage.url).finish()
 
 

@@ -24,20 +24,20 @@ from tests.support.s3 import S3Server
 from tests.support.shards import ShardedCluster
 from tests.support.waiting import SECONDS_MAX
 
-#: The clocks of the last shard are so far ahead of those of the first. Moves tolerate 2 s.
+#: Clock skew between the first and the last shard. Slot migration tolerates 2 s.
 CLOCK_LEAD_MS_MAX = 1000
 _NODE = "tests.robustness.archive.journaling_node"
 
 
 @dataclass(frozen=True, slots=True)
 class Tool:
-    """A process of the command line."""
+    """A running `raftkv` command."""
 
     process: ForkedProcess
     log_path: Path
 
     def failure(self) -> str:
-        """Wait for the end. Return the output after an orderly failure, and "" after success."""
+        """Wait for the process to exit. Return its output if it failed cleanly, or "" on success."""
         code = self.process.wait(SECONDS_MAX)
         output = self.log_path.read_text()
         assert code in (0, 1), f"exit code {code}: {output}"
@@ -45,7 +45,7 @@ class Tool:
         return (output or "no output") if code else ""
 
     def finish(self) -> None:
-        """Wait for the end, which must be a success."""
+        """Wait for the process to exit, and assert that it succeeded."""
         failure = self.failure()
         assert not failure, failure
 
@@ -67,7 +67,7 @@ def groups_of(cluster: Cluster) -> Sequence[Cluster]:
 
 
 def terminate(cluster: Cluster) -> None:
-    """Stop all nodes at once. They flush their rows."""
+    """Stop all nodes gracefully at the same time, so that they flush their rows."""
     for node in cluster.nodes:
         node.signal(signal.SIGTERM)
     for node in cluster.nodes:
@@ -82,7 +82,7 @@ def _cluster(directory: Path, shards_count: int, node_count: int, module: str) -
 
 
 class Stage:
-    """All its processes end with `stack`."""
+    """The cluster, clients and archive of one scenario. Closing `stack` stops all their processes."""
 
     def __init__(
         self, stack: ExitStack, directory: Path, options: Options, source: random.Random, *, is_full: bool
@@ -96,7 +96,7 @@ class Stage:
         self.directory = directory
         self.options = options
         self.source = source
-        #: What has happened, for the report.
+        #: Event counts for the report.
         self.counts = Counter[str]()
         self._numbers = count(1)
         self._environment = {**os.environ, "PYTHONPATH": str(CHECKOUT), "TMPDIR": str(directory)}
@@ -104,7 +104,7 @@ class Stage:
         self.cluster = stack.enter_context(
             _cluster(directory / "cluster", shards_count, 3 if is_full else 1, _NODE)
         )
-        #: One stopped node per shard, into which moments are restored.
+        #: The restore targets: one stopped node per shard.
         self.spare = stack.enter_context(_cluster(directory / "restored", shards_count, 1, "raftkv"))
         self.groups = groups_of(self.cluster)
         for place, group in enumerate(self.groups):
@@ -135,11 +135,11 @@ class Stage:
         return self.start_tool("backup", self.url, "--follow", *seeds, *options)
 
     def wait_until_archived(self, agent: Tool) -> list[int]:
-        """Wait until the archive has all that is applied now. Return the archive's last entry by group."""
+        """Wait until all applied entries are archived. Return the last archived index of each group."""
         goals = [max(_indexes(group, "log_applied_index")) for group in self.groups]
 
         def archived() -> list[int] | None:
-            assert agent.process.poll() is None, f"the agent has ended: {agent.log_path.read_text()}"
+            assert agent.process.poll() is None, f"the agent exited: {agent.log_path.read_text()}"
             found = [max(_indexes(group, "log_archived_index")) for group in self.groups]
             return found if all(index >= goal for index, goal in zip(found, goals, strict=True)) else None
 
@@ -157,7 +157,7 @@ class Stage:
         self.cluster.wait_for(lambda: self.clients.writes_count >= goal, "clients write")
 
     def write(self) -> None:
-        """Let the clients write for a moment."""
+        """Run the write load briefly."""
         with self.clients.running():
             self.wait_for_writes()
 
@@ -174,8 +174,8 @@ class Stage:
     def restore(self, at: str, expected: tuple[Oracle, int] | None, *, place: int = 0) -> str:
         """Restore the group at `place`, and return the error, or "" if there is none.
 
-        The restored state must be that after the `expected` entry. With None, the restore must fail. A
-        failure must leave nothing on which a node would start.
+        The restored state must match the `expected` entry. If `expected` is None, the restore must fail. A
+        failed restore must not leave a directory that a node could start from.
         """
         node = self.spare.nodes[place]
         if node.data_dir.exists():
@@ -186,7 +186,7 @@ class Stage:
             assert "RESTORING" in left or left <= {"LOCK"}, f"a failed restore has left {left}: {failure}"
             self.counts["refusals"] += 1
             return failure
-        assert expected is not None, f"wrong state at {at}: that moment had to be refused"
+        assert expected is not None, f"wrong state at {at}: the restore should have been rejected"
         oracle, index = expected
         difference = oracle.difference(node.data_dir, index)
         assert not difference, f"wrong state at {at}, in {node.data_dir}: {difference}"
@@ -196,9 +196,9 @@ class Stage:
     def must_restore(self, at: str, oracle: Oracle, index: int, *, place: int = 0) -> None:
         """Restore the group at `place`, which must give the state after entry `index`."""
         failure = self.restore(at, (oracle, index), place=place)
-        assert not failure, f"lost moment {at}: {failure}"
+        assert not failure, f"lost restore point {at}: {failure}"
 
 
 def _indexes(group: Cluster, name: str) -> list[int]:
-    """Return a field of RAFT INFO for each node, 0 if the node does not tell it."""
+    """Return a RAFT INFO field for each node, or 0 for a node that does not report it."""
     return [int(node.fields("RAFT", "INFO").get(name) or 0) for node in group.nodes]

@@ -2,5 +2,5 @@
 
 Reading order: `isolation` (creates the namespaces, so that nothing outlives a run), `network`, `disks`,
 `slow_disks`, `frozen_disks`, `clocks`, `dials`, `logs` (the parts of a host), `nemeses` (the faults), `stage`
-(connects them). Clients, checker and figures are those of `tests.robustness.consistency`.
+(connects them). The clients, checker and statistics come from `tests.robustness.consistency`.
 """

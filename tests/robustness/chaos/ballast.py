@@ -12,7 +12,7 @@ from tests.support.wire import NoAnswer, Wire, error_prefix
 
 VALUE_BYTES = 64 << 10
 _PIPELINE_COUNT = 128
-#: Errors of a cluster that changes its leader, or is overloaded. All commands here may be repeated.
+#: Errors during a leader change or overload. All commands here are safe to retry.
 _PASSING = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "UNKNOWN")
 
 
@@ -44,7 +44,7 @@ class Ballast:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        #: Any node takes the commands. The leader saves the way through a follower.
+        #: Any node accepts the commands, but using the leader saves a hop.
         self._node = cluster.wait_for_leader()
         #: The keys from this number on were never sent.
         self.count = 0
@@ -52,7 +52,7 @@ class Ballast:
         self.stored: set[int] = set()
 
     def write(self, numbers: Sequence[int]) -> bool:
-        """Set these keys. Return False as soon as one is refused for lack of space."""
+        """Set these keys. Return False as soon as one is rejected for lack of space."""
         for first in range(0, len(numbers), _PIPELINE_COUNT):
             some = numbers[first : first + _PIPELINE_COUNT]
             self.count = max(self.count, max(some) + 1)
@@ -68,7 +68,7 @@ class Ballast:
             pass
 
     def delete(self, numbers: Sequence[int]) -> None:
-        """Delete these keys. That must not be refused."""
+        """Delete these keys, and assert that no DEL is rejected."""
         for first in range(0, len(numbers), 1000):
             (reply,) = self._ask([("DEL", *map(key_of, numbers[first : first + 1000]))])
             assert isinstance(reply, int), f"DEL: {reply}"

@@ -1,7 +1,7 @@
 """Makes the clocks of running nodes jump, with a preloaded library that reads a file (`clock_error.c`).
 
 It only changes CLOCK_REALTIME (`time.time`, `time.time_ns`), like an administrator or an NTP step.
-CLOCK_BOOTTIME, on which leases depend, stays correct. So does `gettimeofday`, from which RocksDB computes
+CLOCK_BOOTTIME, on which leases depend, stays correct, as does `gettimeofday`, from which RocksDB computes
 deadlines for the kernel.
 """
 
@@ -14,7 +14,7 @@ from tests.robustness.chaos.dials import Dials
 from tests.robustness.chaos.preloading import NotBuilt, built
 from tests.support.cluster import NodeProcess
 
-#: Interval in which a node reads its file again.
+#: How often a node rereads its file.
 CACHE_SECONDS = 1
 
 
@@ -22,7 +22,7 @@ class JumpingClocks:
     """Controls the clocks of all nodes."""
 
     def __init__(self, directory: Path) -> None:
-        """`directory` is for the files."""
+        """`directory` holds the library and the control files."""
         self._dials = Dials(directory, "clock")
         self._library: Path | None = None
         #: Why clocks can't be made to jump, or "" if they can.
@@ -39,11 +39,11 @@ class JumpingClocks:
 
     def jump(self, node_id: int, *, seconds: int) -> None:
         """Set the error of a node's clock. It takes effect within `CACHE_SECONDS`."""
-        self._dials.turn(node_id, f"{seconds:+d}")
+        self._dials.write(node_id, f"{seconds:+d}")
 
 
 def cluster_lead_seconds(leader: NodeProcess) -> int | None:
-    """Return how far the cluster's time is ahead of the true time, beyond a second. None if it doesn't serve.
+    """Return how far cluster time is ahead of real time, beyond one second. None if the node is unavailable.
 
     Raises NoAnswer.
     """

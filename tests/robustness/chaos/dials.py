@@ -1,4 +1,4 @@
-"""One file per node, which a library that is preloaded into the node reads repeatedly."""
+"""Per-node control files, which are polled by the libraries preloaded into the nodes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 class Dials:
-    """The files of one kind."""
+    """The control files for one fault type."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self._directory = directory
@@ -16,7 +16,7 @@ class Dials:
         """Return the path of a node's file."""
         return self._directory / f"{self._name}-{node_id}"
 
-    def turn(self, node_id: int, text: str) -> None:
+    def write(self, node_id: int, text: str) -> None:
         """Replace the content atomically."""
         fresh = self.path(node_id).with_suffix(".new")
         fresh.write_text(f"{text}\n")

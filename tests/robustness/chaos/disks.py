@@ -1,6 +1,6 @@
 """A small disk for a node: a tmpfs that becomes full when it is shrunk to its content.
 
-This fills the disk at once, down to the last page, without writing anything. An fsync takes no time on it
+This fills the disk immediately, down to the last page, without writing anything. An fsync takes no time on it
 (`slow_disks` can change that). The content is lost with the machine, which these runs never stop.
 """
 
@@ -16,7 +16,7 @@ _TRIES = 50
 
 
 class SmallDisk:
-    """The disk at a directory."""
+    """A tmpfs mounted at a directory."""
 
     def __init__(self, path: Path, *, size_bytes: int = _BYTES) -> None:
         self._path = path

@@ -42,13 +42,13 @@ class Bench:
         self.ballast = Ballast(self.cluster)
 
     def write(self, data_mb: int) -> None:
-        """Set the first keys, with this much data. Repeat what is refused until the nodes have made room."""
+        """Write `data_mb` of data to the first keys. Retry rejected writes until the nodes free up space."""
         numbers, step = range(data_mb * _KEYS_PER_MB), 4 * _KEYS_PER_MB
         for first in numbers[::step]:
             self.cluster.wait_for(partial(self.ballast.write, numbers[first : first + step]), "free space")
 
     def fill(self) -> None:
-        """Write until the nodes refuse, even after they have given back the space of their logs."""
+        """Write until writes are rejected even after the nodes have reclaimed their log space."""
 
         def stays_refused() -> bool:
             is_answered = all(map(_is_settled, self.cluster.nodes))
@@ -68,7 +68,7 @@ class Bench:
         subprocess.run(["fallocate", "-l", str(size_bytes), node.data_dir / "foreign"], check=True)
 
     def check_data(self) -> None:
-        """All nodes must take writes, and have the same rows, with exactly the acknowledged keys."""
+        """Assert that all nodes accept writes and have identical rows with exactly the acknowledged keys."""
         wait_for_writes(self.cluster)
         keys = {key_of(number).encode() for number in self.ballast.stored}
         for node in self.cluster.nodes:
@@ -78,7 +78,7 @@ class Bench:
 
     @contextmanager
     def reading(self) -> Iterator[list[float]]:
-        """Read from all nodes during the block. No read may fail. Yield the list of their seconds."""
+        """Read from all nodes during the block. No read may fail. Yield the latencies in seconds."""
         is_over = threading.Event()
         seconds: list[float] = []
         failures: list[str] = []
@@ -116,7 +116,7 @@ def _mb_in(node: NodeProcess, pattern: str) -> int:
 
 
 def _is_settled(node: NodeProcess) -> bool:
-    """True if a node has seen the present free space, and has dropped its log if that space is short."""
+    """True if a node reports the current free space, and has compacted its log if space is low."""
     fields = node.fields("INFO", "persistence")
     if fields.get("disk_low_on_space") == "1" and _mb_in(node, "log") >= 4:
         return False
@@ -124,18 +124,18 @@ def _is_settled(node: NodeProcess) -> bool:
 
 
 def _short_count(cluster: Cluster) -> int:
-    """Return for how many nodes `raftkv status` shows disk pressure."""
+    """Return the number of nodes that `raftkv status` reports as low on disk space."""
     done = raftkv("status", "--port", str(cluster.nodes[0].port), cwd=cluster.directory)
     assert done.returncode in (0, 3), done.stderr
     return done.stdout.count("disk low")
 
 
 def delete_half(bench: Bench) -> str:
-    """A client writes until it is refused, and deletes every second key."""
+    """A client writes until it is rejected, and deletes every second key."""
     cluster, ballast = bench.cluster, bench.ballast
     with bench.reading() as read_seconds:
         bench.fill()
-        assert _short_count(cluster) >= 2, "`raftkv status` does not show a majority that is short"
+        assert _short_count(cluster) >= 2, "`raftkv status` does not show a majority low on disk space"
         filled_mb = len(ballast.stored) // _KEYS_PER_MB
         begin = time.monotonic()
         ballast.delete(sorted(ballast.stored)[::2])
@@ -156,7 +156,7 @@ def delete_half(bench: Bench) -> str:
 
 
 def flood_with_deletions(bench: Bench) -> str:
-    """On short disks, a client sends more bytes of deletions than a disk has, in long pipelines."""
+    """On nearly full disks, a client pipelines more bytes of deletions than a disk can hold."""
     bench.fill()
     node, done_count = bench.cluster.followers()[0], 0
     for _ in range(bench.disk_mb // 64 + 1):
@@ -170,7 +170,7 @@ def flood_with_deletions(bench: Bench) -> str:
 
 
 def flush_without_space(bench: Bench) -> str:
-    """The log can only be dropped after a flush, for which the disk has no room."""
+    """The log can only be dropped after a flush, for which the disk has no space."""
     cluster = bench.cluster
     bench.write(28)
     cluster.wait_for_equal_digests()
@@ -190,7 +190,7 @@ def start_on_full_disks(bench: Bench) -> str:
     """Another program fills the disks of a new cluster to the last byte, and all nodes start again."""
     cluster = bench.cluster
     assert ask_standalone(cluster.wait_for_leader(), ("SET", "a", "kept")) == [b"OK"]
-    cluster.wait_for_equal_digests()  # a follower that lacks the write would have no room to catch up
+    cluster.wait_for_equal_digests()  # a follower without the write would have no space to catch up
     for node in cluster.nodes:
         node.kill()
         bench.occupy(node, spare_mb=0)

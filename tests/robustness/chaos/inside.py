@@ -1,4 +1,4 @@
-"""Tests of the parts of a host. `test_chaos` runs them in separate namespaces."""
+"""Tests for the simulated links, disks and clocks. `test_chaos` runs them in separate namespaces."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class _Speakers:
         return {pair for pair in pairs if f"{self._count}:{pair[0]}>{pair[1]}\n" in heard}
 
     def close(self) -> None:
-        """Stop them."""
+        """Stop the programs."""
         for process in self._processes:
             process.kill()
             process.wait()

@@ -1,4 +1,4 @@
-"""Nodes, the command line and the library with a bad name server. `test_names` runs this in namespaces."""
+"""Tests nodes, the CLI and the library with faulty DNS. `test_names` runs this module in namespaces."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.programs import complaint_of, run
 from tests.support.waiting import SECONDS_MAX
 from tests.support.wire import LOOPBACK, Wire
 
-#: What glibc needs if the first of two name servers is down.
+#: The lookup time in glibc if the first of two name servers is down.
 _SLOW_SECONDS = 5.0
 _SETTINGS = {"bind": "0.0.0.0"}
 _RAFTKV = (sys.executable, "-m", "raftkv")
@@ -48,7 +48,7 @@ def names(_server: NameServer, hosts: list[Host]) -> NameServer:
 
 @pytest.fixture
 def cluster(tmp_path: Path, hosts: list[Host], names: NameServer) -> Iterator[Cluster]:
-    """Three nodes that know each other by name. They are not started."""
+    """Three nodes that address each other by hostname. They are not started."""
     del names
     with Cluster(tmp_path, hosts=hosts, settings=_SETTINGS) as made:
         for node in made.nodes:
@@ -167,7 +167,7 @@ def test_node_is_found_at_its_new_address(
 def test_moved_nodes_are_found_while_their_names_have_the_old_addresses(
     cluster: Cluster, hosts: list[Host]
 ) -> None:
-    """As in a rolling update. Node 2 gets the old address of node 3, and hears of that move from node 1."""
+    """As in a rolling update, node 2 takes node 3's old address. It gets the new one from node 1."""
     start_linked(cluster)
     first, second, third = cluster.nodes
     for node, host in ((third, hosts[3]), (second, hosts[2])):

@@ -1,8 +1,8 @@
 """Runs a program in separate network, mount and process namespaces.
 
-Its interfaces, rules, mounts and processes are invisible to other programs, and disappear with its first
-process, however that ends. So nothing has to be cleaned up, and nothing on the machine is changed. This needs
-root, or a system on which users may create namespaces (the program is then root in a user namespace).
+Its interfaces, rules, mounts and processes are invisible to other programs, and disappear when its first
+process exits for any reason, so the machine is unchanged and needs no cleanup. This requires root or
+unprivileged user namespaces.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from types import FrameType
 
-#: Set for the program in the namespaces. raftkv would take a name with RAFTKV_ for a setting.
+#: Set inside the namespaces. It has no RAFTKV_ prefix, because raftkv would parse it as a setting.
 _INSIDE = "CHAOS_INSIDE"
 _PR_SET_PDEATHSIG = 1
 _PROGRAMS = {"unshare": "util-linux", "nsenter": "util-linux", "ip": "iproute2", "mount": "mount"}
@@ -29,7 +29,7 @@ _TRIAL = (
 
 
 def reason_against() -> str:
-    """Return why this machine can't have such namespaces, or "" if it can."""
+    """Return why namespaces are unavailable on this machine, or "" if they are available."""
     for program, package in _PROGRAMS.items():
         if shutil.which(program) is None:
             return f"needs the program {program} ({package})"
@@ -46,7 +46,7 @@ def is_inside() -> bool:
 
 
 def run_inside(module: str, arguments: Sequence[str]) -> int:
-    """Run a module and return its exit code. SIGTERM stops it and all its processes at once."""
+    """Run a module and return its exit code. SIGTERM stops it and all its processes immediately."""
     command = [*_unshare(), sys.executable, "-m", module, *arguments]
     process = subprocess.Popen(command, env={**os.environ, _INSIDE: "1"}, preexec_fn=_end_with_parent)
 
@@ -65,14 +65,14 @@ def run_inside(module: str, arguments: Sequence[str]) -> int:
 
 
 def _end_with_parent() -> None:
-    """Make the kernel kill this process when its parent ends for any reason (PR_SET_PDEATHSIG)."""
+    """Make the kernel kill this process when its parent exits for any reason (PR_SET_PDEATHSIG)."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def _unshare() -> list[str]:
     """Return the command that creates the namespaces.
 
-    The first process is the init of its process namespace, so the kernel kills all others when it ends.
+    The first process is the init of its process namespace, so the kernel kills all others when it exits.
     """
     as_root = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
     return ["unshare", *as_root, "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]

@@ -1,8 +1,8 @@
-"""Damages the end of a stopped node's Raft log, like a crash or like a failing disk.
+"""Corrupts the tail of a stopped node's Raft log, simulating a crash or a failing disk.
 
-A write that was torn by a crash leaves the beginning of a record after the last complete one. It was not
-reported as durable, so the node has to drop it. A flipped bit in a record that the file SYNCED covers
-damages entries that the node may have acknowledged, so it has to refuse to start.
+A torn write leaves a partial record after the last complete one. It was never reported as durable, so the
+node must discard it. A flipped bit in a record covered by the SYNCED file corrupts entries that the node may
+have acknowledged, so the node must refuse to start.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def newest_log(data_dir: Path) -> Path:
 
 
 def tear(log: Path, source: random.Random) -> int:
-    """Append the beginning of a record. Return its length, or 0 if the end is torn already."""
+    """Append a partial record. Return its length, or 0 if the tail is already torn."""
     content = log.read_bytes()
     ends = [pos + _HEADER_BYTES + length for pos, length in _records(content)]
     free_space = _BLOCK_BYTES - len(content) % _BLOCK_BYTES

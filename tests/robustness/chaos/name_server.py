@@ -18,7 +18,7 @@ from tests.support.cluster import Host
 SERVER_FAILURE = 2
 NO_SUCH_NAME = 3
 
-#: glibc waits for longer than any test, so this server alone decides how long a look-up takes.
+#: glibc waits for longer than any test, so this server alone decides how long a lookup takes.
 _RESOLV_CONF = f"nameserver {ROUTER}\noptions timeout:30 attempts:5\n"
 _HEADER_BYTES = 12
 _TYPE_A = b"\0\1"
@@ -29,12 +29,12 @@ _RECORD = struct.pack(">HHHIH", 0xC000 | _HEADER_BYTES, 1, 1, 0, 4)
 
 
 class NameServer:
-    """Serves until the process ends. Must be created in separate namespaces, after `Hosts.open`."""
+    """A DNS server that runs until the process exits. Create it in the namespaces, after `Hosts.open`."""
 
     def __init__(self, hosts: Iterable[Host]) -> None:
         #: The IPv4 addresses of each name. May be changed at any time.
         self.addresses = {host.name: [host.address] for host in hosts}
-        #: Number of look-ups by name.
+        #: Number of lookups by name.
         self.asked: Counter[str] = Counter()
         self._code = 0
         self._delay_seconds: float | None = 0.0
@@ -59,7 +59,7 @@ class NameServer:
 
     @contextlib.contextmanager
     def failing(self, code: int) -> Iterator[None]:
-        """Answer every question with this response code."""
+        """Answer every query with this response code."""
         self._code = code
         try:
             yield

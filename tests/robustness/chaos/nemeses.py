@@ -1,4 +1,4 @@
-"""Faults that need hosts: full, slow and frozen disks, jumping clocks, late packets, damaged logs, bad DNS.
+"""Faults that need hosts: full, slow and frozen disks, jumping clocks, late packets, corrupt logs, bad DNS.
 
 All other faults are those of `tests.robustness.consistency.faults`. To add one, write a method and a row in
 `__init__`.
@@ -41,13 +41,13 @@ _LOSS_PERCENT = (0.0, 20.0)
 _LOOKUP_SECONDS = (2.5, 6.0)
 _STORM_SECONDS = (1.0, 3.0)
 _STORM_PAUSE_SECONDS = (0.0, 0.3)
-#: Maximum seconds until a node recovers after a fault, or reports why it does not.
+#: Timeout for a node to recover from a fault, or to report why it cannot.
 _BACK_SECONDS_MAX = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Arsenal:
-    """The parts of a stage in addition to processes."""
+    """The host resources that faults manipulate."""
 
     hosts: Hosts
     disks: dict[int, SmallDisk | LoopDisk]
@@ -90,7 +90,7 @@ class Nemeses(Faults):
             "slow disk": self._slow_disk,
             "frozen disk": self._freeze_disk,
             "torn log": self._tear_log,
-            "damaged log": self._corrupt_log,
+            "corrupt log": self._corrupt_log,
             "clock jump": self._jump_clock,
             "transfer storm": self._storm,
             "slow link": self._disturb_links,
@@ -105,7 +105,7 @@ class Nemeses(Faults):
         few = {"kill two"} if self._minority_count < 2 else set()
         return {
             "kill all",
-            "kill in turn",
+            "kill staggered",
             "cut ring",
             "compute read",
             "compute write",
@@ -121,7 +121,7 @@ class Nemeses(Faults):
     async def _fill_disk(self) -> None:
         """Fill a node's disk.
 
-        It may refuse writes or stop. With free space it must recover without losing data.
+        It may reject writes or stop. With free space it must recover without losing data.
         """
         victims = self._some(self._minority_count)
         self._begin("full disk", victims)
@@ -137,7 +137,7 @@ class Nemeses(Faults):
         self._recorder.end_fault()
 
     async def _fill_with_data(self) -> None:
-        """Write until the disks are short of space, then delete. No node may stop, and all must recover."""
+        """Write until disk space is low, then delete. No node may exit, and all must recover."""
         cluster, disks = self._cluster, self._arsenal.disks.values()
         await asyncio.to_thread(cluster.wait_until_whole)
         self._begin("data fills disks", cluster.nodes)
@@ -153,7 +153,7 @@ class Nemeses(Faults):
         self._recorder.end_fault()
 
     async def _bring_back(self, node: NodeProcess) -> None:
-        """Wait until a node continues or has stopped. In the latter case start it again."""
+        """Wait until a node makes progress or exits. Restart it if it exits."""
 
         def applied() -> int:
             return int(node.raft().get("raft_last_applied_index", -1))
@@ -164,7 +164,7 @@ class Nemeses(Faults):
             now = await asyncio.to_thread(applied)
             if 0 <= before < now:
                 break
-            before = now if before < 0 else before  # its progress is unknown while it does not answer
+            before = now if before < 0 else before  # its progress is unknown while it does not respond
             if time.monotonic() > deadline:
                 self._recorder.complaints.append(
                     f"node {node.node_id} neither stops nor continues with free disk space"
@@ -209,7 +209,7 @@ class Nemeses(Faults):
     async def _corrupt_log(self) -> None:
         """Flip a bit in synced data. The node refuses to start until the bit is restored."""
         victim, role = await self._victim()
-        self._begin(f"damaged log {role}", [victim])
+        self._begin(f"corrupt log {role}", [victim])
         victim.send_kill()
         await asyncio.to_thread(victim.wait_for_end)
         log = logs.newest_log(victim.data_dir)
@@ -229,7 +229,7 @@ class Nemeses(Faults):
             serves = "raft_role" in await asyncio.to_thread(victim.raft)
             if serves or time.monotonic() > deadline:
                 self._recorder.complaints.append(
-                    f"node {victim.node_id} {'serves' if serves else 'goes on'} with a flipped bit at {what}"
+                    f"node {victim.node_id} {'started' if serves else 'hung'} with a flipped bit at {what}"
                 )
                 victim.kill()
                 return
@@ -255,13 +255,13 @@ class Nemeses(Faults):
     # -- names -------------------------------------------------------------------------------------
 
     async def _slow_names(self) -> None:
-        """Make every look-up slow, and restart a node."""
+        """Make every lookup slow, and restart a node."""
         await self._restart_while(
             "slow name resolution", self._arsenal.names.slow(self._source.uniform(*_LOOKUP_SECONDS))
         )
 
     async def _fail_names(self) -> None:
-        """Make every look-up fail, and restart a node."""
+        """Make every lookup fail, and restart a node."""
         code = self._source.choice((SERVER_FAILURE, NO_SUCH_NAME))
         await self._restart_while("failing name resolution", self._arsenal.names.failing(code))
 
@@ -287,9 +287,9 @@ class Nemeses(Faults):
     # -- clocks and links --------------------------------------------------------------------------
 
     async def _jump_clock(self, count_max: int = 0) -> None:
-        """Set the clocks of up to `count_max` nodes wrong, or of any number, and later right again.
+        """Skew the clocks of up to `count_max` nodes (0 for any number), and correct them later.
 
-        The cluster's time must be right afterwards. If a majority of the clocks was ahead, it is reset first.
+        Cluster time must be correct afterward. If a majority of the clocks was ahead, it is reset first.
         """
         victims = self._some(count_max or len(self._cluster.nodes))
         self._begin(f"clock jump {_how_many(victims)}", victims)
@@ -317,10 +317,10 @@ class Nemeses(Faults):
                     leader.ask("RAFT", "CLOCK", "RESET")
                 lead_seconds = cluster_lead_seconds(leader)
         if lead_seconds != 0:
-            self._recorder.complaints.append(f"the cluster's time stays {lead_seconds} s ahead")
+            self._recorder.complaints.append(f"cluster time stays {lead_seconds} s ahead")
 
     async def _disturb_links(self) -> None:
-        """Make packets to some nodes late, reordered or lost."""
+        """Delay, reorder or drop packets to some nodes."""
         victims = self._some(len(self._cluster.nodes))
         host_ids = [victim.node_id for victim in victims]
         self._begin(f"slow link {_how_many(victims)}", victims)
@@ -334,7 +334,7 @@ class Nemeses(Faults):
         self._recorder.end_fault()
 
     async def _storm(self) -> None:
-        """Request leadership for all nodes, repeatedly."""
+        """Repeatedly request a leadership transfer to every node."""
         self._begin("transfer storm", self._cluster.nodes)
         deadline = time.monotonic() + self._source.uniform(*_STORM_SECONDS)
         while time.monotonic() < deadline:

@@ -4,10 +4,10 @@
                                    | router |
   host 3  10.77.3.2 ---- 10.77.3.1 +--------+ ...
 
-A rule of the router cuts the packets from one address to another. They are dropped silently, or answered with
-"host unreachable". So each direction is cut separately, current packets are lost, and connections remain
-while TCP retransmits, as between real machines. The clients of the run and its own requests start at the
-router, and are never cut. This needs only iproute2. Delay and loss also need the kernel's netem.
+A routing rule blocks packets from one address to another, either silently or with "host unreachable". Each
+direction is cut separately, packets in flight are lost, and connections stay open while TCP retransmits, as
+between real machines. The clients and the harness connect from the router, and are never partitioned. This
+needs only iproute2. Delay and packet loss also need the kernel's netem.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Hosts:
         _batch(*(f"rule add priority {_PLACE} {_between(way)} {action}" for way in new))
 
     def heal(self) -> None:
-        """Restore all links at once."""
+        """Restore all links."""
         _batch(*(f"rule del priority {_PLACE} {_between(way)}" for way in self._cuts))
         self._cuts.clear()
 
@@ -81,7 +81,7 @@ class Hosts:
         return ""
 
     def disturb(self, host_ids: Sequence[int], *, delay_ms: float, loss_percent: float) -> None:
-        """Delay packets to these hosts, with a variation of one half, and lose some of them."""
+        """Delay packets to these hosts with 50% jitter, and drop some of them."""
         for host_id in host_ids:
             delay = (f"{delay_ms:.1f}ms", f"{delay_ms / 2:.1f}ms")
             _run(
@@ -90,7 +90,7 @@ class Hosts:
             )
 
     def calm(self, host_ids: Sequence[int]) -> None:
-        """Stop delaying and losing packets."""
+        """Stop delaying and dropping packets."""
         for host_id in host_ids:
             _run("tc", "qdisc", "del", "dev", _link(host_id), "root")
 

@@ -1,7 +1,7 @@
-"""Builds the small libraries that disturb the disk or the clock of a process, for LD_PRELOAD.
+"""Builds the LD_PRELOAD libraries that inject disk and clock faults into a process.
 
-Their functions run on any thread, in signal handlers and after a fork. A lock could deadlock the node there.
-So they must not call dlsym, malloc or stdio. libfaketime is not used, because it takes a lock in each call.
+Their functions run on any thread, in signal handlers and after a fork, where a lock could deadlock the node,
+so they must not call dlsym, malloc or stdio. libfaketime is not used, because it takes a lock in each call.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ class NotBuilt(Exception):
 
 
 def built(directory: Path, source_name: str) -> Path:
-    """Compile a C file of this folder into `directory`, and return the library's path. Raises NotBuilt."""
+    """Compile a C file of this directory into `directory`, and return the library's path. Raises NotBuilt."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         raise NotBuilt(f"{source_name} needs a C compiler: apt-get install gcc libc6-dev")

@@ -1,4 +1,4 @@
-"""Slow syncs: the delay of each node is in a file, and can change at any time.
+"""Injects fsync latency. Each node reads its delay from a control file, so it can change at any time.
 
 The delay is inserted between RocksDB and the C library (`sync_delay.c`).
 """
@@ -15,7 +15,7 @@ class SlowDisks:
     """Controls the duration of syncs on all nodes."""
 
     def __init__(self, directory: Path) -> None:
-        """`directory` is for the files."""
+        """`directory` holds the library and the control files."""
         self._dials = Dials(directory, "sync-delay")
         self._library: Path | None = None
         #: Why disks can't be slowed down, or "" if they can.
@@ -32,4 +32,4 @@ class SlowDisks:
 
     def slow(self, node_id: int, *, delay_ms: float) -> None:
         """Set the delay of all later syncs of a node."""
-        self._dials.turn(node_id, f"{delay_ms:.3f}")
+        self._dials.write(node_id, f"{delay_ms:.3f}")

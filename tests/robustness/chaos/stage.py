@@ -1,4 +1,4 @@
-"""Connects the parts: one node per host, with its own addresses, disk and clock."""
+"""Sets up the chaos test: one node per host, with its own addresses, disk and clock."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class HostsStage(Stage):
         self._disks: dict[int, SmallDisk | LoopDisk] = {}
 
     async def open(self) -> Cluster:
-        """Create everything, without starting a node."""
+        """Set up the cluster without starting its nodes."""
         hosts, clocks = Hosts(self._node_count), JumpingClocks(self._directory)
         slow_disks = SlowDisks(self._directory)
         frozen_disks = FrozenDisks(self._directory)
@@ -74,7 +74,7 @@ class HostsStage(Stage):
         return disk
 
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Nemeses:
-        """Return the faults."""
+        """Return the fault injector."""
         nemeses = Nemeses(
             cluster,
             self._arsenal,

@@ -12,7 +12,7 @@ from tests.robustness.command import soak
 pytestmark = pytest.mark.release
 
 #: One fault of each sort. All of them would take a minute.
-_KINDS = ("cut ring", "cut mute", "full disk", "clock jump", "damaged log", "transfer storm")
+_KINDS = ("cut ring", "cut mute", "full disk", "clock jump", "corrupt log", "transfer storm")
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ _KINDS = ("cut ring", "cut mute", "full disk", "clock jump", "damaged log", "tra
     ids=["consistency", "transactions"],
 )
 def test_nothing_acknowledged_is_lost_in_chaos(arguments: str, tmp_path: Path) -> None:
-    """All promises of the README, on five hosts. The run lasts until each kind of fault was used once."""
+    """Checks the README's guarantees on five hosts, until each fault type has been injected once."""
     assert "byte-identical at the end" in soak(tmp_path, f"{arguments} --seconds 0", only=_KINDS)
 
 

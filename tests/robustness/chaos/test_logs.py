@@ -1,4 +1,4 @@
-"""The damage to a Raft log is detected by the node's own code."""
+"""Checks that the log store detects the corruption that `logs` injects."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_flipped_bit_is_noticed(copy: Path, seed: int) -> None:
 
 
 def test_end_that_is_torn_already_is_not_torn_again(copy: Path) -> None:
-    """Bytes after a torn record would be damage."""
+    """Bytes after a torn record would be corruption."""
     log = logs.newest_log(copy.parent)
     assert logs.tear(log, random.Random(1)) > 0
     assert logs.tear(log, random.Random(1)) == 0

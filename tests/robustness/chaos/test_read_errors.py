@@ -1,4 +1,4 @@
-"""Real RocksDB and SQLite get EIO at one read after the other. A single replica must resume."""
+"""Injects EIO into successive reads of real RocksDB and SQLite stores. A single replica must recover."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.waiting import SECONDS_MAX
 
 
 async def fail_each_read(path: Path, storage: str, step: int) -> None:
-    """Start copies of a crashed replica, and read all its data, with the errors at ever later reads."""
+    """Start copies of a crashed replica and read all data, injecting the error at a later read each time."""
     good_reads = ctypes.c_int.in_dll(ctypes.CDLL(None), "good_reads")
     bad_reads = ctypes.c_int.in_dll(ctypes.CDLL(None), "bad_reads")
     async with Replica(Book, path / "live", storage=storage) as replica:

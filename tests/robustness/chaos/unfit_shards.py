@@ -1,6 +1,6 @@
-"""Moves slots to a shard with a full disk, a wrong clock or another secret, and again after its repair.
+"""Migrates slots to a shard with a full disk, clock skew or the wrong secret, and again after the fix.
 
-The first move must fail with the reason, and leave all keys at the source. The second must succeed.
+The first migration must fail with the reason and leave all keys at the source. The second must succeed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 
 _KEYS = [f"{{b}}{number}" for number in range(1000)]
 _VALUE = b"x" * 1000
-#: That of the keys is among them.
+#: Includes the slot of `_KEYS`.
 _SLOTS = "3300-3309"
 _SECRET = "a" * 64
 
@@ -42,12 +42,12 @@ class Bench:
             (node.directory / "secret").touch(mode=0o600)
             (node.directory / "secret").write_text(_SECRET)
         stack.enter_context(self.cluster).start_and_wait()
-        # A first move proves that the target has stored all it needs, before its disk is filled.
+        # A first migration proves that the target has stored all it needs, before its disk is filled.
         self.cluster.run("move", "0", "--to", "2")
         assert self.source.ask("MSET", *(word for key in _KEYS for word in (key, _VALUE))) == b"OK"
 
     def refused_move(self) -> str:
-        """Try the move. Return the last line of its error."""
+        """Try the migration. Return the last line of its error."""
         node = f"127.0.0.1:{self.source.port}"
         done = raftkv("shard", "move", _SLOTS, "--to", "2", "--node", node, cwd=self.source.directory)
         assert done.returncode == 1, done.stdout + done.stderr
@@ -69,7 +69,7 @@ def full_disk(bench: Bench) -> Iterator[str]:
 
 @contextmanager
 def wrong_clock(bench: Bench) -> Iterator[str]:
-    """The time of a running shard does not follow its clocks backwards, so the wrong one is ahead."""
+    """Set the target's clock ahead, because cluster time does not follow a clock backward."""
     bench.clocks.jump(bench.target.node_id, seconds=3600)
     wait_until(lambda: cluster_lead_seconds(bench.target), "the clock to jump")
     yield "clock skew between shards 1 and 2 is "
@@ -97,7 +97,7 @@ def other_secret(bench: Bench) -> Iterator[str]:
     give(_SECRET)
 
 
-#: Each spoils the target for the duration of its block, and yields a part of the expected reason.
+#: Each context manager makes the target unhealthy, and yields part of the expected error.
 CASES: dict[str, Callable[[Bench], AbstractContextManager[str]]] = {
     "disk": full_disk,
     "secret": other_secret,

@@ -1,6 +1,6 @@
 """Generates histories that are linearizable by construction.
 
-Clients send pipelines to a register. Each operation takes effect at one moment between its call and its
+Clients send pipelines to a register. Each operation takes effect atomically between its call and its
 return, in the order of its connection. If a connection breaks, its pending operations take effect later or
 never.
 """
@@ -85,7 +85,7 @@ class AtomicModel:
             if self._source.random() < self._loss:
                 self._break(connection)
             elif self._source.random() < self._silence:
-                connection.waiting.popleft()  # the reply leaves open if it was done
+                connection.waiting.popleft()  # the reply leaves the outcome unknown
             else:
                 self._take_effect(connection)
         elif may_send and not connection.done:

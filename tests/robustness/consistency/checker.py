@@ -1,10 +1,10 @@
 """Checks if a history is linearizable, and finds the contradiction if it is not.
 
-A history is linearizable if that of each key is (Herlihy and Wing), so keys are checked one by one against a
+A history is linearizable if each key's history is (Herlihy and Wing), so each key is checked against a
 `register`. In addition, the operations of one connection on one key must take effect in the order in which
 they were sent, pipelined or not.
 
-A violation has the smallest part of the key's history that is impossible by itself, and in it the operations
+A violation contains the smallest non-linearizable window of the key's history, and the operations in it
 whose replies contradict each other.
 """
 
@@ -20,9 +20,9 @@ from tests.robustness.consistency.relaxed import is_refuted
 from tests.robustness.consistency.search import CONFIGURATIONS_MAX, GivenUp, NotFound, search
 from tests.robustness.consistency.windows import Window, Windows, with_only
 
-#: Cost limit of the search before contradictions are searched in windows.
+#: Search budget for the whole history, before falling back to windows.
 _FIRST_CONFIGURATIONS_MAX = 100_000
-#: Cost limit for making a violation smaller.
+#: Search budget for minimizing a violation.
 _SHRINK_SECONDS = 5.0
 
 
@@ -106,7 +106,7 @@ def _contradiction_in(key: bytes, operations: list[Operation], configurations_ma
 def _violation(key: bytes, operations: list[Operation], window: Window) -> Violation:
     """Find replies that are sufficient for the contradiction.
 
-    An ignored reply claims less: a read says nothing, and a write may or may not have taken effect. So if the
+    An ignored reply claims less: a read says nothing, and a write may or may not have taken effect, so if the
     rest can't be explained, the whole can't be either. The replies are ignored in ever smaller groups, the
     oldest first, as long as the contradiction remains.
     """

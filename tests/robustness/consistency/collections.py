@@ -1,4 +1,4 @@
-"""Stores registers in collections, so that the checker judges hashes, lists, sets and sorted sets too.
+"""Stores registers in collections, so that the checker also covers hashes, lists, sets and sorted sets.
 
 The history has the commands of a register. The second part of its key decides what is sent instead:
 

@@ -1,12 +1,12 @@
-"""The commands of clients: all kinds to a few keys, or one kind to its own keys.
+"""Generates client commands: a mix on a few shared keys, or one access pattern on dedicated keys.
 
   counter     INCR, GET                   many clients increment each counter
   list        APPEND of a token, GET      many clients append to each list
   member      SET of a new key NX, GET    each key is added once
   expiring    SET, PEXPIRE, GET           each key is set once, and expires soon
 
-Each token is new. At the end of a turn all keys are read again, so the checker finds acknowledged writes that
-were lost, writes that were done twice, and refused writes that were done.
+Each token is unique. All keys are reread at the end of a generation, so the checker detects lost writes,
+duplicated writes, and rejected writes that took effect.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from tests.robustness.consistency.recorder import Recorder
 _COUNTERS_COUNT = 2
 _LISTS_COUNT = 2
 _READ_PART = 0.25
-#: Share of reads by read-only clients that use keys of other clients than those of `drawn_mixed`.
+#: Fraction of the read-only clients' reads that go to keys not used by `drawn_mixed`.
 _USED_PART = 0.5
-#: Clients choose among this number of the newest members and expiring keys.
+#: Clients choose among this number of the latest members and expiring keys.
 _NEWEST_COUNT = 50
 _EXPIRY_MS_MAX = 400
 
@@ -55,7 +55,7 @@ def drawn_append(source: random.Random, recorder: Recorder) -> tuple[bytes, ...]
 
 
 def drawn_member(source: random.Random, recorder: Recorder) -> tuple[bytes, ...]:
-    """Draw a command that adds a member, or reads one of the newest."""
+    """Draw a command that adds a member, or reads one of the latest."""
     newest = _newest(recorder, b"member")
     if newest and source.random() < _READ_PART:
         return (b"GET", source.choice(newest))
@@ -64,7 +64,7 @@ def drawn_member(source: random.Random, recorder: Recorder) -> tuple[bytes, ...]
 
 
 def drawn_expiring(source: random.Random, recorder: Recorder) -> tuple[bytes, ...]:
-    """Draw a command that sets a key, or lets one of the newest expire, or reads it. It must not reappear."""
+    """Draw a command that sets a key, or lets one of the latest expire, or reads it. It must not reappear."""
     newest = _newest(recorder, b"expiring")
     if newest and source.random() < 2 / 3:
         key = source.choice(newest)

@@ -1,7 +1,7 @@
 """Keeps a node's event loop busy with a Lua script, whose reply is checked like that of any other command.
 
 A script reads a counter, computes for seconds, and returns the value. A writing script also stores the value
-plus one. So the history records them as GET and INCR, and a script that used a stale value is found.
+plus one. The history records them as GET and INCR, so the checker detects a script that read a stale value.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from tests.robustness.consistency.workload import Client, is_script_refusal
 from tests.support.cluster import NodeProcess
 from tests.support.wire import ANSWER_SECONDS_MAX, NoAnswer, Wire
 
-_COMPUTE = b"local sum = 0 for turn = 1, tonumber(ARGV[1]) do sum = (sum + turn) % 7 end "
+_COMPUTE = b"local sum = 0 for i = 1, tonumber(ARGV[1]) do sum = (sum + i) % 7 end "
 _GET = b"local value = redis.call('GET', KEYS[1]) " + _COMPUTE + b"return value"
 _INCR = (
     b"local value = (redis.call('GET', KEYS[1]) or 0) + 1 "
     + _COMPUTE
     + b"redis.call('SET', KEYS[1], value) return value"
 )
-#: About 30 ms. The fastest trial counts. It is slower on a busy machine, where scripts then get fewer turns.
+#: About 30 ms. The fastest trial counts. On a busy machine it is slower, so scripts get fewer iterations.
 _TRIAL_ITERATIONS = 500_000
 _TRIALS_COUNT = 10
 
@@ -57,7 +57,7 @@ class Computation(Client):
         self._writes = writes
 
     async def run_once(self) -> None:
-        """Return when the outcome is recorded, or at once if the node is down."""
+        """Return when the outcome is recorded, or immediately if the node is down."""
         with contextlib.suppress(NoAnswer):
             async with self._connected() as wire:
                 await self._open(wire)

@@ -27,14 +27,14 @@ _TICKS_COUNT = 12
 _MARGIN = 1.0
 _LINE = 14
 
-_COLOURS = {
+_COLORS = {
     "kill": "#d62728",
     "stop": "#8c564b",
     "pause": "#9467bd",
     "cut": "#ff7f0e",
     "transfer": "#2ca02c",
 }
-_OTHER_COLOUR = "#7f7f7f"
+_OTHER_COLOR = "#7f7f7f"
 _STYLE = (
     "text{font:10px monospace;fill:#222}.lane{font-weight:bold}.bar{fill:#c6dbef;stroke:#6baed6}"
     ".open{fill:url(#open);stroke:none}.bad{fill:#fcbba1;stroke:#cb181d;stroke-width:2}"
@@ -137,7 +137,7 @@ def draw(history: History, span: Span, *, highlighted: Collection[Operation], te
 def excerpt(history: History, span: Span, *, key: bytes) -> History:
     """Return the part of a history about one key in a period.
 
-    Of unknown outcomes, it has those that were sent in it.
+    Operations with an unknown outcome are included if they were sent during the period.
     """
     near = [
         each
@@ -197,10 +197,10 @@ def _tick(operation: Operation, scale: _Scale, lane: _Lane, is_bad: bool) -> Ite
 def _fault(fault: Fault, scale: _Scale, lanes: dict[int, _Lane], top: int, bottom: int) -> Iterator[str]:
     if fault.end_ns < scale.begin_ns or fault.begin_ns > scale.end_ns:
         return
-    colour = _COLOURS.get(fault.kind.partition(" ")[0], _OTHER_COLOUR)
+    color = _COLORS.get(fault.kind.partition(" ")[0], _OTHER_COLOR)
     left, right = scale.x(fault.begin_ns), scale.x(fault.end_ns)
     width = max(2.0, round(right - left, 1))
-    place = f'x="{left}" width="{width}" fill="{colour}"'
+    place = f'x="{left}" width="{width}" fill="{color}"'
     yield f'<rect {place} y="{top}" height="{bottom - top}" fill-opacity="0.07"/>'
     for node in fault.nodes:
         yield f'<rect {place} y="{lanes[node].top}" height="{_ROW}" fill-opacity="0.4"/>'

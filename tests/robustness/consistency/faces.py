@@ -1,4 +1,4 @@
-"""The kinds of listeners of a node, and how clients use them.
+"""Defines the faces of a node: the combinations of port and connection mode that clients use.
 
 To test another kind, add a row here.
 """
@@ -13,7 +13,7 @@ from tests.support.cluster import NodeProcess
 
 @dataclass(frozen=True, slots=True)
 class Face:
-    """A kind of listener, or of connection to it."""
+    """A client port, and the mode in which clients use it."""
 
     name: str
     port_of: Callable[[NodeProcess], int]

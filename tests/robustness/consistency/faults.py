@@ -1,7 +1,7 @@
 """Injects faults while clients use the nodes: kills, pauses, isolation, transfers, long computations.
 
-There is one fault at a time, but some begin during a long computation. All kinds are used in turn, with an
-order and details that are drawn from a seed. The beginning and end of each fault are recorded.
+Faults run one at a time, but some start during a long computation. The run cycles through all fault types,
+and the seed determines their order and parameters. The start and end of each fault are recorded.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ _IDLE_SECONDS = (0.0, 0.4)
 _ASK_SECONDS = 1.0
 #: Probability that the next fault waits for a write after the last one.
 _RECOVERED_PART = 0.85
-#: Probability that a leader's pause or isolation lasts until another node leads.
+#: Probability that a leader's pause or isolation lasts until a new leader is elected.
 _REPLACED_PART = 0.7
-#: Maximum seconds to wait for that, or for the recovery of the cluster.
+#: Timeout for that election, and for the cluster to recover.
 _WAIT_SECONDS_MAX = 10.0
 #: Maximum seconds until a new node votes. It needs a snapshot and a joint membership, possibly with elections
 #: in between.
@@ -71,7 +71,7 @@ class Faults:
             "kill": self._kill,
             "kill two": self._kill_two,
             "kill all": self._kill_all,
-            "kill in turn": self._kill_one_at_a_time,
+            "kill staggered": self._kill_one_at_a_time,
             "stop": self._stop,
             "stop each": self._stop_each,
             "pause": self._pause,
@@ -92,19 +92,19 @@ class Faults:
         self._compute_seconds = compute_seconds
         #: The speed of the long scripts. `run` measures it if they are used.
         self._iterations_per_second = 0.0
-        #: The victim and its role, drawn before a computation. A busy node does not tell its role.
+        #: The victim and its role, chosen before a computation because a busy node cannot report its role.
         self._next_victim: tuple[NodeProcess, str] | None = None
         #: True if every kind was used at least once.
         self.is_complete = False
 
     @property
     def kinds(self) -> list[str]:
-        """Return the names of the used kinds."""
+        """Return the names of the enabled fault types."""
         only = self._only
         return [kind for kind in self._kinds if not only or kind in only or kind.split()[0] in only]
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Run until `stop` is set. All faults are repaired afterwards, but nodes may still be starting."""
+        """Run until `stop` is set. No fault is active afterward, but nodes may still be starting."""
         left: list[str] = []
         unknown = set(self._only) - {*self._kinds, *(kind.split()[0] for kind in self._kinds)}
         assert not unknown, f"these hosts have no fault {sorted(unknown)}, only: {', '.join(self._kinds)}"
@@ -150,7 +150,7 @@ class Faults:
         """Kill the followers first, then the leader. The followers must continue without it."""
         leader = await self._leader() or self._cluster.nodes[0]
         followers = [node for node in self._cluster.nodes if node is not leader]
-        self._begin("kill in turn", self._cluster.nodes)
+        self._begin("kill staggered", self._cluster.nodes)
         await _kill(followers)
         await asyncio.sleep(self._some_seconds() / 4)
         await _kill([leader])
@@ -169,7 +169,7 @@ class Faults:
         self._recorder.end_fault()
 
     async def _stop(self) -> None:
-        """Stop a node as an operator does, and start it again."""
+        """Stop a node gracefully and restart it."""
         victim, role = await self._victim()
         self._begin(f"stop {role}", [victim])
         await self._terminate(victim)
@@ -177,7 +177,7 @@ class Faults:
         self._recorder.end_fault()
 
     async def _stop_each(self) -> None:
-        """Restart all nodes one by one, as for an upgrade."""
+        """Perform a rolling restart."""
         self._begin("stop each", self._cluster.nodes)
         for node in list(self._cluster.nodes):
             await self._terminate(node)
@@ -276,7 +276,7 @@ class Faults:
         return choices[name], f"read {name}"
 
     def _script_speed(self) -> float | None:
-        """Return the turns per second of a script's loop, None if the leader has changed meanwhile."""
+        """Return the iterations per second of a script's loop, or None after a leader change."""
         try:
             return iterations_per_second(self._cluster.wait_for_leader())
         except NoAnswer:
@@ -317,16 +317,16 @@ class Faults:
         await self._cut("cut halves", minority, ways, _FOLLOWER)
 
     async def _cut_ring(self) -> None:
-        """Connect each node only to its two neighbours.
+        """Connect each node only to its two neighbors.
 
         With five nodes, each one sees a different majority.
         """
         ring = self._source.sample(self._cluster.nodes, len(self._cluster.nodes))
-        neighbours = set(zip(ring, [*ring[1:], ring[0]], strict=True))
+        neighbors = set(zip(ring, [*ring[1:], ring[0]], strict=True))
         ways = [
             way
             for one, other in itertools.combinations(ring, 2)
-            if not neighbours & {(one, other), (other, one)}
+            if not neighbors & {(one, other), (other, one)}
             for way in both_ways(one.node_id, other.node_id)
         ]
         await self._cut("cut ring", ring, ways, _FOLLOWER)
@@ -371,7 +371,7 @@ class Faults:
     async def _last(self, victim: NodeProcess, role: str) -> None:
         """Wait for the duration of a fault.
 
-        If it affects the leader, mostly wait until another node leads.
+        If the victim is the leader, usually wait until a new leader is elected.
         """
         if role == _LEADER and self._source.random() < _REPLACED_PART:
             await self._wait_until_replaced(victim)
@@ -388,7 +388,7 @@ class Faults:
             await asyncio.sleep(self._cluster.look_seconds)
 
     async def _wait_until_taken_in(self, node: NodeProcess, old_id: int) -> None:
-        """Wait until a node votes, and the one that it replaces does not."""
+        """Wait until `node` is a voter and `old_id` no longer is."""
         deadline = time.monotonic() + _TAKEN_IN_SECONDS_MAX
         text = "nothing was heard of it"
         while time.monotonic() < deadline:
@@ -428,13 +428,13 @@ class Steps:
         self.is_complete = False
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Run all steps. `stop` is only set afterwards, or if something is wrong."""
+        """Run all steps. `stop` is only set afterward, or if something is wrong."""
         del stop
         await asyncio.to_thread(self._take, self)
         self.is_complete = True
 
     def wait_for_write(self) -> None:
-        """Wait until a write is acknowledged that was not when this was called."""
+        """Wait until another write is acknowledged."""
         begin_ns, recorder = time.monotonic_ns(), self._recorder
         self.cluster.wait_for(
             lambda: recorder.figures.silence_seconds(begin_ns) < 0 or recorder.complaints,
@@ -443,7 +443,7 @@ class Steps:
 
 
 async def _kill(victims: Sequence[NodeProcess]) -> None:
-    """Kill several nodes at once with SIGKILL."""
+    """Kill several nodes simultaneously with SIGKILL."""
     for victim in victims:
         victim.send_kill()
     for victim in victims:

@@ -1,4 +1,4 @@
-"""The figures of a run: outcomes by face, faults by kind, and the longest time without a write.
+"""Run statistics: outcomes by face, faults by type, and the longest write outage.
 
 All times are from one clock, in nanoseconds.
 """
@@ -35,7 +35,7 @@ class Figures:
     settled_count: int = 0
     #: The counts of the bank and the queues, once they were checked at the end.
     ledger_lines: list[str] = field(default_factory=list)
-    #: Number of moves of slots that have ended with a new owner.
+    #: Number of completed slot migrations.
     moves_count: int = 0
     #: Digest of all replicas at the end, or "" if they were not compared.
     digest: str = ""
@@ -85,14 +85,14 @@ class Figures:
         """Return one line of progress."""
         counts = ", ".join(f"{self._sum(outcome)} {outcome}" for outcome in _OUTCOMES)
         undecided = f", {self.undecided_count} NOT DECIDED" if self.undecided_count else ""
-        moves = f"{self.moves_count} moves; " if self.moves_count else ""
+        moves = f"{self.moves_count} migrations; " if self.moves_count else ""
         return (
             f"{counts}; {self.checked_count} checked{undecided}; {moves}{self.faults.total()} faults; "
             f"{self.write_gap_ns_max / 1e9:.2f} s without a write at most"
         )
 
     def report(self) -> str:
-        """Return all figures, one per line."""
+        """Return all statistics, one per line."""
         lines = [str(self)]
         for face in sorted({face for face, _ in self.outcomes}):
             counts = ", ".join(f"{self.outcomes[face, outcome]} {outcome}" for outcome in _OUTCOMES)

@@ -1,6 +1,6 @@
 """The history of a run: the operations of clients, and the faults of nodes. It is stored as JSON lines.
 
-All times are from one clock, in nanoseconds. Operations that were refused (MOVED, CLUSTERDOWN, TRYAGAIN,
+All times are from one clock, in nanoseconds. Operations that were rejected (MOVED, CLUSTERDOWN, TRYAGAIN,
 LOADING) are separate, because they had no effect.
 
   {"client": "c1", "connection": 7, "node": 2, "face": "cluster", "command": ["INCR", "k"],
@@ -48,7 +48,7 @@ class Operation:
     #: Time after the last byte of the reply was received. None if there was no reply, or if it leaves the
     #: outcome open. The operation may then take effect at any time after `invoked_ns`, or never.
     returned_ns: int | None = None
-    #: Without a meaning if `returned_ns` is None.
+    #: Undefined if `returned_ns` is None.
     reply: Reply = None
 
     @property
@@ -78,7 +78,7 @@ class History:
 
     operations: list[Operation] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
-    #: Operations that were not done, and never will be.
+    #: Operations that were rejected and never take effect.
     refused: list[Operation] = field(default_factory=list)
 
     def write(self, path: Path) -> None:

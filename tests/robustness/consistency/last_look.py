@@ -1,7 +1,7 @@
-"""Reads all keys again at the end of a turn, and at the end of the run.
+"""Reads all keys again at the end of a generation, and at the end of the run.
 
-These reads become part of the turn's history. A key without writes of unknown outcome can no longer change,
-so it must have the same value at the end of the run.
+These reads become part of the generation's history. A key without writes of unknown outcome can no longer
+change, so it must have the same value at the end of the run.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from tests.support.wire import AsyncWire, NoAnswer
 LAST_LOOK = "last look"
 _PIPELINE_MAX = 100
 _ANSWER_SECONDS_MAX = 2.0
-#: Maximum seconds to try one node after the other. A majority recovers soon after every fault.
+#: Timeout for trying the nodes round-robin. Quorum is restored soon after every fault.
 _SECONDS_MAX = 60.0
 _PAUSE_SECONDS = 0.1
 
 
 class LastLook:
-    """The last reads of a run, at any node."""
+    """Performs the final reads on any available node."""
 
     def __init__(self, nodes: Sequence[NodeProcess], recorder: Recorder, face: Face) -> None:
         self._face = face
@@ -45,7 +45,7 @@ class LastLook:
         return len(self._settled)
 
     async def end(self, history: History) -> None:
-        """Read all keys of a turn, also those whose commands were all refused.
+        """Read all keys of a generation, including keys whose commands were all rejected.
 
         Add the reads to its history.
         """
@@ -86,7 +86,7 @@ class LastLook:
         return reads
 
     async def _read_part(self, node: NodeProcess, keys: Sequence[bytes]) -> tuple[list[Operation], object]:
-        """Read keys until this node refuses one or the connection fails. Also return the last reply."""
+        """Read keys until this node rejects one or the connection fails. Also return the last reply."""
         done: list[Operation] = []
         reply = None
         try:

@@ -1,15 +1,15 @@
-"""Moves slots between shards all the time, and aims faults at the steps of these moves.
+"""Migrates slots between shards continuously, and injects faults at specific migration steps.
 
-The leaders are asked for RAFT SHARDS in short intervals. A fault is named after the step that a move had
-last reached when the fault began, and it hits the leader of that move's source or target:
+The leaders are polled with RAFT SHARDS. A fault is named after the last step that a migration had reached
+when the fault started, and it hits the leader of the source or target shard:
 
-  start        the source has begun the move
-  copy         the target has stored a piece
+  start        the source has started the migration
+  copy         the target has stored a chunk
   release      the source has stopped serving the slots
-  last piece   the target serves them
-  finish       the source has learned that, and purges them
+  last chunk   the target serves them
+  finish       the source has received the confirmation, and purges them
 
-Some steps last for one commit. The relay delays the messages between shards, so that these can be seen.
+Some steps last for only one commit. The relay delays messages between shards to make them observable.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from tests.support.cluster import Cluster, NodeProcess
 from tests.support.shards import ShardedCluster
 from tests.support.wire import AsyncWire, NoAnswer
 
-STEPS = ("start", "copy", "release", "last piece", "finish")
+STEPS = ("start", "copy", "release", "last chunk", "finish")
 _SIDES = ("source", "target")
 _AIMED_FAULTS = ("kill", "pause", "cut off")
-#: These hit any shard at any time, once in each cycle of the aimed ones.
+#: These faults hit any shard at any time, once per cycle of targeted faults.
 _BLIND_FAULTS = (
     "kill",
     "kill two",
@@ -53,24 +53,24 @@ _BLIND_FAULTS = (
     "wipe",
 )
 
-#: Time between two looks at a leader while a fault is being aimed, and otherwise.
+#: Polling intervals while a targeted fault is waiting for its step, and otherwise.
 _AIM_SECONDS = 0.01
 _LOOK_SECONDS = 0.1
 _ASK_SECONDS = 1.0
-#: A fault is not aimed by an older look.
+#: Maximum age of a poll result that is used to target a fault.
 _LOOK_AGE_SECONDS_MAX = 0.1
 _IDLE_SECONDS = (0.0, 0.8)
-#: Probability that the next fault waits until another move has finished.
+#: Probability that the next fault waits until another migration has finished.
 _FINISHED_PART = 0.6
-#: A majority recovers soon after every fault, so a move that takes longer is stuck. The same goes for aiming.
+#: Timeout for a migration, and for targeting a fault. Quorum is restored soon after every fault.
 _STUCK_SECONDS = 180.0
-#: A run fails unless so many moves have finished for each fault.
+#: A run fails with fewer completed migrations per fault.
 _MOVES_PER_FAULT_MIN = 1 / 3
 
 
 @dataclass(frozen=True, slots=True)
 class _Look:
-    """What a leader has said about its shard."""
+    """A shard's state as reported by its leader."""
 
     leader: NodeProcess
     shard: ShardState
@@ -89,23 +89,23 @@ class Operator:
         self._source = source
         self._slots = sorted(slots)
         self._looks: dict[int, _Look] = {}
-        #: By the number of its source: the newest move that was seen, and when that was first.
+        #: By source shard: the latest migration, and when it was first seen.
         self._newest: dict[int, tuple[Move, float]] = {}
         self._ended: set[Move] = set()
-        #: The moves whose end the newest look at their source has revealed.
+        #: Migrations that the latest poll of their source first reported as finished.
         self._just_finished: dict[int, Move] = {}
-        #: The number of cancelled moves, by reason.
+        #: The number of canceled migrations, by reason.
         self.failures = Counter[str]()
         self.is_aiming = False
-        #: Set after each look.
+        #: Set after each poll.
         self.has_looked = asyncio.Event()
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Run until canceled."""
         await asyncio.gather(*map(self._operate, self._cluster.shards))
 
     def steps(self) -> Iterator[tuple[str, Move, list[NodeProcess]]]:
-        """Yield the current moves, each with its step and the leaders of its source and its target."""
+        """Yield the current migrations, each with its step and the leaders of its source and its target."""
         oldest = time.monotonic() - _LOOK_AGE_SECONDS_MAX
         looks = {number: look for number, look in self._looks.items() if look.time > oldest}
         for number, source in looks.items():
@@ -116,7 +116,7 @@ class Operator:
             if outgoing is None:
                 step = "finish"
             elif outgoing.is_released:
-                step = "last piece" if _has_slot(target.shard, move.slots[0][0]) else "release"
+                step = "last chunk" if _has_slot(target.shard, move.slots[0][0]) else "release"
             else:
                 step = "copy" if target.shard.incoming == move else "start"
             yield step, move, [source.leader, target.leader]
@@ -136,7 +136,7 @@ class Operator:
             await asyncio.sleep(_LOOK_SECONDS / 2)
 
     async def _maybe_look(self, node: NodeProcess, wire: AsyncWire) -> bool:
-        """Ask a node, and begin a move unless one is open. False if it does not lead. Raises NoAnswer."""
+        """Poll a node, and start a migration if it is idle. False if not the leader. Raises NoAnswer."""
         reply = await _call(wire, "RAFT", "SHARDS")
         if not isinstance(reply, bytes) or not (state := json.decode(reply, type=ClusterView)).is_leader:
             return False
@@ -154,7 +154,9 @@ class Operator:
                 self._newest[shard.number] = move, now
                 self.note(f"seen: {_text_of(move)}")
             elif now - seen > _STUCK_SECONDS:
-                self._recorder.complaints.append(f"this move is stuck: {_text_of(move)}: {state.blocker}")
+                self._recorder.complaints.append(
+                    f"this migration is stuck: {_text_of(move)}: {state.blocker}"
+                )
         elif shard.number not in self._just_finished:
             await self._begin_move(shard, wire)
         return True
@@ -195,7 +197,7 @@ class MoveFaults(LocalFaults):
         super().__init__(cluster.shard(1), relay, recorder, source, **options)
         self._sharded = cluster
         self._operator = Operator(cluster, recorder, random.Random(source.getrandbits(64)), slots)
-        #: The name of the aimed fault that runs.
+        #: The name of the active targeted fault.
         self._aimed_kind = ""
         self._kinds["snapshot"] = self._force_snapshot
 
@@ -206,7 +208,7 @@ class MoveFaults(LocalFaults):
         return [kind for kind in kinds if not self._only or any(text in kind for text in self._only)]
 
     async def run(self, stop: asyncio.Event) -> None:
-        assert self.kinds, f"no kind of fault is called {self._only}"
+        assert self.kinds, f"no fault matches {self._only}"
         operating = asyncio.create_task(self._operator.run())
         left: list[str] = []
         try:
@@ -226,7 +228,7 @@ class MoveFaults(LocalFaults):
         self._report()
 
     async def _idle(self, stop: asyncio.Event) -> None:
-        """Wait for a write, and sometimes until a move has finished. So some moves have several faults."""
+        """Wait for a write, but only sometimes for a migration to finish, so some see several faults."""
         figures = self._recorder.figures
         moves_count = figures.moves_count + (self._source.random() < _FINISHED_PART)
         await self._wait_until(
@@ -235,12 +237,14 @@ class MoveFaults(LocalFaults):
         await asyncio.sleep(self._source.uniform(*_IDLE_SECONDS))
 
     async def _aim(self, left: list[str], stop: asyncio.Event) -> None:
-        """Wait until a move is at a step that one of the next faults needs. Inject that, and remove it."""
+        """Wait for a migration step that an upcoming fault targets. Inject it and remove it from `left`."""
         operator = self._operator
         deadline = time.monotonic() + _STUCK_SECONDS
         operator.is_aiming = True
         while not stop.is_set():
-            assert time.monotonic() < deadline, f"for {_STUCK_SECONDS:g} s, no move was ready for {left[-3:]}"
+            assert time.monotonic() < deadline, (
+                f"for {_STUCK_SECONDS:g} s, no migration was ready for {left[-3:]}"
+            )
             operator.has_looked.clear()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(operator.has_looked.wait(), _ASK_SECONDS)
@@ -281,7 +285,7 @@ class MoveFaults(LocalFaults):
     def _all_ways(self, victim: NodeProcess) -> list[Way]:
         """Add the other shards' links to no node, the victim, or all nodes.
 
-        So a deposed leader sometimes goes on sending or taking pieces, and sometimes its pieces arrive late.
+        As a result, a deposed leader sometimes keeps exchanging chunks, and sometimes its chunks arrive late.
         """
         unreachable = self._source.choice(([], [victim], self._sharded.nodes))
         return [*super()._all_ways(victim), *(Way(UNNAMED, node.node_id) for node in unreachable)]
@@ -289,12 +293,12 @@ class MoveFaults(LocalFaults):
     def _report(self) -> None:
         figures = self._recorder.figures
         failures = self._operator.failures
-        figures.ledger_lines.append(f"{figures.moves_count} moves finished, {failures.total()} cancelled")
+        figures.ledger_lines.append(f"{figures.moves_count} migrations finished, {failures.total()} canceled")
         figures.ledger_lines += [f"  {count} times: {reason}" for reason, count in failures.items()]
         installed_count = sum(node.log_text().count("installed snapshot") for node in self._sharded.nodes)
         figures.ledger_lines.append(f"{installed_count} snapshots were installed")
         if self.is_complete and figures.moves_count < _MOVES_PER_FAULT_MIN * figures.faults.total():
-            self._recorder.complaints.append(f"only {figures.moves_count} moves have finished")
+            self._recorder.complaints.append(f"only {figures.moves_count} migrations have finished")
 
 
 async def _call(wire: AsyncWire, *words: str | int) -> Any:

@@ -13,7 +13,7 @@ never, so a hundred of them allow 2 to the 100 explanations. Most of them are re
   counts them.
 * If a key has other values than tokens and integers, or a token was written twice, none of this is done.
 
-Program order: the operations of one connection take effect in the order in which they were sent, also within
+Program order: the operations of one connection take effect in the order in which they were sent, even within
 a pipeline. So a write of unknown outcome takes effect before all later ones of its connection, or never
 (`drops`, `before`).
 """
@@ -30,7 +30,7 @@ from tests.robustness.consistency.register import State, Step, is_idle, is_read,
 
 Command = tuple[bytes, ...]
 
-#: A token begins with its only letter, and ends with its only semicolon. So no token begins within another.
+#: A token begins with its only letter, and ends with its only semicolon, so no token begins within another.
 TOKEN = re.compile(rb"[a-z][^a-z;]*;")
 _INTEGER = re.compile(rb"-?[0-9]+")
 
@@ -50,7 +50,7 @@ class Must:
     returned_ns: int
     #: Number of the previous operation of its connection, or -1.
     before: int = -1
-    #: Numbers of those of `Problem.mays` that can no longer take effect after it.
+    #: Indexes of the `Problem.mays` that can no longer take effect after this operation.
     drops: list[int] = field(default_factory=list)
 
 
@@ -71,7 +71,7 @@ class May:
 
 @dataclass(slots=True)
 class Tail:
-    """The last writes of one connection, which were sent at once and all have an unknown outcome.
+    """The last writes of one connection, which were sent together and all have an unknown outcome.
 
     Tails with the same commands differ only in their start.
     """

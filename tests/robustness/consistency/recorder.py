@@ -1,7 +1,7 @@
-"""The state that all clients of a run share: the current keys, the growing history, and the figures.
+"""The state that all clients of a run share: the current keys, the growing history, and the statistics.
 
-A run consists of turns, each with its own keys. When no reply about a turn's keys is pending, its history is
-complete. It is then removed, checked, and deleted if it is correct.
+A run consists of generations, each with its own keys. A generation's history is complete when no replies for
+its keys are pending. It is then checked, and discarded if it is correct.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _STALL = "stall of the clients"
 
 @dataclass(slots=True)
 class _Generation:
-    """The operations on the keys of one turn."""
+    """The operations on the keys of one generation."""
 
     operations: list[Operation] = field(default_factory=list)
     refused: list[Operation] = field(default_factory=list)
@@ -37,12 +37,12 @@ class Recorder:
     """Records one run. Only one thread uses it."""
 
     def __init__(self, tags: Sequence[bytes] = (b"",)) -> None:
-        """The turns take turns in having one of these hash tags in all their keys, such as `{a}`."""
+        """Each generation uses one of these hash tags, such as `{a}`, in round-robin order."""
         self.tags = tags
         self.figures = Figures()
         self.bank, self.pops, self.moves = BankLedger(), QueueLedger(), QueueLedger()
         self.stream = StreamLedger()
-        #: Behaviour of nodes that is wrong for any register.
+        #: Behavior of nodes that is wrong for any register.
         self.complaints: list[str] = []
         #: While it is cleared, clients must send nothing.
         self.may_send = asyncio.Event()
@@ -55,7 +55,7 @@ class Recorder:
         self._running: Fault | None = None
         self._values_count = 0
         self._connections_count = 0
-        #: Connections whose newest write has an unknown outcome.
+        #: Connections whose latest write has an unknown outcome.
         self._uncertain: set[int] = set()
 
     @property
@@ -64,7 +64,7 @@ class Recorder:
         return [self.key(b"%d" % place) for place in range(_KEYS_COUNT)]
 
     def key(self, name: bytes) -> bytes:
-        """Return the name of a key in this turn."""
+        """Return the name of a key in this generation."""
         return b"%d%s:%s" % (
             self._generation_number,
             self.tags[self._generation_number % len(self.tags)],
@@ -73,22 +73,22 @@ class Recorder:
 
     @property
     def used_keys(self) -> Collection[bytes]:
-        """Keys of this turn in addition to `keys`, the newest last."""
+        """Keys of this generation in addition to `keys`, the latest last."""
         return self._used_keys
 
     def use(self, key: bytes) -> bytes:
-        """Add a key of this turn for readers. Return it."""
+        """Add a key of this generation for readers. Return it."""
         self._used_keys[key] = None
         return key
 
     def rotate_keys(self) -> None:
-        """Start a turn with new keys."""
+        """Start a generation with new keys."""
         self._generation_number += 1
         self._used_keys = {}
         self._generations[self._generation_number] = _Generation()
 
     def take_closed(self) -> list[History]:
-        """Remove and return the histories of all completed turns, each with the faults of its time."""
+        """Remove and return the histories of all completed generations, with their concurrent faults."""
         closed = [
             number
             for number, generation in self._generations.items()
@@ -97,7 +97,7 @@ class Recorder:
         return [self._with_faults(self._generations.pop(number)) for number in closed]
 
     def take_rest(self) -> History:
-        """Return the histories of all other turns, completed or not."""
+        """Return the histories of all other generations, completed or not."""
         rest = _Generation()
         for generation in self._generations.values():
             rest.operations += generation.operations
@@ -153,7 +153,7 @@ class Recorder:
         self._end(operation, UNCERTAIN)
 
     def refuse(self, operation: Operation) -> None:
-        """Record that the operation was refused, so it was not done and never will be."""
+        """Record that the operation was rejected, so it was not done and never will be."""
         generation = self._generation_of(operation)
         generation.operations.remove(operation)
         generation.refused.append(operation)
@@ -168,7 +168,7 @@ class Recorder:
             self.complaints.append(f"never answered: {operation}")
 
     def on_stall(self, begin_ns: int) -> None:
-        """The clients' own process was stopped until now, so times mean nothing."""
+        """Record that the client process was stalled until now, which invalidates its timings."""
         now_ns = time.monotonic_ns()
         self._faults.append(Fault(_STALL, (), begin_ns, now_ns))
         self.figures.restart_silence(now_ns)
@@ -186,7 +186,7 @@ class Recorder:
         self._faults.append(Fault(fault.kind, fault.nodes, fault.begin_ns, time.monotonic_ns()))
 
     def note_fault(self, fault: Fault) -> None:
-        """Add a fault that was found out later."""
+        """Add a fault that was detected after the fact."""
         self._faults.append(fault)
         self.figures.on_fault(fault.kind, fault.begin_ns)
 
@@ -203,7 +203,7 @@ class Recorder:
         return self._generations[int(operation.key.partition(b":")[0].partition(b"{")[0])]
 
     def _with_faults(self, generation: _Generation) -> History:
-        """Add the faults to a history. Those before the oldest remaining turn are deleted."""
+        """Add the faults to a history. Those before the oldest remaining generation are deleted."""
         faults = list(self._faults)
         if self._running is not None:
             fault = self._running

@@ -1,4 +1,4 @@
-"""A simplified search that either refutes a history quickly, or says nothing.
+"""A simplified search that either refutes a history quickly or is inconclusive.
 
 It may use a write of unknown outcome any number of times after it was sent, in any order, and whatever its
 connection did later. (Only INCR is limited, because there would be infinitely many values. Values longer than

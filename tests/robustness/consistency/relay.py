@@ -27,7 +27,7 @@ from tests.robustness.consistency.ways import Way
 
 _READ_BYTES = 1 << 16
 _HANDSHAKE_BYTES_MAX = 1 << 16
-#: The sender of connections without a HELLO: questions before a cluster is formed, and links between shards.
+#: The sender of connections without a HELLO: bootstrap requests and links between shards.
 UNNAMED = 0
 
 _Result = TypeVar("_Result")

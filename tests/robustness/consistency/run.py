@@ -1,8 +1,8 @@
 """Runs real nodes, clients for every face, faults, and a checker in a separate process.
 
-The seed decides what clients send and which faults there are. The timing depends on the machine, so a failing
-seed may have to be run more than once. A run consists of turns of a few seconds. The history of each turn is
-checked during the next one, and only wrong histories are kept.
+The seed determines the requests and the faults. The timing depends on the machine, so a failing seed may
+need several runs. A run consists of generations of a few seconds, each with its own keys. A generation's
+history is checked during the next one, and only failing histories are kept.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.support.cluster import Cluster
 
 #: Seconds after which clients use new keys, and the old ones are checked.
 _GENERATION_SECONDS = 2.0
-#: Maximum number of turns that wait for the checker. Then clients wait, too.
+#: Maximum number of generations queued for the checker before the clients are paused.
 _BACKLOG_MAX = 20
 #: Number of histories that were too hard to check and are kept for analysis.
 _UNDECIDED_KEPT_MAX = 3
@@ -45,7 +45,7 @@ _LEADER_LINE = re.compile(r" leader in term (\d+),")
 
 @dataclass(slots=True)
 class Finding:
-    """The history of a turn, and its violations."""
+    """The history of a generation, and its violations."""
 
     history: History
     violations: list[Violation] = field(default_factory=list)
@@ -91,7 +91,7 @@ class Result:
         return "\n".join([*map(str, self.violations), *undecided, *self.complaints, self.figures.report()])
 
     def write(self, directory: Path) -> list[Path]:
-        """Write everything that is wrong. The logs are in the directories of the nodes."""
+        """Write all findings to `directory`. The logs are in the nodes' directories."""
         directory.mkdir(parents=True, exist_ok=True)
         paths = [directory / "result.txt"]
         paths[0].write_text(f"seed {self.seed}\n{self}\n")
@@ -120,7 +120,7 @@ class Run:
         self._stop = asyncio.Event()
 
     async def run(self) -> Result:
-        """Run, and stop all processes afterwards. Called once."""
+        """Run, and stop all processes afterward. Called once."""
         cluster = None
         try:
             cluster = await self._stage.open()
@@ -168,11 +168,11 @@ class Run:
     async def _do_faults(self, faults: Faults | Steps) -> None:
         try:
             await faults.run(self._stop)
-        except AssertionError as failure:  # a node that does not stop, or has stopped by itself
+        except AssertionError as failure:  # a node failed to stop, or exited unexpectedly
             self._recorder.complaints.append(str(failure))
 
     async def _watch(self, cluster: Cluster, faults: Faults | Steps) -> None:
-        """Change to new keys repeatedly, until the time is over or something is wrong."""
+        """Rotate the keys periodically, until the time is up or a check fails."""
         figures, begin, turned = self._recorder.figures, time.monotonic(), 0.0
         said = begin
         while not self._is_found and not (faults.is_complete and time.monotonic() - begin >= self._seconds):
@@ -190,7 +190,7 @@ class Run:
             for node in cluster.nodes:
                 if node.has_died():
                     self._recorder.complaints.append(
-                        f"node {node.node_id} ended by itself\n{node.log_tail()}"
+                        f"node {node.node_id} exited unexpectedly\n{node.log_tail()}"
                     )
             if now - said >= _PROGRESS_SECONDS:
                 said = now
@@ -206,7 +206,7 @@ class Run:
         """Pause the clients if the checker is too far behind, because memory is limited."""
         if self._backlog.qsize() < _BACKLOG_MAX:
             return
-        say(f"clients wait for the checker: {self._backlog.qsize()} turns are not checked yet")
+        say(f"pausing clients: the checker is {self._backlog.qsize()} generations behind")
         self._recorder.may_send.clear()
         while self._backlog.qsize() > _BACKLOG_MAX // 2 and not self._is_found:
             await asyncio.sleep(_STALL_LOOK_SECONDS)
@@ -214,7 +214,7 @@ class Run:
         self._recorder.figures.restart_silence(time.monotonic_ns())
 
     async def _judge_all(self, last_look: LastLook) -> None:
-        """Check completed turns in a separate process, so that the relay is not blocked."""
+        """Check completed generations in a separate process, so that the relay is not blocked."""
         spawn = multiprocessing.get_context("spawn")
         loop = asyncio.get_running_loop()
         with ProcessPoolExecutor(1, mp_context=spawn, initializer=os.nice, initargs=(10,)) as judge:
@@ -278,7 +278,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of the checker for one turn."""
+    """The result of the checker for one generation."""
 
     violated_keys: list[bytes]
     #: The reason for each key that could not be checked, and the operations on all these keys.

@@ -16,8 +16,8 @@ Writes of unknown outcome make the search hard, because none of them has to be t
 * Interchangeable ones (equal `Tail`s) are counted, not distinguished. A configuration that has used at least
   as many of each kind as another one, with the same value and the same remaining operations, is not better.
 
-An operation that gives the right reply and never changes anything with this reply is taken at once, without
-an alternative.
+An operation whose reply matches and proves that it changed nothing is taken immediately, without trying
+alternatives.
 
 This never excludes all solutions. Among all orders that explain a history, consider those with the fewest
 writes of unknown outcome. Among these, consider those with the operations that change nothing as early as
@@ -71,7 +71,7 @@ class Configuration:
     spent: tuple[int, ...]
     #: Number of writes of unknown outcome that were taken.
     cost: int
-    #: The newest of these, until it is proven. Without it the state would be `shadow`.
+    #: The latest of these, until it is proven. Without it the state would be `shadow`.
     unproven: Step | None
     shadow: State
 

@@ -44,7 +44,7 @@ from tests.support.cluster import Cluster, NodeProcess
 from tests.support.shards import ShardedCluster
 from tests.support.wire import error_prefix
 
-#: There are more processes than with one group, so elections get more time. Logs are a few pieces long.
+#: There are more processes than with one group, so elections get more time. Logs are a few chunks long.
 _SETTINGS: Mapping[str, int | str] = {
     "election_timeout_ms": 500,
     "heartbeat_interval_ms": 100,
@@ -55,7 +55,7 @@ _SETTINGS: Mapping[str, int | str] = {
 }
 _ELECTION_TIMEOUT_SECONDS = 0.5
 _LINK_DELAY_SECONDS = 0.03
-#: Each moving slot has a list of these items. So its copy takes two pieces at least.
+#: Each migrating slot holds a list of these items, so that copying it takes at least two chunks.
 _BALLAST = [b"%d" % number * 100 for number in range(100, 1000)]
 _CLIENTS: Drawers = (
     ("mixed", drawn_mixed, CLUSTER, 3),
@@ -126,7 +126,9 @@ class ShardedStage(Loopback):
 
     def check_stored_rows(self, recorder: Recorder) -> None:
         for tag in self._moving_tags:
-            assert self._ask("LRANGE", tag, 0, -1) == _BALLAST, f"the list {tag!r} has changed in its moves"
+            assert self._ask("LRANGE", tag, 0, -1) == _BALLAST, (
+                f"the list {tag!r} has changed during migration"
+            )
         _stop_and_check(self._cluster)
         recorder.figures.ledger_lines.append(
             "each slot has one owner, and no replica has rows of other slots"
@@ -159,7 +161,7 @@ def _stop_and_check(cluster: ShardedCluster) -> None:
 
 
 def _checked_slots(node: NodeProcess) -> SlotRanges:
-    """Return the slots that a stopped node serves. Its rows must be valid, and all belong to these."""
+    """Return the slots that a stopped node owns. Assert that its rows are valid and all in those slots."""
     path = node.data_dir / read_pointer(node.data_dir).directory
     findings = Findings()
     check_rows(path, findings, lambda *_: None)

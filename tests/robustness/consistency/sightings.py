@@ -1,6 +1,6 @@
-"""Excludes values that come too late for operations whose replies contain them.
+"""Prunes the search by excluding register values that would make a remaining reply impossible.
 
-Each token is written once. So after a value that begins with it was replaced, no later read can return that
+Each token is written once, so after a value that begins with it was replaced, no later read can return that
 token, and until then the value only grows. Every operation that returned the value must have been taken by
 then, and its reply must begin with the current value.
 """

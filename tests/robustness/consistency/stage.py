@@ -49,7 +49,7 @@ SETTINGS: Mapping[str, int | str] = {
     "flush_bytes_max": 32 << 10,
     "log_tail_bytes": 32 << 10,
     "log_cache_bytes_max": 32 << 10,
-    "auto_rejoin": False,  # a repair would hide that a crash has cost synced writes
+    "auto_rejoin": False,  # a rejoin would hide the loss of synced writes in a crash
 }
 ELECTION_TIMEOUT_SECONDS = 0.3
 #: Clients: their name, their commands, their face, and their number.
@@ -82,7 +82,7 @@ _OTHER_CLIENTS: Others = (
 
 
 class Stage(ABC):
-    """The interface of a stage."""
+    """The environment of a run: its cluster, clients, faults and final checks."""
 
     #: The face of the last reads.
     face = STANDALONE
@@ -91,7 +91,7 @@ class Stage(ABC):
 
     @abstractmethod
     async def open(self) -> Cluster:
-        """Create everything, without starting a node."""
+        """Set up the cluster without starting its nodes."""
 
     async def prepare(self) -> None:
         """Store data before the clients begin."""
@@ -99,7 +99,7 @@ class Stage(ABC):
 
     @abstractmethod
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Faults | Steps:
-        """Return the faults."""
+        """Return the fault injector."""
 
     def clients(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
         """Return the clients."""
@@ -110,18 +110,18 @@ class Stage(ABC):
         await Accountant("accountant", self.face, cluster.nodes, source, recorder).close_ledgers()
 
     def false_alarms(self, node: NodeProcess) -> list[str]:
-        """Return the log lines about damage that no fault has caused. Nodes heal, so only logs show it."""
+        """Return log lines that report unexpected corruption. Nodes resync, so only their logs show it."""
         return [
             line for line in node.log_text().splitlines() if "[state_corrupt]" in line or "[verified]" in line
         ]
 
     def check_stored_rows(self, recorder: Recorder) -> None:
-        """Check more than that the replicas are equal. This is the last step, so it may stop the nodes."""
+        """Run checks beyond replica equality. This is the last step, so it may stop the nodes."""
         del recorder
 
     @abstractmethod
     async def close(self) -> None:
-        """Close everything that `open` has created, also if it failed."""
+        """Close everything that `open` has created, even if it failed."""
 
 
 class Loopback(Stage):
@@ -151,7 +151,7 @@ class Loopback(Stage):
         self._relay = Relay()
 
     async def open(self) -> Cluster:
-        """Create everything, without starting a node."""
+        """Set up the cluster without starting its nodes."""
         cluster = Cluster(
             self._directory,
             node_count=self._node_count,
@@ -162,7 +162,7 @@ class Loopback(Stage):
         return cluster
 
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Faults | Steps:
-        """Return the faults."""
+        """Return the fault injector."""
         return LocalFaults(
             cluster,
             self._relay,
@@ -175,12 +175,12 @@ class Loopback(Stage):
         )
 
     async def close(self) -> None:
-        """Close everything that `open` has created, also if it failed."""
+        """Close everything that `open` has created, even if it failed."""
         await self._relay.close()
 
 
 class LocalFaults(Faults):
-    """Also replaces nodes, because another one can run on this machine."""
+    """Adds member replacement faults, which need to start extra nodes on this machine."""
 
     def __init__(self, cluster: Cluster, relay: Relay, *arguments: Any, **options: Any) -> None:
         super().__init__(cluster, relay, *arguments, **options)

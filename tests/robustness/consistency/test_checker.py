@@ -37,7 +37,7 @@ GOOD = {
         op("SET k b1;", 2, 8),
         op("GET k", 10, 11, b"a1;"),
     ],
-    "read_beside_a_write_sees_old_then_new": [
+    "read_during_a_write_sees_old_then_new": [
         op("SET k a1;", 1, 2),
         op("SET k b1;", 3, 9),
         op("GET k", 4, 5, b"a1;"),
@@ -252,7 +252,7 @@ def vars_of(operation: Operation) -> list[object]:
 @settings(max_examples=150, derandomize=True, phases=[Phase.generate])
 @given(seed=st.integers(0, 1 << 62))
 def test_what_an_atomic_register_answered_is_accepted(seed: int) -> None:
-    """The history is linearizable by construction, also with broken connections and late effects."""
+    """The history is linearizable by construction, even with broken connections and late effects."""
     source = random.Random(seed)
     loss, silence = source.random() / 5, source.choice((0.0, 0.1))
     model = AtomicModel(source, client_count=source.randint(1, 6), pipeline_max=4, loss=loss, silence=silence)

@@ -1,4 +1,4 @@
-"""The recorder: the history of a turn, its end, and the figures."""
+"""The recorder: the history of a generation, its end, and the statistics."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _begun(recorder: Recorder, node: int = 1) -> Operation:
 
 
 def test_generation_is_whole_once_nobody_waits_for_an_answer_about_its_keys() -> None:
-    """A late reply belongs to the turn in which the operation was sent."""
+    """A late reply belongs to the generation in which the operation was sent."""
     recorder = Recorder()
     answered, lost = _begun(recorder), _begun(recorder)
     recorder.answer(answered, b"OK")
@@ -101,7 +101,7 @@ def test_no_answer_is_no_complaint_if_the_clients_themselves_stood_still() -> No
 
 
 def test_recovery_ends_with_a_write_that_was_sent_after_the_fault_began() -> None:
-    """An earlier write shows nothing."""
+    """A write sent before the fault does not prove recovery."""
     figures = Figures()
     figures.on_write(invoked_ns=0, returned_ns=1_000_000_000)
     figures.on_fault("kill leader", 2_000_000_000)

@@ -35,7 +35,7 @@ def redis(tmp_path: Path) -> Iterator[Wire]:
 @pytest.mark.needs_tool("redis-server")
 @pytest.mark.parametrize("seed", seeds(3))
 def test_register_answers_as_redis_does(seed: int, redis: Wire) -> None:
-    """redis SET, GET, INCR, DEL and APPEND, also with values that are almost integers."""
+    """redis SET, GET, INCR, DEL and APPEND, even with values that are almost integers."""
     source = random.Random(seed)
     state: State = None
     for _ in range(_COMMANDS_COUNT):

@@ -24,7 +24,7 @@ def _handshake(sender: int, to: int) -> bytes:
 
 
 class Listener:
-    """Node 2. It stores the data from its newest connection."""
+    """Node 2. It stores the data from its latest connection."""
 
     def __init__(self) -> None:
         self.heard = asyncio.Queue[bytes]()

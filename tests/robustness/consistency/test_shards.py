@@ -10,10 +10,10 @@ from tests.robustness.command import soak
 
 pytestmark = pytest.mark.release
 
-_CONSISTENCY_FAULTS = ("source at release", "target at last piece", "kill source at copy")
+_CONSISTENCY_FAULTS = ("source at release", "target at last chunk", "kill source at copy")
 _TRANSACTIONS_FAULTS = (
     "target at release",
-    "source at last piece",
+    "source at last chunk",
     "kill target at start",
     "kill source at finish",
     "wipe",

@@ -32,7 +32,7 @@ return redis.call('INCR', KEYS[3])
 """
 #: Consumers pop from the first two lists, and move elements from the third to the fourth.
 _HIGH, _LOW, _SOURCE, _TARGET = "{queue}high", "{queue}low", "{queue}source", "{queue}target"
-#: Shorter than the patience of any client, so that only faults make a pop uncertain.
+#: Shorter than any client timeout, so that only faults make a pop uncertain.
 _BLOCK_SECONDS = "0.15"
 _BLOCK_MS = 150
 _STREAM = "{stream}events"
@@ -68,7 +68,7 @@ class _LedgerClient(Client):
         if error_prefix(error) in REFUSALS and error not in inner:
             return REFUSED, None
         if error_prefix(replies[-1]) != "UNKNOWN":
-            self._recorder.complaints.append(f"{self.name}: {requests} was answered {replies}")
+            self._recorder.complaints.append(f"{self.name}: {requests} got the reply {replies}")
         return UNCERTAIN, None
 
     def _maybe_stay(self, outcome: str) -> bool:
@@ -192,7 +192,7 @@ class Accountant(StreamConsumer):
 
     async def close_ledgers(self) -> None:
         self._done = asyncio.Event()
-        #: The stream, the bank and the queues may be on different shards, so each is finished by itself.
+        #: The stream, the bank and the queues may be on different shards, so each is finished separately.
         self._is_drained = False
         self._replies: list[Any] = []
         try:

@@ -12,7 +12,7 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """The direction from one node to another."""
+    """A directed link from one node to another."""
 
     sender: int
     to: int

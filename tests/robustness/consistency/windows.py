@@ -27,7 +27,7 @@ from tests.robustness.consistency.search import GivenUp, NotFound, search
 
 #: Cost limit of a window. Contradictions that are harder to find are searched in other windows.
 _CONFIGURATIONS_MAX = 15_000
-#: Lengths of the windows that are tried in turn, in returns.
+#: Window lengths to try, in order, measured in returns.
 _SIZES = (30, 120, 480)
 
 

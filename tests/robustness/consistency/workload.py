@@ -1,8 +1,8 @@
 """The clients of a run, which send commands and pipelines to a few keys and record the replies.
 
-Clients never repeat a command. If the outcome is unknown, they record that and close the connection. They
-wait for replies for different times. Sometimes a client is idle and then uses its old connection, so that a
-node gets requests right after it was stopped or isolated.
+Clients never retry a command. If the outcome is unknown, they record that and close the connection. Their
+timeouts vary. Sometimes a client idles and then reuses its old connection, so that a node receives requests
+right after it was paused or isolated.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _UNKNOWN = "UNKNOWN"
 #: The standalone port answers -LOADING or closes the connection instead.
 _CLUSTER_ERRORS = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", _UNKNOWN})
 _PIPELINE_MAX = 5
-#: How long clients wait for replies. The last time is longer than a node may take.
+#: Client timeouts. The last one exceeds a node's maximum response time.
 _TIMEOUT_SECONDS = (0.3, 1.0, ANSWER_SECONDS_MAX)
 _THINK_SECONDS = 0.012
 _IDLE_SECONDS = (0.1, 1.5)
@@ -56,8 +56,8 @@ class Client:
     ) -> None:
         """`draw` returns its commands, unless the face is read-only.
 
-        The client draws its time limits from `timeout_seconds`. No reply within the last one is an error of
-        the node.
+        The client picks its timeouts from `timeout_seconds`. Exceeding the last one counts as a node
+        failure.
         """
         self.name = name
         self._face = face
@@ -67,7 +67,7 @@ class Client:
         self._recorder = recorder
         self._draw = drawn_read if face.is_for_reads else draw
         self._timeouts = timeout_seconds
-        #: The number of the connection, and the time limit for its replies.
+        #: The number of the connection, and the timeout for its replies.
         self._number = 0
         self._timeout_seconds = 0.0
         self._slowness = 1.0
@@ -104,7 +104,7 @@ class Client:
         for command in self._face.opening:
             reply = await wire.receive(self._deadline())
             if reply != b"OK":
-                self._recorder.complaints.append(f"{command} was answered {reply!r}")
+                self._recorder.complaints.append(f"{command} got the reply {reply!r}")
 
     async def _step(self, wire: AsyncWire) -> bool:
         """Send a pipeline and record the outcomes. Return False if the connection must not be used again."""
@@ -152,7 +152,7 @@ class Client:
             prefix = error_prefix(reply)
             self._check_error(reply)
             if is_loading and prefix != "LOADING":
-                self._recorder.complaints.append(f"{operation} was answered {reply!r} after -LOADING")
+                self._recorder.complaints.append(f"{operation} got the reply {reply!r} after -LOADING")
             is_loading |= self._face.is_standalone and prefix == "LOADING"
             if isinstance(reply, hiredis.ReplyError) and self._is_refusal(reply):
                 refusal = reply
@@ -171,7 +171,7 @@ class Client:
         return error_prefix(error) in REFUSALS
 
     def _check_error(self, reply: object) -> None:
-        """Complain about an error that the clients of this face do not know."""
+        """Report an error reply that clients of this face do not expect."""
         if self._face.is_standalone and error_prefix(reply) in _CLUSTER_ERRORS:
             self._recorder.complaints.append(f"{self.name} ({self._face.name}) was told {reply}")
 
@@ -179,12 +179,12 @@ class Client:
         if isinstance(reply, hiredis.ReplyError):
             return Failure(str(reply))
         if not (reply is None or isinstance(reply, int | bytes)):
-            self._recorder.complaints.append(f"{operation} was answered {reply!r}")
+            self._recorder.complaints.append(f"{operation} got the reply {reply!r}")
             return None
         return reply
 
     def _follow(self, refusal: hiredis.ReplyError) -> None:
-        """Change to the node that MOVED names, or else to any. Read-only clients take any of its shard."""
+        """Switch to the node named by MOVED, or a random one. Read-only clients pick any in its shard."""
         named = named_node(refusal, self._nodes)
         if named is None:
             self._node = self._source.choice(self._nodes)
@@ -208,7 +208,7 @@ class Client:
 
 
 class CollectionsClient(Client):
-    """Sends all commands on collections. Its replies are not judged, but the replicas must stay identical."""
+    """Sends all collection commands. Its replies are not checked, but the replicas must stay identical."""
 
     async def _step(self, wire: AsyncWire) -> bool:
         commands = RandomCommands(self._source, self._source.choice(list(TEMPLATES)), 2000)
@@ -217,7 +217,7 @@ class CollectionsClient(Client):
         reply = await wire.receive(self._deadline())
         self._check_error(reply)
         if error_prefix(reply) and "internal" in str(reply):
-            self._recorder.complaints.append(f"{args!r:.200} was answered {reply}")
+            self._recorder.complaints.append(f"{args!r:.200} got the reply {reply}")
         return True
 
 

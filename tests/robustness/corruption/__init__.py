@@ -1,1 +1,1 @@
-"""Tests that damage to the files of one node stays on that node."""
+"""Tests that file corruption on one node does not spread to other nodes."""

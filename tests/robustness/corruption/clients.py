@@ -1,4 +1,4 @@
-"""Clients that know which value each key must have.
+"""Clients that track the expected value of each key.
 
 Each key has one writer, so its value is that of the last acknowledged write, or of a write without a known
 outcome. Unlike in the other runs, the keys last for the whole run, and most are never written again. So they
@@ -19,10 +19,10 @@ from tests.support.cluster import NodeProcess
 from tests.support.wire import NoAnswer, Wire, error_prefix
 
 _KEYS_COUNT = 2000
-#: The clients use only the first keys. So no read meets the damage of the others before it is copied.
+#: The clients use only the first keys, so no read detects corruption in the rest before it is copied.
 _HOT_KEYS_COUNT = 300
 _VALUE_BYTES = 1000
-#: The pause between two requests leaves processor time for the nodes.
+#: The pause between two requests leaves CPU time for the nodes.
 _PAUSE_SECONDS = 0.005
 _ANSWER_SECONDS = 2.0
 _NOT_DONE = ("TRYAGAIN", "CLUSTERDOWN", "LOADING")
@@ -66,9 +66,9 @@ class Clients:
                     client.result()
 
     def maybe_check_all(self, node: NodeProcess, versions_min: Sequence[int] = ()) -> bool:
-        """Read all keys at a node. Return False if it does not serve. Fail if a value is wrong.
+        """Read and verify all keys on a node. Return False if the node is unavailable.
 
-        `versions_min` is a copy of `acknowledged`, by default of this moment.
+        `versions_min` is a copy of `acknowledged`, and defaults to its current value.
         """
         versions_min = versions_min or list(self.acknowledged)
         try:
@@ -95,7 +95,7 @@ class Clients:
                         else:
                             self._read(node, wire, source.randrange(_HOT_KEYS_COUNT))
             except NoAnswer:
-                continue  # the node is down, and `_write` has noted the doubt
+                continue  # the node is down, and `_write` recorded the unknown outcome
 
     def _read(self, node: NodeProcess, wire: Wire, key: int) -> None:
         version_min = self.acknowledged[key]

@@ -1,14 +1,14 @@
-"""One round of damage. It begins and ends with three sound nodes: the victim, an absent node and a partner.
+"""One corruption round. It starts and ends with three healthy nodes: a victim, an absent node and a partner.
 
 The absent node is stopped first, so the next writes are only on the victim and the partner. The scenarios:
 
-    running    The logs are dropped, and a file of the running victim is damaged. The victim, which is usually
-               the leader, is asked for a backup. The absent node returns, and needs a snapshot.
-    stopped    The same, but the victim is stopped for the damage.
-    majority   The partner is killed, and then the victim is stopped and damaged. The victim and the absent
+    running    The logs are compacted, and a file of the running victim is corrupted. A backup is requested
+               from the victim, which is usually the leader. The absent node returns and needs a snapshot.
+    stopped    The same, but the victim is stopped before the file is corrupted.
+    majority   The partner is killed, and then the victim is stopped and corrupted. The victim and the absent
                node get the chance to elect a leader without the partner.
 
-There is no operator. The round only acts as systemd would, if a failed write stops the victim.
+No operator intervenes. The round only restarts the victim after a failed write, as systemd would.
 """
 
 from __future__ import annotations
@@ -51,16 +51,16 @@ FILES = (
 SETTINGS = {"cache_bytes_max": "256kb", "block_cache_bytes": "1mb", "log_cache_bytes_max": "16kb"}
 #: Twice the documented lag of log/SYNCED. A loss of newer writes need not be noticed.
 _LAG_SECONDS = 0.5
-#: The time that a victim with a damaged state gets to pass on its entries, before the partner returns.
+#: The time that a victim with a corrupt state gets to pass on its entries, before the partner returns.
 _ELECTION_SECONDS = 5.0
 _WRITES_COUNT = 40
-#: How often the victim may stop, or be found damaged, in one round.
+#: How often the victim may stop, or be found corrupt, in one round.
 _ATTEMPTS_MAX = 4
 _ALARM = re.compile(r".*(\[(state_corrupt|state_lost|verified|rejoin|fatal)\]|Traceback).*")
 
 
 class Round:
-    """Damages one file that matches `pattern`, or any file if none does."""
+    """Corrupts one file that matches `pattern`, or any file if none does."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class Round:
         self.backups = Counter[str]()
 
     def run(self, scenario: str) -> str:
-        """Play the round, and return what became of the victim. Fails if a promise is broken."""
+        """Run the round and return the victim's outcome. Fail if a guarantee is violated."""
         clients = self._clients
         with clients.running(self._source):
             self._stop(self._absent)
@@ -120,13 +120,13 @@ class Round:
         assert "Traceback" not in output, output
         if "[rejoined]" not in output:
             return "resynced" if "[state_resynced]" in output else "unharmed"
-        assert not self._file.startswith("state"), "the victim does not heal its state"
-        assert output.count("[rejoined]") == 1, "the repair has not helped"
+        assert not self._file.startswith("state"), "the victim did not resync its state"
+        assert output.count("[rejoined]") == 1, "the victim did not rejoin exactly once"
         root = self._victim.data_dir
         self._wait_for(lambda: not list(root.glob("replaced*")), "the old files are deleted")
         for kept in root.glob("kept-*"):
             assert self._file == "IDENTITY", "old files are kept without a reason"
-            shutil.rmtree(kept)  # later rounds would waste their damage on it
+            shutil.rmtree(kept)  # otherwise later rounds would corrupt these unused files
         (root / "REJOINS").unlink()  # each round stands for another day
         return "replaced"
 
@@ -143,7 +143,7 @@ class Round:
             self._wait_for(
                 lambda: self._has_logged("rejoin") or bool(self._victim.raft()), "the victim starts"
             )
-        # The first copy may reveal the damage, so the backup and the snapshot take turns.
+        # The first copy may reveal the corruption, so the backup and the snapshot alternate.
         for step in self._source.sample([self._back_up, self._absent.start], 2):
             step()
 
@@ -162,7 +162,7 @@ class Round:
             has_leader = self._absent.fields("CLUSTER", "INFO").get("cluster_state") == "ok"
             if has_leader and self._clients.maybe_check_all(self._absent):
                 return True
-            # A victim with a damaged state can't help if the absent node needs a snapshot.
+            # A victim with a corrupt state can't help if the absent node needs a snapshot.
             is_corrupt = self._has_logged("state_corrupt")
             return (is_corrupt and time.monotonic() > deadline) or self._has_logged("rejoin")
 
@@ -184,7 +184,7 @@ class Round:
         say(f"{time.strftime('%X')} round {self._number}, {scenario}, {victim}: {self._file} {text}")
 
     def _expose_corruption(self) -> None:
-        """Restart the victim until its directory is sound, so that no damage is left for the next round."""
+        """Restart the victim until its directory is intact, so that the next round starts clean."""
         if self._has_logged("rejoin"):
             return
         for _ in range(_ATTEMPTS_MAX):
@@ -195,14 +195,14 @@ class Round:
             if not findings:
                 # Only its leader can notice that it has lost writes within the lag of log/SYNCED.
                 is_sound = self._has_logged("state_lost") or not self._has_logged("rejoin")
-                assert is_sound, "the check has missed what the start found"
+                assert is_sound, "the offline check missed corruption that was detected at startup"
                 return
             if self._has_logged("rejoin"):
                 return
-            assert all(each.part == "state" for each in findings), f"the start has missed {findings}"
+            assert all(each.part == "state" for each in findings), f"not detected at startup: {findings}"
             self._back_up()  # reads all tables, sooner than the background check would
-            self._wait_for(self._is_whole, "the victim heals")
-        raise AssertionError(f"the victim stays damaged: {findings}")
+            self._wait_for(self._is_whole, "the victim resyncs")
+        raise AssertionError(f"the victim stays corrupt: {findings}")
 
     def _back_up(self) -> None:
         """Ask the victim for a backup. If one is accepted, it must restore with all earlier writes.
@@ -301,7 +301,7 @@ def _findings_in(node: NodeProcess) -> list[Finding]:
 
 
 def run(options: Options, directory: Path) -> bool:
-    """Play rounds on one cluster. Raises AssertionError if a promise is broken."""
+    """Run rounds on one cluster. Raises AssertionError if a guarantee is violated."""
     scenarios = options.selected(SCENARIOS)
     outcomes = Counter[str]()
     backups = Counter[str]()

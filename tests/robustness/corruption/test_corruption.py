@@ -11,7 +11,7 @@ from tests.support.effort import by_effort
 
 
 def test_damage_stays_on_its_node(tmp_path: Path) -> None:
-    """The three scenarios take turns."""
+    """Cycles through the three scenarios."""
     soak(tmp_path, f"corruption --rounds {by_effort(ci=3, release=6)}")
 
 

@@ -15,7 +15,7 @@ from tests.support.cluster import CHECKOUT, Cluster, NodeProcess
 
 
 class Backup:
-    """The agent of a cluster and its archive. The methods block, and raise AssertionError."""
+    """A cluster's backup agent and archive. The methods block, and raise AssertionError on failure."""
 
     def __init__(self, cluster: Cluster, tls_options: Sequence[str]) -> None:
         """Start the agent. It ends with the namespaces of the run at the latest."""
@@ -42,7 +42,7 @@ class Backup:
         """Wait until the archive has all entries that are applied now."""
 
         def highest(name: str) -> int:
-            assert self.agent.process.poll() is None, f"the agent has ended; see {self.agent.log_path}"
+            assert self.agent.process.poll() is None, f"the agent exited; see {self.agent.log_path}"
             return max(int(node.fields("RAFT", "INFO").get(name) or 0) for node in self._cluster.nodes)
 
         goal = highest("log_applied_index")
@@ -62,7 +62,7 @@ class Backup:
         shutil.rmtree(path, ignore_errors=True)
 
     def check(self) -> str:
-        """Verify the archive. Stop a node, and compare its rows with a restore. Return the figures."""
+        """Verify the archive. Stop a node, and compare its rows with a restore. Return the statistics."""
         node = self._cluster.followers()[0]
         assert node.terminate() == 0, node.log_tail()
         self.wait_until_archived()

@@ -1,7 +1,7 @@
-"""The faults of `chaos` and `power`, and a few more, as far as a cluster must survive them without help.
+"""The faults that a cluster must tolerate without an operator: most of `chaos` and `power`, and a few more.
 
-After each fault all nodes must serve again, and the archive must catch up. So a node that hangs, a false
-alarm or a gap in the archive is reported with the fault that caused it.
+After each fault, all nodes must recover and the archive must catch up, so that a hung node, a false alarm or
+an archive gap is reported with the fault that caused it.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from tests.support.cluster import NodeProcess
 from tests.support.file_corruption import corrupt_file
 from tests.support.wire import NoAnswer
 
-#: The beginnings of the kinds that end no process.
+#: Name prefixes of the faults that do not terminate a process.
 _STEADY = ("pause", "cut", "transfer", "compute", "slow disk", "slow link", "frozen", "clock", "busy")
-#: The only kind that may cause a gap: all nodes drop their logs to make room.
+#: The only fault that may cause a gap, because all nodes compact their logs to free up space.
 _GAP_KIND = "data fills disks"
-#: After more repairs in a day, a node asks its operator for another disk.
+#: After this many rejoins in a day, a node requires operator intervention.
 _REJOINS_MAX = 3
 _BUSY_WRITES_COUNT = 5000
 _ALARM = re.compile(r"\[(state_corrupt|state_lost|verified|rejoin|data_mismatch)\]|Traceback")
@@ -45,12 +45,12 @@ class EnduranceFaults(PowerFaults, Nemeses):
         super().__init__(*arguments, **options)
         self._backup = backup
         self._half_time = time.monotonic() + seconds / 2
-        #: True once no fault ends a process any more.
+        #: True once faults no longer terminate processes.
         self.is_steady = False
         self._rejoins_counts = Counter[NodeProcess]()
         #: How much of each node's log was searched for alarms.
         self._searched_bytes = Counter[NodeProcess]()
-        del self._kinds["damaged log"]  # it needs an operator who restores the bit
+        del self._kinds["corrupt log"]  # it needs an operator who restores the bit
         self._kinds |= {
             "clock jump": partial(self._jump_clock, self._minority_count),  # a majority needs CLOCK RESET
             "flipped bit in log": self._flip_in_log,
@@ -69,7 +69,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
             await asyncio.to_thread(self._dump_native_stacks)
 
     def take_alarms(self, node: NodeProcess) -> list[str]:
-        """Return the lines about damage or bugs that a node has logged since the last call."""
+        """Return the lines about corruption or bugs that a node has logged since the last call."""
         with node.log_path.open("rb") as file:
             file.seek(self._searched_bytes[node])
             lines = file.read().decode(errors="replace").splitlines()
@@ -135,10 +135,10 @@ class EnduranceFaults(PowerFaults, Nemeses):
             return not table.exists()
 
         table = self._cluster.wait_for(maybe_flip, "the node has a table")
-        self._cluster.wait_for(is_gone, f"the damaged {table} is replaced")
+        self._cluster.wait_for(is_gone, f"the corrupt {table} is replaced")
 
     async def _flood(self) -> None:
-        """Send a long pipeline of writes to each node at once."""
+        """Send a long pipeline of writes to all nodes concurrently."""
 
         def flood(node: NodeProcess) -> None:
             with suppress(NoAnswer):
@@ -157,7 +157,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
         self._recorder.end_fault()
 
     def _dump_native_stacks(self) -> None:
-        """Write stacks.txt for each node that hangs. Python's stacks in its log lack the compiled code."""
+        """Write stacks.txt for each hung node. The Python stacks in its log omit compiled code."""
         for node in self._cluster.awake():
             if shutil.which("gdb") and not node.raft():
                 command = [
@@ -172,4 +172,4 @@ class EnduranceFaults(PowerFaults, Nemeses):
                 ]
                 with (node.directory / "stacks.txt").open("wb") as file:
                     subprocess.run(command, stdout=file, stderr=file, check=False)
-                say(f"node {node.node_id} does not answer; written: {file.name}")
+                say(f"node {node.node_id} is unresponsive; wrote {file.name}")

@@ -1,6 +1,6 @@
 """Connects the hosts of `chaos`, the disks of `power`, and the clients of the checkers, all with TLS.
 
-No process ends in the second half of a run, so that leaks show. The measurements are written to usage.csv.
+No process restarts in the second half of a run, so that leaks show. Measurements are written to usage.csv.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from tests.support.certificates import Authority
 from tests.support.cluster import Cluster, Host, NodeProcess
 from tests.support.wire import AsyncWire
 
-#: The least memory, so that the caches are full early, and a floor below the space that faults leave free.
+#: Minimum memory, so that the caches fill early, and a disk threshold below what the faults leave free.
 _SETTINGS = {"memory": "256mb", "disk_free_min": "32mb", "http_tls": True}
 #: With these pauses, the whole run needs less than one core.
 _SLOWNESS = 25
@@ -107,7 +107,7 @@ class EnduranceStage(HostsStage):
         return self._faults
 
     def clients(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> list[Client]:
-        """Return the clients of `consistency`, some of `transactions`, and one that writes much."""
+        """Return the `consistency` clients, some `transactions` clients, and a bulk writer."""
         nodes = cluster.nodes
         rounds = Rounds(self.tags)
         self._auditor = Auditor(self.face, nodes, fork(source), recorder, rounds, self._directory / "found")
@@ -138,7 +138,7 @@ class EnduranceStage(HostsStage):
         lines = recorder.figures.ledger_lines
         own_mb = usage_of(os.getpid())[MEMORY]
         lines.append(self._backup.check())
-        self._cluster.close()  # only processes that have ended count in `os.times`
+        self._cluster.close()  # only processes that have exited count in `os.times`
         seconds = time.monotonic() - self._begin
         lines.append(
             f"{version.BUILD} build, {seconds:.0f} s, {sum(os.times()[:4]) / seconds:.2f} cores;"

@@ -1,4 +1,4 @@
-"""The verdict about leaks."""
+"""Tests leak detection."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_only_a_rising_floor_is_a_leak(
 def test_a_short_run_says_that_it_proves_nothing(tmp_path: Path) -> None:
     usage = measured(tmp_path, MEMORY, lambda step: step, SAMPLES_MIN - 1)
     assert usage.leaks() == []
-    assert "TOO FEW TO JUDGE" in usage.report()[0]
+    assert "INCONCLUSIVE" in usage.report()[0]
 
 
 def test_a_process_that_leaks_files_is_caught(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Records how much memory, disk space and how many files are in use, and decides whether that stays flat.
+"""Records memory, disk and file descriptor usage, and detects leaks.
 
 The measurements are divided into thirds. Caches and logs may fill during the first. The last must not be much
 above the second. A third's level is its lower quartile: flushes, snapshots and leadership raise the usage for
@@ -16,14 +16,14 @@ MEMORY, DISK, FILES, THREADS = "MB of memory", "MB on disk", "open files", "thre
 SAMPLE_SECONDS = 5
 #: With fewer measurements, a third is shorter than the cycles in which logs and the archive are pruned.
 SAMPLES_MIN = 1200 // SAMPLE_SECONDS
-#: A level may rise by this part, plus an amount for each unit. A log grows and shrinks by files of 16 MB.
+#: A level may grow by this fraction, plus a fixed amount per unit. A log grows and shrinks in 16 MB files.
 #: A node starts a pool of 8 threads when it first finds its disk slow.
 _GROWTH_PART = 0.05
 _SLACK = {MEMORY: 4, DISK: 16, FILES: 5, THREADS: 10}
 
 
 class Usage:
-    """The measurements of a time in which no process is restarted."""
+    """Resource usage samples from a period without process restarts."""
 
     def __init__(self, path: Path) -> None:
         """Each measurement is also appended to the CSV file `path`."""
@@ -51,7 +51,7 @@ class Usage:
     def report(self) -> list[str]:
         """Return the levels and the peak of each amount."""
         count = min(map(len, self._series.values()), default=0)
-        remark = "" if count >= SAMPLES_MIN else ", TOO FEW TO JUDGE"
+        remark = "" if count >= SAMPLES_MIN else ", INCONCLUSIVE"
         lines = [f"usage in each third of the time without restarts ({count} measurements{remark}):"]
         for (owner, unit), amounts in self._series.items():
             if len(amounts) >= 3:
@@ -61,7 +61,7 @@ class Usage:
 
 
 def usage_of(pid: int) -> dict[str, int]:
-    """Measure a process. Return nothing if it has ended."""
+    """Measure a process. Return nothing if it has exited."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
         status = {words[0]: words[1:] for words in map(str.split, lines)}

@@ -1,1 +1,1 @@
-"""Attacks on a real cluster by strangers, broken clients and broken nodes. Only their connections may end."""
+"""Attacks a real cluster with malicious or broken clients and peers. Only their own connections may fail."""

@@ -1,4 +1,4 @@
-"""A real cluster whose links can be recorded and damaged, and the checks after each storm."""
+"""A real cluster whose peer traffic can be recorded and corrupted, and the checks after each attack."""
 
 from __future__ import annotations
 

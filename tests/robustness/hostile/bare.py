@@ -13,7 +13,7 @@ _NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class Bare:
-    """A connection to a node, which may close it at any moment. That raises no exception."""
+    """A raw connection to a node. No exception is raised if the node closes it."""
 
     def __init__(self, port: int, *, receive_bytes: int | None = None) -> None:
         """Connect. `receive_bytes` is the size of the kernel's receive buffer. Raises OSError."""
@@ -79,7 +79,7 @@ class Bare:
         )
 
     def end(self) -> None:
-        """Close the sending direction. Replies can still be read."""
+        """Half-close the connection. Replies can still be read."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
 

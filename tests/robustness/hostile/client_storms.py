@@ -1,4 +1,4 @@
-"""Attacks on the ports for clients. Each storm is a function of the arena and a random generator.
+"""Attacks on the client ports. Each storm is a function of the arena and a random generator.
 
 A storm checks the replies to its own requests. `Arena.check` then checks the cluster.
 """
@@ -26,7 +26,7 @@ def _say_and_end(port: int, data: bytes) -> list[object]:
 
 
 def random_bytes(arena: Arena, source: random.Random) -> None:
-    """Random bytes are refused, and the node closes the connection when the client does."""
+    """Random bytes are rejected, and the node closes the connection when the client does."""
     for port in round_robin(source, 60, arena.client_ports()):
         _say_and_end(port, noise(source))
 
@@ -52,7 +52,7 @@ def cut_requests(arena: Arena, source: random.Random) -> None:
     for port, place in zip(round_robin(source, len(places), arena.client_ports()), places, strict=True):
         replies = _say_and_end(port, whole + data[:place])
         assert replies[0] == b"PONG", replies
-        assert len(replies) == 1, f"{data[:place]!r} was answered {replies[1:]!r}"
+        assert len(replies) == 1, f"{data[:place]!r} got the reply {replies[1:]!r}"
 
 
 def leaving_midway(arena: Arena, source: random.Random) -> None:
@@ -89,7 +89,7 @@ def half_closed(arena: Arena, source: random.Random) -> None:
 
 
 def connect_and_reset(arena: Arena, source: random.Random) -> None:
-    """A thousand connections that are closed at once."""
+    """A thousand connections that are closed immediately."""
     for port in round_robin(source, 1000, arena.client_ports()):
         bare = Bare(port)
         if source.random() < 0.3:
@@ -121,7 +121,7 @@ def more_than_maxclients(arena: Arena, source: random.Random) -> None:
         for bare in crowd:
             bare.close()
         assert wire.call("RAFT", "CONFIG", "LOCAL", "maxclients", 10_000) == b"OK"
-    wait_until(lambda: ask(node.port, "PING") == b"PONG", "room for clients")
+    wait_until(lambda: ask(node.port, "PING") == b"PONG", "free client connections")
 
 
 def slow_readers(arena: Arena, source: random.Random) -> None:
@@ -163,7 +163,7 @@ def slow_senders(arena: Arena, source: random.Random) -> None:
 
 
 def too_much(arena: Arena, source: random.Random) -> None:
-    """A write above command_bytes_max is refused. Requests above the query buffer close the connection."""
+    """A write above command_bytes_max is rejected. Requests above the query buffer close the connection."""
     port = arena.leader.port
     with Wire(port) as wire:
         reply = wire.call("SET", "{h}huge", bytes(3 << 20))
@@ -182,7 +182,7 @@ def too_much(arena: Arena, source: random.Random) -> None:
 
 
 def flood_of_writes(arena: Arena, source: random.Random) -> None:
-    """With more uncommitted writes than allowed, each one is done or refused as not done."""
+    """With more uncommitted writes than allowed, each one is done or rejected as not done."""
     node = source.choice(arena.nodes)
     value = bytes(_BIG_BYTES)
     wires = [Wire(node.standalone_port) for _ in range(20)]
@@ -196,7 +196,7 @@ def flood_of_writes(arena: Arena, source: random.Random) -> None:
 
 
 def idle_clients(arena: Arena, source: random.Random) -> None:
-    """redis timeout: silent connections are closed, also within a request."""
+    """redis timeout: idle connections are closed, even in the middle of a request."""
     node = source.choice(arena.nodes)
     with node.connect() as wire:
         assert wire.call("RAFT", "CONFIG", "LOCAL", "timeout", 1) == b"OK"
@@ -224,12 +224,12 @@ def strangers(arena: Arena, source: random.Random) -> None:
                 assert str(reply) == f"ERR Protocol error: unauthenticated {word} length"
         finally:
             assert wire.call("CONFIG", "SET", "requirepass", "") == b"OK"
-    # The password is a setting of the cluster. A follower refuses strangers until it has applied its removal.
+    # The password is a cluster setting, so a follower requires AUTH until it has applied the removal.
     wait_until(lambda: all(served(each.port) for each in arena.nodes), "no node needs the password")
 
 
 def strangers_at_sentinel(arena: Arena, source: random.Random) -> None:
-    """The Sentinel port needs no login. Garbage, costly patterns and unread replies do no harm there."""
+    """The Sentinel port needs no AUTH. Garbage, costly patterns and unread replies do no harm there."""
     ports = [node.sentinel_port for node in arena.nodes]
     for port in round_robin(source, 90, ports):
         _say_and_end(port, source.choice((noise, mutated, with_length))(source))

@@ -1,6 +1,6 @@
-"""Valid requests for a client port, and damaged ones.
+"""Generates valid and malformed client requests.
 
-None of the requests stops or reconfigures a node, not even after damage.
+None of the requests stops or reconfigures a node, even after mutation.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Attacks on the peer port by strangers, nodes of other clusters, and replays of recorded bytes.
+"""Attacks on the peer port by non-members, nodes of other clusters, and replays of recorded traffic.
 
-The cluster has no cluster_secret, because strangers get further without one. raftkv does not protect against
-members that lie (see README). So no storm forges valid messages of a member. It only replays real ones.
+The cluster has no cluster_secret, because attackers get further without one. raftkv does not tolerate
+Byzantine members (see README), so the storms replay a member's real messages but never forge valid ones.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def _hello_end(recording: Recording) -> int:
 
 
 def _has_hello(recording: Recording) -> bool:
-    """True if the connection begins with a complete HELLO. Nodes also connect to send a single QUESTION."""
+    """True if the connection starts with a complete HELLO. Nodes also connect to send a single REQUEST."""
     return len(recording.data) >= _hello_end(recording) and recording.data[_HELLO_LENGTH.stop] == HELLO
 
 
@@ -103,11 +103,11 @@ def oversized_frames(arena: Arena, source: random.Random) -> None:
     for port in arena.peer_ports.values():
         with Bare(port) as bare:
             pieces = encode_frame(REQUEST | MORE, bytes(1 << 10)) * 10_000
-            assert bare.push(PREAMBLE + pieces) < len(pieces), "10 MB of a stranger were read"
+            assert bare.push(PREAMBLE + pieces) < len(pieces), "the node read 10 MB from a non-member"
 
 
 def cut_handshakes(arena: Arena, source: random.Random) -> None:
-    """The beginning of a valid HELLO, of every length. Then the sender closes, or sends nothing more."""
+    """A valid HELLO, truncated at every length. The sender then disconnects or stalls."""
     for hello in source.sample(_genuine_hellos(arena), 2):
         data = _handshake(replace(hello, sender=replace(hello.sender, run_id=os.urandom(8))))
         for place in range(len(data)):
@@ -127,7 +127,7 @@ def silent_crowd(arena: Arena, source: random.Random) -> None:
 
 
 def peer_resets(arena: Arena, source: random.Random) -> None:
-    """A thousand connections that are closed at once."""
+    """A thousand connections that are closed immediately."""
     for port in round_robin(source, 1000, list(arena.peer_ports.values())):
         bare = Bare(port)
         if source.random() < 0.3:
@@ -136,7 +136,7 @@ def peer_resets(arena: Arena, source: random.Random) -> None:
 
 
 def impostors(arena: Arena, source: random.Random) -> None:
-    """HELLOs with another cluster, an unknown or running node, or for another node are refused."""
+    """HELLOs with another cluster, an unknown or running node, or for another node are rejected."""
     for hello in _genuine_hellos(arena):
         sender = replace(hello.sender, run_id=os.urandom(8))
         wrong = [
@@ -155,7 +155,7 @@ def impostors(arena: Arena, source: random.Random) -> None:
 
 
 def bootstrap_requests(arena: Arena, source: random.Random) -> None:
-    """Questions that nodes ask before they have a cluster, valid or not, change nothing."""
+    """Bootstrap requests, valid or not, change nothing."""
     for port in round_robin(source, 40, list(arena.peer_ports.values())):
         kind = source.choice((BOOTSTRAP, source.randrange(256)))
         body = source.randbytes(source.choice((0, 1, 40, 120, 3000)))
@@ -178,9 +178,9 @@ def _wait_for_links(arena: Arena) -> None:
 
 
 def replays(arena: Arena, source: random.Random) -> None:
-    """Recorded bytes of a member are sent again. Old terms, acknowledgements and writes have no effect.
+    """Recorded bytes of a member are sent again. Old terms, acknowledgments and writes have no effect.
 
-    The node takes the connection for the member's, and closes the real one. The member then connects again.
+    The node mistakes the connection for the member's and closes the real one. The member then reconnects.
     """
     for recording in _recordings(arena, source)[:4]:
         data = bytes(recording.data)
@@ -209,7 +209,7 @@ def spoiled_links(arena: Arena, source: random.Random) -> None:
     """A bit is flipped on a link between two nodes. They close the connection and open a new one."""
     recording = next(each for each in _recordings(arena, source) if _carries_heartbeats(arena, each))
     arena.taps.spoil(recording)
-    wait_until(lambda: not recording.is_open, "a damaged link is closed")
+    wait_until(lambda: not recording.is_open, "a corrupt link is closed")
     _wait_for_links(arena)
 
 

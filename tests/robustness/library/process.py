@@ -1,7 +1,7 @@
 """One process of `tests.robustness.library`: a replica or a Client, with callers that record each outcome.
 
-A line on standard input ends the load, and makes a replica write its state to a file. The end of the input
-ends the process.
+A line on standard input stops the load, and makes a replica write its state to a file. The process exits at
+EOF.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Record(msgspec.Struct, array_like=True, gc=False):
 
 class FinalState(msgspec.Struct):
     history: list[str | None]
-    #: What `len` says of the two tables.
+    #: The `len` of the two tables.
     lengths: tuple[int, int]
 
 
@@ -147,7 +147,7 @@ async def _keep_calling(target: Replica[Ledger] | Client[Ledger], role: Role, ca
 
 
 async def _write_state(replica: Replica[Ledger], path: Path) -> None:
-    """A read is answered from the replica's own rows, also at a follower."""
+    """A read is answered from the replica's own rows, even at a follower."""
     await _until_settled(lambda: replica.apply(Ledger.seal))
     history: list[str | None] = []
     while page := await _until_settled(partial(replica.read, Ledger.page, len(history) + 1)):
@@ -167,7 +167,7 @@ async def _run(role: Role) -> None:
     else:
         place = {"address": role.addresses[role.position], "members": role.addresses}
         settings = {"storage": role.storage, "network": role.network, **place, **_TIMEOUTS, **_SMALL_LOG}
-        # A repair would hide that a crash has damaged the log.
+        # A rejoin would hide log corruption caused by a crash.
         target = Replica(Ledger, directory / f"data-{role.position}", auto_rejoin=False, **settings)
 
     async def note_leader(_term: int) -> None:

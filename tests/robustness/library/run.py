@@ -1,14 +1,14 @@
-"""Kills replicas of the library with SIGKILL under load, and checks what the callers were told.
+"""Kills library replicas with SIGKILL under load, and checks the results that the callers received.
 
 Three replicas and three Clients run as processes, and all six make calls. Each command appends its name to a
 replicated history. At the end:
 
-* every acknowledged command is in the history, at the place that it was told;
+* every acknowledged command is in the history, at the position that it returned;
 * no command is there twice, with or without `once`;
-* no command is there that was refused, or that failed with NotDone;
+* no command is there that was rejected, or that failed with NotDone;
 * no read or command missed what another call had returned before it began;
 * the states of the replicas are equal;
-* no process has ended by itself, and no log has a traceback.
+* no process has exited unexpectedly, and no log has a traceback.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _PROBLEMS_SHOWN_MAX = 20
 def problems_in(
     records: Sequence[Record], states: Sequence[FinalState], logs: Mapping[str, str]
 ) -> Iterator[str]:
-    """Yield each broken promise of a run."""
+    """Yield a description of each violated guarantee."""
     history = states[0].history
     for position, state in enumerate(states):
         if state != states[0]:
@@ -79,7 +79,7 @@ class Processes:
         self._addresses = [f"127.0.0.1:{port}" for port in free_ports(len(_REPLICAS))]
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._starts = itertools.count()
-        #: By process: its newest file of records, and how much of that was read.
+        #: By process: its latest file of records, and how much of that was read.
         self._files: dict[str, tuple[Path, int]] = {}
         self.records: list[Record] = []
         self.outcomes: Counter[str] = Counter()
@@ -125,7 +125,7 @@ class Processes:
 
     def _check_running(self) -> None:
         for name, process in self._running.items():
-            assert process.poll() is None, f"{name} has ended with exit code {process.returncode}"
+            assert process.poll() is None, f"{name} exited with code {process.returncode}"
 
     def _collect(self) -> set[str]:
         """Read the new records. Return the processes that have a new acknowledged command."""
@@ -155,7 +155,7 @@ class Processes:
         wait_until(is_serving, "each process has a command acknowledged")
 
     def finish(self) -> list[FinalState]:
-        """End the load and the processes. Return the state of each replica."""
+        """Stop the load and the processes. Return the state of each replica."""
         paths = [self._directory / f"state-{position}.json" for position in range(len(_REPLICAS))]
         for name in _CLIENTS:
             self._end(name)
@@ -174,11 +174,11 @@ class Processes:
 
     def _end(self, name: str) -> None:
         self._running[name].communicate(timeout=SECONDS_MAX)
-        assert (code := self._running.pop(name).returncode) == 0, f"{name} has ended with exit code {code}"
+        assert (code := self._running.pop(name).returncode) == 0, f"{name} exited with code {code}"
 
 
 def run(options: Options, directory: Path) -> bool:
-    """Kill replicas until the time is over. Return False if a promise is broken."""
+    """Kill replicas until the time is up. Return False if a guarantee is violated."""
     source, processes, kills = random.Random(options.seed), Processes(options, directory), Counter[str]()
     kinds = options.selected(_KILLS)
 

@@ -19,7 +19,7 @@ from tests.robustness.mix.drawing import Drawing, Request
 from tests.support.cluster import NodeProcess
 from tests.support.wire import AsyncWire, Hang, NoAnswer, error_prefix
 
-#: Seconds without a reply after which a node counts as hanging. Far above all time limits of a node.
+#: Seconds without a reply after which a node counts as hanging. Far above all timeouts of a node.
 TIMEOUT_SECONDS: Final = 120.0
 #: These would be drawn so often that the data would never grow.
 _LEFT_OUT: Final = frozenset({b"flushall", b"flushdb", b"swapdb"})

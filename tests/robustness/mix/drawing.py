@@ -1,4 +1,4 @@
-"""Draws pipelines that are expensive because of their size: long values, many keys, many requests.
+"""Draws pipelines that are expensive because of their size: large values, many keys, many requests.
 
 All orders of magnitude are equally likely, up to the limit of a command. So most pipelines are cheap, and a
 long run has every size. All keys share one slot, so that commands with several keys work on both ports.
@@ -18,10 +18,10 @@ Request = tuple[bytes, ...]
 VALUE_BYTES_MAX: Final = 64 << 20
 COMMAND_KEYS_MAX: Final = 200_000
 _PIPELINE_MAX: Final = 5_000
-#: Maximum number of requests for long values or whole databases in a pipeline. One can take 100 ms.
+#: Maximum number of requests for large values or whole databases in a pipeline. One can take 100 ms.
 _COSTLY_REQUESTS_MAX: Final = 100
 _PIPELINE_BYTES_MAX: Final = 32 << 20
-#: Few, because the disk needs space for several copies of all long values.
+#: Few, because the disk needs space for several copies of all large values.
 _LONG_KEYS_COUNT: Final = 8
 _KEYS_COUNT: Final = 300_000
 _EXPIRY_MS_MAX: Final = 20_000
@@ -68,7 +68,7 @@ class Drawing:
     # -- kinds of requests ----------------------------------------------------------------------
 
     def large_value(self) -> Request:
-        """Write to one or two long values."""
+        """Write to one or two large values."""
         key, other = self._long_key(), self._long_key()
         return self._random.choice(
             (
@@ -89,11 +89,11 @@ class Drawing:
         )()
 
     def short_append(self) -> Request:
-        """Append a little to a long value. Applying it costs much more than sending it."""
+        """Append a little to a large value. Applying it costs much more than sending it."""
         return (b"APPEND", self._long_key(), b"a line\n")
 
     def reads(self) -> Request:
-        """Read a long value, or a part of it."""
+        """Read a large value, or a part of it."""
         key = self._long_key()
         start = self._random.randrange(VALUE_BYTES_MAX)
         end = start + self._size(VALUE_BYTES_MAX)

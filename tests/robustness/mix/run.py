@@ -1,6 +1,6 @@
 """Runs three nodes with 2 GB of memory and a disk of 4 GB each, and sends them every allowed command.
 
-No node may stop, every request must be answered, and in the end all nodes must serve with equal digests.
+No node may exit, every request must get a reply, and all nodes must end up healthy with equal digests.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _BAD_WORDS: Final = ("Traceback", "internal error")
 
 
 class Mix:
-    """One run."""
+    """One run of the `mix` workload."""
 
     def __init__(self, directory: Path, *, seed: int, kinds: Sequence[str]) -> None:
         """`kinds` is documented at `Drawing`. If it is empty, `DocumentedClient`s are used, too."""
@@ -51,7 +51,7 @@ class Mix:
             self._clients.append(DocumentedClient(f"any {number}", self._cluster.nodes, own, self.tally))
 
     async def run(self, seconds: float) -> list[str]:
-        """Run the clients for this time. Return everything that is wrong."""
+        """Run the clients for `seconds`. Return the problems found."""
         for disk in self._disks:
             disk.open()
         try:
@@ -92,7 +92,7 @@ class Mix:
         return [*ended, *newest] if ended else []
 
     def _end(self) -> list[str]:
-        """Wait until everything is applied, and compare the nodes. Return bad words in their logs."""
+        """Wait until everything is applied, and compare the nodes. Return the errors in their logs."""
         wait_until(
             self._is_settled, "all nodes serve and have applied the same", seconds_max=_SETTLE_SECONDS_MAX
         )

@@ -1,4 +1,4 @@
-"""Gives each node a file system on a loop device, and injects losses of power.
+"""Gives each node a file system on a loop device, and injects power loss.
 
 A failing run keeps the disk of each node as `disk.img`, for `mount -o loop`.
 """
@@ -26,12 +26,12 @@ from tests.robustness.options import MissingPrerequisite
 from tests.support.cluster import Cluster, NodeProcess
 
 _DISK_BYTES = 2 << 30
-#: From Linux's ext4.h: stop all writes to the device at once, without flushing data or the journal.
+#: From Linux's ext4.h: stop all writes to the device immediately, without flushing data or the journal.
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _EXT4_GOING_FLAGS_NOLOGFLUSH = 2
-#: Probability that some unsynced files survive a loss of power.
+#: Probability that some unsynced files survive a power loss.
 _WRITTEN_BACK_PART = 0.3
-#: Seconds of load before a loss of power, so that it also hits flushes and dropped logs.
+#: Seconds of load before a power loss, so that it also hits flushes and dropped logs.
 _LOAD_SECONDS = (0.0, 2.0)
 
 
@@ -50,7 +50,7 @@ class LoopDisk:
         self._mount()
 
     def fill(self, *, spare_bytes: int) -> None:
-        """Give all free space except for this number of bytes to a file without a name."""
+        """Allocate all free space except `spare_bytes` to an unlinked file."""
         filler = os.open(self._path, os.O_TMPFILE | os.O_WRONLY)
         self._fillers.callback(os.close, filler)
         with suppress(OSError):  # the node has written more meanwhile, so the file got all that was left
@@ -68,7 +68,7 @@ class LoopDisk:
                     os.fsync(file.fileno())
 
     def cut_power(self) -> None:
-        """Let nothing more reach the disk. Raises OSError."""
+        """Stop all further writes from reaching the disk. Raises OSError."""
         descriptor = os.open(self._path, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, struct.pack("I", _EXT4_GOING_FLAGS_NOLOGFLUSH))
@@ -89,9 +89,9 @@ class LoopDisk:
 
 
 def require_power_loss() -> None:
-    """Raise MissingPrerequisite unless this machine can simulate a loss of power.
+    """Raise MissingPrerequisite unless this machine can simulate a power loss.
 
-    It tries one, because a run on disks that lose nothing would pass without proving anything.
+    It runs a trial, because a run on disks that lose nothing would pass without proving anything.
     """
     if shutil.which("mkfs.ext4") is None:
         raise MissingPrerequisite("needs the program mkfs.ext4 (e2fsprogs)")
@@ -109,26 +109,26 @@ def require_power_loss() -> None:
         except (RuntimeError, OSError) as failure:
             raise MissingPrerequisite(f"needs root, loop devices and ext4: {failure}") from None
     if content != b"synced":
-        raise MissingPrerequisite(f"a file has {content!r} after a trial loss of power")
+        raise MissingPrerequisite(f"a file has {content!r} after a trial power loss")
 
 
 class PowerFaults(Faults):
-    """Also cuts the power of nodes."""
+    """Adds power loss faults."""
 
     def __init__(self, disks: Mapping[NodeProcess, LoopDisk], *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._disks = disks
-        for kind in ("power one", "power majority", "power all", "power in turn"):
+        for kind in ("power one", "power majority", "power all", "power staggered"):
             self._kinds[kind] = partial(self._lose_power, kind)
 
     async def _lose_power(self, kind: str) -> None:
-        """Cut the power of some nodes at once, and start them again.
+        """Cut the power to some nodes simultaneously, and restart them.
 
-        In "power in turn" the leader starts last, so the disks of the followers must suffice.
+        In "power staggered" the leader starts last, so the disks of the followers must suffice.
         """
         await asyncio.sleep(self._source.uniform(*_LOAD_SECONDS))
         victims = self._cluster.nodes
-        last = await self._leader() if kind == "power in turn" else None
+        last = await self._leader() if kind == "power staggered" else None
         if kind == "power one":
             victim, role = await self._victim()
             victims = [victim]
@@ -147,7 +147,7 @@ class PowerFaults(Faults):
         self._recorder.end_fault()
 
     async def _cut_power(self, victims: Sequence[NodeProcess]) -> None:
-        """Kill nodes at once, and leave their disks as they are after a loss of power.
+        """Kill nodes simultaneously, and leave their disks as a power loss would.
 
         The processes die first, because a real node never sees the errors of a disk without power.
         """
@@ -172,7 +172,7 @@ class PowerStage(Loopback):
         self._disks: dict[NodeProcess, LoopDisk] = {}
 
     async def open(self) -> Cluster:
-        """Create everything, without starting a node."""
+        """Set up the cluster without starting its nodes."""
         require_power_loss()
         cluster = await super().open()
         for node in cluster.nodes:
@@ -180,7 +180,7 @@ class PowerStage(Loopback):
         return cluster
 
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Faults:
-        """Return the faults."""
+        """Return the fault injector."""
         return PowerFaults(
             self._disks,
             cluster,
@@ -192,7 +192,7 @@ class PowerStage(Loopback):
         )
 
     async def close(self) -> None:
-        """Close everything that `open` has created, also if it failed."""
+        """Close everything that `open` has created, even if it failed."""
         for disk in self._disks.values():
             disk.close()
         await super().close()

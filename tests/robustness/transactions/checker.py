@@ -36,7 +36,7 @@ class Append:
 
     key: str
     value: int
-    #: The reply: the length of the list afterwards. None if there was no reply.
+    #: The reply: the length of the list afterward. None if there was no reply.
     length: int | None = None
 
     def __str__(self) -> str:
@@ -57,13 +57,13 @@ class Read:
 
 @dataclass(slots=True, eq=False)
 class Transaction:
-    """Steps that take effect at one moment or not at all, as their client saw them."""
+    """Steps that take effect atomically or not at all, as their client saw them."""
 
     number: int
     steps: list[Append | Read]
     #: Time before the request was sent.
     invoked_ns: int
-    #: Time after the reply was received. Without a meaning unless the outcome is ANSWERED.
+    #: Time after the reply was received. Undefined unless the outcome is ANSWERED.
     returned_ns: int = 0
     #: ANSWERED if it was committed, REFUSED if it definitely was not, otherwise UNCERTAIN.
     outcome: str = UNCERTAIN
@@ -107,7 +107,7 @@ class _Observation:
     values: Sequence[int]
 
 
-#: A vertex is a transaction, or a number that stands for a moment. See `_add_real_time`.
+#: A vertex is a transaction, or a number that stands for an instant. See `_add_real_time`.
 _Vertex = Transaction | int
 #: `graph[a][b]` is the reason why a comes before b.
 _Graph = defaultdict[_Vertex, dict[_Vertex, str]]
@@ -177,7 +177,7 @@ def _lost_appends(history: Sequence[Transaction], final: Transaction) -> Iterato
     for each in history:
         for step in each.appends:
             if each.outcome == ANSWERED and step.value not in kept[step.key]:
-                text = f"{step} was acknowledged, but the final read lacks it"
+                text = f"{step} was acknowledged, but the final read is missing it"
                 yield Anomaly("lost append", text, [each, final])
 
 
@@ -203,7 +203,7 @@ def _wrong_values(seen: _Observation, writers: _Writers) -> Iterator[Anomaly]:
 
 
 def _wrong_prefix(seen: _Observation, longest: _Observation, writers: _Writers) -> Iterator[Anomaly]:
-    """Check that a list is a beginning of the longest one, and does not end within a transaction."""
+    """Check that a list is a prefix of the longest one, and does not end within a transaction."""
     reader, key, values = seen.reader, seen.key, seen.values
     if values != longest.values[: len(values)]:
         pos = next(pos for pos, value in enumerate(values) if value != longest.values[pos])
@@ -229,7 +229,7 @@ def _wrong_lengths(committed: Sequence[Transaction], longest: dict[str, _Observa
         for step in each.appends:
             length = lengths.get((step.key, step.value))
             if None not in (length, step.length) and length != step.length:
-                text = f"{step} was answered {step.length}, but its value is number {length}"
+                text = f"{step} got the reply {step.length}, but its value is number {length}"
                 yield Anomaly("wrong length", text, [each, longest[step.key].reader])
 
 
@@ -282,7 +282,7 @@ def _dependencies(
         if values:
             add(writers[key, values[-1]], seen.reader, f"wr: the read of {key} shows {values[-1]}")
         for later in following(key, len(values)):
-            add(seen.reader, writers[key, later], f"rw: the read of {key} lacks {later}")
+            add(seen.reader, writers[key, later], f"rw: the read of {key} is missing {later}")
     return graph
 
 
@@ -301,8 +301,8 @@ def _add_pipelines(graph: _Graph, committed: Sequence[Transaction]) -> None:
 def _add_real_time(graph: _Graph, committed: Sequence[Transaction]) -> None:
     """Add the order of real time, with at most three edges per transaction instead of one per pair.
 
-    The moments of all replies form a chain. A transaction leads to the moment of its reply, and the last
-    moment before its request leads to it:
+    The instants of all replies form a chain. A transaction has an edge to the instant of its reply, and an
+    edge from the last instant before its request:
 
       A     B            A and B were answered before C was sent.
       v     v
@@ -345,7 +345,7 @@ def _cycles(graph: _Graph) -> list[Anomaly]:
 def _shortest_cycle(graph: _Graph, start: Transaction) -> list[tuple[Transaction, str]]:
     """Return the transactions of a cycle through `start`, each with the reason why it precedes the next.
 
-    The search is breadth-first. Moments go to the front of the queue, because they add nothing to the length.
+    The search is breadth-first. Instants go to the front of the queue, because they add no length.
     """
     parents: dict[_Vertex, _Vertex] = {}
     queue = deque[_Vertex]([start])

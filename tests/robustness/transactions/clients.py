@@ -74,7 +74,7 @@ class Rounds:
     """The state that the clients of a run share."""
 
     def __init__(self, tags: Sequence[bytes]) -> None:
-        """The rounds use these hash tags in turn."""
+        """The rounds use these hash tags round-robin."""
         self._tags = itertools.cycle(map(bytes.decode, tags))
         #: The rounds that are not checked yet. Clients use the last one.
         self.unchecked = deque([Round(1, next(self._tags))])
@@ -111,13 +111,13 @@ class CheckingClient(Client):
     """A client whose commands can fail only through faults."""
 
     def _on_error(self, error: Any) -> None:
-        """Choose the next node. Complain about an error that no fault explains."""
+        """Choose the next node. Report an error that no fault explains."""
         self._check_error(error)
         if error_prefix(error) == "EXECABORT":
             return  # the error of a queued command came before it
         # Scripts reach their time limits if the node is paused.
         if error_prefix(error) not in (*REFUSALS, "UNKNOWN") and not is_script_refusal(error):
-            self._recorder.complaints.append(f"{self.name} was answered {error!r}")
+            self._recorder.complaints.append(f"{self.name} got the reply {error!r}")
         self._follow(error)
 
 
@@ -164,7 +164,7 @@ class ListClient(CheckingClient):
     async def _watch(self, wire: AsyncWire, current: Round) -> bool:
         """Watch and read keys, then send a transaction. Return as `_send` does.
 
-        Each read is recorded by itself. It is also a step of the transaction, because EXEC may only succeed
+        Each read is recorded separately. It is also a step of the transaction, because EXEC may only succeed
         if the list is still the same.
         """
         reads = [Read(key) for key in self._source.sample(current.keys, self._source.randint(1, 2))]
@@ -242,7 +242,7 @@ class ListClient(CheckingClient):
         results = [reply] if way == SINGLE else reply
         expected_types = [int if isinstance(step, Append) else list for step in steps]
         if not isinstance(results, list) or list(map(type, results)) != expected_types:
-            self._recorder.complaints.append(f"{sent} was answered {reply!r}")
+            self._recorder.complaints.append(f"{sent} got the reply {reply!r}")
             return
         for step, result in zip(steps, results, strict=True):
             if isinstance(step, Append):
@@ -257,11 +257,11 @@ class ListClient(CheckingClient):
 
 @dataclass(frozen=True, slots=True)
 class _Retired:
-    """What is remembered of a checked list."""
+    """A summary of a list that has been checked."""
 
     length: int
     values_hash: int
-    #: Values of unknown outcome that the list lacked. They may still be appended.
+    #: Values of unknown outcome that were not in the list. They may still be appended.
     pending: tuple[int, ...]
 
 
@@ -321,7 +321,7 @@ class Auditor(ListClient):
         return False
 
     async def _read(self, wire: AsyncWire, keys: Sequence[str]) -> Transaction | None:
-        """Read lists in one transaction. None if that is refused. Raises NoAnswer."""
+        """Read lists in one transaction. None if that is rejected. Raises NoAnswer."""
         sent: list[Transaction] = []
         is_answered = await self._send(wire, [(READ_MULTI, [Read(key) for key in keys])], sent)
         return sent[0] if is_answered else None
@@ -339,7 +339,7 @@ class Auditor(ListClient):
         self._retired.append(lists)
 
     def _compare(self, lists: dict[str, _Retired], final: Transaction) -> None:
-        """Complain if a list has changed since its round, other than by appends of unknown outcome."""
+        """Report an error if a list has changed since its round, other than by appends of unknown outcome."""
         for key, values in _lists_of(final).items():
             known = lists[key]
             self._reread_count += 1
@@ -353,7 +353,7 @@ class Auditor(ListClient):
                 )
 
     def _report(self, complete: Round, final: Transaction, anomalies: Sequence[Anomaly]) -> None:
-        """Complain about the first anomalies. Write all of them, with the faults and the history."""
+        """Report the first anomalies. Write all of them, with the faults and the history."""
         faults = [
             f"{fault.kind}, nodes {fault.nodes}, {fault.begin_ns / 1e9:.6f} to {fault.end_ns / 1e9:.6f}"
             for fault in self._recorder.faults_since(complete.history[0].invoked_ns)

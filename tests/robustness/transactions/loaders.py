@@ -1,4 +1,4 @@
-"""Clients that send long pipelines and often end in the middle of them, and the check of their writes.
+"""Clients that send long pipelines and often disconnect midway, and the checker for their writes.
 
 A load is the pipeline of one connection. It appends 0, 1, 2, ... to a list of its own. However the connection
 ends, the list must be a prefix of these numbers that includes all acknowledged ones. Only an error excuses a
@@ -53,7 +53,7 @@ class Load:
     count: int
     ending: str = COMPLETE
     ended_ns: int = 0
-    #: After a slot move, the remaining writes get MOVED, which the client may not read. PUBLISH still runs.
+    #: After a migration, the remaining writes get MOVED, which the client may not read. PUBLISH still runs.
     may_slot_move: bool = False
     #: The reply to each acknowledged write.
     lengths: dict[int, int] = field(default_factory=dict)
@@ -91,7 +91,7 @@ def check(load: Load, values: Sequence[int]) -> list[str]:
 
 
 class Loader(CheckingClient):
-    """Sends each load on a new connection. Its own connection kills those, and reads their lists."""
+    """Sends each load on a new connection, and uses a control connection to kill it and read its list."""
 
     def __init__(
         self,
@@ -198,8 +198,8 @@ class Loader(CheckingClient):
                 self._recorder.on_hang(
                     Operation(self.name, self._number, node.node_id, self._face.name, (b"load",), waiting_ns)
                 )
-        # The cluster port goes on after an error, so a refusal that the client has not seen can leave a gap.
-        # If the kill follows only acknowledgements, that takes an election: a node that loses and regains
+        # The cluster port continues after an error, so an error that the client missed can leave a gap.
+        # If the kill follows only acknowledgments, that takes an election: a node that loses and regains
         # leadership queues MOVED behind the pending replies of earlier writes, and then runs later writes.
         has_errors = bool(load.refused or load.doubtful)
         may_have_gaps = not self._face.is_standalone and (
@@ -226,7 +226,7 @@ class Loader(CheckingClient):
         elif isinstance(length, int):
             load.lengths[number] = length
         else:
-            self._recorder.complaints.append(f"write {number} of {load.key} was answered {reply!r}")
+            self._recorder.complaints.append(f"write {number} of {load.key} got the reply {reply!r}")
 
     async def _check_oldest(self, wire: AsyncWire) -> bool:
         """Read, check and delete the list of a load. Return False after an error. Raises NoAnswer."""
@@ -260,7 +260,7 @@ def summary(loaders: Sequence[Loader]) -> list[str]:
 
 
 async def _term_of(node: NodeProcess) -> str | None:
-    """Return a node's Raft term, or None if it does not answer."""
+    """Return a node's Raft term, or None if it does not respond."""
     return (await asyncio.to_thread(node.raft)).get("raft_current_term")
 
 

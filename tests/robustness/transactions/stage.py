@@ -1,4 +1,4 @@
-"""Puts the clients of transactions on the stage of the consistency test, with all its faults."""
+"""Runs the transaction clients with the cluster and the faults of the consistency test."""
 
 from __future__ import annotations
 

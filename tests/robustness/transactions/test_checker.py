@@ -33,7 +33,7 @@ def history_of(*lines: str) -> list[Transaction]:
 
 
 def found_in(history: list[Transaction], final: Transaction | None = None) -> list[str]:
-    """Return the kind of each anomaly. That of a cycle is its sorted dependencies."""
+    """Return the kind of each anomaly, or the sorted dependency types for a cycle."""
     return [
         ", ".join(sorted(each.text.splitlines()[0].split(", "))) if each.kind == "cycle" else each.kind
         for each in check(history, final)
@@ -134,7 +134,7 @@ def test_cycle_is_printed_with_its_reasons_and_transactions() -> None:
     assert str(anomaly).splitlines() == [
         "cycle: real time, rw",
         "  T1 before T3, real time: the first was answered before the second was sent",
-        "  T3 before T1, rw: the read of x lacks 1",
+        "  T3 before T1, rw: the read of x is missing 1",
         "  T1 (test, 0.000000 to 1.000000, ok): append x 1",
         "  T3 (test, 4.000000 to 5.000000, ok): read x []",
     ]

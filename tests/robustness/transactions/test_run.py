@@ -66,7 +66,7 @@ def test_interrupted_pipelines_keep_their_order_without_gaps(tmp_path: Path) -> 
 
 
 def test_deposed_leader_serves_no_stale_transaction(tmp_path: Path) -> None:
-    """Thesis §6.4.1. A stale read makes a cycle. If it is the final read of a round, it lacks an append."""
+    """Thesis §6.4.1. A stale read creates a cycle, or a lost append if it is the final read of a round."""
     stage = ListStage(tmp_path, only=("cut off",), leader_part=1.0)
     result = asyncio.run(Run(stage, seed=SEED, seconds=60).run())
     assert result.is_good, f"seed {SEED}: {result}"

@@ -1,1 +1,1 @@
-"""Whole nodes without processes. The test controls clock, event loop, disks and network."""
+"""Complete in-process nodes. The test drives the clock, event loop, disks and network."""

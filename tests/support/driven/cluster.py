@@ -1,6 +1,6 @@
-"""Nodes without processes: everything in `raftkv.server` except for sockets and disks is real.
+"""In-process nodes: everything in `raftkv.server` is real except for sockets and disks.
 
-The test controls time, event loops, network, fsyncs and the clients' sockets. Nothing happens by itself:
+The test controls time, event loops, network, fsyncs and the clients' sockets. Nothing runs automatically:
 `Cluster.settle` runs everything that can happen now, and `Cluster.run` advances the clocks. Messages are
 encoded and decoded as on a real connection.
 """
@@ -57,7 +57,7 @@ class Client:
         self.cluster, self._taken = node.cluster, 0
 
     def pretend_address(self, address: str) -> None:
-        """Make the node believe that this client, which is connected already, is at "host:port"."""
+        """Make this connected client appear to come from "host:port"."""
         state = self.connection.state
         by_address = self._clients._ids_by_address
         by_address.setdefault(address, []).extend(by_address.pop(state.address))
@@ -80,7 +80,7 @@ class Client:
         return self.replies()
 
     def end(self) -> None:
-        """Close the sending direction, like `shutdown(SHUT_WR)`."""
+        """Half-close the connection, like `shutdown(SHUT_WR)`."""
         if not self.connection.eof_received():
             self.socket.close()
 
@@ -218,7 +218,7 @@ class Node:
         self.server.loader._active_until_ns = self.server.loader._sample_at_ns = 1 << 62
 
     def set(self, **changes: Any) -> None:
-        """Change any settings, also those that are fixed in a real node."""
+        """Change any settings, including those that are fixed in a real node."""
         self.settings.change_start(**changes)
 
     def connect(self) -> Client:
@@ -235,7 +235,7 @@ class Node:
         return Client(self, next(self.cluster.ports), sentinel=sentinel)
 
     def connect_like_http(self) -> Client:
-        """Open a standalone connection that gets the exact errors, as those of HTTP requests do."""
+        """Open a standalone connection that receives exact errors, as HTTP requests do."""
         client = self.connect_standalone()
         client.connection.session.hides_outages = client.connection.state.is_loading = False
         client.connection.client.adopt_user()
@@ -246,7 +246,7 @@ class Node:
         self.group.ticker.tick()
 
     def tick_if_due(self) -> None:
-        """Run a tick, unless the node rests. Call it every 10 ms; the timer is rounded to that."""
+        """Run a tick unless the node is idle. Call it every 10 ms; the timer is rounded to that."""
         if not self.group.ticker.is_idle or self.clock.ns + TICK_NS // 2 >= self._timer_ns:
             self.tick()
 
@@ -281,7 +281,7 @@ class Cluster:
         group: int = 0,
         **settings: Any,
     ) -> None:
-        """`cluster_version` is the initial cluster version, by default the newest.
+        """`cluster_version` is the initial cluster version, by default the latest.
 
         Clusters with different numbers as `group` have different ids and ports.
         """
@@ -290,8 +290,7 @@ class Cluster:
         self.neighbours = [self]
         first_port = 7000 + 100 * group
         cluster_version = cluster_version or newest_cluster_version()
-        #: By node id: the newest cluster version that it supports, as it tells the others. 0: it isn't
-        #: connected.
+        #: By node id: the latest supported cluster version that it advertises, or 0 if disconnected.
         self.cluster_versions = dict.fromkeys(range(1, count + 1), newest_cluster_version())
         self.ports = itertools.count(50001)
         self.network: deque[tuple[int, int, bytes]] = deque()
@@ -338,7 +337,7 @@ class Cluster:
         return joiner
 
     def admit(self, joiner: JoiningNode, admitted: Admitted) -> None:
-        """Replace an admitted newcomer by a real node with its new id."""
+        """Replace an admitted joining node with a real node that has its new id."""
         del self.joiners[joiner.address]
         node_id = admitted.node_id
         some = next(iter(self.nodes.values()))
@@ -419,7 +418,7 @@ class Cluster:
     def answer_at(
         self, address: Address, kind: int, request: bytes, *, sender: int | None = None
     ) -> bytes | str:
-        """Return the answer to a question to a peer port, or the reason why there is none."""
+        """Send a request to a peer port. Return the response, or the reason for the failure."""
         if address in self.joiners:
             answer = self.joiners[address].answers.get(kind)
             return answer(request) if answer else "this kind is not answered"
@@ -447,7 +446,7 @@ class Cluster:
 
     @property
     def leader(self) -> Node | None:
-        """The leader with the highest term that has begun to serve, or None."""
+        """The highest-term leader that is serving requests, or None."""
         leaders = [node for node in self.nodes.values() if node.group.is_serving]
         return max(leaders, key=lambda node: node.core.current_term, default=None)
 
@@ -471,7 +470,7 @@ class Cluster:
         return bool(underway or published or has_carried)
 
     def iterate(self) -> bool:
-        """Run one turn of every node's event loop. Return True if there was anything to do."""
+        """Run one iteration of every node's event loop. Return True if there was anything to do."""
         return sum(node.loop.run_once() for node in self.nodes.values() if not node.is_stopped) > 0
 
     def sync(self) -> bool:
@@ -492,10 +491,10 @@ class Cluster:
                 is_busy |= self.deliver()
             if not is_busy:
                 return
-        raise AssertionError("the nodes never come to rest")
+        raise AssertionError("the nodes never became idle")
 
     def run(self, ms: int) -> None:
-        """Advance the clocks, with a tick every ten milliseconds at each node that does not rest.
+        """Advance the clocks, and tick each node that is not idle every 10 ms.
 
         After the first millisecond, only ticks and timers can cause work. The time between them is skipped.
         """
@@ -520,7 +519,7 @@ class Cluster:
                     step_ms = node.clock.idle_ms(step_ms)
 
     def run_seconds(self, count: int) -> None:
-        """Advance the clocks, and do once a second what nodes do once a second."""
+        """Advance the clocks by `count` seconds, running the nodes' once-per-second tasks."""
         for _ in range(count):
             self.run(1000)
             for node in self.nodes.values():
@@ -573,7 +572,7 @@ def single_node(**settings: Any) -> Node:
 
 
 def three_nodes(**settings: Any) -> Cluster:
-    """Return a cluster of three nodes that node 1 leads."""
+    """Return a three-node cluster with node 1 as the leader."""
     cluster = Cluster(3, **settings)
     cluster.elect(1)
     return cluster
@@ -587,7 +586,7 @@ def node_of_three(node_id: int = 1, *, leader_id: int = 1) -> Node:
 
 
 def node_without_leader() -> Node:
-    """Return node 2 of three. It is cut off from the others, and has given up on its leader, node 3."""
+    """Return node 2 of three, which is partitioned and has lost its leader, node 3."""
     node = node_of_three(2, leader_id=3)
     node.cluster.isolate(2)
     node.cluster.run_until(lambda: not node.group.leader_id)
@@ -595,7 +594,7 @@ def node_without_leader() -> Node:
 
 
 def with_learners() -> Cluster:
-    """Return three voters, the learner 4, and node 5, which is to replace node 3 but is not heard."""
+    """Return three voters, learner 4, and node 5, which is to replace node 3 but is unreachable."""
     cluster = three_nodes()
     cluster.tell_addresses()
     client = cluster[1].connect()

@@ -1,4 +1,4 @@
-"""What must hold for a node's overlay and cache between any two turns."""
+"""Invariants of a node's overlay and cache, which must hold between event loop iterations."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.driven.cluster import Node
 
 
 def check_newest_state(node: Node) -> None:
-    """Assert that a serving leader's newest state equals its store plus its log."""
+    """Assert that a serving leader's uncommitted state equals its store plus its log."""
     if not node.core.is_serving:
         return
     expected = dict(node.rows.rows)
@@ -21,13 +21,15 @@ def check_newest_state(node: Node) -> None:
             for first, end in changes.ranges:
                 expected = {key: row for key, row in expected.items() if not first <= key < end}
             expected |= changes.puts | as_delta
-    if node.disk.last_index == node.core.last_index:  # otherwise it appends more in its next turn
+    if node.disk.last_index == node.core.last_index:  # otherwise it appends more in its next iteration
         newest = dict(node.executor._overlay.pending.scan(b"", None))
-        assert newest == {key: row for key, row in expected.items() if row is not None}, "the newest state"
+        assert newest == {key: row for key, row in expected.items() if row is not None}, (
+            "the uncommitted state"
+        )
 
 
 def check_cache(node: Node) -> None:
-    """Assert that each cached record equals its newest row, and also its stored row if reads may use it."""
+    """Assert that each cached record equals its latest row, and also its stored row if reads may use it."""
     executor = node.executor
     if node.group.applier.is_stalled:  # nothing runs
         return

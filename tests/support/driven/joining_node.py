@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 
 class JoiningNode:
-    """A node until it is admitted."""
+    """A node that has not been admitted yet."""
 
     def __init__(self, cluster: Cluster, member: Member, *, nonce: bytes) -> None:
         self.member = member
         self.nonce = nonce
         self.address: Address = (member.peer_host, member.peer_port)
-        #: The handler for each kind of question to the peer port.
+        #: The handler for each peer request type.
         self.answers: dict[int, Callable[[bytes], bytes]] = {}
         self._cluster = cluster
         self._inviters: list[Address] = []
@@ -42,7 +42,7 @@ class JoiningNode:
         return answer
 
     def tick(self) -> None:
-        """After an invitation, ask once for admission. That needs no event loop, because nothing waits."""
+        """If invited, request admission once. No event loop is needed, because nothing blocks."""
         if not self._inviters:
             return
         try:

@@ -1,4 +1,4 @@
-"""Replacements for a node's peer connections, directory, backups and snapshot transfers."""
+"""Fakes for a node's peer connections, data directory, backups and snapshot transfers."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Links:
         #: Nodes with an open connection from this one, which therefore know its address.
         self.hello_said: set[int] = set()
         self.client_ports: dict[int, ClientPorts] = {}
-        #: By kind of question: the function that answers it.
+        #: The handler for each peer request type.
         self.answers: dict[int, Callable[[bytes], bytes]] = {}
 
     def register_handler(self, kind: int, on_request: Callable[[bytes], bytes]) -> None:
@@ -163,7 +163,7 @@ class ShardLinks:
         self.open_names.discard(name)
 
     def held_chunk(self) -> Transfer:
-        """Return the piece that waits for its answer."""
+        """Return the chunk that is awaiting a response."""
         _, request = decode_request(self._asked["move"].data)
         assert isinstance(request, Transfer)
         return request
@@ -173,7 +173,7 @@ class ShardLinks:
         return not (self.is_cut or self._node.is_stopped)
 
     def deliver(self) -> bool:
-        """Carry this node's requests and their answers. Return True if there were any."""
+        """Deliver this node's requests and their responses. Return True if there were any."""
         has_carried = False
         for name, asked in list(self._asked.items()):
             if not asked.is_sent and self.is_up and not self.holds(request := decode_request(asked.data)[1]):
@@ -217,7 +217,7 @@ class Directory:
         self.committed = entry_id
 
     def save_members(self, _applied: AppliedState) -> None:
-        """Do nothing: these nodes can't heal."""
+        """Do nothing: these nodes cannot resync."""
 
     def save_login_rows(self, rows: dict[bytes, bytes]) -> None:
         self.login_rows = rows

@@ -1,4 +1,4 @@
-"""The controlled parts of a node without a process: event loop, disk, rows and sockets."""
+"""Test-controlled fakes for an in-process node: event loop, disk, row store and sockets."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class DrivenLoads:
 class DrivenLoop:
     """An `engine.storage.threads.Loop` that runs when the test says so.
 
-    Workers run their jobs at once, except for `loads`.
+    Workers run their jobs immediately, except for `loads`.
     """
 
     def __init__(self, clock: DrivenClock) -> None:
@@ -237,7 +237,7 @@ class StallingRows(MemoryRows):
 
 
 class Socket(asyncio.Transport):
-    """The transport of a client connection. The client reads everything at once unless `is_stuck`."""
+    """The transport of a client connection. The client reads everything immediately unless `is_stuck`."""
 
     def __init__(self, loop: DrivenLoop, connection: Connection, port: int) -> None:
         super().__init__()

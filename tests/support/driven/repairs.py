@@ -62,7 +62,7 @@ def restore(shards: Shards, number: int, backup: Backup | None, *, keeps_address
         old[node_id].is_stopped = True
     shards.clusters[number - 1] = new
     new.neighbours = shards.clusters
-    shards.run(4000)  # the others notice that the old group is silent, and the new one elects a node
+    shards.run(4000)  # the other shards detect that the old group is down, and the new one elects a leader
     return old
 
 

@@ -1,4 +1,4 @@
-"""Builds EVAL requests, and checks that all nodes have the same rows afterwards."""
+"""Builds EVAL requests, and checks that all nodes have the same rows afterward."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Calls the handlers of LOCAL commands on a real server, and returns their replies before they are encoded.
 
-So a test can tell a map from a list, and a status from a string. Commands that wait need a `Client` instead.
+This lets a test tell a map from a list, and a status from a string. Commands that wait need a `Client`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def open_session(node: Node | None = None) -> Session:
 
 
 def ask(session: Session, *args: str | bytes) -> Any:
-    """Run the handler of a request. Long replies are computed at once."""
+    """Run the handler of a request. Long replies are computed immediately."""
     request = [arg.encode() if isinstance(arg, str) else arg for arg in args]
     try:
         spec = session.node.commands.resolve(request)

@@ -1,4 +1,4 @@
-"""Several driven clusters that are the shards of one, on a common virtual time."""
+"""An in-process sharded cluster: one driven cluster per shard, on shared virtual time."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def texts(replies: list[Any]) -> list[Any]:
 
 
 class Gate:
-    """Holds the pieces that a shard sends, until the test lets them pass."""
+    """Holds the chunks that a shard sends, until the test lets them pass."""
 
     def __init__(self, shards: Shards, source: int) -> None:
         self._shards = shards
         self._credit_count = 0
         self._holds_last = False
-        #: Those that have passed.
+        #: The transfers that were let through.
         self.passed: list[Transfer] = []
         for node in shards[source].nodes.values():
             node.shard_links.holds = self._holds
@@ -43,7 +43,7 @@ class Gate:
         return False
 
     def let_pass(self, count: int = 1 << 30, *, holds_last: bool = False) -> None:
-        """Let so many more pieces pass, by default all. With `holds_last`, the move can't end."""
+        """Let `count` more chunks through, by default all. `holds_last` blocks the final chunk."""
         self._credit_count = count
         self._holds_last = holds_last
         passed_count = -1
@@ -53,7 +53,7 @@ class Gate:
 
 
 class Shards:
-    """Shards 1..N, of which the first owns all slots. Node 1 leads each of them at first."""
+    """Shards 1..N. Initially, shard 1 owns all slots and node 1 is the leader of each shard."""
 
     def __init__(
         self,
@@ -115,7 +115,7 @@ class Shards:
         for _ in range(10_000):
             if not sum(each.iterate() | each.sync() | each.load() | each.deliver() for each in self.clusters):
                 return
-        raise AssertionError("the shards never come to rest")
+        raise AssertionError("the shards never became idle")
 
     def run(self, ms: int) -> None:
         """Advance the clocks in steps of a tick."""
@@ -151,13 +151,13 @@ class Shards:
         return texts(replies)
 
     def start_move(self, tag: str, source: int, target: int, *options: str) -> None:
-        """Begin to move the slot of a hash tag."""
+        """Start migrating the slot of a hash tag."""
         slot = slot_of(tag.encode())
         (epoch,) = self.ask(source, " ".join([f"RAFT SHARD MOVE {target}", *options, f"{slot} {slot}"]))
         assert isinstance(epoch, int), epoch
 
     def end_move(self, source: int) -> str:
-        """Wait for the end of a shard's move. Return why it was cancelled, or "" if it was not."""
+        """Wait for a shard's migration to end. Return why it was canceled, or "" on success."""
         self.run_until(lambda: self.table(source).outgoing is None)
         return self.table(source).ended[-1].failure
 
@@ -166,7 +166,7 @@ class Shards:
         assert self.end_move(source) == ""
 
     def replay(self, *transfers: Transfer) -> None:
-        """Deliver pieces again, all at once."""
+        """Redeliver these chunks together."""
         for transfer in transfers:
             on_request = self.leader(transfer.chunk.move.target).shard_links.on_request
             assert on_request is not None
@@ -185,7 +185,7 @@ class Shards:
                 node.shard_links.holds = lambda _request: False
 
     def assert_clean(self) -> None:
-        """Wait until all moves have ended. Each slot must have one owner then, and only that has its rows."""
+        """Wait for all migrations. Assert that each slot has one owner, and no other shard has its rows."""
         self.heal()
         self.run_until(
             lambda: not any(self.table(each).outgoing or self.table(each).incoming for each in self.numbers)
@@ -209,7 +209,7 @@ class Shards:
 
 
 def overview_in(shards: Shards, view: ClusterView, answers: dict[int, ClusterView]) -> Overview:
-    """Judge the shards in a node's view by the reports of all nodes."""
+    """Assess the health of the shards in a node's view, using the reports from all nodes."""
     groups = {}
     for shard in view.shards:
         reports = [node_report(node.server.probe) for node in shards[shard.number].nodes.values()]

@@ -1,4 +1,4 @@
-"""Takes from Python what macOS lacks. It applies to every process that has this folder in PYTHONPATH.
+"""Hides the Python features that are missing on macOS, in every process with this directory in PYTHONPATH.
 
 Only psutil may still read /proc, because it has its own code for macOS. The kernel still behaves like Linux.
 """
