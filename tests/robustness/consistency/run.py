@@ -40,7 +40,7 @@ _SILENCE_SECONDS_MAX = 60.0
 _STALL_LOOK_SECONDS = 0.02
 #: Longer stops of the run's own process are taken into account.
 _STALL_SECONDS_MAX = 1.0
-_LEADER_LINE = re.compile(r" leader in term (\d+),")
+_LEADER_LINE = re.compile(r" is the leader in term (\d+),")
 
 
 @dataclass(slots=True)
