@@ -6,7 +6,7 @@ import contextlib
 import sys
 from pathlib import Path
 
-from tests.packaging.examples import SWITCH_PAGE, Shell, examples_of, running_cluster
+from tests.packaging.examples import Shell, examples_of, running_cluster
 from tests.packaging.pages import ROOT
 
 #: Runs each example, then repeats its last line so that requests are in flight when the leader dies.
@@ -43,8 +43,7 @@ with ThreadPoolExecutor(len(examples)) as pool:
 def test_documented_clients_see_no_error_when_the_leader_is_killed(tmp_path: Path) -> None:
     examples = [
         block.code
-        for page in (ROOT / "docs/start/clients.md", SWITCH_PAGE)
-        for block in examples_of(page, "python")
+        for block in examples_of(ROOT / "docs/start/clients.md", "python")
         if "Sentinel(" in block.code or "RedisCluster(" in block.code
     ]
     assert examples

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -78,7 +79,8 @@ def test_no_write_is_lost_on_the_way_there_and_back(tmp_path: Path) -> None:
         wait_for_output(shell, "cat replies", "NOREPLICAS")
         writer.kill()
         acknowledged = int(re.findall(r"^\d+$", (tmp_path / "replies").read_text(), re.M)[-1])
-        follow("5. Switch the applications")
+        (client,) = blocks.pop("5. Switch the applications")
+        shell.check(replace(client, code=client.code + 'r.incr("visits")'))
         visits = f'"{acknowledged + 1}"\n'
         assert shell.run("redis-cli --user reports --pass secret GET visits") == visits
 
