@@ -70,7 +70,7 @@ def main(words: Sequence[str] | None = None) -> int:
         directory = Path(name).resolve()
         is_cloud = "cloud" in arguments.section
         if is_cloud and not isolation.is_inside():
-            if reason := machines.reason_against():
+            if reason := machines.unavailable_reason():
                 print(f"cannot run the cloud simulation: {reason}")
                 return _REFUSED
             return isolation.run_inside("benchmarks", [*words, "--dir", str(directory)])

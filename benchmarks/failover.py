@@ -18,14 +18,14 @@ def failover_seconds(system: System, *, times: int) -> list[float]:
     """Kill the leader `times` times, waiting for recovery in between. Return each failover's duration."""
     found: list[float] = []
     for _ in range(times):
-        system.wait_until_whole()
+        system.wait_until_healthy()
         leader, *others = system.members()
         writers = [other.writer() for other in others]
         begin = time.monotonic()
         leader.kill()
         found.append(_first_write(writers) - begin)
         leader.start()
-    system.wait_until_whole()
+    system.wait_until_healthy()
     return found
 
 

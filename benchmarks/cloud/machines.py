@@ -48,7 +48,7 @@ _TUN_FLAGS = 0x1001  # IFF_TUN | IFF_NO_PI
 _PROBES_COUNT = 50
 
 
-def reason_against() -> str:
+def unavailable_reason() -> str:
     """Return why this machine can't run the simulation, or "" if it can."""
     if os.geteuid() != 0:
         return "needs root, to mount file systems"
@@ -58,7 +58,7 @@ def reason_against() -> str:
     for device in ("/dev/net/tun", "/dev/fuse", "/dev/loop-control"):
         if not Path(device).exists():
             return f"needs {device}: load its kernel module, or use a privileged container"
-    return isolation.reason_against()
+    return isolation.unavailable_reason()
 
 
 class Machines:

@@ -86,7 +86,7 @@ class Etcd:
     def start(self) -> None:
         for member in self._members:
             member.start()
-        self.wait_until_whole()
+        self.wait_until_healthy()
 
     def prove_durable(self) -> str:
         for member in self._members:
@@ -108,7 +108,7 @@ class Etcd:
                 "etcd does not support the collections and scripts that the mix and job queues use."
             )
 
-    def wait_until_whole(self) -> None:
+    def wait_until_healthy(self) -> None:
         def all_follow_one() -> bool:
             leaders = {member.leader_id() for member in self._members}
             return len(leaders) == 1 and "0" not in leaders

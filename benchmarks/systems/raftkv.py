@@ -79,8 +79,8 @@ class Raftkv:
         if workload.is_at_follower and len(self._cluster.nodes) == 1:
             raise Unsupported("A single node has no follower.")
 
-    def wait_until_whole(self) -> None:
-        self._cluster.wait_until_whole()
+    def wait_until_healthy(self) -> None:
+        self._cluster.wait_until_healthy()
 
     def close(self) -> None:
         self._cluster.close()

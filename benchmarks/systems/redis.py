@@ -56,7 +56,7 @@ class Redis:
     def start(self) -> None:
         for server in self._servers:
             server.start()
-        self.wait_until_whole()
+        self.wait_until_healthy()
 
     def prove_durable(self) -> str:
         for server in self._servers:
@@ -73,7 +73,7 @@ class Redis:
         if workload.is_at_follower:
             raise Unsupported("Redis replicas are read-only.")
 
-    def wait_until_whole(self) -> None:
+    def wait_until_healthy(self) -> None:
         def both_follow() -> bool:
             try:
                 reply = ask(self._servers[0].port, "INFO", "replication")

@@ -80,7 +80,7 @@ class System(Protocol):
     def check(self, workload: Workload) -> None:
         """Raise Unsupported if the system cannot run the workload."""
 
-    def wait_until_whole(self) -> None:
+    def wait_until_healthy(self) -> None:
         """Wait until all members are healthy."""
 
     def close(self) -> None:

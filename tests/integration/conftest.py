@@ -33,7 +33,7 @@ def mended(_standing: Cluster) -> Cluster:
     They are shared by such tests. Tests that read logs or damage directories use `cluster`.
     """
     _standing.mend()
-    assert ask(_standing.wait_until_whole().port, "FLUSHALL") == b"OK"
+    assert ask(_standing.wait_until_healthy().port, "FLUSHALL") == b"OK"
     return _standing
 
 

@@ -114,7 +114,7 @@ def test_busy_follows_new_secrets_certificates_and_members(tmp_path: Path) -> No
         cluster.wait_for(lambda: "reloaded secrets" in leader.log_text(), "the new files")
         cluster.join(leader)
         cluster.wait_for(lambda: leader.raft().get("raft_num_voting_nodes") == "2", "two voters")
-        cluster.wait_until_whole()
+        cluster.wait_until_healthy()
         for node in cluster.nodes:
             with undisturbed(cluster):
                 compute([node], 3)

@@ -49,14 +49,14 @@ def change_in_two_rounds(steps: Steps) -> None:
             write_secret(node, text)
             node.signal(signal.SIGHUP)
             wait_until(lambda: node.log_text().count("cluster_secret: ") > reads_count, "the file is read")  # noqa: B023
-            cluster.wait_until_whole()
+            cluster.wait_until_healthy()
             steps.wait_for_write()
     # A file that can't be taken changes nothing.
     node = cluster.nodes[0]
     write_secret(node, "")
     node.signal(signal.SIGHUP)
     wait_until(lambda: "keeping the current ones" in node.log_text(), "the empty file is refused")
-    cluster.wait_until_whole()
+    cluster.wait_until_healthy()
     assert [node.pid for node in cluster.nodes if node.is_running()] == pids
     for node in cluster.nodes:
         assert OLD not in node.log_text()
@@ -97,7 +97,7 @@ class _RemovedHandler(socketserver.BaseRequestHandler):
 
 def test_a_program_on_the_port_of_a_dead_node_removes_nobody(cluster: Cluster) -> None:
     """Without a cluster_secret, too: one voice does not count."""
-    leader = cluster.wait_until_whole()
+    leader = cluster.wait_until_healthy()
     dead = cluster.followers()[0]
     dead.kill()
     impostor = Impostor(dead.peer_port)
@@ -108,7 +108,7 @@ def test_a_program_on_the_port_of_a_dead_node_removes_nobody(cluster: Cluster) -
         impostor.shutdown()
         impostor.server_close()
     dead.start()
-    cluster.wait_until_whole()
+    cluster.wait_until_healthy()
     assert leader.ask("GET", "greeting") == b"hello"
     for node in cluster.nodes:
         assert "this node was removed" not in node.log_text()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.robustness.chaos.isolation import reason_against
+from tests.robustness.chaos.isolation import unavailable_reason
 from tests.support.cli import environment
 from tests.support.prerequisites import skip_unless_ci
 
@@ -24,7 +24,7 @@ until grep -q Ctrl-C up.log; do kill -0 $!; sleep 0.1; done
 
 def output_of(script: str, directory: Path) -> list[str]:
     """Run a shell script, and return its lines, including errors. Its processes end with it."""
-    if reason := reason_against():
+    if reason := unavailable_reason():
         skip_unless_ci(reason)
     isolated = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
     env = environment()

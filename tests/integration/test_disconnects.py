@@ -96,4 +96,4 @@ def test_sigterm_answers_every_executed_write(setup: Setup) -> None:
     executed = {key: counter_at(follower, key) for key in counts}
     assert executed == {key: count.result() for key, count in counts.items()}
     leader.start()
-    cluster.wait_until_whole()
+    cluster.wait_until_healthy()

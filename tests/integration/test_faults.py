@@ -22,7 +22,7 @@ def test_redis_cluster_finds_the_new_leader_by_itself(mended: Cluster) -> None:
     """One client with default arguments works through three changes of the leader."""
     with redis.RedisCluster(host="127.0.0.1", port=mended.node(1).port) as client:
         for iteration in range(3):
-            leader = mended.wait_until_whole()
+            leader = mended.wait_until_healthy()
             leader.kill()
             wait_until(lambda: _is_set(client, f"turn {iteration}"), "the client writes again")  # noqa: B023
             assert client.get("followed") == f"turn {iteration}".encode()
@@ -39,7 +39,7 @@ def _is_set(client: redis.RedisCluster, value: str) -> bool:
 
 def test_sigterm_transfers_leadership(cluster: Cluster) -> None:
     """The successor leads before the process ends, without an election timeout."""
-    leader = cluster.wait_until_whole()
+    leader = cluster.wait_until_healthy()
     put(leader, 10)
     leader.signal(signal.SIGTERM)
     assert leader.wait_for_end() == 0
@@ -61,7 +61,7 @@ def _since_first_leader(log_text: str) -> str:
 
 def test_a_leader_that_was_paused_gives_no_stale_read(mended: Cluster) -> None:
     """Requests that arrived during the pause get current values or errors."""
-    old = mended.wait_until_whole()
+    old = mended.wait_until_healthy()
     assert ask(old.port, "SET", "paused", "old") == b"OK"
     readers = [old.connect() for _ in range(5)]
     for wire in readers[:3]:
@@ -80,7 +80,7 @@ def test_a_leader_that_was_paused_gives_no_stale_read(mended: Cluster) -> None:
         assert error_prefix(replies[1]) in _DEFINITE, replies
         wire.close()
     assert ask(new.port, "GET", "paused") == b"new"
-    mended.wait_until_whole()
+    mended.wait_until_healthy()
     mended.wait_for_equal_digests()
 
 
@@ -89,7 +89,7 @@ def test_a_leader_whose_disk_fails_stops_and_the_others_go_on(cluster: Cluster) 
 
     A limit on the size of files simulates a full disk.
     """
-    victim = cluster.wait_until_whole()
+    victim = cluster.wait_until_healthy()
     victim.expect_end()
     resource.prlimit(victim.pid, resource.RLIMIT_FSIZE, (1 << 18, 1 << 18))
     acknowledged = 0
@@ -105,7 +105,7 @@ def test_a_leader_whose_disk_fails_stops_and_the_others_go_on(cluster: Cluster) 
     assert ask(cluster.wait_for_leader().port, "STRLEN", "full") >= acknowledged * 5_000
     assert acknowledged > 20
     victim.start()
-    cluster.wait_until_whole()
+    cluster.wait_until_healthy()
     cluster.wait_for_equal_digests()
 
 
@@ -119,4 +119,4 @@ def test_a_directory_in_use_is_refused(mended: Cluster) -> None:
     finally:
         twin.close()
     assert victim.is_running()
-    mended.wait_until_whole()
+    mended.wait_until_healthy()

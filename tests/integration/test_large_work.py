@@ -104,6 +104,6 @@ def test_a_command_that_kills_its_process_is_never_run_by_a_restart(
         assert 1 <= len(killed) <= killed_count
         for node in killed:
             node.start()
-        with connect(cluster.wait_until_whole()) as wire:
+        with connect(cluster.wait_until_healthy()) as wire:
             assert wire.call("GET", "key") is None
         cluster.wait_for_equal_digests()

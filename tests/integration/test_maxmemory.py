@@ -50,7 +50,7 @@ def test_a_cache_that_writes_five_times_maxmemory_stays_within_it(tmp_path: Path
         use_as_cache(follower, range(half_count + 200, 2 * half_count + 200))
         leader.start()
         cluster.join(follower)
-        cluster.wait_until_whole()
+        cluster.wait_until_healthy()
         cluster.wait_for_equal_digests()
         for node in cluster.nodes:
             assert node.fields("INFO", "memory")["maxmemory"] == str(LIMIT_BYTES)

@@ -53,7 +53,7 @@ def test_a_node_joins_by_snapshot_and_the_first_one_is_removed(tmp_path: Path) -
 
 def test_a_removed_node_stops_cleanly_while_it_restarts(cluster: Cluster) -> None:
     """After `exec`, the node has no signal handlers until it has imported its modules."""
-    leader = cluster.wait_until_whole()
+    leader = cluster.wait_until_healthy()
     node = cluster.followers()[0]
     result = raftkv(
         "member", "remove", str(node.node_id), "--node", f"127.0.0.1:{leader.port}", cwd=cluster.directory

@@ -59,7 +59,7 @@ def test_a_smaller_node_that_joins_lowers_the_limit_and_is_named(tmp_path: Path)
         leader = cluster.start_and_wait()
         assert value_limits(cluster) == {128 * MB}
         cluster.join(leader, memory="512mb")
-        cluster.wait_until_whole()
+        cluster.wait_until_healthy()
         wait_for_limit(cluster, 16 * MB)
         assert "node 2 is too small" in str(leader.ask("CONFIG", "SET", "proto-max-bulk-len", "64mb"))
 
@@ -150,7 +150,7 @@ def test_peak_of_each_node_is_below_its_memory(tmp_path: Path, memory_mb: int, l
         load(follower, ((b"GET", key) for key in fillers[: memory_mb * 16]), 1000)
         away.start()
         wait_until(lambda: "received snapshot" in away.log_text(), "the snapshot", seconds_max=900)
-        cluster.wait_until_whole()
+        cluster.wait_until_healthy()
         check(f"a snapshot of {SNAPSHOT_MB} MB")
 
         assert "too small" in str(leader.ask("CONFIG", "SET", "proto-max-bulk-len", largest_mb * MB + 1))

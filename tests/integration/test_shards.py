@@ -36,7 +36,7 @@ def test_clients_follow_a_cluster_that_becomes_sharded_and_has_a_shard_restored(
         assert master.incr("count") == 1
         cluster.run("init", "--yes")
         second.start()
-        cluster.wait_until_whole()
+        cluster.wait_until_healthy()
         cluster.run("move", "0-511", "--to", "2")
         assert master.incr("count") == 2
         assert second.ask("DBSIZE") > 0
@@ -50,7 +50,7 @@ def test_clients_follow_a_cluster_that_becomes_sharded_and_has_a_shard_restored(
         assert done.returncode == 0, done.stderr
         cluster.shard(2).start_and_wait()
         assert "all shards are serving their slots" in cluster.run("repair")
-        cluster.wait_until_whole()
+        cluster.wait_until_healthy()
         assert client.mget_nonatomic(KEYS) == [key.encode() for key in KEYS]
         assert " shard 1 node 1 " in first.log_text()
         assert " shard 2 node 1 " in second.log_text()

@@ -43,7 +43,7 @@ def test_cluster_serves_stops_cleanly_and_recovers(tmp_path: Path) -> None:
         up.line_with("the cluster is ready")
         up.line_with(f"Console            http://127.0.0.1:{http_port}/")
         up.line_with("Press Ctrl-C")
-        status = up.wait_until_whole()
+        status = up.wait_until_healthy()
         assert [fetch(http_port + place, "GET", "/livez").status for place in range(3)] == [200] * 3
         assert f"  redis-cli -c -p {port}" in up.seen
         assert [node["address"] for node in status["nodes"]] == [
@@ -142,7 +142,7 @@ def test_killed_leader_is_shown_replaced_and_started_again(tmp_path: Path) -> No
     with running(tmp_path / "data", port) as up:
         up.line_with("the cluster is ready")
         up.client().set("greeting", "hello")
-        before = up.wait_until_whole()
+        before = up.wait_until_healthy()
         leader = before["nodes"][before["leader"] - 1]
         os.kill(leader["pid"], signal.SIGKILL)
         up.line_with(f"node {leader['id']} died: killed by SIGKILL, restarted after 0.5 s")
@@ -160,7 +160,7 @@ def test_killed_node_stays_down_with_no_restart(tmp_path: Path) -> None:
     port = free_port_run(3)
     with running(tmp_path / "data", port, "--no-restart") as up:
         up.line_with("the cluster is ready")
-        before = up.wait_until_whole()
+        before = up.wait_until_healthy()
         victim = next(node for node in before["nodes"] if node["id"] != before["leader"])
         os.kill(victim["pid"], signal.SIGKILL)
         up.line_with(f"node {victim['id']} died: killed by SIGKILL, not restarted")
@@ -247,7 +247,7 @@ def test_nodes_share_a_secret_that_up_makes_and_reload_it(tmp_path: Path) -> Non
     directory = tmp_path / "data"
     with running(directory, port) as up:
         up.line_with("the cluster is ready")
-        pids = [node["pid"] for node in up.wait_until_whole()["nodes"]]
+        pids = [node["pid"] for node in up.wait_until_healthy()["nodes"]]
         secret = directory / "cluster.secret"
         assert (secret.stat().st_mode & 0o777, len(secret.read_text())) == (0o600, 65)
         assert all((directory / f"node{node_id}").stat().st_mode & 0o777 == 0o700 for node_id in (1, 2, 3))

@@ -41,7 +41,7 @@ def test_a_cluster_serves_keeps_a_busy_leader_and_ends_with_its_parent(tmp_path:
     with running(directory, port, *options, **WITHOUT_LINUX) as up:
         up.line_with(WARNING)
         logs = sorted(directory.glob("node?.log"))
-        place = up.wait_until_whole()["leader"] - 1
+        place = up.wait_until_healthy()["leader"] - 1
         leader = Redis(port=port + 3 + place, socket_timeout=SECONDS_MAX)
         assert leader.set("greeting", "hello")
         assert leader.info()["used_memory_rss"] > 10 << 20

@@ -35,7 +35,7 @@ def has_passed_in_namespaces(request: pytest.FixtureRequest, tmp_path: Path) -> 
     """Run the calling test in namespaces of its own, and return True. There, return False."""
     if isolation.is_inside():
         return False
-    if reason := isolation.reason_against():
+    if reason := isolation.unavailable_reason():
         skip_unless_ci(reason)
     test = f"{request.path}::{request.node.name}"
     assert isolation.run_inside("pytest", ["-q", f"--basetemp={tmp_path / 'inside'}", test]) == 0

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.packaging.pages import ROOT
-from tests.robustness.chaos.isolation import reason_against
+from tests.robustness.chaos.isolation import unavailable_reason
 from tests.support.cli import environment
 from tests.support.prerequisites import skip_unless_ci
 from tests.support.waiting import wait_until
@@ -126,7 +126,7 @@ def variables() -> dict[str, str]:
 @contextlib.contextmanager
 def running_cluster(directory: Path, up: str = "raftkv up") -> Iterator[int]:
     """Run `raftkv up` in a new network namespace. Return its process id."""
-    if reason := reason_against():
+    if reason := unavailable_reason():
         skip_unless_ci(reason)
     log = directory / "up.log"
     command = ["unshare", "--map-root-user", "--net", "sh", "-ec", f"ip link set lo up; exec {up}"]

@@ -161,7 +161,7 @@ def _run_one(options: Options, parent: Path) -> int:
     workload = _WORKLOADS[options.workload]
     if workload.is_isolated or options.hosts != "local":
         if not isolation.is_inside():
-            if reason := isolation.reason_against():
+            if reason := isolation.unavailable_reason():
                 raise MissingPrerequisite(reason)
             return isolation.run_inside(__package__, sys.argv[1:])
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)

@@ -31,7 +31,7 @@ def test_a_command_over_the_limit_is_refused_and_nothing_else() -> None:
     assert client.take() == (b"+OK\r\n" + TOO_LARGE + b"+OK\r\n:0\r\n")
 
 
-def test_a_command_over_the_limit_is_refused_at_once_when_it_comes_alone() -> None:
+def test_a_single_command_over_the_limit_is_rejected_immediately() -> None:
     """Regression: the error used to wait for other clients' writes."""
     node = single_node(command_bytes_max=1 << 20)
     client = node.connect()
@@ -40,7 +40,7 @@ def test_a_command_over_the_limit_is_refused_at_once_when_it_comes_alone() -> No
         assert client.take() == TOO_LARGE * count
 
 
-def test_too_many_requests_that_wait_stop_the_reading() -> None:
+def test_too_many_pending_requests_cause_backpressure() -> None:
     """docs/reference/limits.md, Connections. No request is lost."""
     cluster = three_nodes()
     cluster.is_held = True
@@ -118,7 +118,7 @@ def test_a_long_pipeline_of_confirmed_reads_does_not_hold_up_the_node() -> None:
     assert client.socket.writes_count - before_count >= 300 // 64
 
 
-def test_clients_with_long_pipelines_take_turns() -> None:
+def test_clients_with_long_pipelines_are_served_round_robin() -> None:
     """`ServerContext.defer`: in the order in which they began to wait, without closed connections."""
     node = single_node()
     first, second, gone = node.connect(), node.connect(), node.connect()
@@ -153,7 +153,7 @@ def test_reads_of_an_iteration_are_answered_at_its_end_and_what_follows_them_in_
     assert node.ask("GET a", "GET b") == [b"2", b"x"]
 
 
-def test_queued_reads_survive_what_comes_between() -> None:
+def test_queued_reads_tolerate_disconnects_and_protocol_errors() -> None:
     """Before its reads run, a client closes its sending direction, sends garbage, or disconnects."""
     node = single_node()
     node.ask("SET a 1")
@@ -319,7 +319,7 @@ def test_a_client_that_only_drains_the_kernels_buffer_is_not_closed(monkeypatch:
         assert client.is_closed
 
 
-def test_replies_do_not_pile_up_before_a_login() -> None:
+def test_replies_do_not_pile_up_before_authentication() -> None:
     node = single_node(requirepass="secret")
     client = node.connect()
     client.socket.is_stuck = True
@@ -427,7 +427,7 @@ def test_a_busy_client_is_not_taken_for_one_whose_requests_pile_up() -> None:
     assert client.replies() == [b"OK", b"PONG"] * 20
 
 
-def test_too_many_clients_are_turned_away() -> None:
+def test_connections_beyond_maxclients_are_refused() -> None:
     """redis maxclients, changed by CONFIG SET."""
     node = single_node()
     first = node.connect()

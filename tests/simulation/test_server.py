@@ -18,7 +18,7 @@ from raftkv.server.core.clients.waiting import BLOCKED, NODE
 from tests.robustness.consistency.checker import check
 from tests.robustness.consistency.history import Operation
 from tests.support.driven.cluster import Client, Cluster, Node, cut_entries
-from tests.support.driven.invariants import check_cache, check_newest_state
+from tests.support.driven.invariants import check_cache, check_uncommitted_state
 from tests.support.effort import seeds
 from tests.support.wire import Decoder, error_prefix, request_bytes
 
@@ -261,7 +261,7 @@ class Scenario:
         } | self.more_happenings  # fmt: skip
         for node in self.cluster.nodes.values():
             node.executor._cache.bytes_max = self._cache_bytes_max
-            check_newest_state(node)
+            check_uncommitted_state(node)
             check_cache(node)
         self.random.choices(list(happenings), list(happenings.values()))[0]()
         for client in self.clients:

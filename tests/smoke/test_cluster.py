@@ -18,10 +18,10 @@ def test_writes_survive_the_leader_and_then_all_nodes_being_killed(tmp_path: Pat
         check(cluster.wait_for_leader(), 100)
         leader.start()
 
-        put(cluster.wait_until_whole(), 200)
+        put(cluster.wait_until_healthy(), 200)
         for node in cluster.nodes:
             node.kill()
         for node in cluster.nodes:
             node.start()
-        check(cluster.wait_until_whole(), 200)
+        check(cluster.wait_until_healthy(), 200)
         cluster.wait_for_equal_digests()

@@ -271,16 +271,16 @@ class Cluster:
         hosts: Sequence[Host] = (),
         with_http: bool = False,
         tls: ssl.SSLContext | None = None,
-        look_seconds: float = 0.02,
+        poll_seconds: float = 0.02,
     ) -> None:
         """`settings` are for all nodes, and may include derived sizes. `module` is the program that they run.
 
         `peer_relays`: ports at which the nodes reach each other, if there is a relay in between. The relay
         listens there and connects to the nodes' `peer_port`s. `hosts`: one per node, by default this machine.
         `tls`: the client context, if the client ports require TLS.
-        `look_seconds`: the polling interval for conditions. Each poll opens connections.
+        `poll_seconds`: the polling interval for conditions. Each poll opens connections.
         """
-        self.look_seconds = look_seconds
+        self.poll_seconds = poll_seconds
         self.directory = directory
         self._first_id = first_id
         self._settings = settings or {}
@@ -428,7 +428,7 @@ class Cluster:
     def start_and_wait(self) -> NodeProcess:
         """Start all nodes, and wait until they are ready. Return the leader."""
         self.start()
-        return self.wait_until_whole()
+        return self.wait_until_healthy()
 
     def node(self, node_id: int) -> NodeProcess:
         """Return the node with this id."""
@@ -453,7 +453,7 @@ class Cluster:
         """Wait until a leader is serving requests, and return it."""
         return self.wait_for(self.leader, "a leader")
 
-    def wait_until_whole(self) -> NodeProcess:
+    def wait_until_healthy(self) -> NodeProcess:
         """Wait until all nodes are healthy and agree on the leader. Return the leader."""
         return self.wait_for(self._whole, "all nodes follow one leader that serves")
 
@@ -499,7 +499,7 @@ class Cluster:
             return condition()
 
         try:
-            found = wait_until(looked, what, interval_seconds=self.look_seconds)
+            found = wait_until(looked, what, interval_seconds=self.poll_seconds)
         except AssertionError as failure:
             raise AssertionError(f"{failure}\n{self.logs()}") from None
         assert found is not None, "a true value is not None"

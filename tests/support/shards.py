@@ -76,13 +76,13 @@ class ShardedCluster(Cluster):
         """
         self.start()
         self.wait_for(self._maybe_init, "RAFT SHARD INIT")
-        return self.wait_until_whole()
+        return self.wait_until_healthy()
 
     def _maybe_init(self) -> bool:
         leaders = [node for node in self.shard(1).nodes if node.raft().get("raft_role") == "leader"]
         return any(node.ask("RAFT", "SHARD", "INIT") == b"OK" for node in leaders)
 
-    def wait_until_whole(self) -> NodeProcess:
+    def wait_until_healthy(self) -> NodeProcess:
         """Wait until all nodes are healthy, list all shards and migrate no slots. Return shard 1's leader."""
 
         def is_settled(node: NodeProcess) -> bool:
@@ -96,7 +96,7 @@ class ShardedCluster(Cluster):
         self.wait_for(
             lambda: all(map(is_settled, self.nodes)), "all shards to report, and all migrations to end"
         )
-        first, *_ = [shard.wait_until_whole() for shard in self.shards]
+        first, *_ = [shard.wait_until_healthy() for shard in self.shards]
         return first
 
     def wait_for_reported_keys(self, *numbers: int, has_keys: bool = True) -> None:

@@ -58,7 +58,7 @@ class Up:
                 return status
         raise AssertionError("no node answers")
 
-    def wait_until_whole(self) -> dict[str, Any]:
+    def wait_until_healthy(self) -> dict[str, Any]:
         """Return the status once all nodes respond. `up` prints "ready" as soon as there is a quorum."""
 
         def whole_status() -> dict[str, Any]:

@@ -33,7 +33,7 @@ class _Network(ThreadedRelay):
     def isolate(self, host: int) -> None:
         """Drop the packets between this host and the others. Clients still reach it."""
         ways = [way for other in HOSTS if other != host for way in both_ways(host, other)]
-        self._loop.call_soon_threadsafe(lambda: self.cut(ways, is_told=False))
+        self._loop.call_soon_threadsafe(lambda: self.cut(ways, notifies_sender=False))
 
     def restore(self) -> None:
         """Deliver all packets again."""

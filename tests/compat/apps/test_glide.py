@@ -77,6 +77,6 @@ def test_glide_reads_from_followers_and_works_through_failovers(tmp_path: Path) 
                 assert later.incr("count") == 12
 
             first.start()
-            cluster.wait_until_whole()
+            cluster.wait_until_healthy()
             assert eventually(cluster, lambda: master_port(client)) == first.standalone_port
             assert client.incr("count") == 13

@@ -69,5 +69,5 @@ def test_idle_workers_survive_a_time_without_a_majority(servers: RaftkvServers, 
         time.sleep(OUTAGE_SECONDS)
         assert servers.cluster.leader() is None
         servers.network.restore()
-        servers.cluster.wait_until_whole()
+        servers.cluster.wait_until_healthy()
         run_job(2)

@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture
 def can_simulate() -> None:
-    if reason := machines.reason_against():
+    if reason := machines.unavailable_reason():
         skip_unless_ci(reason)
 
 

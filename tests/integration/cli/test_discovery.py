@@ -38,7 +38,7 @@ def chosen(*ports: int, user: str = "default", needs_one_group: bool = False) ->
 @pytest.mark.parametrize("kind", ["standalone_port", "sentinel_port"])
 def test_any_port_of_a_follower_will_do(mended: Cluster, tmp_path: Path, kind: str) -> None:
     """A Sentinel port leads to the cluster port, so that one is tested too."""
-    leader = mended.wait_until_whole()
+    leader = mended.wait_until_healthy()
     port = next(getattr(node, kind) for node in mended.nodes if node is not leader)
     with running_redis(tmp_path, "--repl-diskless-sync-delay", "0") as source:
         assert ask(source, "MSET", "a", "1", "b", "2") == b"OK"
@@ -63,7 +63,7 @@ def test_any_port_of_a_follower_will_do(mended: Cluster, tmp_path: Path, kind: s
 def test_dead_hanging_and_removed_nodes_are_skipped(
     cluster: Cluster, mended: Cluster, tmp_path: Path
 ) -> None:
-    leader = cluster.wait_until_whole()
+    leader = cluster.wait_until_healthy()
     removed = next(node for node in cluster.nodes if node is not leader)
     (dead,) = free_ports(1)
     assert ask(leader.standalone_port, "ACL", "SETUSER", "plain", "on", "nopass") == b"OK"

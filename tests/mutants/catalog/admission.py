@@ -37,7 +37,7 @@ MUTANTS = (
         failure=_FAILURE,
     ),
     Mutant(
-        "restart_forgets_the_cluster_that_was_heard_of",
+        "restart_forgets_the_cluster_it_has_seen",
         wrapped(
             DataDir,
             "save_identity",
@@ -101,7 +101,7 @@ MUTANTS = (
         failure=_CLONE,
     ),
     Mutant(
-        "unknown_member_is_accepted_beside_a_leader",
+        "unknown_member_is_accepted_despite_a_leader",
         edited(Peers.check_peer, ">= _LEADERLESS_SECONDS", ">= 0"),
         killed_by=f"{_TESTS}::test_a_node_with_a_leader_accepts_no_unknown_member",
         failure=_CLONE,

@@ -65,7 +65,7 @@ MUTANTS = (
         killed_by=f"{_UNIT}::test_a_suspect_and_its_copy_do_not_outvote_the_good_node",
     ),
     Mutant(
-        "a_suspect_keeps_leading",
+        "a_suspect_stays_leader",
         edited(HealthMonitor._faults, "group.is_suspect", "False"),
         killed_by=f"{_UNIT}::test_a_suspect_and_its_copy_do_not_outvote_the_good_node",
     ),
@@ -124,13 +124,13 @@ MUTANTS = (
         killed_by=f"{_NODES}::test_an_absent_node_is_verified_only_if_it_returns_soon[True]",
     ),
     Mutant(
-        "verdict_outlives_the_repair",
+        "mismatch_outlives_the_resync",
         edited(CorruptionCheck._is_suspect, "== self._snapshot_index", ">= 0"),
         killed_by=f"{_UNIT}::test_a_resynced_node_ignores_the_verdict_in_its_snapshot",
         failure="StateCorrupted",
     ),
     Mutant(
-        "restored_verdict_is_obeyed",
+        "restored_mismatch_is_obeyed",
         edited(CorruptionCheck._applied_comparison, "== self._cluster_id", "!= b''"),
         killed_by=f"{_UNIT}::test_the_results_of_another_cluster_are_ignored",
         failure="StateCorrupted",

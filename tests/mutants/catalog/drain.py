@@ -66,7 +66,7 @@ MUTANTS = (
         failure=_FAILURE,
     ),
     Mutant(
-        "draining_leader_keeps_leading",
+        "draining_leader_stays_leader",
         returning(Drain, "_transfer_leadership", None),
         killed_by=f"{_TESTS}::test_a_draining_leader_transfers_its_leadership",
         failure=_FAILURE,

@@ -127,7 +127,7 @@ MUTANTS = (
         failure="AssertionError: the only copy",
     ),
     Mutant(
-        "every_conflict_is_blamed_on_an_outdated_leader",
+        "every_conflict_is_blamed_on_an_stale_leader",
         replaced(
             lost_state,
             "is_from_stale_leader",

@@ -24,7 +24,7 @@ MUTANTS = (
         failure="Failed: DID NOT RAISE",
     ),
     Mutant(
-        "backup_lacks_the_commands_since_the_last_snapshot",
+        "backup_omits_the_commands_since_the_last_snapshot",
         edited(recovery.back_up, "not node.engine", "not disks.kv_store.applied.index and not node.engine"),
         killed_by=f"{_REAL}::test_a_backup_is_restored_into_any_storage[rocksdb-lines]",
         failure="assert 2 == 3",

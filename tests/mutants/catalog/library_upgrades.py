@@ -21,7 +21,7 @@ MUTANTS = (
         killed_by=f"{_TESTS}::test_a_command_fails_if_it_may_have_copied_an_object_without_its_unknown_members",
     ),
     Mutant(
-        "once_compares_members_that_one_caller_lacks",
+        "once_compares_members_that_one_caller_omits",
         edited(RowMachine._run, "if is_retry", "if call == first_call"),
         killed_by=f"{_TESTS}::test_once_compares_the_members_that_both_callers_declare",
         failure="KeyReused",

@@ -44,7 +44,9 @@ def _win_with_half(votes: Collection[bool], voter_count: int) -> quorum.VoteResu
     return quorum.WON if sum(votes) >= voter_count // 2 else quorum.PENDING
 
 
-def _request_votes_at_once(process_ready: Callable[..., Any], driver: Driver, ready: Ready) -> Iterator[Step]:
+def _request_votes_immediately(
+    process_ready: Callable[..., Any], driver: Driver, ready: Ready
+) -> Iterator[Step]:
     held = ready.messages_after_persist
     ready.messages += [each for each in held if isinstance(each, RequestVote)]
     ready.messages_after_persist = [each for each in held if not isinstance(each, RequestVote)]
@@ -107,7 +109,7 @@ MUTANTS = (
     # Raft §5.2: the candidate's own vote is durable before it requests others.
     Mutant(
         "candidate_requests_votes_before_its_sync",
-        wrapped(Driver, "process_ready", _request_votes_at_once),
+        wrapped(Driver, "process_ready", _request_votes_immediately),
         killed_by=scenario("elections", "test_a_candidate_requests_no_vote_before_its_own_is_durable"),
         failure=violation("HardStateNeverForgotten"),
     ),

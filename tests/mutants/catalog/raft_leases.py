@@ -57,7 +57,7 @@ MUTANTS = (
     ),
     # Thesis §6.4.1: the time that is compared with the lease is read after the request has arrived.
     Mutant(
-        "lease_is_judged_by_the_last_tick",
+        "lease_is_checked_against_the_last_tick",
         wrapped(read_index, "is_lease_valid", lambda is_valid, state, _: is_valid(state, state.now_ns)),
         killed_by=scenario("disturbances", "test_a_lease_expires_while_the_leader_is_paused"),
         failure=violation("LinearizableReads"),
@@ -98,7 +98,7 @@ MUTANTS = (
     ),
     # The quiet start also covers a node's vote for itself.
     Mutant(
-        "restarted_node_campaigns_at_once",
+        "restarted_node_campaigns_immediately",
         replaced(election, "_is_own_vote_promised", election._has_recent_leader_contact),
         killed_by=scenario("leases", "test_a_restarted_voter_does_not_campaign_during_the_lease"),
         failure=violation("LinearizableReads"),
@@ -119,7 +119,7 @@ MUTANTS = (
     ),
     # A node does not vote for one election timeout after startup, because promises are not persisted.
     Mutant(
-        "restarted_node_votes_at_once",
+        "restarted_node_votes_immediately",
         returning(election, "_is_quiet", False),
         killed_by=scenario("leases", "test_a_restarted_voter_does_not_vote_during_the_lease"),
         failure=violation("LinearizableReads"),

@@ -28,7 +28,7 @@ def _only_old_voters(count: Callable[..., object], values: object, voter_sets: I
     return count(values, [*voter_sets][-1:])
 
 
-def _leave_joint_at_once(tick: Callable[..., None], core: RaftCore, now_ns: int, **options: int) -> None:
+def _leave_joint_immediately(tick: Callable[..., None], core: RaftCore, now_ns: int, **options: int) -> None:
     tick(core, now_ns, **options)
     state = core._state
     if core.role is LEADER and state.membership.is_joint and state.node_id in state.membership.voters:
@@ -83,7 +83,7 @@ def _has_unsent_entries(progress: Progress, last_index: int) -> bool:
     return progress.next_index <= last_index and progress.has_space
 
 
-def _lead_at_once(become_candidate: Callable[..., None], state: RaftState, *, is_transfer: bool) -> None:
+def _lead_immediately(become_candidate: Callable[..., None], state: RaftState, *, is_transfer: bool) -> None:
     become_candidate(state, is_transfer=is_transfer)
     if state.is_sole_voter:
         election.become_leader(state)
@@ -140,7 +140,7 @@ MUTANTS = (
     # Raft §6: the new membership is appended only after the joint one is committed.
     Mutant(
         "joint_membership_ends_before_its_commit",
-        wrapped(RaftCore, "tick", _leave_joint_at_once),
+        wrapped(RaftCore, "tick", _leave_joint_immediately),
         killed_by=scenario("joint_consensus", "test_the_new_voters_alone_can_neither_commit_nor_elect"),
         failure=violation("LeaderCompleteness"),
     ),
@@ -242,20 +242,20 @@ MUTANTS = (
     ),
     # A leader that is not a new voter transfers its leadership. Otherwise the change never ends.
     Mutant(
-        "outgoing_leader_keeps_leading",
+        "outgoing_leader_stays_leader",
         returning(reconfiguration, "_transfer_to_successor", None),
         killed_by=scenario("members", "test_a_leader_can_remove_itself"),
         failure=violation("liveness"),
     ),
     Mutant(
-        "outgoing_leader_keeps_leading_in_random_runs",
+        "outgoing_leader_stays_leader_in_random_runs",
         returning(reconfiguration, "_transfer_to_successor", None),
         killed_by=CHURN_RUNS,
         failure=violation("liveness"),
     ),
     # A removed node is sent entries until it knows of its removal.
     Mutant(
-        "removed_node_is_not_told",
+        "removed_node_is_not_notified",
         replaced(Progress, "has_left", lambda progress, _: progress.leaves_at_index > 0),
         killed_by=scenario("members", "test_a_removed_follower_is_told_and_does_not_campaign"),
         failure=violation("liveness"),
@@ -276,8 +276,8 @@ MUTANTS = (
     ),
     # Raft §5.2: a vote must be durable before it counts, even in a single-voter cluster.
     Mutant(
-        "sole_voter_leads_at_once",
-        wrapped(election, "become_candidate", _lead_at_once),
+        "sole_voter_leads_immediately",
+        wrapped(election, "become_candidate", _lead_immediately),
         killed_by=scenario("members", "test_a_sole_voter_leads_only_after_its_vote_is_durable"),
         failure=violation("ElectionSafety"),
     ),

@@ -27,7 +27,7 @@ def _refuse_pending_writes(begin_iteration: Callable[..., None], process: Proces
         process._pending_writes.clear()
 
 
-def _answer_at_once(state: RaftState, requester: int, context: int) -> None:
+def _answer_immediately(state: RaftState, requester: int, context: int) -> None:
     index = max(state.log.commit_index, state.leading().term_start_index)
     read_index._answer(state, requester, context, index)
 
@@ -64,7 +64,7 @@ MUTANTS = (
     # Thesis §6.4: a read index is valid after a majority has confirmed the leader.
     Mutant(
         "read_index_needs_no_quorum",
-        replaced(read_index, "_add_read", _answer_at_once),
+        replaced(read_index, "_add_read", _answer_immediately),
         killed_by=scenario("leases", "test_an_unnoticed_leadership_transfer_causes_no_stale_read"),
         failure=violation("LinearizableReads"),
     ),
@@ -77,14 +77,14 @@ MUTANTS = (
     ),
     # Thesis §6.4: a leader does not know all committed entries before the first one of its own term.
     Mutant(
-        "new_leader_reads_at_once",
+        "new_leader_reads_immediately",
         edited(read_index._add_read, "leader.term_start_index", "1"),
         killed_by=scenario("leases", "test_a_new_leader_serves_no_read_before_its_first_commit"),
         failure=violation("LinearizableReads"),
     ),
     # Thesis §6.4, §6.4.1: a lease excludes other leaders, but does not show what the last one committed.
     Mutant(
-        "new_leader_trusts_its_lease_at_once",
+        "new_leader_trusts_its_lease_immediately",
         edited(read_index.is_lease_valid, "leader.term_start_index", "0"),
         killed_by=scenario("leases", "test_a_new_leader_serves_no_read_before_its_first_commit"),
         failure=violation("LinearizableReads"),

@@ -62,7 +62,7 @@ MUTANTS = (
         failure="AssertionError: files of an unknown cluster are deleted",
     ),
     Mutant(
-        "old_files_are_deleted_at_once",
+        "old_files_are_deleted_immediately",
         returning(node, "_has_final_role", True),
         killed_by=f"{_TESTS}::test_old_files_are_kept_until_the_new_id_votes",
         failure="AssertionError: the old files are deleted before the new id votes",

@@ -17,7 +17,7 @@ _TESTS = "unit/server/test_saved_commits.py"
 _CLIENT = "unit/server/core/clients/test_client.py"
 
 
-def _answer_at_once(propose: Callable[..., None], proposer: Proposer, *args: object) -> None:
+def _answer_immediately(propose: Callable[..., None], proposer: Proposer, *args: object) -> None:
     index = proposer._core.last_index + 1
     propose(proposer, *args)
     if proposal := proposer.pending._by_index.get(index):
@@ -33,7 +33,7 @@ MUTANTS = (
     ),
     Mutant(
         "early_pop_is_answered_before_its_commit",
-        wrapped(Proposer, "_propose_unblocked", _answer_at_once),
+        wrapped(Proposer, "_propose_unblocked", _answer_immediately),
         killed_by=f"{_SCENARIOS}::test_an_element_that_is_popped_during_a_failover_is_delivered_once[lost]",
     ),
     Mutant(
@@ -72,7 +72,7 @@ MUTANTS = (
         killed_by=f"{_TESTS}::test_the_time_at_which_a_script_has_found_a_key_expired_is_logged",
     ),
     Mutant(
-        "splice_counts_as_no_change",
+        "delta_counts_as_no_change",
         edited(Executor.maybe_discard_entry, " or changes.deltas", ""),
         killed_by=f"{_TESTS}::test_a_change_that_is_logged_only_as_a_splice_gets_its_entry",
     ),

@@ -22,7 +22,7 @@ MUTANTS = (
         killed_by=f"{_TESTS}::test_the_pages_follow_a_key_that_leaves_first",
     ),
     Mutant(
-        "move_begins_during_the_relocation",
+        "migration_begins_during_the_relocation",
         returning(migration, "read_relocation", None),
         killed_by=f"{_TESTS}::test_no_move_begins_before_the_end",
     ),

@@ -31,7 +31,7 @@ MUTANTS = (
         failure=r"AssertionError: .*\{\} == ",
     ),
     Mutant(
-        "open_moves_are_ignored",
+        "open_migrations_are_ignored",
         _misreading(lambda _first, table: replace(table, outgoing=None)),
         killed_by=f"{_TESTS}::test_a_shard_is_not_removed_while_it_has_or_can_get_slots",
         failure=r"AssertionError: .*\{\} == ",

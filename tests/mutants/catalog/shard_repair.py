@@ -52,16 +52,16 @@ MUTANTS = (
         "test_a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_copy",
     ),
     _mutant(
-        "released_move_counts_as_arrived",
+        "released_migration_counts_as_arrived",
         edited(repair.new_claims, "claim.epoch - 1", "claim.epoch"),
         "test_a_released_move_to_a_restored_shard_begins_again",
     ),
     _mutant(
-        "arrived_move_begins_again",
+        "arrived_migration_begins_again",
         edited(repair._open_moves, "and had_arrived", "and False"),
         "test_a_move_of_which_one_slot_was_passed_on_does_not_begin_again",
     ),
-    _mutant("piece_of_a_replaced_group_is_accepted", _RELAYS_ALL, "test_the_old_group_can_not_give_a_slot"),
+    _mutant("chunk_of_a_replaced_group_is_accepted", _RELAYS_ALL, "test_the_old_group_can_not_give_a_slot"),
     _mutant("receipt_of_a_replaced_group_is_accepted", _RELAYS_ALL, "test_the_old_group_can_not_take_a_slot"),
     _mutant(
         "copy_from_a_replaced_group_is_kept",
@@ -84,7 +84,7 @@ MUTANTS = (
         "test_a_backup_from_before_an_earlier_restore_takes_no_slot",
     ),
     _mutant(
-        "outdated_plan_is_accepted",
+        "stale_plan_is_accepted",
         edited(repair.settle, "step.cluster_ids != _ids_in(table.shard_list)", "False"),
         "test_a_plan_from_before_another_restore_is_refused",
     ),

@@ -51,7 +51,7 @@ def _mutant(name: str, patch: Patch, test: str) -> Mutant:
     )
 
 
-def _send_newest_rows(advance: Callable[[SlotMigrator], None], source: SlotMigrator) -> None:
+def _send_uncommitted_rows(advance: Callable[[SlotMigrator], None], source: SlotMigrator) -> None:
     executor = source._executor
     with pytest.MonkeyPatch.context() as patch:
         if source._group.is_serving:
@@ -59,7 +59,7 @@ def _send_newest_rows(advance: Callable[[SlotMigrator], None], source: SlotMigra
         advance(source)
 
 
-def _trust_newest_release(advance: Callable[[SlotMigrator], None], source: SlotMigrator) -> None:
+def _trust_uncommitted_release(advance: Callable[[SlotMigrator], None], source: SlotMigrator) -> None:
     executor = source._executor
     stored = source._map.own_table
     newest = read_table(executor._open_uncommitted()) if source._group.is_serving else None
@@ -97,16 +97,16 @@ def _omit_time(make_chunk: Callable[..., Chunk | None], *args: object) -> Chunk 
 MUTANTS = (
     _mutant(
         "uncommitted_rows_are_sent",
-        wrapped(SlotMigrator, "advance", _send_newest_rows),
+        wrapped(SlotMigrator, "advance", _send_uncommitted_rows),
         "test_rows_of_a_lost_entry_are_not_sent",
     ),
     _mutant(
         "uncommitted_release_counts",
-        wrapped(SlotMigrator, "advance", _trust_newest_release),
+        wrapped(SlotMigrator, "advance", _trust_uncommitted_release),
         "test_a_lost_release_does_not_count",
     ),
     _mutant(
-        "last_piece_is_confirmed_before_it_is_stored",
+        "last_chunk_is_confirmed_before_it_is_stored",
         wrapped(Receiver, "on_transfer", _confirm_before_storing),
         "test_a_lost_last_piece_is_sent_again",
     ),
@@ -175,12 +175,12 @@ MUTANTS = (
         "test_a_new_leader_reads_only_after_it_has_applied_the_release",
     ),
     _mutant(
-        "released_move_is_canceled",
+        "released_migration_is_canceled",
         edited(migration.cancel, "if table.outgoing.is_released", "if False"),
         "test_a_released_move_can_not_be_cancelled",
     ),
     _mutant(
-        "finished_move_accepts_pieces",
+        "finished_migration_accepts_chunks",
         returning(migration, "is_done", False),
         "test_the_pieces_of_a_finished_move_are_ignored",
     ),
@@ -195,12 +195,12 @@ MUTANTS = (
         "test_a_move_after_a_cancelled_one_has_a_higher_epoch",
     ),
     _mutant(
-        "finish_ends_any_move",
+        "finish_ends_any_migration",
         edited(migration.finish, "table.outgoing.move == move", "True"),
         "test_the_end_of_an_earlier_move_does_not_end_this_one",
     ),
     _mutant(
-        "slot_returns_during_its_outgoing_move",
+        "slot_returns_during_its_outgoing_migration",
         wrapped(
             migration,
             "_is_busy",
@@ -209,17 +209,17 @@ MUTANTS = (
         "test_an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch",
     ),
     _mutant(
-        "piece_is_accepted_at_any_position",
+        "chunk_is_accepted_at_any_position",
         edited(migration.apply_chunk, "chunk.start != position", "False"),
         "test_a_repeated_piece_does_not_bring_old_rows_back",
     ),
     _mutant(
-        "lagging_node_makes_a_piece",
+        "lagging_node_makes_a_chunk",
         edited(chunks.make_chunk, "> stored.index:", "< 0:"),
         "test_a_node_that_lags_behind_the_position_makes_no_piece",
     ),
     _mutant(
-        "pieces_omit_deletions",
+        "chunks_omit_deletions",
         wrapped(migrator, "make_chunk", _omit_deletions),
         "test_deletions_follow_the_copied_rows",
     ),
@@ -239,7 +239,7 @@ MUTANTS = (
         "test_a_released_move_needs_no_later_entry",
     ),
     _mutant(
-        "pieces_omit_splices",
+        "chunks_omit_deltas",
         edited(chunks._changed_keys, "in changes.deltas", "in ()"),
         "test_edits_of_large_rows_follow_the_copied_rows",
     ),
@@ -281,7 +281,7 @@ MUTANTS = (
         "test_versions_and_ids_continue_above_those_of_the_source",
     ),
     _mutant(
-        "pieces_omit_the_log_time",
+        "chunks_omit_the_log_time",
         wrapped(migrator, "make_chunk", _omit_time),
         "test_an_expired_key_does_not_come_back_at_a_target_with_a_late_clock",
     ),

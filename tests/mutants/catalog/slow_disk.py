@@ -79,7 +79,7 @@ MUTANTS = (
         failure=r"AssertionError: assert \[b'OK', 1\] == ",
     ),
     Mutant(
-        "prefetch_changes_the_newest_state",
+        "prefetch_changes_the_uncommitted_state",
         combined(
             replaced(Prefetcher, "_open_scratch", lambda self: self._executor._open_uncommitted()),
             returning(Keyspace, "rollback", None),

@@ -62,7 +62,7 @@ def _rotate_one_batch(queue: WriteQueue) -> None:
 _WRITE_ORDER = "unit/engine/group/test_time_slices.py::test_the_writes_of_each_client_run_once_and_in_order"
 _REVERTED_DISK = "integration/cli/backup/test_follow.py::test_a_reverted_disk_begins_a_new_timeline"
 _CONSISTENCY = "robustness/consistency/test_run.py::test_deposed_leader_serves_no_stale_read"
-_MOVES = "robustness/consistency/test_shards.py::test_writes_during_a_move_reach_the_target"
+_MOVES = "robustness/consistency/test_shards.py::test_writes_during_a_migration_reach_the_target"
 _PIPELINES = "robustness/transactions/test_run.py::test_interrupted_pipelines_keep_their_order_without_gaps"
 _RESTORES = "robustness/archive/test_archive.py::test_restore_gives_the_exact_rows_or_fails"
 _WRONG_STATE = "AssertionError: wrong state at "
@@ -94,7 +94,7 @@ MUTANTS = [
     ),
     *_with_soak_tests(
         Mutant(
-            "move_omits_later_changes",
+            "migration_omits_later_changes",
             replaced(chunks, "_changed_keys", _no_changed_keys),
             killed_by="robustness/test_moving_slots.py::test_counters_are_exact_while_slots_move_and_leaders_are_cut_off",
         ),
@@ -111,7 +111,7 @@ MUTANTS = [
     ),
     *_with_soak_tests(
         Mutant(
-            "batches_take_turns_instead_of_clients",
+            "batches_are_rotated_instead_of_clients",
             replaced(WriteQueue, "rotate", _rotate_one_batch),
             killed_by=_WRITE_ORDER,
         ),
@@ -182,7 +182,7 @@ MUTANTS = [
     ),
     *_with_soak_tests(
         Mutant(
-            "restore_omits_splices",
+            "restore_omits_deltas",
             edited(replay._replay, "changes.puts, changes.deltas", "changes.puts, ()"),
             killed_by="simulation/nodes/test_backups.py::test_every_point_is_restored_exactly_after_faults",
         ),

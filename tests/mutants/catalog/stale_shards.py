@@ -38,7 +38,7 @@ MUTANTS = (
         "test_a_source_from_the_middle_of_a_move_stops",
     ),
     _mutant(
-        "incoming_move_is_no_proof",
+        "incoming_migration_is_no_proof",
         edited(proofs.find_proof, "peer.incoming", "None"),
         "test_a_source_that_has_forgotten_its_open_move_stops",
     ),

@@ -145,14 +145,14 @@ def _keep_the_scan_position(monkeypatch: pytest.MonkeyPatch) -> None:
     _after(monkeypatch, Executor, "_open_uncommitted", keep)
 
 
-def _publish_events_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def _publish_events_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     def publish(self: Executor, result: tuple[Changes, int]) -> None:
         self.on_events([message for event in result[0].events for message in messages_of(event)])
 
     _after(monkeypatch, Executor, "end_entry", publish)
 
 
-def _load_users_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def _load_users_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     _after(monkeypatch, Executor, "end_entry", lambda self, _: self.users.load_all(self._uncommitted))
 
 
@@ -293,7 +293,7 @@ MUTANTS = (
         "test_another_leaders_entry_answers_no_lost_write",
     ),
     _mutant(
-        "write_without_changes_is_answered_at_once",
+        "write_without_changes_is_answered_immediately",
         partial(_answer_without_an_entry, waits=False),
         "test_a_write_without_changes_sees_all_finished_writes",
     ),
@@ -318,11 +318,13 @@ MUTANTS = (
         "test_keys_that_a_lost_entry_has_removed_expire_again",
     ),
     _mutant(
-        "events_are_published_before_the_commit", _publish_events_at_once, "test_a_lost_write_causes_no_event"
+        "events_are_published_before_the_commit",
+        _publish_events_immediately,
+        "test_a_lost_write_causes_no_event",
     ),
-    _mutant("users_are_loaded_before_the_commit", _load_users_at_once, "test_a_lost_user_never_logs_in"),
+    _mutant("users_are_loaded_before_the_commit", _load_users_immediately, "test_a_lost_user_never_logs_in"),
     Mutant(
-        "splice_is_based_on_a_row_of_the_same_entry",
+        "delta_is_based_on_a_row_of_the_same_entry",
         _delta_onto_the_previous_version,
         killed_by=f"{_TESTS}::test_a_row_can_be_edited_twice_in_an_entry",
         failure=": WrongBase: ",
@@ -331,7 +333,7 @@ MUTANTS = (
         "ranges_are_deleted_after_the_puts", _delete_ranges_last, "test_keys_that_are_set_after_a_flush_stay"
     ),
     _mutant(
-        "watch_reads_the_newest_state",
+        "watch_reads_the_uncommitted_state",
         partial(_use_the_other_state, Watch, "add"),
         "test_exec_fails_behind_an_uncommitted_write",
     ),

@@ -46,7 +46,7 @@ MUTANTS = [
         ),
     ),
     Mutant(
-        "recover_continues_after_it_was_cancelled",
+        "recover_continues_after_it_was_canceled",
         edited(recover.run_recover, "return 1", "pass"),
         killed_by="unit/cli/offline/test_recover.py::test_a_new_cluster_is_forced_only_after_confirmation",
     ),

@@ -46,7 +46,7 @@ def faults(stage: Stage) -> None:
             lasts = stage.wait_until_archived(agent)
             if time.monotonic() >= deadline:
                 break
-    stage.cluster.wait_until_whole()
+    stage.cluster.wait_until_healthy()
     agent.terminate()
     oracles = stage.stop()
     stage.counts["entries"] = sum(lasts) - sum(firsts)

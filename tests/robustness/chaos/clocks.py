@@ -26,11 +26,11 @@ class JumpingClocks:
         self._dials = Dials(directory, "clock")
         self._library: Path | None = None
         #: Why clocks can't be made to jump, or "" if they can.
-        self.reason_against = ""
+        self.unavailable_reason = ""
         try:
             self._library = built(directory, "clock_error.c")
         except NotBuilt as reason:
-            self.reason_against = str(reason)
+            self.unavailable_reason = str(reason)
 
     def environment(self, node_id: int) -> dict[str, str]:
         """Return the environment for a node's process. Its clock is correct at first."""

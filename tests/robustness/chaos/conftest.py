@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.robustness.chaos.isolation import reason_against
+from tests.robustness.chaos.isolation import unavailable_reason
 from tests.support.prerequisites import skip_unless_ci
 
 
 @pytest.fixture
 def namespaces() -> None:
-    if reason := reason_against():
+    if reason := unavailable_reason():
         skip_unless_ci(reason)

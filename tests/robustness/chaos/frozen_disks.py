@@ -22,11 +22,11 @@ class FrozenDisks:
         self._directory = directory
         self._library: Path | None = None
         #: Why disks can't be frozen, or "" if they can.
-        self.reason_against = ""
+        self.unavailable_reason = ""
         try:
             self._library = built(directory, "frozen_disk.c")
         except NotBuilt as reason:
-            self.reason_against = str(reason)
+            self.unavailable_reason = str(reason)
 
     def environment(self, node_id: int, disk: Path) -> dict[str, str]:
         """Return the environment for a node's process. `disk` is the root of a file system of its own."""

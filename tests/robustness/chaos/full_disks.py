@@ -123,7 +123,7 @@ def _is_settled(node: NodeProcess) -> bool:
     return abs(int(fields.get("disk_free_bytes", 0)) - shutil.disk_usage(node.data_dir).free) < _MB
 
 
-def _short_count(cluster: Cluster) -> int:
+def _low_disk_count(cluster: Cluster) -> int:
     """Return the number of nodes that `raftkv status` reports as low on disk space."""
     done = raftkv("status", "--port", str(cluster.nodes[0].port), cwd=cluster.directory)
     assert done.returncode in (0, 3), done.stderr
@@ -135,7 +135,7 @@ def delete_half(bench: Bench) -> str:
     cluster, ballast = bench.cluster, bench.ballast
     with bench.reading() as read_seconds:
         bench.fill()
-        assert _short_count(cluster) >= 2, "`raftkv status` does not show a majority low on disk space"
+        assert _low_disk_count(cluster) >= 2, "`raftkv status` does not show a majority low on disk space"
         filled_mb = len(ballast.stored) // _KEYS_PER_MB
         begin = time.monotonic()
         ballast.delete(sorted(ballast.stored)[::2])
@@ -147,7 +147,7 @@ def delete_half(bench: Bench) -> str:
             "the space of the deleted keys is free on every node",
         )
         freed_seconds = time.monotonic() - begin
-    cluster.wait_for(lambda: _short_count(cluster) == 0, "`raftkv status` shows no disk pressure")
+    cluster.wait_for(lambda: _low_disk_count(cluster) == 0, "`raftkv status` shows no disk pressure")
     bench.check_data()
     return (
         f"refused at {filled_mb} MB; writes after {writes_seconds:.1f} s, space after {freed_seconds:.1f} s;"

@@ -116,7 +116,7 @@ def _speakers(hosts: list[Host]) -> Iterator[_Speakers]:
         speakers.close()
 
 
-def test_each_way_is_cut_by_itself_and_healed() -> None:
+def test_each_direction_is_cut_and_restored_separately() -> None:
     """Messages in one direction are lost, silently or not.
 
     The other direction and other hosts are not affected.
@@ -125,15 +125,15 @@ def test_each_way_is_cut_by_itself_and_healed() -> None:
     with _speakers(hosts.open()) as speakers:
         everything = speakers.passing()
         assert len(everything) == 6
-        hosts.cut([Way(1, 2)], is_told=False)
+        hosts.cut([Way(1, 2)], notifies_sender=False)
         assert speakers.passing() == everything - {(1, 2)}
-        hosts.cut([Way(1, 2), Way(3, 1), Way(1, 3)], is_told=True)
+        hosts.cut([Way(1, 2), Way(3, 1), Way(1, 3)], notifies_sender=True)
         assert speakers.passing() == everything - {(1, 2), (3, 1), (1, 3)}
         hosts.heal()
         assert speakers.passing() == everything
 
 
-def test_full_disk_refuses_and_a_freed_one_takes_more(tmp_path: Path) -> None:
+def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
     """Writes fail with ENOSPC, and no written data is lost."""
     disk = SmallDisk(tmp_path / "disk")
     disk.open()
@@ -151,8 +151,8 @@ def test_full_disk_refuses_and_a_freed_one_takes_more(tmp_path: Path) -> None:
 def test_clock_jumps_while_a_process_runs_and_only_the_wall_clock(tmp_path: Path) -> None:
     """Leases depend on CLOCK_BOOTTIME, which can't be set."""
     clocks = JumpingClocks(tmp_path)
-    if clocks.reason_against:
-        skip_unless_ci(clocks.reason_against)
+    if clocks.unavailable_reason:
+        skip_unless_ci(clocks.unavailable_reason)
     program = "import sys, time\nfor _ in sys.stdin: print(time.time(), time.clock_gettime(7), flush=True)"
     with subprocess.Popen(
         [sys.executable, "-c", program],
@@ -182,8 +182,8 @@ def test_clock_jumps_while_a_process_runs_and_only_the_wall_clock(tmp_path: Path
 def test_frozen_disk_blocks_until_it_thaws(tmp_path: Path, call: str) -> None:
     """The process can still write to other disks. proc(5): /proc/locks marks blocked requests with "->"."""
     disks = FrozenDisks(tmp_path)
-    if disks.reason_against:
-        skip_unless_ci(disks.reason_against)
+    if disks.unavailable_reason:
+        skip_unless_ci(disks.unavailable_reason)
     disk = SmallDisk(tmp_path / "disk")
     disk.open()
     program = (

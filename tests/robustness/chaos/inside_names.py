@@ -66,7 +66,7 @@ def wait_for_links(cluster: Cluster, node: NodeProcess, count: int) -> None:
 def wait_until_linked(cluster: Cluster) -> None:
     for node in cluster.nodes:
         wait_for_links(cluster, node, 2)
-    cluster.wait_until_whole()
+    cluster.wait_until_healthy()
 
 
 def start_linked(cluster: Cluster) -> None:
@@ -117,7 +117,7 @@ def test_node_joins_with_slow_lookups(cluster: Cluster, names: NameServer) -> No
     ("code", "reason"),
     [(SERVER_FAILURE, "Temporary failure in name resolution"), (NO_SUCH_NAME, "Name or service not known")],
 )
-def test_nodes_are_restarted_in_turn_while_lookups_fail(
+def test_rolling_restart_works_while_lookups_fail(
     cluster: Cluster, names: NameServer, code: int, reason: str
 ) -> None:
     start_linked(cluster)

@@ -28,7 +28,7 @@ _TRIAL = (
 )
 
 
-def reason_against() -> str:
+def unavailable_reason() -> str:
     """Return why namespaces are unavailable on this machine, or "" if they are available."""
     for program, package in _PROGRAMS.items():
         if shutil.which(program) is None:

@@ -39,7 +39,7 @@ class NameServer:
         self._code = 0
         self._delay_seconds: float | None = 0.0
         self._slow_names: Collection[str] = ()
-        self._healed = threading.Event()
+        self._recovered = threading.Event()
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind((ROUTER, 53))
         _use_resolv_conf()
@@ -48,14 +48,14 @@ class NameServer:
     @contextlib.contextmanager
     def slow(self, seconds: float | None, names: Collection[str] = ()) -> Iterator[None]:
         """Delay the answers for these names, or for all. With None, they only come after the block."""
-        self._healed = threading.Event()
+        self._recovered = threading.Event()
         self._slow_names = names
         self._delay_seconds = seconds
         try:
             yield
         finally:
             self._delay_seconds = 0.0
-            self._healed.set()
+            self._recovered.set()
 
     @contextlib.contextmanager
     def failing(self, code: int) -> Iterator[None]:
@@ -80,7 +80,7 @@ class NameServer:
 
     def _answer(self, name: str, query: bytes, sender: tuple[str, int]) -> None:
         if name in self._slow_names or not self._slow_names:
-            self._healed.wait(self._delay_seconds)
+            self._recovered.wait(self._delay_seconds)
         code = self._code or (0 if name in self.addresses else NO_SUCH_NAME)
         found = self.addresses[name] if not code and query[-4:-2] == _TYPE_A else []
         header = query[:2] + struct.pack(">HHHHH", _FLAGS | code, 1, len(found), 0, 0)

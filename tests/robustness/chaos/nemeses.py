@@ -23,7 +23,7 @@ from tests.robustness.chaos.frozen_disks import FrozenDisks
 from tests.robustness.chaos.name_server import NO_SUCH_NAME, SERVER_FAILURE, NameServer
 from tests.robustness.chaos.network import Hosts
 from tests.robustness.chaos.slow_disks import SlowDisks
-from tests.robustness.consistency.faults import Faults, ask_to_lead
+from tests.robustness.consistency.faults import Faults, request_failover
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.power.stage import LoopDisk
 from tests.support.cluster import Cluster, NodeProcess
@@ -139,7 +139,7 @@ class Nemeses(Faults):
     async def _fill_with_data(self) -> None:
         """Write until disk space is low, then delete. No node may exit, and all must recover."""
         cluster, disks = self._cluster, self._arsenal.disks.values()
-        await asyncio.to_thread(cluster.wait_until_whole)
+        await asyncio.to_thread(cluster.wait_until_healthy)
         self._begin("data fills disks", cluster.nodes)
         for disk in disks:
             await asyncio.to_thread(disk.fill, spare_bytes=_FILLED_BYTES)
@@ -170,7 +170,7 @@ class Nemeses(Faults):
                     f"node {node.node_id} neither stops nor continues with free disk space"
                 )
                 return
-            await asyncio.sleep(self._cluster.look_seconds)
+            await asyncio.sleep(self._cluster.poll_seconds)
         if node.is_running():
             node.expect_no_end()
         else:
@@ -233,7 +233,7 @@ class Nemeses(Faults):
                 )
                 victim.kill()
                 return
-            await asyncio.sleep(self._cluster.look_seconds)
+            await asyncio.sleep(self._cluster.poll_seconds)
 
     # -- members -----------------------------------------------------------------------------------
 
@@ -249,7 +249,7 @@ class Nemeses(Faults):
         victim.send_kill()
         await asyncio.to_thread(victim.wait_for_end)
         await asyncio.to_thread(self._cluster.rejoin, victim)
-        await self._wait_until_taken_in(victim, old_id)
+        await self._wait_until_promoted(victim, old_id)
         self._recorder.end_fault()
 
     # -- names -------------------------------------------------------------------------------------
@@ -338,7 +338,7 @@ class Nemeses(Faults):
         self._begin("transfer storm", self._cluster.nodes)
         deadline = time.monotonic() + self._source.uniform(*_STORM_SECONDS)
         while time.monotonic() < deadline:
-            await asyncio.to_thread(ask_to_lead, self._source.choice(self._cluster.nodes))
+            await asyncio.to_thread(request_failover, self._source.choice(self._cluster.nodes))
             await asyncio.sleep(self._source.uniform(*_STORM_PAUSE_SECONDS))
         self._recorder.end_fault()
 
@@ -356,9 +356,9 @@ def missing(
 ) -> dict[str, str]:
     """Return the faults that are impossible on this machine, with the reasons."""
     reasons = {
-        "clock jump": clocks.reason_against,
-        "slow disk": slow_disks.reason_against,
-        "frozen disk": frozen_disks.reason_against,
-        "slow link": hosts.reason_against_netem(),
+        "clock jump": clocks.unavailable_reason,
+        "slow disk": slow_disks.unavailable_reason,
+        "frozen disk": frozen_disks.unavailable_reason,
+        "slow link": hosts.netem_unavailable_reason(),
     }
     return {kind: reason for kind, reason in reasons.items() if reason}

@@ -59,9 +59,9 @@ class Hosts:
             for host_id in self._ids
         ]
 
-    def cut(self, ways: Iterable[Way], *, is_told: bool) -> None:
+    def cut(self, ways: Iterable[Way], *, notifies_sender: bool) -> None:
         """Cut these links, either silently or so that the senders get an error."""
-        action = "unreachable" if is_told else "blackhole"
+        action = "unreachable" if notifies_sender else "blackhole"
         new = set(ways) - self._cuts
         self._cuts |= new
         _batch(*(f"rule add priority {_PLACE} {_between(way)} {action}" for way in new))
@@ -71,7 +71,7 @@ class Hosts:
         _batch(*(f"rule del priority {_PLACE} {_between(way)}" for way in self._cuts))
         self._cuts.clear()
 
-    def reason_against_netem(self) -> str:
+    def netem_unavailable_reason(self) -> str:
         """Return why packets can't be delayed and lost here, or "" if they can."""
         try:
             _run("tc", "qdisc", "add", "dev", "lo", "root", "netem", "delay", "1ms")

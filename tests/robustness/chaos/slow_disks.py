@@ -19,11 +19,11 @@ class SlowDisks:
         self._dials = Dials(directory, "sync-delay")
         self._library: Path | None = None
         #: Why disks can't be slowed down, or "" if they can.
-        self.reason_against = ""
+        self.unavailable_reason = ""
         try:
             self._library = built(directory, "sync_delay.c")
         except NotBuilt as reason:
-            self.reason_against = str(reason)
+            self.unavailable_reason = str(reason)
 
     def environment(self, node_id: int) -> dict[str, str]:
         """Return the environment for a node's process. Its disk has no delay at first."""

@@ -26,7 +26,7 @@ def test_nothing_acknowledged_is_lost_in_chaos(arguments: str, tmp_path: Path) -
 
 
 @pytest.mark.usefixtures("namespaces")
-def test_hosts_are_what_they_say() -> None:
+def test_simulated_hosts_inject_their_faults() -> None:
     """Tests links, disks and clocks separately."""
     inside = ["-q", "-rs", "-p", "no:cacheprovider", str(Path(__file__).with_name("inside.py"))]
     assert run_inside("pytest", inside) == 0

@@ -25,8 +25,8 @@ print(min(took(os.fsync), took(os.fdatasync)))
 def test_both_syncs_take_at_least_the_delay(tmp_path: Path) -> None:
     """nanosleep(2) never returns early, so this lower bound holds on any machine."""
     disks = SlowDisks(tmp_path)
-    if disks.reason_against:
-        skip_unless_ci(disks.reason_against)
+    if disks.unavailable_reason:
+        skip_unless_ci(disks.unavailable_reason)
     environment = {**os.environ, **disks.environment(1)}
     disks.slow(1, delay_ms=_DELAY_MS)
     with (tmp_path / "file").open("wb") as file:
@@ -36,7 +36,7 @@ def test_both_syncs_take_at_least_the_delay(tmp_path: Path) -> None:
     assert int(done.stdout) >= _DELAY_MS * 1_000_000
 
 
-def test_missing_compiler_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_compiler_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The reason names the missing package."""
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert "apt-get install gcc" in SlowDisks(tmp_path).reason_against
+    assert "apt-get install gcc" in SlowDisks(tmp_path).unavailable_reason

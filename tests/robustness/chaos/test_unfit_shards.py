@@ -10,7 +10,7 @@ from tests.robustness.command import soak
 
 
 @pytest.mark.release
-def test_a_move_to_a_shard_with_a_full_disk_a_wrong_clock_or_another_secret_is_refused(
+def test_migration_to_an_unhealthy_shard_is_rejected(
     tmp_path: Path,
 ) -> None:
     soak(tmp_path, "unfit-shards")

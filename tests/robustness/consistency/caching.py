@@ -46,7 +46,7 @@ class CachedWire:
             await self._call(("EXISTS", tag_of(request[1]) + b"barrier"), deadline)
             self._is_fresh = True
         if request in self._cache.get(request[1], ()):
-            self._recorder.figures.hits_count += 1
+            self._recorder.stats.hits_count += 1
         else:
             reply = await self._call(request, deadline)
             self._cache.setdefault(request[1], {})[request] = b"%d" % reply if type(reply) is float else reply

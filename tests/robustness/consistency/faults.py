@@ -118,7 +118,7 @@ class Faults:
                 left = self._source.sample(self.kinds, len(self.kinds))
             await asyncio.sleep(self._source.uniform(*_IDLE_SECONDS))
             if self._source.random() < _RECOVERED_PART:
-                await self._wait_until(lambda: stop.is_set() or self._recorder.figures.is_recovered)
+                await self._wait_until(lambda: stop.is_set() or self._recorder.stats.is_recovered)
             if not stop.is_set():
                 kind = left.pop()
                 may_mix = computations and kind not in computations
@@ -182,7 +182,7 @@ class Faults:
         for node in list(self._cluster.nodes):
             await self._terminate(node)
             node.start()
-            await asyncio.to_thread(self._cluster.wait_until_whole)
+            await asyncio.to_thread(self._cluster.wait_until_healthy)
         self._recorder.end_fault()
 
     async def _terminate(self, node: NodeProcess) -> None:
@@ -208,7 +208,7 @@ class Faults:
         """Pause a node and isolate it, so that it can't learn what has happened meanwhile."""
         victim, role = await self._victim()
         self._begin(f"pause cut off {role}", [victim])
-        self._network.cut(self._all_ways(victim), is_told=False)
+        self._network.cut(self._all_ways(victim), notifies_sender=False)
         victim.signal(signal.SIGSTOP)
         await self._last(victim, role)
         victim.signal(signal.SIGCONT)
@@ -224,11 +224,11 @@ class Faults:
             if leader is not None:
                 node = self._source.choice([node for node in self._cluster.nodes if node is not leader])
                 begin_ns = time.monotonic_ns()
-                if await asyncio.to_thread(ask_to_lead, node):
+                if await asyncio.to_thread(request_failover, node):
                     end_ns = time.monotonic_ns()
                     self._recorder.note_fault(Fault("transfer", (node.node_id,), begin_ns, end_ns))
                     return
-            await asyncio.sleep(self._cluster.look_seconds)
+            await asyncio.sleep(self._cluster.poll_seconds)
 
     # -- long computations -------------------------------------------------------------------------
 
@@ -340,9 +340,9 @@ class Faults:
 
     async def _cut(self, kind: str, victims: Sequence[NodeProcess], ways: Sequence[Way], role: str) -> None:
         self._begin(kind, victims)
-        self._network.cut(ways, is_told=self._source.random() < 0.3)
+        self._network.cut(ways, notifies_sender=self._source.random() < 0.3)
         if self._source.random() < 0.2:
-            await asyncio.to_thread(ask_to_lead, self._source.choice(self._cluster.nodes))
+            await asyncio.to_thread(request_failover, self._source.choice(self._cluster.nodes))
         await self._last(victims[0], role)
         self._network.heal()
         self._recorder.end_fault()
@@ -385,9 +385,9 @@ class Faults:
             leader = await self._leader()
             if leader is not None and leader is not victim:
                 return
-            await asyncio.sleep(self._cluster.look_seconds)
+            await asyncio.sleep(self._cluster.poll_seconds)
 
-    async def _wait_until_taken_in(self, node: NodeProcess, old_id: int) -> None:
+    async def _wait_until_promoted(self, node: NodeProcess, old_id: int) -> None:
         """Wait until `node` is a voter and `old_id` no longer is."""
         deadline = time.monotonic() + _TAKEN_IN_SECONDS_MAX
         text = "nothing was heard of it"
@@ -398,13 +398,13 @@ class Faults:
             if new_id != old_id and new_id in voters and old_id not in voters:
                 return
             text = f"it says that it is node {new_id}, and that the voters are {voters}"
-            await asyncio.sleep(self._cluster.look_seconds)
+            await asyncio.sleep(self._cluster.poll_seconds)
         self._recorder.complaints.append(f"node {node.node_id} doesn't replace node {old_id}: {text}")
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + _WAIT_SECONDS_MAX
         while not condition() and time.monotonic() < deadline:
-            await asyncio.sleep(self._cluster.look_seconds)
+            await asyncio.sleep(self._cluster.poll_seconds)
 
     async def _leader(self) -> NodeProcess | None:
         return await asyncio.to_thread(self._cluster.leader)
@@ -437,7 +437,7 @@ class Steps:
         """Wait until another write is acknowledged."""
         begin_ns, recorder = time.monotonic_ns(), self._recorder
         self.cluster.wait_for(
-            lambda: recorder.figures.silence_seconds(begin_ns) < 0 or recorder.complaints,
+            lambda: recorder.stats.silence_seconds(begin_ns) < 0 or recorder.complaints,
             "an acknowledged write",
         )
 
@@ -450,7 +450,7 @@ async def _kill(victims: Sequence[NodeProcess]) -> None:
         await asyncio.to_thread(victim.wait_for_end)
 
 
-def ask_to_lead(node: NodeProcess) -> bool:
+def request_failover(node: NodeProcess) -> bool:
     """Send CLUSTER FAILOVER. Return True if the node has accepted it."""
     try:
         return bool(node.ask("CLUSTER", "FAILOVER", seconds_max=_ASK_SECONDS) == b"OK")

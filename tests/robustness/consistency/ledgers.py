@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN
+from tests.robustness.consistency.stats import ANSWERED, REFUSED, UNCERTAIN
 
 #: The outcome of a transaction whose watched keys have changed.
 ABORTED = "aborted"

@@ -11,10 +11,10 @@ import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN, Figures
 from tests.robustness.consistency.history import Fault, History, Operation, Reply
 from tests.robustness.consistency.ledgers import BankLedger, QueueLedger, StreamLedger
 from tests.robustness.consistency.register import is_read
+from tests.robustness.consistency.stats import ANSWERED, REFUSED, UNCERTAIN, RunStats
 
 _KEYS_COUNT = 3
 #: The client that deletes expired keys.
@@ -39,7 +39,7 @@ class Recorder:
     def __init__(self, tags: Sequence[bytes] = (b"",)) -> None:
         """Each generation uses one of these hash tags, such as `{a}`, in round-robin order."""
         self.tags = tags
-        self.figures = Figures()
+        self.stats = RunStats()
         self.bank, self.pops, self.moves = BankLedger(), QueueLedger(), QueueLedger()
         self.stream = StreamLedger()
         #: Behavior of nodes that is wrong for any register.
@@ -144,7 +144,7 @@ class Recorder:
             operation.connection = self.next_connection()
         self._end(operation, ANSWERED)
         if not is_read(operation.command):
-            self.figures.on_write(invoked_ns=operation.invoked_ns, returned_ns=operation.returned_ns)
+            self.stats.on_write(invoked_ns=operation.invoked_ns, returned_ns=operation.returned_ns)
 
     def lose(self, operation: Operation) -> None:
         """Record that the outcome will never be known."""
@@ -171,13 +171,13 @@ class Recorder:
         """Record that the client process was stalled until now, which invalidates its timings."""
         now_ns = time.monotonic_ns()
         self._faults.append(Fault(_STALL, (), begin_ns, now_ns))
-        self.figures.restart_silence(now_ns)
+        self.stats.restart_silence(now_ns)
 
     def begin_fault(self, kind: str, nodes: tuple[int, ...]) -> None:
         """Record the beginning of a fault."""
         now_ns = time.monotonic_ns()
         self._running = Fault(kind, nodes, now_ns, now_ns)
-        self.figures.on_fault(kind, now_ns)
+        self.stats.on_fault(kind, now_ns)
 
     def end_fault(self) -> None:
         """Record the end of a fault."""
@@ -188,7 +188,7 @@ class Recorder:
     def note_fault(self, fault: Fault) -> None:
         """Add a fault that was detected after the fact."""
         self._faults.append(fault)
-        self.figures.on_fault(fault.kind, fault.begin_ns)
+        self.stats.on_fault(fault.kind, fault.begin_ns)
 
     def faults_since(self, begin_ns: int) -> list[Fault]:
         """Return the remembered faults that had not ended at this time."""
@@ -197,7 +197,7 @@ class Recorder:
 
     def _end(self, operation: Operation, outcome: str) -> None:
         self._generation_of(operation).open_count -= 1
-        self.figures.count(operation.face, outcome)
+        self.stats.count(operation.face, outcome)
 
     def _generation_of(self, operation: Operation) -> _Generation:
         return self._generations[int(operation.key.partition(b":")[0].partition(b"{")[0])]

@@ -71,10 +71,10 @@ class Relay:
                 for writer in self._writers.get(Way(sender, to), ()):
                     writer.transport.abort()
 
-    def cut(self, ways: Iterable[Way], *, is_told: bool) -> None:
+    def cut(self, ways: Iterable[Way], *, notifies_sender: bool) -> None:
         """Cut these links."""
         for way in ways:
-            if is_told:
+            if notifies_sender:
                 self._refused.add(way)
                 for writer in self._writers.get(way, ()):
                     writer.transport.abort()

@@ -20,11 +20,11 @@ from pathlib import Path
 from tests.robustness.consistency.checker import TooHard, Violation, check
 from tests.robustness.consistency.drawing import draw, explain, span_of
 from tests.robustness.consistency.faults import Faults, Steps
-from tests.robustness.consistency.figures import Figures
+from tests.robustness.consistency.final_reads import FinalReader
 from tests.robustness.consistency.history import History, by_key
-from tests.robustness.consistency.last_look import LastLook
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.stage import Stage, fork
+from tests.robustness.consistency.stats import RunStats
 from tests.robustness.options import Options, say
 from tests.support.cluster import Cluster
 
@@ -69,7 +69,7 @@ class Result:
     """The result of a run."""
 
     seed: int
-    figures: Figures
+    stats: RunStats
     findings: list[Finding] = field(default_factory=list)
     #: Other problems.
     complaints: list[str] = field(default_factory=list)
@@ -84,11 +84,11 @@ class Result:
     @property
     def is_good(self) -> bool:
         """True if everything was checked, and nothing is wrong."""
-        return not self.violations and not self.complaints and not self.figures.undecided_count
+        return not self.violations and not self.complaints and not self.stats.undecided_count
 
     def __str__(self) -> str:
         undecided = [f"NOT DECIDED: {text}" for each in self.findings for text in each.undecided]
-        return "\n".join([*map(str, self.violations), *undecided, *self.complaints, self.figures.report()])
+        return "\n".join([*map(str, self.violations), *undecided, *self.complaints, self.stats.report()])
 
     def write(self, directory: Path) -> list[Path]:
         """Write all findings to `directory`. The logs are in the nodes' directories."""
@@ -137,18 +137,18 @@ class Run:
         terms = {
             (node.shard, term) for node in cluster.nodes for term in _LEADER_LINE.findall(node.log_text())
         }
-        self._recorder.figures.elections_count = len(terms)
+        self._recorder.stats.elections_count = len(terms)
         last = self._recorder.take_rest() if self._recorder.complaints else None
-        return Result(self._seed, self._recorder.figures, self._findings, self._recorder.complaints, last)
+        return Result(self._seed, self._recorder.stats, self._findings, self._recorder.complaints, last)
 
     async def _load(self, cluster: Cluster) -> None:
         faults = self._stage.faults(cluster, self._recorder, fork(self._source))
         clients = self._stage.clients(cluster, self._recorder, fork(self._source))
-        last_look = LastLook(cluster.nodes, self._recorder, self._stage.face)
+        final_reader = FinalReader(cluster.nodes, self._recorder, self._stage.face)
         clients_stop = asyncio.Event()
-        self._recorder.figures.restart_silence(time.monotonic_ns())
+        self._recorder.stats.restart_silence(time.monotonic_ns())
         async with asyncio.TaskGroup() as group:
-            judging = group.create_task(self._judge_all(last_look))
+            checking = group.create_task(self._check_all(final_reader))
             measuring = group.create_task(self._measure_stalls())
             watching = group.create_task(self._watch(cluster, faults))
             using = [group.create_task(client.run(clients_stop)) for client in clients]
@@ -162,8 +162,8 @@ class Run:
             if not self._is_found:
                 self._rotate_keys()
                 await self._backlog.join()
-                await self._end(cluster, last_look)
-            judging.cancel()
+                await self._end(cluster, final_reader)
+            checking.cancel()
 
     async def _do_faults(self, faults: Faults | Steps) -> None:
         try:
@@ -173,16 +173,16 @@ class Run:
 
     async def _watch(self, cluster: Cluster, faults: Faults | Steps) -> None:
         """Rotate the keys periodically, until the time is up or a check fails."""
-        figures, begin, turned = self._recorder.figures, time.monotonic(), 0.0
+        stats, begin, rotated = self._recorder.stats, time.monotonic(), 0.0
         said = begin
         while not self._is_found and not (faults.is_complete and time.monotonic() - begin >= self._seconds):
             await asyncio.sleep(_STALL_LOOK_SECONDS)
             now = time.monotonic()
-            if now - turned >= _GENERATION_SECONDS:
-                turned = now
+            if now - rotated >= _GENERATION_SECONDS:
+                rotated = now
                 self._rotate_keys()
                 await self._hold_clients()
-            if figures.silence_seconds(time.monotonic_ns()) > _SILENCE_SECONDS_MAX:
+            if stats.silence_seconds(time.monotonic_ns()) > _SILENCE_SECONDS_MAX:
                 states = ", ".join(f"node {node.node_id} {node.process_state()}" for node in cluster.nodes)
                 self._recorder.complaints.append(
                     f"no write was acknowledged for {_SILENCE_SECONDS_MAX:g} s: {states}"
@@ -194,7 +194,7 @@ class Run:
                     )
             if now - said >= _PROGRESS_SECONDS:
                 said = now
-                say(f"{now - begin:.0f} s: {figures}")
+                say(f"{now - begin:.0f} s: {stats}")
         self._stop.set()
 
     def _rotate_keys(self) -> None:
@@ -211,62 +211,62 @@ class Run:
         while self._backlog.qsize() > _BACKLOG_MAX // 2 and not self._is_found:
             await asyncio.sleep(_STALL_LOOK_SECONDS)
         self._recorder.may_send.set()
-        self._recorder.figures.restart_silence(time.monotonic_ns())
+        self._recorder.stats.restart_silence(time.monotonic_ns())
 
-    async def _judge_all(self, last_look: LastLook) -> None:
+    async def _check_all(self, final_reader: FinalReader) -> None:
         """Check completed generations in a separate process, so that the relay is not blocked."""
         spawn = multiprocessing.get_context("spawn")
         loop = asyncio.get_running_loop()
-        with ProcessPoolExecutor(1, mp_context=spawn, initializer=os.nice, initargs=(10,)) as judge:
+        with ProcessPoolExecutor(1, mp_context=spawn, initializer=os.nice, initargs=(10,)) as pool:
             while True:
                 history = await self._backlog.get()
-                await last_look.end(history)
-                verdict = await loop.run_in_executor(judge, judged, history)
-                await self._take(history, verdict)
+                await final_reader.end(history)
+                checked = await loop.run_in_executor(pool, check_history, history)
+                await self._take(history, checked)
                 self._backlog.task_done()
 
-    async def _take(self, history: History, verdict: Verdict) -> None:
-        figures = self._recorder.figures
-        figures.undecided_count += verdict.undecided_count
-        figures.checked_count += len(history.operations) - verdict.undecided_count
-        if not verdict.violated_keys and not verdict.undecided:
+    async def _take(self, history: History, checked: CheckResult) -> None:
+        stats = self._recorder.stats
+        stats.undecided_count += checked.undecided_count
+        stats.checked_count += len(history.operations) - checked.undecided_count
+        if not checked.violated_keys and not checked.undecided:
             return
-        finding = Finding(history, undecided=verdict.undecided)
-        for text in verdict.undecided:
+        finding = Finding(history, undecided=checked.undecided)
+        for text in checked.undecided:
             say(f"NOT DECIDED: {text}")
         groups = by_key(history.operations)
-        for key in verdict.violated_keys:  # again, with the operations of this process
+        for key in checked.violated_keys:  # again, with the operations of this process
             finding.violations += await asyncio.to_thread(check, groups[key])
         if finding.violations or len(self._findings) < _UNDECIDED_KEPT_MAX:
             self._findings.append(finding)
 
     async def _measure_stalls(self) -> None:
-        figures = self._recorder.figures
+        stats = self._recorder.stats
         while True:
             begin_ns = time.monotonic_ns()
             await asyncio.sleep(_STALL_LOOK_SECONDS)
             stall_seconds = (time.monotonic_ns() - begin_ns) / 1e9 - _STALL_LOOK_SECONDS
-            figures.stall_seconds_max = max(figures.stall_seconds_max, stall_seconds)
+            stats.stall_seconds_max = max(stats.stall_seconds_max, stall_seconds)
             if stall_seconds > _STALL_SECONDS_MAX:
                 self._recorder.on_stall(begin_ns)
 
     async def _settle(self, cluster: Cluster) -> None:
         """Wait until the cluster has recovered, while clients continue."""
         try:
-            await asyncio.to_thread(cluster.wait_until_whole)
+            await asyncio.to_thread(cluster.wait_until_healthy)
         except AssertionError as failure:
             self._recorder.complaints.append(str(failure))
 
-    async def _end(self, cluster: Cluster, last_look: LastLook) -> None:
+    async def _end(self, cluster: Cluster, final_reader: FinalReader) -> None:
         """Read the settled keys, and compare the replicas, after the clients have stopped."""
-        complaints, figures = self._recorder.complaints, self._recorder.figures
-        complaints += await last_look.complaints()
+        complaints, stats = self._recorder.complaints, self._recorder.stats
+        complaints += await final_reader.complaints()
         for node in cluster.nodes:
             complaints += self._stage.false_alarms(node)
-        figures.settled_count = last_look.settled_count
+        stats.settled_count = final_reader.settled_count
         await self._stage.audit(cluster, self._recorder, self._source)
         try:
-            figures.digest = (await asyncio.to_thread(cluster.wait_for_equal_digests)).decode()
+            stats.digest = (await asyncio.to_thread(cluster.wait_for_equal_digests)).decode()
             await asyncio.to_thread(self._stage.check_stored_rows, self._recorder)
         except AssertionError as failure:
             complaints.append(f"at the end: {failure}")
@@ -277,7 +277,7 @@ class Run:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class CheckResult:
     """The result of the checker for one generation."""
 
     violated_keys: list[bytes]
@@ -286,7 +286,7 @@ class Verdict:
     undecided_count: int
 
 
-def judged(history: History) -> Verdict:
+def check_history(history: History) -> CheckResult:
     """Check each key separately, so that a hard one does not hide the others."""
     violated, undecided, undecided_count = [], [], 0
     for key, group in by_key(history.operations).items():
@@ -296,7 +296,7 @@ def judged(history: History) -> Verdict:
         except TooHard as given_up:
             undecided.append(str(given_up))
             undecided_count += len(group)
-    return Verdict(violated, undecided, undecided_count)
+    return CheckResult(violated, undecided, undecided_count)
 
 
 def run_stage(stage: Stage, options: Options, directory: Path) -> bool:

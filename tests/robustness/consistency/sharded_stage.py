@@ -28,7 +28,7 @@ from tests.robustness.consistency.commands import (
 )
 from tests.robustness.consistency.faces import CLUSTER, CLUSTER_TRACKING, READONLY
 from tests.robustness.consistency.faults import Faults
-from tests.robustness.consistency.moves import MoveFaults
+from tests.robustness.consistency.migrations import MigrationFaults
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.stage import Drawers, Loopback, Others, clients_of
 from tests.robustness.consistency.transactions import (
@@ -111,7 +111,7 @@ class ShardedStage(Loopback):
 
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Faults:
         del cluster
-        return MoveFaults(
+        return MigrationFaults(
             self._cluster,
             self._relay,
             recorder,
@@ -130,9 +130,7 @@ class ShardedStage(Loopback):
                 f"the list {tag!r} has changed during migration"
             )
         _stop_and_check(self._cluster)
-        recorder.figures.ledger_lines.append(
-            "each slot has one owner, and no replica has rows of other slots"
-        )
+        recorder.stats.ledger_lines.append("each slot has one owner, and no replica has rows of other slots")
 
     def _ask(self, *words: str | bytes | int) -> Any:
         """Repeat a request until the owner of its slot has answered it."""

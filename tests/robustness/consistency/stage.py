@@ -236,7 +236,7 @@ class LocalFaults(Faults):
             return isinstance(reply, int) or "is not a voter" in str(reply)  # an earlier attempt has worked
 
         await asyncio.to_thread(self._cluster.wait_for, is_accepted, "the leader accepts the replacement")
-        await self._wait_until_taken_in(joiner, int(old_id))
+        await self._wait_until_promoted(joiner, int(old_id))
         # It restarts after its removal, so it may not handle SIGTERM yet.
         await asyncio.to_thread(victim.kill)
         self._cluster.nodes.remove(victim)
@@ -258,12 +258,12 @@ def few_clients(cluster: Cluster, recorder: Recorder, source: random.Random) -> 
 def clients_of(
     drawers: Drawers, others: Others, cluster: Cluster, recorder: Recorder, source: random.Random
 ) -> list[Client]:
-    judged = [
+    checked_clients = [
         Client(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder, draw=draw)
         for name, draw, face, count in drawers
         for number in range(1, count + 1)
     ]
-    return judged + [
+    return checked_clients + [
         kind(f"{name}-{face.name}-{number}", face, cluster.nodes, fork(source), recorder)
         for name, kind, faces in others
         for number, face in enumerate(faces, 1)

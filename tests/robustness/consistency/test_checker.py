@@ -199,7 +199,7 @@ def test_history_that_no_register_explains_is_rejected(name: str) -> None:
     assert str(violation).startswith("key k: no order explains")
 
 
-def test_violation_is_told_by_its_smallest_window() -> None:
+def test_violation_is_reported_with_its_smallest_window() -> None:
     """It begins with the last consistent read and ends with the first return that can't be explained."""
     before = [op(f"SET k a{number};", 10 * number, 10 * number + 1) for number in range(1, 50)]
     pin = op("GET k", 600, 601, b"a49;")
@@ -251,7 +251,7 @@ def vars_of(operation: Operation) -> list[object]:
 # Fixed seeds, because one in 2,000 takes many seconds. No shrinking: a smaller seed is no simpler history.
 @settings(max_examples=150, derandomize=True, phases=[Phase.generate])
 @given(seed=st.integers(0, 1 << 62))
-def test_what_an_atomic_register_answered_is_accepted(seed: int) -> None:
+def test_history_of_an_atomic_register_is_accepted(seed: int) -> None:
     """The history is linearizable by construction, even with broken connections and late effects."""
     source = random.Random(seed)
     loss, silence = source.random() / 5, source.choice((0.0, 0.1))
@@ -261,7 +261,7 @@ def test_what_an_atomic_register_answered_is_accepted(seed: int) -> None:
 
 @settings(max_examples=examples(300))
 @given(seed=st.integers(0, 1 << 62))
-def test_verdict_is_that_of_the_definition(seed: int) -> None:
+def test_checker_agrees_with_brute_force(seed: int) -> None:
     """A few operations, with one changed or removed reply: both checkers must agree."""
     source = random.Random(seed)
     operations = _mutated(_small_history(source), source)

@@ -6,7 +6,6 @@ from collections import Counter
 
 import pytest
 
-from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN
 from tests.robustness.consistency.ledgers import (
     ABORTED,
     BankLedger,
@@ -14,6 +13,7 @@ from tests.robustness.consistency.ledgers import (
     StreamLedger,
     sum_complaints,
 )
+from tests.robustness.consistency.stats import ANSWERED, REFUSED, UNCERTAIN
 
 
 def test_half_a_transfer_is_found() -> None:

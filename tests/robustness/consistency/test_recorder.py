@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from tests.robustness.consistency.figures import Figures
 from tests.robustness.consistency.history import Operation
 from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.stats import RunStats
 
 
 def _begun(recorder: Recorder, node: int = 1) -> Operation:
@@ -18,7 +18,7 @@ def _begun(recorder: Recorder, node: int = 1) -> Operation:
     return operation
 
 
-def test_generation_is_whole_once_nobody_waits_for_an_answer_about_its_keys() -> None:
+def test_generation_is_complete_once_no_reply_is_pending() -> None:
     """A late reply belongs to the generation in which the operation was sent."""
     recorder = Recorder()
     answered, lost = _begun(recorder), _begun(recorder)
@@ -34,7 +34,7 @@ def test_generation_is_whole_once_nobody_waits_for_an_answer_about_its_keys() ->
     assert recorder.take_closed() == []
 
 
-def test_what_was_refused_is_no_part_of_the_history() -> None:
+def test_rejected_operations_are_not_part_of_the_history() -> None:
     """docs/use/guarantees.md: after -MOVED, -CLUSTERDOWN, -TRYAGAIN and -LOADING nothing was done."""
     recorder = Recorder()
     refused, answered = _begun(recorder), _begun(recorder)
@@ -78,7 +78,7 @@ def test_history_has_the_faults_of_its_time_the_running_one_included() -> None:
 
 
 @pytest.mark.parametrize("is_over", [False, True])
-def test_no_answer_is_a_complaint_unless_the_node_was_paused(is_over: bool) -> None:
+def test_timeout_is_reported_unless_the_node_was_paused(is_over: bool) -> None:
     """docs/use/guarantees.md: within bounded time a request gets its reply or an error."""
     recorder = Recorder()
     recorder.begin_fault("pause leader", (1,))
@@ -91,7 +91,7 @@ def test_no_answer_is_a_complaint_unless_the_node_was_paused(is_over: bool) -> N
     assert len(recorder.complaints) == 1
 
 
-def test_no_answer_is_no_complaint_if_the_clients_themselves_stood_still() -> None:
+def test_timeout_is_not_reported_if_the_clients_were_stalled() -> None:
     """If the clients were stopped together with the nodes, or the machine slept, times mean nothing."""
     recorder = Recorder()
     operation = _begun(recorder)
@@ -102,12 +102,12 @@ def test_no_answer_is_no_complaint_if_the_clients_themselves_stood_still() -> No
 
 def test_recovery_ends_with_a_write_that_was_sent_after_the_fault_began() -> None:
     """A write sent before the fault does not prove recovery."""
-    figures = Figures()
-    figures.on_write(invoked_ns=0, returned_ns=1_000_000_000)
-    figures.on_fault("kill leader", 2_000_000_000)
-    figures.on_write(invoked_ns=1_900_000_000, returned_ns=2_100_000_000)
-    assert not figures.is_recovered
-    figures.on_write(invoked_ns=2_500_000_000, returned_ns=3_500_000_000)
-    assert figures.is_recovered
-    assert figures.recoveries == {"kill leader": [1.5]}
-    assert figures.write_gap_ns_max == 1_400_000_000
+    stats = RunStats()
+    stats.on_write(invoked_ns=0, returned_ns=1_000_000_000)
+    stats.on_fault("kill leader", 2_000_000_000)
+    stats.on_write(invoked_ns=1_900_000_000, returned_ns=2_100_000_000)
+    assert not stats.is_recovered
+    stats.on_write(invoked_ns=2_500_000_000, returned_ns=3_500_000_000)
+    assert stats.is_recovered
+    assert stats.recoveries == {"kill leader": [1.5]}
+    assert stats.write_gap_ns_max == 1_400_000_000

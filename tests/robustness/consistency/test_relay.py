@@ -41,12 +41,12 @@ class Listener:
             self.heard.put_nowait(data)
         writer.close()
 
-    async def hear(self) -> bytes:
+    async def receive(self) -> bytes:
         """Return the next data."""
         async with asyncio.timeout(SECONDS_MAX):
             return await self.heard.get()
 
-    async def hears_nothing(self) -> bool:
+    async def receives_nothing(self) -> bool:
         """True if no data arrives for some time."""
         try:
             async with asyncio.timeout(_QUIET_SECONDS):
@@ -67,7 +67,7 @@ async def _relayed() -> AsyncIterator[tuple[Relay, Listener, asyncio.StreamWrite
     try:
         handshake = _handshake(1, 2)
         writer.write(handshake)
-        assert await listener.hear() == handshake
+        assert await listener.receive() == handshake
         yield relay, listener, writer
     finally:
         writer.transport.abort()
@@ -75,16 +75,16 @@ async def _relayed() -> AsyncIterator[tuple[Relay, Listener, asyncio.StreamWrite
         server.close()
 
 
-def test_what_is_said_on_a_silent_cut_comes_late_and_whole() -> None:
+def test_data_sent_during_a_silent_cut_arrives_late_and_intact() -> None:
     """Like a network that drops packets for some time."""
 
     async def scenario() -> None:
         async with _relayed() as (relay, listener, writer):
-            relay.cut([Way(1, 2)], is_told=False)
+            relay.cut([Way(1, 2)], notifies_sender=False)
             writer.write(b"late")
-            assert await listener.hears_nothing()
+            assert await listener.receives_nothing()
             relay.heal()
-            assert await listener.hear() == b"late"
+            assert await listener.receive() == b"late"
 
     asyncio.run(scenario())
 
@@ -94,20 +94,20 @@ def test_reset_ends_the_connection() -> None:
 
     async def scenario() -> None:
         async with _relayed() as (relay, listener, _):
-            relay.cut([Way(1, 2)], is_told=True)
-            assert await listener.hear() == b""
+            relay.cut([Way(1, 2)], notifies_sender=True)
+            assert await listener.receive() == b""
 
     asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("way", [Way(2, 1), Way(1, 3), Way(3, 2)])
-def test_other_ways_stay_open(way: Way) -> None:
+def test_other_links_stay_open(way: Way) -> None:
     """A link is one direction between two nodes. The HELLO shows which one."""
 
     async def scenario() -> None:
         async with _relayed() as (relay, listener, writer):
-            relay.cut([way], is_told=False)
+            relay.cut([way], notifies_sender=False)
             writer.write(b"at once")
-            assert await listener.hear() == b"at once"
+            assert await listener.receive() == b"at once"
 
     asyncio.run(scenario())

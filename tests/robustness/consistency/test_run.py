@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.robustness.command import SEED
-from tests.robustness.consistency.figures import ANSWERED
 from tests.robustness.consistency.run import Result, Run
 from tests.robustness.consistency.stage import Loopback, Stage
+from tests.robustness.consistency.stats import ANSWERED
 
 pytestmark = pytest.mark.release
 
@@ -22,16 +22,16 @@ def _checked_run(stage: Stage, directory: Path, *, seconds: float = 0.0) -> Resu
     return result
 
 
-def test_every_reply_under_faults_is_one_that_a_single_register_could_have_given(tmp_path: Path) -> None:
+def test_replies_are_linearizable_under_faults(tmp_path: Path) -> None:
     """docs/use/guarantees.md: linearizable reads, commands in order, definite errors, durable writes.
 
     The run lasts until every kind of fault was used once. Long scripts last just beyond an election timeout.
     """
     result = _checked_run(Loopback(tmp_path, compute_seconds=(0.4, 0.6)), tmp_path)
-    assert result.figures.ledger_lines, result
-    assert result.figures.hits_count, result
+    assert result.stats.ledger_lines, result
+    assert result.stats.hits_count, result
     for face in ("cluster", "readonly", "standalone"):
-        assert result.figures.outcomes[face, ANSWERED] > 20, result
+        assert result.stats.outcomes[face, ANSWERED] > 20, result
 
 
 def test_deposed_leader_serves_no_stale_read(tmp_path: Path) -> None:

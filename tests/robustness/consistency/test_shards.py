@@ -25,7 +25,7 @@ _TRANSACTIONS_FAULTS = (
     [("consistency", _CONSISTENCY_FAULTS), ("transactions", _TRANSACTIONS_FAULTS)],
     ids=["consistency", "transactions"],
 )
-def test_no_fault_at_a_step_of_a_move_breaks_a_guarantee(
+def test_no_fault_at_a_migration_step_breaks_a_guarantee(
     workload: str, kinds: tuple[str, ...], tmp_path: Path
 ) -> None:
     """Each fault happens once. The two runs together cover all steps and all faults."""
@@ -35,6 +35,6 @@ def test_no_fault_at_a_step_of_a_move_breaks_a_guarantee(
 
 
 @pytest.mark.parametrize("workload", ["consistency", "transactions"])
-def test_writes_during_a_move_reach_the_target(workload: str, tmp_path: Path) -> None:
+def test_writes_during_a_migration_reach_the_target(workload: str, tmp_path: Path) -> None:
     """Leader transfers hardly interrupt the clients, so many writes hit rows that were already copied."""
     soak(tmp_path, f"{workload} --shards 2 --seconds 45 --only transfer")

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.robustness.consistency.faces import CLUSTER, STANDALONE, Face
-from tests.robustness.consistency.figures import REFUSED, UNCERTAIN
 from tests.robustness.consistency.history import History
 from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.stats import REFUSED, UNCERTAIN
 from tests.robustness.consistency.workload import Client
 from tests.support.cluster import CHECKOUT, NodeProcess
 from tests.support.waiting import SECONDS_MAX
@@ -43,14 +43,14 @@ def _used(
 
 
 def _is_any_over(recorder: Recorder) -> bool:
-    return recorder.figures.outcomes.total() > 0
+    return recorder.stats.outcomes.total() > 0
 
 
 def test_definite_error_is_noted_as_not_done(tmp_path: Path) -> None:
     """docs/use/guarantees.md, -TRYAGAIN: nothing was done."""
     recorder, history = _used(tmp_path, b"-TRYAGAIN later\r\n", until=_is_any_over)
     assert history.operations == []
-    assert recorder.figures.outcomes["cluster", REFUSED] > 0
+    assert recorder.stats.outcomes["cluster", REFUSED] > 0
 
 
 def test_unknown_is_noted_as_of_unknown_outcome(tmp_path: Path) -> None:
@@ -89,11 +89,11 @@ def test_a_closed_connection_leaves_outcomes_open_unless_loading_came_first(
             await Client("c1", STANDALONE, [node], source, recorder, timeout_seconds=(SECONDS_MAX,)).run(stop)
 
     asyncio.run(scenario())
-    assert set(recorder.figures.outcomes) == {("standalone", outcome)}
+    assert set(recorder.stats.outcomes) == {("standalone", outcome)}
     assert recorder.complaints == []
 
 
-def test_silence_is_a_complaint_and_leaves_the_outcome_open(tmp_path: Path) -> None:
+def test_timeout_is_reported_and_leaves_the_outcome_unknown(tmp_path: Path) -> None:
     """docs/use/guarantees.md: within bounded time a request gets its reply or an error."""
     recorder, history = _used(tmp_path, b"", until=lambda each: bool(each.complaints))
     assert "never answered" in recorder.complaints[0]

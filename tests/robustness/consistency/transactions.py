@@ -10,10 +10,10 @@ import time
 from collections import Counter
 from typing import Any
 
-from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN
 from tests.robustness.consistency.history import Operation
 from tests.robustness.consistency.ledgers import ABORTED, sum_complaints
 from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.stats import ANSWERED, REFUSED, UNCERTAIN
 from tests.robustness.consistency.workload import REFUSALS, Client
 from tests.support.wire import ANSWER_SECONDS_MAX, AsyncWire, Hang, NoAnswer, error_prefix
 
@@ -220,7 +220,7 @@ class Accountant(StreamConsumer):
 
 def _compare(recorder: Recorder, replies: list[Any]) -> None:
     balances, counts, high, low, source, target = replies
-    bank, lines = recorder.bank, recorder.figures.ledger_lines
+    bank, lines = recorder.bank, recorder.stats.ledger_lines
     recorder.complaints += sum_complaints(balances)
     lines.append(f"{bank.audits_count} read-only EXECs found the same sum")
     for method, count in zip(_COUNTERS, counts, strict=True):

@@ -26,7 +26,7 @@ def both_ways(one: int, other: int) -> tuple[Way, Way]:
 class Network(Protocol):
     """Transfers the messages between nodes."""
 
-    def cut(self, ways: Iterable[Way], *, is_told: bool) -> None:
+    def cut(self, ways: Iterable[Way], *, notifies_sender: bool) -> None:
         """Cut these links, either silently or so that the senders get an error."""
 
     def heal(self) -> None:

@@ -81,7 +81,7 @@ class Round:
         self._source = source
         self._pattern = pattern
         self._kind = kind
-        leader = cluster.wait_until_whole()
+        leader = cluster.wait_until_healthy()
         followers = source.sample([node for node in cluster.nodes if node is not leader], 2)
         self._absent = followers[0]
         self._role = "leader" if source.random() < 0.7 else "follower"
@@ -137,7 +137,7 @@ class Round:
         if scenario == "stopped":
             self._stop(self._victim)
         self._victim.expect_end()
-        self._corruption(scenario)
+        self._corrupt(scenario)
         if scenario == "stopped":
             self._start_victim()
             self._wait_for(
@@ -153,7 +153,7 @@ class Round:
         time.sleep(_LAG_SECONDS)
         self._victim.ask("PING")  # its event loop has run since, even on a busy machine
         self._victim.kill()
-        self._corruption("majority")
+        self._corrupt("majority")
         self._start_victim()
         self._absent.start()
         deadline = time.monotonic() + _ELECTION_SECONDS
@@ -169,7 +169,7 @@ class Round:
         self._cluster.wait_for(is_decided, "the two nodes serve, or the victim asks for a new id")
         self._partner.start()
 
-    def _corruption(self, scenario: str) -> None:
+    def _corrupt(self, scenario: str) -> None:
         root = self._victim.data_dir
         while not self._file:
             with suppress(FileNotFoundError):  # a running node deletes files
@@ -194,8 +194,8 @@ class Round:
             self._wait_for(self._is_whole, "the victim is back")
             if not findings:
                 # Only its leader can notice that it has lost writes within the lag of log/SYNCED.
-                is_sound = self._has_logged("state_lost") or not self._has_logged("rejoin")
-                assert is_sound, "the offline check missed corruption that was detected at startup"
+                is_explained = self._has_logged("state_lost") or not self._has_logged("rejoin")
+                assert is_explained, "the offline check missed corruption that was detected at startup"
                 return
             if self._has_logged("rejoin"):
                 return

@@ -10,7 +10,7 @@ from tests.robustness.command import soak
 from tests.support.effort import by_effort
 
 
-def test_damage_stays_on_its_node(tmp_path: Path) -> None:
+def test_corruption_stays_on_its_node(tmp_path: Path) -> None:
     """Cycles through the three scenarios."""
     soak(tmp_path, f"corruption --rounds {by_effort(ci=3, release=6)}")
 

@@ -79,7 +79,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
     async def _after(self, kind: str) -> None:
         complaints = self._recorder.complaints
         say(f"{time.strftime('%X')} end of fault: {kind}")
-        await asyncio.to_thread(self._cluster.wait_until_whole)
+        await asyncio.to_thread(self._cluster.wait_until_healthy)
         await asyncio.to_thread(self._backup.wait_until_archived)
         for line in self._backup.take_gaps():
             text = f"gap in the archive after '{kind}': {line}"
@@ -106,7 +106,7 @@ class EnduranceFaults(PowerFaults, Nemeses):
         victim.start()
         if place is not None:
             self._rejoins_counts[victim] += 1
-            await self._wait_until_taken_in(victim, int(was["raft_node_id"]))
+            await self._wait_until_promoted(victim, int(was["raft_node_id"]))
             self.take_alarms(victim)
         self._recorder.end_fault()
 

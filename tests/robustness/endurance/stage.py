@@ -76,7 +76,7 @@ class EnduranceStage(HostsStage):
             hosts=hosts,
             with_http=True,
             tls=authority.client("client"),
-            look_seconds=_LOOK_SECONDS,
+            poll_seconds=_LOOK_SECONDS,
         )
         return self._cluster
 
@@ -131,11 +131,11 @@ class EnduranceStage(HostsStage):
         await super().audit(cluster, recorder, source)
         await self._auditor.finish()
         recorder.complaints += self._usage.leaks()
-        recorder.figures.ledger_lines += self._usage.report()
+        recorder.stats.ledger_lines += self._usage.report()
 
     def check_stored_rows(self, recorder: Recorder) -> None:
         """Check the archive."""
-        lines = recorder.figures.ledger_lines
+        lines = recorder.stats.ledger_lines
         own_mb = usage_of(os.getpid())[MEMORY]
         lines.append(self._backup.check())
         self._cluster.close()  # only processes that have exited count in `os.times`

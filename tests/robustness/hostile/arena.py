@@ -47,7 +47,7 @@ class Arena:
         self.peer_ports = {node.node_id: node.peer_port for node in cluster.nodes}
         self._checks = 0
         self._log_bytes_seen = dict.fromkeys(self.peer_ports, 0)
-        self.leader = cluster.wait_until_whole()
+        self.leader = cluster.wait_until_healthy()
         self.term = self._term()
         self._memory_before = {node.node_id: memory_of(node) for node in cluster.nodes}
         self.growth_bytes_max = 0

@@ -46,7 +46,7 @@ class Bare:
             self.is_reset = True
         return sent
 
-    def hear(self, size_bytes: int, *, seconds_max: float = SECONDS_MAX) -> bytes:
+    def receive(self, size_bytes: int, *, seconds_max: float = SECONDS_MAX) -> bytes:
         """Return this number of bytes, or less if the connection is closed or the time is over."""
         heard = b""
         self._socket.settimeout(seconds_max)
@@ -59,7 +59,7 @@ class Bare:
             self.is_reset = True
         return heard
 
-    def hear_to_the_end(self) -> bytes:
+    def receive_until_closed(self) -> bytes:
         """Read until the node closes the connection. Fails if it does not."""
         heard: list[bytes] = []
         self._socket.settimeout(SECONDS_MAX)

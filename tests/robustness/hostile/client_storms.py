@@ -21,7 +21,7 @@ def _say_and_end(port: int, data: bytes) -> list[object]:
     with Bare(port) as bare:
         bare.say(data)
         bare.end()
-        heard = bare.hear_to_the_end()
+        heard = bare.receive_until_closed()
         return replies_in(heard, may_be_cut=bare.is_reset)
 
 
@@ -111,8 +111,8 @@ def more_than_maxclients(arena: Arena, source: random.Random) -> None:
 
         def refused_count() -> int:
             for bare in set(crowd) - refused:
-                if heard := bare.hear(1, seconds_max=0.001):
-                    assert heard + bare.hear_to_the_end() == refusal
+                if heard := bare.receive(1, seconds_max=0.001):
+                    assert heard + bare.receive_until_closed() == refusal
                     refused.add(bare)
             return len(refused)
 
@@ -136,7 +136,7 @@ def slow_readers(arena: Arena, source: random.Random) -> None:
         bare.say(request_bytes((b"GET", b"{h}big")) * 200)
         _is_served_meanwhile(arena)
     greedy[0].end()
-    assert greedy[0].hear_to_the_end() == b"$%d\r\n%b\r\n" % (len(value), value) * 200
+    assert greedy[0].receive_until_closed() == b"$%d\r\n%b\r\n" % (len(value), value) * 200
     for bare in greedy:
         bare.reset()
     with Bare(node.standalone_port, receive_bytes=64 << 10) as bare:
@@ -158,7 +158,7 @@ def slow_senders(arena: Arena, source: random.Random) -> None:
         for bare in crowd:
             bare.say(data[place : place + 1])
     for bare in crowd:
-        assert bare.hear(10) == b"$4\r\nslow\r\n"
+        assert bare.receive(10) == b"$4\r\nslow\r\n"
         bare.close()
 
 
@@ -173,11 +173,11 @@ def too_much(arena: Arena, source: random.Random) -> None:
         with Bare(source.choice(arena.client_ports())) as bare:
             bare.say(b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$%d\r\n" % announced)
             taken = bare.push(bytes(64 << 20))
-            bare.hear_to_the_end()
+            bare.receive_until_closed()
             assert taken < 64 << 20, "more than the query buffer was taken"
     with Bare(source.choice(arena.client_ports())) as bare:
         bare.say(b"x" * (70 << 10))
-        heard = bare.hear_to_the_end()
+        heard = bare.receive_until_closed()
         assert bare.is_reset or heard == b"-ERR Protocol error: too big inline request\r\n"
 
 
@@ -204,13 +204,13 @@ def idle_clients(arena: Arena, source: random.Random) -> None:
         for bare in crowd:
             bare.say(good(source, 1)[: source.randrange(4)])
         for bare in crowd:
-            bare.hear_to_the_end()
+            bare.receive_until_closed()
             bare.close()
     with node.connect() as wire:
         assert wire.call("RAFT", "CONFIG", "LOCAL", "timeout", 0) == b"OK"
 
 
-def strangers(arena: Arena, source: random.Random) -> None:
+def unauthenticated_clients(arena: Arena, source: random.Random) -> None:
     """redis requirepass: without AUTH, no command is executed and no long request accepted."""
     node = source.choice(arena.nodes)
     with node.connect() as wire:
@@ -228,7 +228,7 @@ def strangers(arena: Arena, source: random.Random) -> None:
     wait_until(lambda: all(served(each.port) for each in arena.nodes), "no node needs the password")
 
 
-def strangers_at_sentinel(arena: Arena, source: random.Random) -> None:
+def unauthenticated_sentinel_clients(arena: Arena, source: random.Random) -> None:
     """The Sentinel port needs no AUTH. Garbage, costly patterns and unread replies do no harm there."""
     ports = [node.sentinel_port for node in arena.nodes]
     for port in round_robin(source, 90, ports):
@@ -259,6 +259,6 @@ STORMS = (
     too_much,
     flood_of_writes,
     idle_clients,
-    strangers,
-    strangers_at_sentinel,
+    unauthenticated_clients,
+    unauthenticated_sentinel_clients,
 )

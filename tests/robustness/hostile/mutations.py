@@ -71,7 +71,7 @@ def mutated(source: random.Random) -> bytes:
     """Return valid requests with a few random errors."""
     data = good(source, source.randint(1, 6))
     for _ in range(source.randint(1, 3)):
-        data = _corruption(source, data)
+        data = _corrupt(source, data)
     return data
 
 
@@ -80,7 +80,7 @@ def with_length(source: random.Random) -> bytes:
     return good(source, source.randrange(3)) + _with_length(source, good(source, 2))
 
 
-def _corruption(source: random.Random, data: bytes) -> bytes:
+def _corrupt(source: random.Random, data: bytes) -> bytes:
     place = source.randrange(len(data) + 1)
     head, tail = data[:place], data[place:]
     match source.randrange(7):

@@ -52,7 +52,7 @@ def _say(port: int, data: bytes, *, ends: bool = True) -> list[tuple[int, bytes]
         bare.say(data)
         if ends:
             bare.end()
-        heard = bare.hear_to_the_end()
+        heard = bare.receive_until_closed()
         frames = FrameReader(frame_bytes_max=1 << 20)
         return [(frame.kind, bytes(frame.body)) for frame in frames.feed(heard) if frame.kind != CHALLENGE]
 
@@ -102,8 +102,8 @@ def oversized_frames(arena: Arena, source: random.Random) -> None:
         assert _say(port, PREAMBLE + header + bytes(1000)) == []
     for port in arena.peer_ports.values():
         with Bare(port) as bare:
-            pieces = encode_frame(REQUEST | MORE, bytes(1 << 10)) * 10_000
-            assert bare.push(PREAMBLE + pieces) < len(pieces), "the node read 10 MB from a non-member"
+            chunks = encode_frame(REQUEST | MORE, bytes(1 << 10)) * 10_000
+            assert bare.push(PREAMBLE + chunks) < len(chunks), "the node read 10 MB from a non-member"
 
 
 def cut_handshakes(arena: Arena, source: random.Random) -> None:
@@ -114,7 +114,7 @@ def cut_handshakes(arena: Arena, source: random.Random) -> None:
             _say(arena.peer_ports[hello.to], data[:place])
     bare = Bare(arena.peer_ports[hello.to])
     bare.say(data[: source.randrange(len(data))])
-    bare.hear_to_the_end()
+    bare.receive_until_closed()
     bare.close()
 
 
@@ -122,7 +122,7 @@ def silent_crowd(arena: Arena, source: random.Random) -> None:
     """Too many silent connections. The oldest are closed first, the others after the time limit."""
     crowd = [Bare(port) for port in round_robin(source, 400, list(arena.peer_ports.values()))]
     for bare in crowd:
-        bare.hear_to_the_end()
+        bare.receive_until_closed()
         bare.close()
 
 
@@ -189,7 +189,7 @@ def replays(arena: Arena, source: random.Random) -> None:
         with Bare(recording.target_port) as bare:
             bare.say(data)
             bare.end()
-            bare.hear_to_the_end()
+            bare.receive_until_closed()
         _wait_for_links(arena)
 
 
@@ -201,7 +201,7 @@ def spoiled_replays(arena: Arena, source: random.Random) -> None:
         with Bare(recording.target_port) as bare:
             bare.say(data[:place] + flipped(source, data[place:]))
             bare.end()
-            bare.hear_to_the_end()
+            bare.receive_until_closed()
         _wait_for_links(arena)
 
 

@@ -44,13 +44,13 @@ def run(options: Options, directory: Path) -> bool:
             run_round(place, storms, seed=options.seed, number=number, tally=tally)
             if time.monotonic() - said > _PROGRESS_SECONDS:
                 said = time.monotonic()
-                say(f"{said - begin:.0f} s: {_figures(place, number, tally)}")
-        figures = _figures(place, number, tally)
-    say(f"{figures}; digests equal")
+                say(f"{said - begin:.0f} s: {_summary(place, number, tally)}")
+        stats = _summary(place, number, tally)
+    say(f"{stats}; digests equal")
     return True
 
 
-def _figures(place: Arena, rounds: int, tally: Counter[str]) -> str:
+def _summary(place: Arena, rounds: int, tally: Counter[str]) -> str:
     return (
         f"{rounds} rounds, {tally.total()} storms, term {place.term}, "
         f"memory grew by {place.growth_bytes_max >> 20} MB at most"

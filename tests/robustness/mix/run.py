@@ -76,7 +76,7 @@ class Mix:
                 self._memory_bytes_max = max(self._memory_bytes_max, *memory)
                 if time.monotonic() - said > _PROGRESS_SECONDS:
                     said = time.monotonic()
-                    say(f"{said - begin:.0f} s: {self.figures()}")
+                    say(f"{said - begin:.0f} s: {self.stats()}")
             stop.set()
             if not self._ended():
                 # By then each client has received its next reply, or reported that there was none.
@@ -114,7 +114,7 @@ class Mix:
             return False
         return all(isinstance(reply, list) for reply in found) and len({reply[1] for reply in found}) == 1
 
-    def figures(self) -> str:
+    def stats(self) -> str:
         """Return the numbers of replies, and the maximum memory and disk use of a node."""
         replies = ", ".join(f"{count} {kind}" for kind, count in self.tally.most_common())
         memory, disk = self._memory_bytes_max >> 20, self._disk_bytes_max >> 20
@@ -125,5 +125,5 @@ def run(options: Options, directory: Path) -> bool:
     """Run the clients. Return False if a node has stopped or a request has failed."""
     mix = Mix(directory, seed=options.seed, kinds=options.selected(KINDS) if options.only else ())
     complaints = asyncio.run(mix.run(options.seconds))
-    say("\n".join([*complaints, mix.figures()]))
+    say("\n".join([*complaints, mix.stats()]))
     return not complaints

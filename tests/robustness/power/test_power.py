@@ -9,7 +9,7 @@ import pytest
 from tests.robustness.command import soak
 
 
-def test_acknowledged_writes_survive_losses_of_power(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_power_loss(tmp_path: Path) -> None:
     """docs/use/guarantees.md. The run lasts until each kind of loss has happened once."""
     assert "power all" in soak(tmp_path, "power --seconds 0 --only power")
 

@@ -22,7 +22,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN
+from tests.robustness.consistency.stats import ANSWERED, REFUSED, UNCERTAIN
 
 #: A longer list is printed without its beginning.
 _VALUES_SHOWN = 4
@@ -313,9 +313,9 @@ def _add_real_time(graph: _Graph, committed: Sequence[Transaction]) -> None:
     reason = "real time: the first was answered before the second was sent"
     answered = [each for each in committed if each.outcome == ANSWERED]
     answered.sort(key=lambda each: each.returned_ns)
-    for moment, each in enumerate(answered):
-        graph[each][moment] = reason
-        graph[moment][moment + 1] = reason
+    for instant, each in enumerate(answered):
+        graph[each][instant] = reason
+        graph[instant][instant + 1] = reason
     times_ns = [each.returned_ns for each in answered]
     for each in committed:
         earlier_count = bisect.bisect_left(times_ns, each.invoked_ns)

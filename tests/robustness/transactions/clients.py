@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from tests.robustness.consistency.faces import Face
-from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN
 from tests.robustness.consistency.history import Operation
 from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.stats import ANSWERED, REFUSED, UNCERTAIN
 from tests.robustness.consistency.workload import REFUSALS, Client, is_script_refusal
 from tests.robustness.transactions.checker import Anomaly, Append, Read, Transaction, check
 from tests.support.cluster import NodeProcess
@@ -229,7 +229,7 @@ class ListClient(CheckingClient):
         finally:
             for (way, _), each in zip(drafts, sent, strict=True):
                 self._rounds.outcomes[way, each.outcome] += 1
-                self._recorder.figures.count(self._face.name, each.outcome)
+                self._recorder.stats.count(self._face.name, each.outcome)
         return is_usable and all(each.outcome != UNCERTAIN for each in sent)
 
     def _on_reply(self, sent: Transaction, way: str, steps: Sequence[Append | Read], reply: Any) -> None:
@@ -252,7 +252,7 @@ class ListClient(CheckingClient):
         sent.outcome = ANSWERED
         sent.returned_ns = time.monotonic_ns()
         if sent.appends:
-            self._recorder.figures.on_write(invoked_ns=sent.invoked_ns, returned_ns=sent.returned_ns)
+            self._recorder.stats.on_write(invoked_ns=sent.invoked_ns, returned_ns=sent.returned_ns)
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,7 +298,7 @@ class Auditor(ListClient):
                 self._recorder.complaints.append("no node answered the final reads")
                 self._done.set()
         await reading
-        lines = self._recorder.figures.ledger_lines
+        lines = self._recorder.stats.ledger_lines
         for way in WAYS:
             counts = (f"{self._rounds.outcomes[way, each]} {each}" for each in (ANSWERED, UNCERTAIN, REFUSED))
             lines.append(f"{way}: {', '.join(counts)}")
@@ -327,7 +327,7 @@ class Auditor(ListClient):
         return sent[0] if is_answered else None
 
     def _audit(self, complete: Round, final: Transaction) -> None:
-        self._recorder.figures.checked_count += len(complete.history)
+        self._recorder.stats.checked_count += len(complete.history)
         anomalies = check(complete.history, final)
         if anomalies:
             self._report(complete, final, anomalies)

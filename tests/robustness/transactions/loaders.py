@@ -182,7 +182,7 @@ class Loader(CheckingClient):
                     waiting_ns = time.monotonic_ns()
                     self._on_reply(load, number, command, await wire.receive(self._deadline()))
                 if number == 0 and load.lengths:
-                    self._recorder.figures.on_write(invoked_ns=sent_ns, returned_ns=time.monotonic_ns())
+                    self._recorder.stats.on_write(invoked_ns=sent_ns, returned_ns=time.monotonic_ns())
                 if number != ending_number:
                     continue
                 is_killed = load.ending in (KILL, RESET)

@@ -49,7 +49,7 @@ class ListWorkload(Stage):
         await self._auditor.finish()
         for loader in self._loaders:
             await loader.finish()
-        recorder.figures.ledger_lines += summary(self._loaders)
+        recorder.stats.ledger_lines += summary(self._loaders)
 
 
 class ListStage(ListWorkload, Loopback):

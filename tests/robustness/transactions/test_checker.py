@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import pytest
 
-from tests.robustness.consistency.figures import ANSWERED, REFUSED, UNCERTAIN
+from tests.robustness.consistency.stats import ANSWERED, REFUSED, UNCERTAIN
 from tests.robustness.transactions.checker import Append, Read, Transaction, check
 
 _OUTCOMES = {"ok": ANSWERED, "failed": REFUSED, "unknown": UNCERTAIN}
@@ -172,10 +172,10 @@ def _random_history(source: random.Random) -> list[Transaction]:
 
 
 def test_checker_agrees_with_a_search_of_all_orders() -> None:
-    verdicts = set()
+    results = set()
     for seed in range(1000):
         history = _random_history(random.Random(seed))
         is_valid = any(map(_is_serial, itertools.permutations(history)))
         assert (not check(history[:-1], history[-1])) == is_valid, f"seed {seed}"
-        verdicts.add(is_valid)
-    assert verdicts == {True, False}
+        results.add(is_valid)
+    assert results == {True, False}

@@ -11,9 +11,9 @@ import pytest
 from tests.robustness.command import SEED, soak
 from tests.robustness.consistency.faces import CLUSTER
 from tests.robustness.consistency.faults import Steps
-from tests.robustness.consistency.figures import ANSWERED
 from tests.robustness.consistency.recorder import Recorder
 from tests.robustness.consistency.run import Run
+from tests.robustness.consistency.stats import ANSWERED
 from tests.robustness.transactions.clients import WAYS
 from tests.robustness.transactions.stage import ListStage
 from tests.support.cluster import Cluster
@@ -46,7 +46,7 @@ def test_transactions_of_each_way_are_committed_and_checked(tmp_path: Path) -> N
     """A run in which all transactions fail would find no anomaly either."""
     result = asyncio.run(Run(_CalmStage(tmp_path), seed=1, seconds=0).run())
     assert result.is_good, result
-    assert result.figures.checked_count >= 10 * len(WAYS), result
+    assert result.stats.checked_count >= 10 * len(WAYS), result
 
 
 class _LoadersStage(ListStage):

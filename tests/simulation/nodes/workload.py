@@ -10,8 +10,8 @@ from typing import Any, Final
 from tests.robustness.consistency.checker import check
 from tests.robustness.consistency.commands import drawn_append, drawn_expiring
 from tests.robustness.consistency.faces import CLUSTER, READONLY, STANDALONE
-from tests.robustness.consistency.figures import ANSWERED
 from tests.robustness.consistency.recorder import Recorder
+from tests.robustness.consistency.stats import ANSWERED
 from tests.robustness.consistency.workload import Client
 from tests.robustness.transactions.clients import Auditor, ListClient, Rounds
 from tests.simulation.nodes.machine import CLUSTER_PORT, STANDALONE_PORT, Machine
@@ -64,7 +64,7 @@ class Workload:
         await self._auditor.finish()
         anomalies = [*recorder.complaints, *map(str, check(recorder.take_rest().operations))]
         assert not anomalies, "\n".join(["consistency:", *anomalies[:3]])
-        return sum(count for (_, outcome), count in recorder.figures.outcomes.items() if outcome == ANSWERED)
+        return sum(count for (_, outcome), count in recorder.stats.outcomes.items() if outcome == ANSWERED)
 
 
 def _node_of(machine: Machine, shard: int) -> Any:

@@ -178,7 +178,7 @@ def record(directory: Path, scratch: Path) -> None:
             wait_for_objects("snapshots")
             # With a learner, the log gets memberships, and the replies to forwarded writes.
             learner = cluster.join(node, is_learner=True)
-            cluster.wait_until_whole()
+            cluster.wait_until_healthy()
             reads += _write(learner, "log")
             learner.kill()
             cluster.nodes.remove(learner)

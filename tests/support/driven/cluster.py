@@ -287,7 +287,7 @@ class Cluster:
         """
         self.cluster_id = bytes((group,)) + CLUSTER_ID[1:]
         #: The clusters that this one can reach as other shards, including itself.
-        self.neighbours = [self]
+        self.neighbors = [self]
         first_port = 7000 + 100 * group
         cluster_version = cluster_version or newest_cluster_version()
         #: By node id: the latest supported cluster version that it advertises, or 0 if disconnected.

@@ -9,7 +9,7 @@ from raftkv.server.core.keyspace import layout
 from tests.support.driven.cluster import Node
 
 
-def check_newest_state(node: Node) -> None:
+def check_uncommitted_state(node: Node) -> None:
     """Assert that a serving leader's uncommitted state equals its store plus its log."""
     if not node.core.is_serving:
         return

@@ -188,7 +188,7 @@ class ShardLinks:
         return has_carried
 
     def _send(self, asked: _Asked, request: Request) -> None:
-        nodes = (node for cluster in self._node.cluster.neighbours for node in cluster.nodes.values())
+        nodes = (node for cluster in self._node.cluster.neighbors for node in cluster.nodes.values())
         other = next((node for node in nodes if node.peer_address == asked.address), None)
         if other is None or not other.shard_links.is_up:
             asked.answer = RequestFailed("Connection refused")

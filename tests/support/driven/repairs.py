@@ -61,7 +61,7 @@ def restore(shards: Shards, number: int, backup: Backup | None, *, keeps_address
         new[node_id].clock.advance((old[1].clock.ns - new[node_id].clock.ns) // 1_000_000)
         old[node_id].is_stopped = True
     shards.clusters[number - 1] = new
-    new.neighbours = shards.clusters
+    new.neighbors = shards.clusters
     shards.run(4000)  # the other shards detect that the old group is down, and the new one elects a leader
     return old
 

@@ -79,7 +79,7 @@ class Shards:
             for number in range(1, count + 1)
         ]
         for cluster in self.clusters:
-            cluster.neighbours = self.clusters
+            cluster.neighbors = self.clusters
             cluster.elect(1)
         self.run(10)
         if is_initialized:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.support.driven.cluster import Client, Node, single_node, three_nodes
-from tests.support.driven.invariants import check_cache, check_newest_state
+from tests.support.driven.invariants import check_cache, check_uncommitted_state
 from tests.support.driven.scripts import assert_same_rows, script
 
 GET = script("return redis.call('get', 'k')")
@@ -108,7 +108,7 @@ def test_writes_without_changes_need_no_entry() -> None:
     leader.ask("SET k 1", LOAD)
     requests = ["SET k 2 NX", "EXPIRE none 5", "GET k", "LPOP none", GET, "MULTI", "DEL none", "EXEC"]
     assert count_entries(leader, *requests) == ([None, 0, b"1", None, b"1", b"OK", b"QUEUED", [0]], 0)
-    check_newest_state(leader)
+    check_uncommitted_state(leader)
     check_cache(leader)
     assert count_entries(leader, "INCR k") == ([2], 1)
     assert_same_rows(cluster)

@@ -125,7 +125,7 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
     path = tmp_path / "archive"
 
     def leave_entry_on_killed_node() -> None:
-        assert cluster.wait_until_whole().ask("SET", "only-there", b"x" * (32 << 10)) == b"OK"
+        assert cluster.wait_until_healthy().ask("SET", "only-there", b"x" * (32 << 10)) == b"OK"
         cluster.wait_for_equal_digests()
         absent = cluster.followers()[0]
         absent.kill()

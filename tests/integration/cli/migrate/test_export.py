@@ -265,7 +265,7 @@ def test_a_kill_during_sync_leaves_no_checkpoint(mended: Cluster, victim: str) -
         else:
             node.kill()
     mended.mend()
-    mended.wait_until_whole()
+    mended.wait_until_healthy()
     wait_until_clean(node)
 
 

@@ -48,7 +48,7 @@ def running_shards(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sharded
 def shards(running_shards: ShardedCluster) -> tuple[Cluster, Cluster]:
     """Empty shards. An earlier test may have restarted nodes or moved slots."""
     running_shards.mend()
-    running_shards.wait_until_whole()
+    running_shards.wait_until_healthy()
     first, second = running_shards.shards
     for cluster in (first, second):
         port = cluster.wait_for_leader().port
@@ -128,7 +128,7 @@ def test_a_followed_server_arrives_once_although_a_leader_and_the_tool_are_kille
             wait_until(lambda: int(ask(source, "GET", "{b}n")) > count + 20, "more writes")
             tool.close()
             leader.start()
-            running_shards.wait_until_whole()
+            running_shards.wait_until_healthy()
             tool.start()
             count = int(ask(source, "GET", "{b}n"))
             tool.wait_for(lambda: _count_at(second) > count, "later writes")
@@ -139,7 +139,7 @@ def test_a_followed_server_arrives_once_although_a_leader_and_the_tool_are_kille
         finally:
             stop.set()
         writing.result()
-        running_shards.wait_until_whole()
+        running_shards.wait_until_healthy()
         done = _run(tmp_path, port, "import", "finish", url_of(source))
         assert done.returncode == 0, done.stderr
         assert tool.wait_for_end() == 0

@@ -66,7 +66,7 @@ class Stranger:
         self.writer.write(data)
         return self
 
-    async def hear_to_the_end(self) -> list[tuple[int, bytes]]:
+    async def receive_until_closed(self) -> list[tuple[int, bytes]]:
         """Wait until the node closes the connection. Return the frames that it has sent."""
         frames = FrameReader(frame_bytes_max=1 << 20)
         heard: list[tuple[int, bytes]] = []
@@ -140,7 +140,7 @@ def test_garbage_closes_its_own_connection_with_one_clear_line(
 
     async def body(_net: Net, node: Node) -> None:
         stranger = await Stranger.connect(node)
-        await (await stranger.say(said)).hear_to_the_end()
+        await (await stranger.say(said)).receive_until_closed()
         assert node.received == []
 
     with_strangers(with_net, body, frame_bytes_max=2 << 20)
@@ -152,7 +152,7 @@ def test_messages_before_the_garbage_are_handed_on(with_net: WithNet) -> None:
 
     async def body(_net: Net, node: Node) -> None:
         stranger = await Stranger.connect(node)
-        await (await stranger.say(GOOD_HELLO + GOOD_FRAME + GOOD_FRAME + b"\xff" * 20)).hear_to_the_end()
+        await (await stranger.say(GOOD_HELLO + GOOD_FRAME + GOOD_FRAME + b"\xff" * 20)).receive_until_closed()
         assert node.received == [(2, [Heartbeat(1, 2, 1, 0, 1)] * 2)]
 
     with_strangers(with_net, body)
@@ -190,7 +190,7 @@ def test_a_wrong_hello_is_refused_with_the_reason(with_net: WithNet, hello: Hell
     async def body(_net: Net, node: Node) -> None:
         stranger = await Stranger.connect(node)
         await stranger.say(PREAMBLE + dialed(HELLO, hello) + GOOD_FRAME)
-        heard = await stranger.hear_to_the_end()
+        heard = await stranger.receive_until_closed()
         # Unread bytes may reset the connection.
         assert [kind for kind, _ in heard] in ([CHALLENGE, REFUSAL], [CHALLENGE], [])
         assert all(reason in text for kind, text in heard if kind == REFUSAL)
@@ -208,7 +208,7 @@ def test_the_newer_of_two_connections_of_a_peer_and_channel_wins(
         older, newer = await Stranger.connect(node), await Stranger.connect(node)
         assert (await (await older.say(GOOD_HELLO)).hear())[0] == WELCOME
         assert (await (await newer.say(GOOD_HELLO)).hear())[0] == WELCOME
-        await older.hear_to_the_end()
+        await older.receive_until_closed()
         await newer.say(GOOD_FRAME)
         await eventually(lambda: node.received)
         newer.writer.close()
@@ -221,8 +221,8 @@ def test_silence_is_closed_at_the_deadline(with_net: WithNet, caplog: pytest.Log
     """A port scanner must not hold a connection."""
 
     async def body(_net: Net, node: Node) -> None:
-        await (await Stranger.connect(node)).hear_to_the_end()
-        await (await (await Stranger.connect(node)).say(GOOD_HELLO[:-1])).hear_to_the_end()
+        await (await Stranger.connect(node)).receive_until_closed()
+        await (await (await Stranger.connect(node)).say(GOOD_HELLO[:-1])).receive_until_closed()
 
     with_strangers(with_net, body, handshake_timeout_ms=50)
     assert any("timed out waiting for the handshake" in text for text in caplog.messages)
@@ -250,7 +250,7 @@ def test_a_slow_frame_behind_a_long_silence_is_no_stalled_one(with_net: WithNet)
 
     async def body(_net: Net, node: Node) -> None:
         known = await (await Stranger.welcomed(node)).say(GOOD_FRAME)
-        await (await Stranger.connect(node)).hear_to_the_end()  # longer than a frame's time limit
+        await (await Stranger.connect(node)).receive_until_closed()  # longer than a frame's time limit
         for piece in (GOOD_FRAME[:5], GOOD_FRAME[5:20], GOOD_FRAME[20:]):
             await known.say(piece)
             await asyncio.sleep(0)
@@ -265,7 +265,9 @@ def test_an_identified_connection_may_be_silent(with_net: WithNet) -> None:
 
     async def body(_net: Net, node: Node) -> None:
         known = await Stranger.welcomed(node)
-        await (await Stranger.connect(node)).hear_to_the_end()  # its time limit is longer, and has passed
+        await (
+            await Stranger.connect(node)
+        ).receive_until_closed()  # its time limit is longer, and has passed
         await known.say(GOOD_FRAME)
         await eventually(lambda: node.received)
         known.writer.close()
@@ -281,7 +283,7 @@ def test_the_oldest_of_too_many_strangers_is_closed(with_net: WithNet) -> None:
         await eventually(lambda: len(node.transport._listener._half_open) == 4)
         peer = await (await Stranger.connect(node)).say(GOOD_HELLO)
         assert (await peer.hear())[0] == WELCOME
-        await crowd[0].hear_to_the_end()
+        await crowd[0].receive_until_closed()
         assert len(node.transport._listener._half_open) == 3
         peer.writer.close()
 
@@ -298,7 +300,7 @@ def test_a_crowd_from_one_host_does_not_close_the_connections_of_others(with_net
         await eventually(lambda: len(node.transport._listener._half_open) == 1)
         crowd = [await Stranger.connect(node) for _ in range(9)]
         for silent in crowd[:6]:
-            await silent.hear_to_the_end()
+            await silent.receive_until_closed()
         assert (await (await peer.say(GOOD_HELLO)).hear())[0] == WELCOME
         peer.writer.close()
 
@@ -404,7 +406,7 @@ def test_a_question_that_can_not_be_read_closes_its_connection(with_net: WithNet
 
         node.transport.register_handler(BOOTSTRAP, refuse)
         stranger = await (await Stranger.connect(node)).say(PREAMBLE + dialed(REQUEST, BOOTSTRAP_REQUEST))
-        assert [kind for kind, _ in await stranger.hear_to_the_end()] == [CHALLENGE]
+        assert [kind for kind, _ in await stranger.receive_until_closed()] == [CHALLENGE]
 
     with_strangers(with_net, body)
 
@@ -422,7 +424,7 @@ def test_a_connection_may_ask_one_question(with_net: WithNet, caplog: pytest.Log
         node.transport.register_handler(BOOTSTRAP, answer)
         request = dialed(REQUEST, BOOTSTRAP_REQUEST)
         stranger = await (await Stranger.connect(node)).say(PREAMBLE + request + request)
-        await stranger.hear_to_the_end()
+        await stranger.receive_until_closed()
 
     with_strangers(with_net, body)
     assert asked == 1

@@ -53,7 +53,7 @@ def test_a_removed_shard_says_so_and_the_others_forget_it(caplog: pytest.LogCapt
     assert sorted(name.split()[0] for name in shards[1][1].shard_links.open_names) == ["publish", "report"]
 
     twin = Cluster(1, group=4, shard=3, first_shard="127.0.0.1:7101")
-    twin.neighbours = shards.clusters
+    twin.neighbors = shards.clusters
     twin.elect(1)
     shards.clusters.append(twin)
     shards.run_until(lambda: caplog.text.count("shard 3 was removed from the cluster") == 2)
@@ -102,7 +102,7 @@ def test_the_list_takes_no_shard_beyond_the_limit(
     monkeypatch.setattr(migration, "SHARDS_MAX", 2)
     shards = Shards(nodes_count=1)
     third = Cluster(1, group=3, shard=300, first_shard="127.0.0.1:7101")
-    third.neighbours = shards.clusters
+    third.neighbors = shards.clusters
     third.elect(1)
     shards.clusters.append(third)
     shards.run_until(lambda: "the cluster has reached the limit of 2 shards" in caplog.text, 30_000)

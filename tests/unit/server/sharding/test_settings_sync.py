@@ -58,7 +58,7 @@ def add_shard(shards: Shards, **settings: Any) -> Cluster:
     first_shard = ",".join(f"127.0.0.1:{7100 + node_id}" for node_id in shards[1].nodes)
     cluster = Cluster(1, group=number, shard=number, first_shard=first_shard, **settings)
     cluster.elect(1)
-    cluster.neighbours = shards.clusters
+    cluster.neighbors = shards.clusters
     shards.clusters.append(cluster)
     return cluster
 

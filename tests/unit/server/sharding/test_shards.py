@@ -301,7 +301,7 @@ def test_a_group_that_was_started_as_shard_1_serves_nothing_before_init() -> Non
 def test_the_number_of_a_shard_is_not_given_to_another_group(caplog: pytest.LogCaptureFixture) -> None:
     shards = Shards(nodes_count=1)
     twin = Cluster(1, group=3, shard=2, first_shard="127.0.0.1:7101")
-    twin.neighbours = shards.clusters
+    twin.neighbors = shards.clusters
     twin.elect(1)
     shards.clusters.append(twin)
     shards.run_until(lambda: "shard 2 is registered to another Raft group" in caplog.text, 30_000)

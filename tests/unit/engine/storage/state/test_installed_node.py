@@ -61,7 +61,7 @@ def test_a_node_goes_on_from_an_install_that_a_crash_cut_off(tmp_path: Path) -> 
         cluster.wait_for_equal_digests()
         follower.kill()
         follower.start()
-        cluster.wait_until_whole()
+        cluster.wait_until_healthy()
         check(follower, KEY_COUNT + 10)
         cluster.wait_for_equal_digests()
     log_store = LogStore(follower.data_dir / "log", create=False)

@@ -22,7 +22,7 @@ from tests.support.cluster import NodeProcess
 from tests.support.wire import AsyncWire, NoAnswer
 
 #: The client whose reads end a history.
-LAST_LOOK = "last look"
+FINAL_READER = "last look"
 _PIPELINE_MAX = 100
 _ANSWER_SECONDS_MAX = 2.0
 #: Timeout for trying the nodes round-robin. Quorum is restored soon after every fault.
@@ -30,7 +30,7 @@ _SECONDS_MAX = 60.0
 _PAUSE_SECONDS = 0.1
 
 
-class LastLook:
+class FinalReader:
     """Performs the final reads on any available node."""
 
     def __init__(self, nodes: Sequence[NodeProcess], recorder: Recorder, face: Face) -> None:
@@ -101,7 +101,7 @@ class LastLook:
                 reply = reply_of((b"GET", key), await wire.receive(deadline))
                 if isinstance(reply, hiredis.ReplyError):
                     break
-                read = Operation(LAST_LOOK, number, node.node_id, self._face.name, (b"GET", key), now_ns)
+                read = Operation(FINAL_READER, number, node.node_id, self._face.name, (b"GET", key), now_ns)
                 read.returned_ns, read.reply = time.monotonic_ns(), reply
                 done.append(read)
         except NoAnswer:

@@ -14,7 +14,7 @@ _OUTCOMES = (ANSWERED, UNCERTAIN, REFUSED)
 
 
 @dataclass(slots=True)
-class Figures:
+class RunStats:
     """The counts and times of a run so far."""
 
     #: (face, outcome) -> number of operations.

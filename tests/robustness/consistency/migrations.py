@@ -69,7 +69,7 @@ _MOVES_PER_FAULT_MIN = 1 / 3
 
 
 @dataclass(frozen=True, slots=True)
-class _Look:
+class _Poll:
     """A shard's state as reported by its leader."""
 
     leader: NodeProcess
@@ -88,7 +88,7 @@ class Operator:
         self._recorder = recorder
         self._source = source
         self._slots = sorted(slots)
-        self._looks: dict[int, _Look] = {}
+        self._looks: dict[int, _Poll] = {}
         #: By source shard: the latest migration, and when it was first seen.
         self._newest: dict[int, tuple[Move, float]] = {}
         self._ended: set[Move] = set()
@@ -131,11 +131,11 @@ class Operator:
             with contextlib.suppress(NoAnswer):
                 if not node.is_paused:
                     with contextlib.closing(await AsyncWire.open(node.port)) as wire:
-                        while await self._maybe_look(node, wire):
+                        while await self._maybe_poll(node, wire):
                             await asyncio.sleep(_AIM_SECONDS if self.is_aiming else _LOOK_SECONDS)
             await asyncio.sleep(_LOOK_SECONDS / 2)
 
-    async def _maybe_look(self, node: NodeProcess, wire: AsyncWire) -> bool:
+    async def _maybe_poll(self, node: NodeProcess, wire: AsyncWire) -> bool:
         """Poll a node, and start a migration if it is idle. False if not the leader. Raises NoAnswer."""
         reply = await _call(wire, "RAFT", "SHARDS")
         if not isinstance(reply, bytes) or not (state := json.decode(reply, type=ClusterView)).is_leader:
@@ -143,7 +143,7 @@ class Operator:
         shard = state.own
         assert shard is not None, "no shard is removed in these runs"
         now = time.monotonic()
-        self._looks[shard.number] = _Look(node, shard, now)
+        self._looks[shard.number] = _Poll(node, shard, now)
         self._just_finished.pop(shard.number, None)
         self._count_ended(shard)
         self.has_looked.set()
@@ -169,7 +169,7 @@ class Operator:
                 if ended.failure:
                     self.failures[ended.failure] += 1
                 else:
-                    self._recorder.figures.moves_count += 1
+                    self._recorder.stats.moves_count += 1
                     self._just_finished[shard.number] = ended.move
 
     async def _begin_move(self, shard: ShardState, wire: AsyncWire) -> None:
@@ -180,7 +180,7 @@ class Operator:
             await _call(wire, "RAFT", "SHARD", "MOVE", target, *sorted(slots * 2))
 
 
-class MoveFaults(LocalFaults):
+class MigrationFaults(LocalFaults):
     """Runs the `Operator`, and injects one fault at a time into one of the shards."""
 
     def __init__(
@@ -229,10 +229,10 @@ class MoveFaults(LocalFaults):
 
     async def _idle(self, stop: asyncio.Event) -> None:
         """Wait for a write, but only sometimes for a migration to finish, so some see several faults."""
-        figures = self._recorder.figures
-        moves_count = figures.moves_count + (self._source.random() < _FINISHED_PART)
+        stats = self._recorder.stats
+        moves_count = stats.moves_count + (self._source.random() < _FINISHED_PART)
         await self._wait_until(
-            lambda: stop.is_set() or (figures.is_recovered and figures.moves_count >= moves_count)
+            lambda: stop.is_set() or (stats.is_recovered and stats.moves_count >= moves_count)
         )
         await asyncio.sleep(self._source.uniform(*_IDLE_SECONDS))
 
@@ -291,14 +291,14 @@ class MoveFaults(LocalFaults):
         return [*super()._all_ways(victim), *(Way(UNNAMED, node.node_id) for node in unreachable)]
 
     def _report(self) -> None:
-        figures = self._recorder.figures
+        stats = self._recorder.stats
         failures = self._operator.failures
-        figures.ledger_lines.append(f"{figures.moves_count} migrations finished, {failures.total()} canceled")
-        figures.ledger_lines += [f"  {count} times: {reason}" for reason, count in failures.items()]
+        stats.ledger_lines.append(f"{stats.moves_count} migrations finished, {failures.total()} canceled")
+        stats.ledger_lines += [f"  {count} times: {reason}" for reason, count in failures.items()]
         installed_count = sum(node.log_text().count("installed snapshot") for node in self._sharded.nodes)
-        figures.ledger_lines.append(f"{installed_count} snapshots were installed")
-        if self.is_complete and figures.moves_count < _MOVES_PER_FAULT_MIN * figures.faults.total():
-            self._recorder.complaints.append(f"only {figures.moves_count} migrations have finished")
+        stats.ledger_lines.append(f"{installed_count} snapshots were installed")
+        if self.is_complete and stats.moves_count < _MOVES_PER_FAULT_MIN * stats.faults.total():
+            self._recorder.complaints.append(f"only {stats.moves_count} migrations have finished")
 
 
 async def _call(wire: AsyncWire, *words: str | int) -> Any:
