@@ -1,4 +1,4 @@
-"""An auction house with live bids. Start `python auction.py N` for N = 1, 2 and 3."""
+"""An auction house with live bidding. Run `python auction.py N` for N = 1, 2 and 3."""
 
 import asyncio
 import logging
@@ -10,11 +10,11 @@ from datetime import datetime, timedelta
 from raftkv.replica import Refusal, Replica, ReplicaError, State, Stopped, Table, command
 
 MEMBERS = {"1": "127.0.0.1:17201", "2": "127.0.0.1:17202", "3": "127.0.0.1:17203"}
-HELP = "type: offer LOT SECONDS | bid LOT BIDDER PRICE"
+HELP = "commands: offer LOT SECONDS | bid LOT BIDDER PRICE"
 
 
 class Rejected(Refusal):
-    """The rules of the house don't allow it."""
+    """The offer or bid violates the auction rules."""
 
 
 @dataclass
@@ -30,20 +30,20 @@ class House(State):
     @command
     def offer(self, name: str, seconds: int) -> None:
         if not 0 < seconds <= 86_400:
-            raise Rejected("an auction lasts from a second to a day")
+            raise Rejected("duration must be between 1 second and 1 day")
         if name in self.lots:
-            raise Rejected(f"{name} was offered already")
+            raise Rejected(f"{name} is already listed")
         self.lots[name] = Lot(ends=self.now + timedelta(seconds=seconds))
         self.lots.expire(name, seconds + 3600)  # the result stays on the board for an hour
 
     @command
     def bid(self, name: str, bidder: str, price: int) -> None:
         lot = self.lots.get(name)
-        if lot is None or self.now >= lot.ends:  # the cluster's time, not that of the bidder's machine
-            raise Rejected(f"{name} is not on offer")
+        if lot is None or self.now >= lot.ends:  # cluster time, not the bidder's clock
+            raise Rejected(f"{name} is not open for bidding")
         if price <= lot.price:
-            raise Rejected(f"{name} stands at {lot.price}")
-        # Changes in place are stored too.
+            raise Rejected(f"the current bid for {name} is {lot.price}")
+        # In-place changes are persisted too.
         lot.price = price
         lot.bidder = bidder
 
@@ -55,9 +55,9 @@ class House(State):
 
 
 async def show_board(house: Replica[House]) -> None:
-    """Print the board whenever a bid at any replica, or the time, has changed it."""
+    """Print the board whenever it changes, for example after a bid on any replica or when a lot closes."""
     async for board in house.watch(House.board):
-        print(" | ".join(board) or "nothing is on offer")
+        print(" | ".join(board) or "no lots listed")
 
 
 async def obey(house: Replica[House], line: str) -> None:
@@ -87,8 +87,8 @@ if __name__ == "__main__":
     if len(sys.argv) != 2 or sys.argv[1] not in MEMBERS:
         sys.exit("usage: python auction.py 1|2|3")
     logging.basicConfig(level=logging.ERROR)  # INFO shows connections and elections
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process at once, as a crash would
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C kills the process immediately, like a crash
     try:
         asyncio.run(main(sys.argv[1]))
-    except Stopped as error:  # for example, the port is taken
+    except Stopped as error:  # for example, the port is in use
         sys.exit(str(error))

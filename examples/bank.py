@@ -1,4 +1,4 @@
-"""A bank that works while two of its three replicas run. Start `python bank.py N` for N = 1, 2 and 3."""
+"""A bank that tolerates the loss of one of its three replicas. Run `python bank.py N` for N = 1, 2 and 3."""
 
 import asyncio
 import logging
@@ -8,11 +8,11 @@ import sys
 from raftkv.replica import Refusal, Replica, ReplicaError, State, Stopped, Table, command
 
 MEMBERS = {"1": "127.0.0.1:17101", "2": "127.0.0.1:17102", "3": "127.0.0.1:17103"}
-HELP = "type: deposit OWNER AMOUNT | transfer SOURCE TARGET AMOUNT | balance OWNER | leader"
+HELP = "commands: deposit OWNER AMOUNT | transfer SOURCE TARGET AMOUNT | balance OWNER | leader"
 
 
 class Declined(Refusal):
-    """The bank's rules don't allow it."""
+    """The transaction violates the bank's rules."""
 
 
 class Bank(State):
@@ -21,7 +21,7 @@ class Bank(State):
     @command  # changes the state
     def deposit(self, owner: str, amount: int) -> int:
         if not 0 < amount <= 1_000_000:
-            raise Declined("the amount must be from 1 to 1000000")
+            raise Declined("amount must be between 1 and 1000000")
         self.cents[owner] = self.balance(owner) + amount
         return self.cents[owner]
 
@@ -30,10 +30,10 @@ class Bank(State):
         if amount > self.balance(source):
             raise Declined(f"{source} has only {self.balance(source)}")
         self.cents[source] = self.balance(source) - amount
-        self.deposit(target, amount)  # if this raises, the line above is undone
+        self.deposit(target, amount)  # if this raises, the withdrawal is rolled back
         return self.cents[source]
 
-    def balance(self, owner: str) -> int:  # a plain method reads
+    def balance(self, owner: str) -> int:  # methods without @command are read-only
         return self.cents.get(owner, 0)
 
 
@@ -46,7 +46,7 @@ async def answer(bank: Replica[Bank], line: str) -> str:
         case ["balance", owner]:
             return f"{owner} has {await bank.read(Bank.balance, owner)}"
         case ["leader"]:
-            return f"replica {bank.leader} leads" if bank.leader else "no leader is known"
+            return f"replica {bank.leader} is the leader" if bank.leader else "no leader available"
     return HELP
 
 
@@ -66,8 +66,8 @@ if __name__ == "__main__":
     if len(sys.argv) != 2 or sys.argv[1] not in MEMBERS:
         sys.exit("usage: python bank.py 1|2|3")
     logging.basicConfig(level=logging.ERROR)  # INFO shows connections and elections
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the process at once, as a crash would
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C kills the process immediately, like a crash
     try:
         asyncio.run(main(sys.argv[1]))
-    except Stopped as error:  # for example, the port is taken
+    except Stopped as error:  # for example, the port is in use
         sys.exit(str(error))

@@ -1,4 +1,4 @@
-"""A job scheduler whose workers may die at any time. Start `python jobs.py N` for N = 1, 2 and 3."""
+"""A job scheduler that tolerates worker crashes. Run `python jobs.py N` for N = 1, 2 and 3."""
 
 import asyncio
 import logging
@@ -16,7 +16,7 @@ LEASE = timedelta(seconds=5)
 
 @dataclass
 class Job:
-    """A report about the time from `first` to `end`."""
+    """A job that generates the report for the interval from `first` to `end`."""
 
     number: int
     first: datetime
@@ -27,19 +27,19 @@ class Job:
 class Jobs(State):
     newest: Job | None = None
     pending: Table[int, Job]
-    leases: Table[int, str]  # the workers of the running jobs; an entry expires if its worker dies
+    leases: Table[int, str]  # job number -> worker; the lease expires if the worker dies
     finished: Table[int, Job]
 
     @command
     def plan(self) -> None:
-        """Add a job if one is due. It begins where the last one ended, so a repeated call does no harm."""
+        """Add a job if one is due. Retries are safe because each interval starts where the last one ended."""
         last = self.newest or Job(0, self.now, self.now - PERIOD)
         if self.now >= last.end + PERIOD:
             self.pending[last.number + 1] = self.newest = Job(last.number + 1, last.end, self.now)
 
     @command
     def take(self, worker: str) -> Job | None:
-        """Lease the oldest job that nobody works on."""
+        """Lease the oldest unclaimed job to `worker` and return it. None if there is no such job."""
         for number, job in self.pending.items():
             if number not in self.leases:
                 self.leases[number] = worker
@@ -50,8 +50,8 @@ class Jobs(State):
 
     @command
     def finish(self, job: Job) -> bool:
-        """Return False if the worker was too slow, and another one has taken the job."""
-        if self.pending.get(job.number) != job:  # this compares the attempts too
+        """Mark the job as finished. Return False if its lease expired and another worker took it over."""
+        if self.pending.get(job.number) != job:  # also compares the attempt numbers
             return False
         self.finished[job.number] = self.pending.pop(job.number)
         self.finished.expire(job.number, timedelta(hours=1))
@@ -66,7 +66,7 @@ class Jobs(State):
 
 
 async def schedule(jobs: Replica[Jobs], term: int) -> None:
-    """Runs at the leader only. `lead` starts it again after NotDone and OutcomeUnknown."""
+    """Add jobs periodically. `lead` runs this on the leader, and restarts it after transient errors."""
     print(f"scheduling in term {term}")
     while True:
         await jobs.apply(Jobs.plan)
@@ -75,10 +75,10 @@ async def schedule(jobs: Replica[Jobs], term: int) -> None:
 
 async def work(jobs: Replica[Jobs], worker: str) -> None:
     while True:
-        with suppress(NotDone, OutcomeUnknown):  # the lease runs out, and the job is taken again
+        with suppress(NotDone, OutcomeUnknown):  # the job is retried when its lease expires
             if await jobs.read(Jobs.has_work) and (job := await jobs.apply(Jobs.take, worker)):
                 print(f"job {job.number}, attempt {job.attempt}: report for {job.first:%X} to {job.end:%X}")
-                await asyncio.sleep(1)  # the work itself
+                await asyncio.sleep(1)  # the actual work goes here
                 print(f"job {job.number} is {'done' if await jobs.apply(Jobs.finish, job) else 'taken over'}")
         await asyncio.sleep(0.1)
 
@@ -86,7 +86,7 @@ async def work(jobs: Replica[Jobs], worker: str) -> None:
 async def main(number: str) -> None:
     jobs = Replica(Jobs, f"jobs-{number}", address=MEMBERS[number], members=[*MEMBERS.values()])
     async with jobs, asyncio.TaskGroup() as tasks:
-        print(f"worker {number} waits for jobs")
+        print(f"worker {number} is waiting for jobs")
         tasks.create_task(jobs.lead(lambda term: schedule(jobs, term)))
         tasks.create_task(work(jobs, f"worker {number}"))
 
@@ -96,7 +96,7 @@ if __name__ == "__main__":
         sys.exit("usage: python jobs.py 1|2|3")
     logging.basicConfig(level=logging.ERROR)  # INFO shows connections and elections
     try:
-        with suppress(KeyboardInterrupt):  # a leader hands over before it ends
+        with suppress(KeyboardInterrupt):  # the leader transfers leadership before exiting
             asyncio.run(main(sys.argv[1]))
-    except Stopped as error:  # for example, the port is taken
+    except Stopped as error:  # for example, the port is in use
         sys.exit(str(error))

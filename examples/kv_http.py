@@ -1,4 +1,4 @@
-"""A key-value store over HTTP. Start `python kv_http.py N` for N = 1, 2 and 3.
+"""A key-value store with an HTTP API. Run `python kv_http.py N` for N = 1, 2 and 3.
 
 curl -X PUT 'localhost:17311/city?ttl=60' -d Oslo
 curl localhost:17313/city
@@ -19,7 +19,7 @@ HTTP_PORTS = {"1": 17311, "2": 17312, "3": 17313}
 
 
 class BadTtl(Refusal):
-    """The time to live is out of range."""
+    """The TTL is out of range."""
 
 
 class Store(State):
@@ -28,9 +28,9 @@ class Store(State):
     @command
     def put(self, key: str, value: bytes, ttl_seconds: int | None) -> None:
         if ttl_seconds is not None and not 0 < ttl_seconds <= 365 * 86_400:
-            raise BadTtl("the ttl must be from a second to a year")
+            raise BadTtl("ttl must be between 1 second and 1 year")
         self.values[key] = value
-        self.values.expire(key, ttl_seconds)  # None removes an earlier expiry
+        self.values.expire(key, ttl_seconds)  # None clears any existing TTL
 
     @command
     def delete(self, key: str) -> bool:
@@ -45,8 +45,8 @@ async def execute(store: Replica[Store], request: web.Request) -> web.Response:
     if request.method == "GET":
         value = await store.read(Store.get, key)
         return web.Response(status=404 if value is None else 200, body=value)
-    # A request with an Idempotency-Key is done once, however often and wherever it arrives.
-    # Two users may choose the same key. A real service takes the user from its authentication.
+    # A request with an Idempotency-Key takes effect at most once, even if it is retried on another replica.
+    # Keys are scoped per user to avoid collisions. A real service would use the authenticated user.
     user = request.headers.get("X-User", "")
     name = request.headers.get("Idempotency-Key")
     writer = store.once(f"{user!r}/{name}") if name else store
@@ -65,9 +65,9 @@ async def respond(store: Replica[Store], request: web.Request) -> web.Response:
     except Refusal as error:  # BadTtl, or KeyReused: the key was used for another request
         return web.Response(status=422, text=f"{error}\n")
     except NotDone as error:
-        return web.Response(status=503, text=f"nothing was done, try again: {error}\n")
+        return web.Response(status=503, text=f"request had no effect, try again: {error}\n")
     except (OutcomeUnknown, Stopped):
-        return web.Response(status=504, text="it may have been done; repeat it with its Idempotency-Key\n")
+        return web.Response(status=504, text="outcome unknown; retry with the same Idempotency-Key\n")
 
 
 async def main(number: str) -> None:
@@ -90,7 +90,7 @@ if __name__ == "__main__":
         sys.exit("usage: python kv_http.py 1|2|3")
     logging.basicConfig(level=logging.ERROR)  # INFO shows connections and elections
     try:
-        with suppress(KeyboardInterrupt):  # a leader hands over before it ends
+        with suppress(KeyboardInterrupt):  # the leader transfers leadership before exiting
             asyncio.run(main(sys.argv[1]))
-    except (Stopped, OSError) as error:  # for example, a port is taken
+    except (Stopped, OSError) as error:  # for example, a port is in use
         sys.exit(str(error))

@@ -1,4 +1,4 @@
-"""Feature flags with FastAPI. Start `python web.py N` for N = 1, 2 and 3.
+"""A feature flag service built on FastAPI. Run `python web.py N` for N = 1, 2 and 3.
 
 curl -X PUT localhost:17511/flags/dark-mode -H 'Content-Type: application/json' -d '{"enabled": true}'
 curl localhost:17512/flags/dark-mode

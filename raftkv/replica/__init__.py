@@ -1,4 +1,4 @@
-"""Replicates the state of a Python program: durable on a majority of its machines, and linearizable.
+"""Replicates the state of a Python program across machines, with durable writes and linearizable reads.
 
     class Bank(State):
         cents: Table[str, int]
@@ -11,13 +11,13 @@
     async with Replica(Bank, "data", address=A, members=[A, B, C]) as bank:
         await bank.apply(Bank.deposit, "ann", 5)
 
-Users start with docs/library/tutorial.md. The docstrings of the names in `__all__` become
-docs/library/api.md.
+See docs/library/tutorial.md for an introduction. docs/library/api.md is generated from the docstrings of the
+names in `__all__`.
 
 To read the code, start with `replica`. `member` runs the engine inside the user's event loop, and `machines`
 has the state machines that the engine calls. `state`, `table` and `rows` turn a user's class into rows.
 `upgrades` lets two versions of that class coexist. `client` and `rpc` carry calls from other processes.
-`testing` and `virtual_time` are the simulation.
+`testing` and `virtual_time` implement the simulator.
 """
 
 from raftkv.replica.client import Blocking, Client

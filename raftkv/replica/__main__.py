@@ -15,7 +15,7 @@ from raftkv.replica import Replica, ReplicaError
 async def serve(replica: Replica[Any]) -> None:
     """Run until SIGTERM or SIGINT. Raises Stopped if the replica fails."""
     task = asyncio.current_task()
-    assert task is not None, "it runs as a task"
+    assert task is not None, "serve must run in a task"
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     async with replica:
         await replica.serve_forever()

@@ -1,4 +1,4 @@
-"""`Client` calls the replicas from a process that has none. `Blocking` is for programs without asyncio."""
+"""`Client` calls a cluster from a process that runs no replica. `Blocking` is a synchronous wrapper."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from raftkv.replica.state import Command, P, R, S, State, schema_of
 
 _ONCE_KEY_BYTES_MAX: Final = 1024
 _KEEP: Final = timedelta(hours=1)
-#: Pause after every replica has failed to answer.
+#: Delay before retrying a failed request.
 _PAUSE_SECONDS: Final = 0.1
-#: If connecting to a replica takes longer, as with a slow look-up of its name, the next one is tried as well.
+#: If a connection attempt takes longer than this (slow DNS, for example), try the next replica in parallel.
 _HEAD_START_SECONDS: Final = 0.5
 
 
 class Commands(ABC, Generic[S]):
-    """The calls that a Replica and a Client both have."""
+    """The interface shared by `Replica` and `Client`: `apply`, `once` and `read`."""
 
     def __init__(self, kind: type[S]) -> None:
         if not (isinstance(kind, type) and issubclass(kind, State)):
@@ -40,33 +40,35 @@ class Commands(ABC, Generic[S]):
         self._schema = schema_of(kind)
 
     async def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run a command at the leader. Return its result once its changes are durable on a majority.
+        """Run a command on the leader, and return its result once its changes are durable on a quorum.
 
-        `command` is a method with `@command`, taken from the class. The other arguments are passed to it.
-        For a timeout, use `asyncio.timeout`; a cancelled call may still take effect.
+        `command` is a `@command` method, such as `Bank.deposit`, and receives the remaining arguments.
+        Use `asyncio.timeout` to set a timeout, but note that a canceled call may still take effect.
 
         Raises:
-            Refusal: The command raised it, and changed nothing.
-            CommandFailed: The command raised another exception, and changed nothing.
-            NotDone: The command had no effect, and never will. A retry is safe.
-            OutcomeUnknown: The command may have taken effect, or may still do so. A retry could apply it
-                twice. It is safe only if all attempts use `once` with the same key, or if the command is
-                idempotent.
-            Stopped: The replica or client does not run. Treat it like OutcomeUnknown.
-            TypeError: It is not a command of this state, or the arguments do not match its parameters.
+            Refusal: The command rejected the call. Its changes were rolled back.
+            CommandFailed: The command raised an unexpected exception. Its changes were rolled back.
+            NotDone: The command was not applied and never will be, so it is safe to retry.
+            OutcomeUnknown: The command may have been applied, or may be applied later. Retry only if the
+                command is idempotent, or if every attempt uses `once` with the same key.
+            Stopped: The replica or client is not running. Treat this like OutcomeUnknown.
+            TypeError: `command` is not a command of this state class, or the arguments do not match its
+                signature.
             ValueError: The call exceeds `command_bytes_max`, or an integer exceeds 64 bits.
         """
         return await self._apply(command, args, kwargs, [])
 
     def once(self, key: str, *, keep: timedelta = _KEEP) -> Once[S]:
-        """Return an object whose `apply` takes effect at most once for this key.
+        """Return an object whose `apply` takes effect at most once for the idempotency key `key`.
 
-        For the time `keep`, a repeat at any replica gets the first call's result or Refusal. So a retry
-        within that time is safe after any error. Raises ValueError unless `key` has 1 to 1024 bytes and
+        Within the `keep` period, a retry on any replica gets the result or Refusal of the first call,
+        so it is safe to retry after any error. Raises ValueError unless `key` is 1 to 1024 bytes long and
         `keep` is positive.
         """
         if not 0 < len(key.encode()) <= _ONCE_KEY_BYTES_MAX or keep <= timedelta(0):
-            raise ValueError(f"once needs a key of 1 to {_ONCE_KEY_BYTES_MAX} bytes, and a positive time")
+            raise ValueError(
+                f"once requires a key of 1 to {_ONCE_KEY_BYTES_MAX} bytes and a positive retention"
+            )
         return Once(self, [key.encode(), b"%d" % max(1, keep // timedelta(milliseconds=1))])
 
     async def _apply(
@@ -88,11 +90,11 @@ class Commands(ABC, Generic[S]):
 
     @abstractmethod
     async def _submit(self, words: list[bytes]) -> bytes:
-        """Return the reply to a command: its name, its arguments, and maybe the three words of `once`."""
+        """Submit an encoded command and return its reply. `machines` documents the layout of `words`."""
 
     @abstractmethod
     async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a function with the state. It sees every command that was acknowledged before."""
+        """Call `function` with a state that reflects all previously acknowledged commands."""
 
 
 class Once(Generic[S]):
@@ -108,11 +110,12 @@ class Once(Generic[S]):
 
 
 class Client(Commands[S]):
-    """Calls the replicas from a process that has none. It has `apply` and `once`, and works with `lock`.
+    """Calls a cluster from a process that runs no replica. Supports `apply`, `once`, `read` and `lock`.
 
-    It connects at its first call, and belongs to that event loop. In a forked child, it connects again.
-    `async with` closes it. If a replica fails, has no leader or is silent for 3 s, the client tries the next
-    one, for `leader_wait_ms` in total. After an unknown outcome it repeats only reads and calls with `once`.
+    The client connects on first use and is then bound to that event loop. It reconnects after a fork, and is
+    closed when its `async with` block exits. If a replica fails, has no leader or is unresponsive for 3 s,
+    the client fails over to the next one, for up to `leader_wait_ms` in total. If the outcome of a call is
+    unknown, only reads and `once` calls are retried automatically.
     """
 
     def __init__(
@@ -123,21 +126,21 @@ class Client(Commands[S]):
         network: str | Network = "tcp",
         **settings: Any,
     ) -> None:
-        """`addresses` are `HOST:PORT` of some or all replicas.
+        """Create a client for the state class `kind`. `addresses` lists one or more replicas as `HOST:PORT`.
 
-        `network` and the `settings` for the secret, TLS and timeouts are as for `Replica`. With TLS, a client
-        needs a certificate too. Raises ValueError.
+        `network` and the secret, TLS and timeout `settings` are the same as for `Replica`. TLS requires a
+        client certificate. Raises ValueError if an argument is invalid.
         """
         super().__init__(kind)
         self._addresses = [
             address_of(each) for each in ([addresses] if isinstance(addresses, str) else addresses)
         ]
         if not self._addresses:
-            raise ValueError("a client needs the address of a replica")
+            raise ValueError("at least one replica address is required")
         self._config = make_config(settings)
         self._network = network_of(network)
         self._secrets = Secrets(self._config, purpose="replica")
-        #: What a parent process has left. Closing or freeing it would remove the parent's sockets too.
+        #: Objects inherited across a fork. Closing or freeing them would unregister the parent's sockets.
         self._inherited: list[object] = []
         self._forget_connection()
 
@@ -164,9 +167,10 @@ class Client(Commands[S]):
             self._connection.abort()
 
     async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Like `read` of a `Replica`, but only for public methods of the state, which need annotations.
+        """Like `Replica.read`, but `function` must be a public, type-annotated method of the state class.
 
-        Raises TypeError for other functions. The method's exceptions, except a Refusal, become CommandFailed.
+        Raises TypeError for any other function. If the method raises anything other than a Refusal, the
+        caller gets CommandFailed.
         """
         name = function.name if isinstance(function, Command) else function.__name__
         method = self._schema.read(name)
@@ -177,15 +181,18 @@ class Client(Commands[S]):
         return await self._request([APPLY, *words], may_repeat=len(words) > 2)
 
     async def _request(self, words: list[bytes], *, may_repeat: bool) -> bytes:
-        """Try the replicas in turn for `leader_wait_ms`. An unknown outcome ends it unless `may_repeat`."""
+        """Send a request and return its reply, failing over between replicas for up to `leader_wait_ms`.
+
+        A command with an unknown outcome is retried only if `may_repeat` is set.
+        """
         loop = asyncio.get_running_loop()
         config = self._config
         self._reset_if_forked()
         self._loop = self._loop or loop
         if self._loop is not loop:
-            raise RuntimeError("a Client belongs to one event loop; make another, or use Blocking")
+            raise RuntimeError("this Client is bound to another event loop; create a new one or use Blocking")
         if (size_bytes := sum(map(len, words))) > config.command_bytes_max:
-            raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
+            raise ValueError(f"call size of {size_bytes} bytes exceeds command_bytes_max")
         deadline = loop.time() + config.leader_wait_ms / 1000
         unknown = None
         while not self._is_closed:
@@ -206,10 +213,10 @@ class Client(Commands[S]):
         raise Stopped("the client was closed")
 
     async def _connect(self) -> RpcClient:
-        """Return the connection, or a new one to the next replica that answers. Raises NotDone."""
+        """Return the current connection, or connect to the next reachable replica. Raises NotDone."""
         if self._connection is not None and self._connection.is_usable:
             return self._connection
-        # All calls share one attempt, and its failure.
+        # Concurrent calls share a single connection attempt and its outcome.
         if self._connecting is None or self._connecting.done():
             self._connecting = asyncio.create_task(self._open_next())
         found = await asyncio.shield(self._connecting)
@@ -218,7 +225,7 @@ class Client(Commands[S]):
         return found
 
     async def _open_next(self) -> RpcClient | str:
-        """Return a connection to the replica that answers first, or the reasons why there is none."""
+        """Return a connection to the first replica that responds, or an error message if none does."""
         opened: list[RpcClient] = []
         reasons: list[str] = []
 
@@ -243,12 +250,12 @@ class Client(Commands[S]):
                 done, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
                 for attempt in done:
                     attempts.remove(attempt)
-                    attempt.result()  # raises a bug
+                    attempt.result()  # propagates unexpected exceptions
         finally:
             for attempt in attempts:
                 attempt.cancel()
         if not opened:
-            return f"no replica answers: {'; '.join(reasons)}"
+            return f"failed to connect to any replica: {'; '.join(reasons)}"
         self._connection = opened[0]
         for unused in opened if self._is_closed else opened[1:]:
             unused.abort()
@@ -256,16 +263,16 @@ class Client(Commands[S]):
 
 
 class Blocking(Generic[S]):
-    """Runs a `Client` or a `Replica` on a thread of its own. Any thread may call it, without `await`.
+    """A synchronous, thread-safe wrapper that runs a `Client` or `Replica` on a background thread.
 
-    It starts with `with`, or at its first call. After a fork, a `Client` connects again.
+    The thread starts on entering a `with` block or on first use. A wrapped `Client` reconnects after a fork.
     """
 
     def __init__(self, target: Commands[S]) -> None:
         self._target = target
-        #: By process. A child keeps the loop of its parent: freeing it would remove the parent's sockets too.
+        #: By pid. A child keeps its parent's loop, because freeing it would unregister the parent's sockets.
         self._threads: dict[int, _LoopThread] = {}
-        atexit.register(self.close)  # RocksDB's threads must end before the interpreter does
+        atexit.register(self.close)  # RocksDB's threads must exit before the interpreter does
 
     def __enter__(self) -> Self:
         self._thread().start()
@@ -280,15 +287,15 @@ class Blocking(Generic[S]):
         self._thread().close()
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Block on the target's `apply`, with the same result and exceptions."""
+        """Run a command and block until it completes. Returns and raises the same as `Replica.apply`."""
         return self._run(lambda target: target.apply(command, *args, **kwargs))
 
     def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Block on the target's `read`, with the same result and exceptions."""
+        """Run a read and block until it completes. Returns and raises the same as the target's `read`."""
         return self._run(lambda target: target.read(function, *args, **kwargs))
 
     def once(self, key: str, *, keep: timedelta = _KEEP) -> BlockingOnce[S]:
-        """Like the target's `once`, with an `apply` that blocks."""
+        """Return an object whose blocking `apply` takes effect at most once for `key`; see `Replica.once`."""
         return BlockingOnce(self, key, keep)
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
@@ -317,32 +324,32 @@ class BlockingOnce(Generic[S]):
         self._keep = keep
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Block on `Once.apply`. Also raises ValueError if the key or `keep` is invalid."""
+        """Blocking version of `Once.apply`. Also raises ValueError if the key or `keep` is invalid."""
         return self._blocking._run(
             lambda to: to.once(self._key, keep=self._keep).apply(command, *args, **kwargs)
         )
 
 
 class _LoopThread:
-    """A thread with an event loop, on which the `async with` of a target lasts from `start` to `close`."""
+    """An event loop thread that keeps an async context manager entered from `start` until `close`."""
 
     def __init__(self, target: AbstractAsyncContextManager[Any]) -> None:
         self._target = target
         self._runner: threading.Thread | None = None
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        #: Set once no more calls are taken.
+        #: The reason why calls are rejected, set after `close` or a failed start.
         self._end: BaseException | None = None
 
     def start(self) -> None:
-        """Do nothing if it was started before. Raises what the target's start raises."""
+        """Start the thread and enter the target, unless already started. Propagates startup errors."""
         with self._lock:
             if self._loop is not None or self._end is not None:
                 return
             self._loop = asyncio.new_event_loop()
             self._closing = asyncio.Event()
             has_entered = threading.Event()
-            # A daemon, so that a program that never closes it can end.
+            # A daemon thread, so that the program can exit without calling `close`.
             self._runner = threading.Thread(
                 target=self._serve, args=[has_entered], name="raftkv", daemon=True
             )
@@ -356,7 +363,7 @@ class _LoopThread:
             async with self._target:
                 has_entered.set()
                 await self._closing.wait()
-            await asyncio.sleep(0)  # the waiting calls get Stopped
+            await asyncio.sleep(0)  # let pending calls fail with Stopped
 
         try:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:  # type: ignore[arg-type, return-value]  # it is set
@@ -368,7 +375,7 @@ class _LoopThread:
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
         self.start()
         if threading.current_thread() is self._runner:
-            raise RuntimeError("a blocking call on the replica's own thread would never return")
+            raise RuntimeError("a blocking call on the replica's own thread would deadlock")
         with self._lock:
             if self._end is not None or self._loop is None:
                 raise Stopped(self._end)
@@ -376,7 +383,7 @@ class _LoopThread:
         try:
             return future.result()
         except concurrent.futures.CancelledError:
-            raise Stopped("it was closed during the call") from None
+            raise Stopped("the replica or client was closed during the call") from None
         finally:
             future.cancel()  # after Ctrl-C
 
@@ -384,6 +391,6 @@ class _LoopThread:
         with self._lock:
             if self._end is None and self._loop is not None:
                 self._loop.call_soon_threadsafe(self._closing.set)
-            self._end = self._end or Stopped("it was closed")
+            self._end = self._end or Stopped("the replica or client was closed")
         if self._runner is not None:
             self._runner.join()

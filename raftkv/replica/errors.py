@@ -1,6 +1,6 @@
-"""The errors of the library, and how results and errors travel between processes.
+"""The library's exceptions, and the wire encoding of results and errors.
 
-A reply is one byte for its kind, followed by the result or the error in MessagePack.
+A reply is a type byte followed by a MessagePack-encoded result or Refusal, or by an error message.
 """
 
 from __future__ import annotations
@@ -11,59 +11,62 @@ from typing import Any, Final
 import msgspec
 
 _TEXT_CHARS_MAX: Final = 2000
-NO_SPACE_TEXT: Final = "there is too little free disk space"
+NO_SPACE_TEXT: Final = "not enough free disk space"
 
 
 class ReplicaError(Exception):
-    """The base of all errors of the library."""
+    """Base class for all library errors."""
 
 
 class Refusal(ReplicaError):
-    """The base of the errors that your commands raise on purpose. The command has changed nothing.
+    """Base class for errors that your commands raise to reject a call. The command is rolled back.
 
-    It reaches the caller with its class, its arguments and its attributes, as plain values.
+    The caller receives an exception of the same class, with its arguments and attributes as plain values.
     """
 
 
 class KeyReused(Refusal):
-    """The key of `once` was used before, for another command or with other arguments."""
+    """The idempotency key passed to `once` was already used with a different command or arguments."""
 
 
 class CommandFailed(ReplicaError):
-    """The method has a bug, or the call does not fit it. Nothing was changed. The traceback is logged."""
+    """The method raised an unexpected exception or got invalid arguments.
+
+    The state is unchanged, and the traceback is logged.
+    """
 
 
 class NotDone(ReplicaError):
-    """The call had no effect, and never will. A retry is safe.
+    """The call had no effect and never will, so it is safe to retry.
 
-    Usually there was no leader for `leader_wait_ms`, or disk space is short.
+    The usual causes are low disk space, or no leader being available within `leader_wait_ms`.
     """
 
 
 class OutcomeUnknown(ReplicaError):
     """The call may have taken effect, or may still do so. A retry is safe only with `once`.
 
-    Usually the leader failed or lost its majority during the call.
+    This usually means that the leader failed or lost quorum during the call.
     """
 
 
 class Stopped(ReplicaError):
-    """The replica or client has not started, or has ended. A command in progress may still take effect."""
+    """The replica or client is not running. An in-flight command may still take effect."""
 
 
 class LockLost(ReplicaError):
-    """The lease of a lock could not be renewed in time. Another owner may hold the lock."""
+    """The lease on a lock could not be renewed in time. Another owner may now hold the lock."""
 
 
 RESULT: Final = b"="
 _REFUSAL: Final = b"!"
 _KINDS: Final = {b"?": CommandFailed, b"-": NotDone, b"~": OutcomeUnknown}
-#: The replies after which another replica may do better. For clients, Stopped is an unknown outcome.
+#: Reply types that make a client fail over. Stopped reaches clients as OutcomeUnknown.
 TRY_ANOTHER_REPLICA: Final = (b"-", b"~")
 
 
 def error_reply(error: ReplicaError) -> bytes:
-    """Return the reply for an error. Raises an exception if a refusal has values that can't be encoded."""
+    """Encode an exception as a reply. Raises if a Refusal contains values that cannot be encoded."""
     if isinstance(error, Refusal):
         kind = type(error)
         reply = msgspec.msgpack.encode((kind.__module__, kind.__qualname__, error.args, vars(error)))
@@ -81,7 +84,7 @@ def result_in(reply: bytes) -> bytes:
 
 
 def error_in(reply: bytes) -> ReplicaError:
-    """Return the exception in a reply that is no result. An unknown subclass of Refusal becomes Refusal."""
+    """Decode an error reply into an exception. An unknown Refusal subclass becomes a plain Refusal."""
     mark = reply[:1]
     body = reply[1:]
     if mark != _REFUSAL:

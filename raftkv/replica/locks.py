@@ -1,4 +1,4 @@
-"""Locks with a lease and a fencing token, for a State that inherits from `Locks`."""
+"""Distributed locks with leases and fencing tokens, for any State that inherits from `Locks`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.replica.errors import LockLost, NotDone, OutcomeUnknown, Stopped
 from raftkv.replica.state import State, command
 from raftkv.replica.table import Table
 
-#: The holder counts with this share of its lease, because the clocks of two machines differ in rate.
+#: The holder relies on only this fraction of its lease, to allow for clock drift between machines.
 _SAFE_SHARE: Final = 0.9
 _RETRY_SECONDS: Final = 0.1
 
@@ -21,14 +21,14 @@ _RETRY_SECONDS: Final = 0.1
 class Locks(State):
     """A `State` with named locks. Inherit from it to use `lock`."""
 
-    #: By name: the owner, and its token.
+    #: Lock name -> (owner, fencing token).
     lock_holders: Table[str, tuple[str, int]]
-    #: The index of the log would not do as a token, because many commands share an entry.
+    #: The log index cannot serve as the token, because many commands share one entry.
     last_lock_token: int = 0
 
     @command
     def acquire_lock(self, name: str, owner: str, seconds: float) -> int | None:
-        """Take a lock, or renew its lease, for `seconds`. Return its token, or None if it is taken."""
+        """Acquire or renew a lock for `seconds`. Return its fencing token, or None if it is taken."""
         if name not in self.lock_holders:
             self.last_lock_token += 1
             self.lock_holders[name] = owner, self.last_lock_token
@@ -40,7 +40,7 @@ class Locks(State):
 
     @command
     def release_lock(self, name: str, owner: str) -> bool:
-        """Free a lock. Return False if this owner does not have it."""
+        """Release a lock. Return False if `owner` does not hold it."""
         if self.lock_owner(name) != owner:
             return False
         del self.lock_holders[name]
@@ -53,28 +53,31 @@ class Locks(State):
 
 @asynccontextmanager
 async def lock(cluster: Commands[Any], name: str, *, seconds: float = 10) -> AsyncIterator[int]:
-    """Wait for a lock, and hold it during `async with`, which gives the fencing token.
+    """Acquire a distributed lock for the duration of an `async with` block, and yield its fencing token.
 
-    `cluster` is a `Replica` or `Client` of a subclass of `Locks`. Waiters get the lock in no particular
-    order, and each holder gets a higher token than all before it. The lease of `seconds` is renewed during
-    the block.
+    `cluster` is a `Replica` or `Client` whose state class inherits from `Locks`. Waiters acquire the lock in
+    no particular order, and the token increases with each holder. The lease lasts for `seconds` and is
+    renewed automatically while the block runs.
 
     Raises:
-        LockLost: A renewal failed, so the block was cancelled. That comes too late if this process was
-            suspended, or if most clocks jump ahead. So the protected system must refuse lower tokens than it
-            has seen.
+        LockLost: The lease could not be renewed, so the block was canceled. Cancellation can come too late if
+            the process is suspended or a majority of the clocks jump forward, so the protected system must
+            reject any token lower than the highest it has seen.
         ValueError: `seconds` is not positive.
     """
     if not seconds > 0:
-        raise ValueError("the lease of a lock must be positive")
+        raise ValueError("lock lease duration must be positive")
     owner = secrets.token_hex(16)
     loop = asyncio.get_running_loop()
 
     async def acquire() -> tuple[int | None, float]:
-        """Return the token, and until when it is safe. The lease can't have begun before the call."""
+        """Try to acquire the lock. Return its token (None if taken) and the loop time to release it by.
+
+        The deadline counts from when the request is sent, because the lease cannot start any earlier.
+        """
         while True:
             safe_until = loop.time() + _SAFE_SHARE * seconds
-            with suppress(NotDone, OutcomeUnknown):  # repeating it is harmless
+            with suppress(NotDone, OutcomeUnknown):  # the command is idempotent
                 return await cluster.apply(Locks.acquire_lock, name, owner, seconds), safe_until
             await asyncio.sleep(_RETRY_SECONDS)
 
@@ -108,8 +111,8 @@ async def lock(cluster: Commands[Any], name: str, *, seconds: float = 10) -> Asy
             if not lease.expired():
                 raise
         if lease.expired():
-            raise LockLost(f"the lease of the lock {name!r} has run out")
+            raise LockLost(f"the lease on lock {name!r} has expired")
     finally:
-        with suppress(NotDone, OutcomeUnknown, Stopped, TimeoutError):  # then the lease frees it
+        with suppress(NotDone, OutcomeUnknown, Stopped, TimeoutError):  # the lease expires anyway
             async with asyncio.timeout(min(seconds, 1)):
                 await cluster.apply(Locks.release_lock, name, owner)

@@ -1,10 +1,10 @@
-"""The two state machines of the library, as a group sees them.
+"""Adapts the user's `State` or `StateMachine` to the state machine interface that a Raft group calls.
 
-`RowMachine` is for a `State`. The leader runs each command once, and logs the rows that it has changed, as
-for the Redis server. So commands may use clocks and random numbers, and no release has to run the calls of
-an earlier one. A submitted command is:
+`RowMachine` is for a `State`. As in the Redis server, the leader runs each command once and logs the changed
+rows. Commands can therefore use clocks and random numbers, and new code never has to replay old calls.
+A submitted command consists of these words:
 
-    name | arguments [| key of `once` | milliseconds to keep it | fingerprint of the call]
+    name | arguments [| idempotency key | retention in ms | call fingerprint]
 
 `ByteMachine` is for a `StateMachine`, which does run on every replica. Its entries carry the commands.
 """
@@ -65,12 +65,12 @@ _Result = TypeVar("_Result")
 
 
 class LibraryMachine(GroupCallbacks):
-    """What both machines share. They have no cluster versions; see `StateMachine`."""
+    """Base class of `RowMachine` and `ByteMachine`. Tracks the applied position; has no cluster versions."""
 
     cluster_version = FIRST_CLUSTER_VERSION
     is_observed = has_passwords = False
     changes_count = 0
-    #: The user's code may look at the local state at any time.
+    #: User code may read the local state at any time.
     may_drop_state = False
 
     def __init__(self, store: RowStore) -> None:
@@ -78,16 +78,16 @@ class LibraryMachine(GroupCallbacks):
         self.reload()
 
     def reload(self) -> None:
-        """Continue from the state in the store: at the start, and after a snapshot has replaced it."""
+        """Load the applied position from the store, at startup or after installing a snapshot."""
         self.applied = self._store.applied
         self.digest_to_compare: PendingDigest | None = None
 
     def is_write_stopped(self) -> bool:
-        """True if the row store takes no writes now."""
+        """True if writes to the row store are stalled."""
         return self._store.is_write_stopped()
 
     def stored_bytes(self) -> int:
-        """Return the size of all rows that were stored since the start."""
+        """Return the total size of the rows written since startup."""
         return self._store.written_bytes
 
     def apply_empty(self, entry_id: EntryId) -> None:
@@ -99,12 +99,12 @@ class LibraryMachine(GroupCallbacks):
         self.apply_empty(entry_id)
 
     def apply_membership(self, entry_id: EntryId, membership: bytes) -> None:
-        """Apply an entry that changes the members. Their encoded form is stored with the state."""
+        """Apply a membership change. The encoded membership is stored with the state."""
         self._advance(entry_id, self.applied.log_time_ms, membership)
 
     def apply_cluster_version(self, entry_id: EntryId, _payload: bytes) -> None:
-        """Raise Stopped: the library knows only the first cluster version."""
-        raise Stopped(f"entry {entry_id.index} needs a newer release of raftkv")
+        """Raise Stopped, because the library supports only the first cluster version."""
+        raise Stopped(f"entry {entry_id.index} requires a newer version of raftkv")
 
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
         before = self.applied
@@ -120,14 +120,14 @@ class RowMachine(LibraryMachine):
         self._schema = schema_of(kind)
         self._bytes_max = config.command_bytes_max
         self._now_ns = clock.now_ns
-        #: About the entry that is being made.
+        #: The time and limits of the log entry being built.
         self._time_ms = self._full_ns = self._available_bytes = 0
         self._may_add = True
         self._limited_log = RateLimitedLog(log, interval_ms=5000, clock_ns=clock.now_ns)
         super().__init__(store)
 
     def reload(self) -> None:
-        """Continue from the state in the store. Fields that the class lacks stay stored."""
+        """Reload the state from the store. Stored fields that the class does not declare are preserved."""
         super().reload()
         self.digest_to_compare = pending_digest(self._store.get(COMPARISON_ROW))
         self._stored = StoredRows(self._store)
@@ -136,17 +136,17 @@ class RowMachine(LibraryMachine):
         declared = {row_key for row_key, *_ in self._schema.fields.values()}
         if unknown := [key[1:-1].decode() for key in self._stored.field_rows() if key not in declared]:
             log.warning(
-                "%s does not declare the stored fields %s; they are kept", self._kind.__name__, unknown
+                "%s does not declare the stored fields %s; keeping their data", self._kind.__name__, unknown
             )
 
-    # -- making entries ---------------------------------------------------------------------
+    # -- building entries -------------------------------------------------------------------
 
     def adds_data(self, _command: list[bytes]) -> bool:
         """Return False. Only running a command shows whether it adds data, so the leader decides."""
-        return False  # only running it can tell
+        return False
 
     def begin_entry(self, _index: int, time_ms: int, *, may_add: bool, available_bytes: int) -> None:
-        """Begin an entry at this log time. Commands that lack disk space get NotDone."""
+        """Start a log entry at `time_ms`. Commands that need more disk space than allowed get NotDone."""
         self._time_ms = time_ms
         self._may_add = may_add
         self._available_bytes = available_bytes
@@ -154,7 +154,7 @@ class RowMachine(LibraryMachine):
 
     @property
     def is_entry_full(self) -> bool:
-        """True if the entry has reached its limit of size or of time."""
+        """True if the log entry being built has reached its size or time limit."""
         return self._overlay.pending.size_bytes >= FULL_ENTRY_BYTES or self._now_ns() > self._full_ns
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
@@ -167,7 +167,7 @@ class RowMachine(LibraryMachine):
                 raise view.failure
             size_bytes = len(reply) + sum(map(len, chain.from_iterable(changes.items())))
             if size_bytes > self._bytes_max:
-                reply = error_reply(CommandFailed("its changes and its result exceed command_bytes_max"))
+                reply = error_reply(CommandFailed("the changes and the result exceed command_bytes_max"))
             elif size_bytes > self._available_bytes:
                 reply = error_reply(NotDone(NO_SPACE_TEXT))
             else:
@@ -178,11 +178,11 @@ class RowMachine(LibraryMachine):
                 return
 
     def needs_cleanup(self, time_ms: int) -> bool:
-        """True if an entry of a Table has expired by this log time, and is not removed yet."""
+        """True if any Table entry has expired as of `time_ms` and still needs to be deleted."""
         return any(self._newest.expired(time_ms))
 
     def run_cleanup(self, count_max: int) -> None:
-        """Remove up to `count_max` expired entries of Tables, oldest first, until the log entry is full."""
+        """Delete up to `count_max` expired Table entries, oldest first, until the log entry is full."""
         pending = self._overlay.pending
         for expiry_key in islice(self._newest.expired(self._time_ms), count_max):
             row_key = expiry_key[EXPIRY_PREFIX_BYTES:]
@@ -199,14 +199,14 @@ class RowMachine(LibraryMachine):
         self._newest.note_stored(changes)
 
     def end_entry(self, entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
-        """Return the rows that the entry changes, and the bytes of memory that they and the replies take."""
+        """Finish the log entry. Return its changed rows, and the memory in bytes for its rows and replies."""
         size_bytes = self._overlay.pending.size_bytes
         return EntryChanges(*self._overlay.seal(entry_id.term, entry_id.index)), size_bytes
 
     # -- applying ---------------------------------------------------------------------------
 
     def apply(self, entry_id: EntryId, payload: Payload) -> None:
-        """Take over the changed rows of a committed entry. None of the user's code runs."""
+        """Apply the changed rows of a committed entry, without running any user code."""
         self._advance(entry_id, payload.time_ms, self.applied.membership)
         changes = payload.changes
         overlay = self._overlay
@@ -216,7 +216,7 @@ class RowMachine(LibraryMachine):
         overlay.unstored.add(layer.puts, layer.ranges)
 
     def apply_digest(self, entry_id: EntryId, payload: bytes) -> None:
-        """Store the progress of the comparison of replicas, and take a view of the range to compare."""
+        """Record the progress of the replica consistency check, and open a scan of the range to hash."""
         self.apply_empty(entry_id)
         rows = self._overlay.unstored
         rows.add({COMPARISON_ROW: payload}, ())
@@ -237,12 +237,12 @@ class RowMachine(LibraryMachine):
         self._stored.note_stored(self._overlay.write(self.applied).puts)
         return 0
 
-    # -- the user's code --------------------------------------------------------------------
+    # -- running user code ------------------------------------------------------------------
 
     def read(self, function: Callable[[Any], _Result], now_ms: int) -> tuple[_Result, bool]:
-        """Call a function with the stored state. Return its result, and True if it has asked for the time.
+        """Call `function` with the stored state. Return its result, and whether it accessed `State.now`.
 
-        Entries expire by the time of the log, which is the same on all replicas.
+        Expiration is based on log time, which is the same on all replicas.
         """
         time_ms = self._store.applied.log_time_ms
         context = CallContext(
@@ -258,24 +258,24 @@ class RowMachine(LibraryMachine):
     def _run(
         self, view: RowView, time_ms: Callable[[], int], name: bytes, data: bytes, *once: bytes, may_add: bool
     ) -> tuple[bytes, Changes]:
-        """Run a command. Return its reply, and its changes."""
+        """Run the command `name` with the encoded arguments `data`. Return its reply and changed rows."""
         context = CallContext(view, time_ms, time_ms)
         state = open_state(self._kind, context)
         try:
-            if once:  # first, because this version may lack the command, or one of its parameters
+            if once:  # checked first, because this version may not have the command or all its parameters
                 key = once[0].decode()
                 call = _decode_fingerprint(once[2])
                 if (kept := state._once.get(key)) is not None:
                     first_call = _decode_fingerprint(kept[0])
                     is_retry = all(call[path] == first_call[path] for path in call.keys() & first_call.keys())
-                    reused = KeyReused(f"the key {key!r} was used for another command or other arguments")
+                    reused = KeyReused(f"key {key!r} was already used with a different command or arguments")
                     return kept[1] if is_retry else error_reply(reused), {}
             if (method := self._schema.commands.get(name.decode())) is None:
-                raise TypeError("the leader's class has no such command")
+                raise TypeError("no such command in the leader's version of the class")
             try:
                 reply = RESULT + method.run(state, data)
             except Refusal as refusal:
-                # Drops its changes.
+                # Reopening the state discards the command's changes.
                 reply = error_reply(refusal)
                 state = open_state(self._kind, context)
             if not may_add and _grown_bytes(view, changes_of(state)) > 0:
@@ -284,14 +284,14 @@ class RowMachine(LibraryMachine):
                 state._once[key] = once[2], reply
                 state._once.expire(key, int(once[1]) / 1000)
             return reply, changes_of(state)
-        except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the leader
+        except BaseException as error:  # noqa: BLE001 - a bug in user code must not stop the leader
             return self.failure_reply(name.decode(errors="replace"), error), {}
         finally:
             context.is_over = True
 
     def failure_reply(self, name: str, error: BaseException) -> bytes:
-        """Log that a method has failed, at a limited rate, and return the reply for its caller."""
-        if isinstance(error, KeyboardInterrupt):  # the way out of an endless loop
+        """Log the exception from the user's method `name` (rate-limited). Return a CommandFailed reply."""
+        if isinstance(error, KeyboardInterrupt):  # lets the user break out of an infinite loop
             raise error
         if self._limited_log.admit(f"{name[:100]} {type(error)}") is not None:
             log.error("%s.%s failed", self._kind.__name__, name[:100], exc_info=error)
@@ -300,48 +300,49 @@ class RowMachine(LibraryMachine):
 
 
 def _grown_bytes(view: RowView, changes: Changes) -> int:
-    """Return by how much these changes make the rows larger."""
+    """Return the net number of bytes that `changes` add to the rows in `view`."""
     return sum(len(row) - len(view.get(row_key)) for row_key, row in changes.items())
 
 
 class StateMachine(Protocol):
-    """A state in memory with its own encoding, for a `ByteReplica`. A `State` is easier to get right.
+    """The interface of an in-memory state machine for `ByteReplica`. Most applications should use `State`.
 
-    Every replica applies every command, and again after a restart, perhaps with a later release of your code.
-    So old commands must keep their meaning. Propose a new kind of command only when all replicas know it.
+    Every replica applies every command, and replays recent commands after a restart, possibly with a newer
+    version of your code. The meaning of an existing command must therefore never change. Propose a new kind
+    of command only after all replicas support it.
     """
 
     def apply(self, command: bytes, time_ms: int, /) -> bytes | None:
-        """Change the state, and return the result. `time_ms` is the log entry's Unix time in milliseconds.
+        """Apply a command and return its result. `time_ms` is the log entry's Unix time in milliseconds.
 
-        It must never raise: that stops every replica, and again at each start, until the code is fixed.
-        Return errors as results.
+        This method must never raise, so return errors as results. An exception stops every replica, and
+        recurs on every restart until the code is fixed.
 
-        It must depend only on its arguments and the state. Avoid clocks, random numbers, the order of a
-        `set`, `hash`, `id` and files. Even `sum` of floats differs between Python 3.11 and 3.12. A running
-        cluster does not notice that its replicas differ, but the simulation can.
+        It must also be deterministic. Avoid clocks, random numbers, `set` iteration order, `hash`, `id` and
+        file I/O. Even the `sum` of floats differs between Python 3.11 and 3.12. The simulator can detect
+        diverging replicas, but a running cluster does not.
         """
 
     def snapshot(self) -> bytes:
-        """Return the whole state. Called after `flush_commands_max` commands or `flush_bytes_max` bytes.
+        """Serialize the entire state. Called every `flush_commands_max` commands or `flush_bytes_max` bytes.
 
-        It blocks the event loop, and 100 MB take about an election timeout. A restart applies the later
-        commands again, so lower `flush_commands_max` if they are slow.
+        Snapshots block the event loop, for about one election timeout per 100 MB. Commands since the last
+        snapshot are replayed at startup, so lower `flush_commands_max` if your commands are slow.
         """
 
     def restore(self, snapshot: bytes, /) -> None:
-        """Replace the whole state by the one in a snapshot, with the same values and types."""
+        """Replace the entire state with the contents of `snapshot`, preserving both values and types."""
 
 
 class ByteMachine(LibraryMachine):
-    """Runs a StateMachine. From time to time it stores a snapshot, so that the log can be dropped."""
+    """Runs the user's StateMachine, and periodically stores a snapshot so that the log can be compacted."""
 
     _store: KvStore
 
     def __init__(self, machine: StateMachine, store: KvStore, config: EngineConfig) -> None:
         self._machine = machine
         self._config = config
-        #: The commands of the entry that is being made, and the results of the one that was applied last.
+        #: The commands of the entry being built, and the results of the last applied entry.
         self._commands: list[bytes] = []
         self._size_bytes = self._available_bytes = 0
         self._results: list[bytes] = []
@@ -358,23 +359,23 @@ class ByteMachine(LibraryMachine):
         self._note_snapshot(snapshot)
 
     def _note_snapshot(self, snapshot: bytes) -> None:
-        #: The next snapshot is due when one of these is used up.
+        #: The next snapshot is due when either counter reaches zero.
         self._commands_left = self._config.flush_commands_max
         self._bytes_left = max(self._config.flush_bytes_max, len(snapshot))
 
     def begin_entry(self, _index: int, _time_ms: int, *, may_add: bool, available_bytes: int) -> None:  # noqa: ARG002
-        """Begin an entry without commands. `Writes.submit` has refused what `may_add` forbids."""
+        """Start an empty log entry. `may_add` is ignored, because `Writes.submit` already enforces it."""
         self._available_bytes = available_bytes
         self._commands = []
         self._size_bytes = 0
 
     @property
     def is_entry_full(self) -> bool:
-        """True if the entry has reached its limit of size or of commands."""
+        """True if the log entry being built has reached its size or command count limit."""
         return self._size_bytes >= FULL_ENTRY_BYTES or len(self._commands) >= BATCH_COMMANDS_MAX
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
-        """Only collect the commands. Each one's reply is its position in the entry, or a refusal."""
+        """Add commands to the entry without running them. Each reply is a position in it, or an error."""
         for (command,) in run.commands:
             if len(command) > self._available_bytes:
                 answer.replies.append(error_reply(NotDone(NO_SPACE_TEXT)))
@@ -388,7 +389,7 @@ class ByteMachine(LibraryMachine):
         return False
 
     def run_cleanup(self, _count_max: int) -> None:
-        """Nothing expires."""
+        """Do nothing, because a StateMachine has no expiring data."""
 
     def end_entry(self, _entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
         """Return the entry's commands, and their size in bytes."""
@@ -397,7 +398,7 @@ class ByteMachine(LibraryMachine):
         return EntryChanges(commands=commands), self._size_bytes
 
     def apply(self, entry_id: EntryId, payload: Payload) -> None:
-        """Run the commands of a committed entry on the user's machine. Its exceptions stop the replica."""
+        """Run the commands of a committed entry on the user's machine. An exception stops the replica."""
         self._advance(entry_id, payload.time_ms, self.applied.membership)
         commands = payload.changes.commands
         self._commands_left -= len(commands)
@@ -405,7 +406,7 @@ class ByteMachine(LibraryMachine):
         self._results = [RESULT + (self._machine.apply(each, payload.time_ms) or b"") for each in commands]
 
     def replies_in(self, answer: Answer) -> list[Any]:
-        """Return the results of an answer's commands, in the entry that was just applied."""
+        """Return the replies for `answer`, replacing command positions with the last entry's results."""
         return [self._results[reply] if isinstance(reply, int) else reply for reply in answer.replies]
 
     def store(self) -> int:

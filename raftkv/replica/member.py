@@ -1,4 +1,4 @@
-"""Runs the engine inside the user's event loop: what `Replica` and `ByteReplica` have in common."""
+"""The base class of `Replica` and `ByteReplica`, which runs the engine on the user's event loop."""
 
 from __future__ import annotations
 
@@ -49,15 +49,15 @@ from raftkv.replica.settings import ReplicaConfig, address_of, make_config, memb
 
 log = logging.getLogger(__name__)
 
-_NOT_TAKEN_TEXT = "the leader has changed, or is overloaded"
-_FORKED_TEXT = "a started replica can't be used after a fork; start it in the child, or use a Client there"
-CORRUPT_TEXT = "this replica is damaged or was removed, and it waits for a snapshot"
+_NOT_TAKEN_TEXT = "the leader has changed or is overloaded"
+_FORKED_TEXT = "cannot use a started replica after a fork; start it in the child process, or use a Client"
+CORRUPT_TEXT = "this replica is corrupt or was removed, and is waiting for a snapshot"
 
-#: Events that a slow reader of `events` may have left. Older ones are dropped.
+#: Maximum number of events buffered for each consumer of `events`. Older events are dropped.
 _EVENTS_MAX: Final = 1000
-#: Time after which `lead` starts its work again.
+#: Delay before `lead` restarts work that failed with a transient error.
 _RETRY_SECONDS: Final = 1.0
-#: What marks a directory as that of a Redis node, of a Replica or of a ByteReplica.
+#: The names that identify a data directory as belonging to a Redis node, a Replica or a ByteReplica.
 _OWNERS: Final = ("IDENTITY", *REPLICA_DIRECTORIES)
 
 _Result = TypeVar("_Result")
@@ -66,7 +66,10 @@ _Event = TypeVar("_Event")
 
 @dataclass(frozen=True, slots=True)
 class MemberInfo:
-    """A member. `suffrage` is "voter", "learner", "staged" (about to vote) or "outgoing" (about to leave)."""
+    """A cluster member.
+
+    `suffrage` is "voter", "learner", "staged" (about to become a voter) or "outgoing" (being removed).
+    """
 
     id: int
     address: str
@@ -75,35 +78,35 @@ class MemberInfo:
 
 @dataclass(frozen=True, slots=True)
 class LeaderChanged:
-    """An event: the leader or the term has changed. `leader` is None while this replica knows none."""
+    """Event for a leader or term change. `leader` is None if there is no known leader."""
 
-    #: None while this replica knows no leader.
     leader: int | None
     term: int
 
 
 @dataclass(frozen=True, slots=True)
 class MembersChanged:
-    """An event: a change of the members was committed."""
+    """Event for a committed membership change."""
 
     members: tuple[MemberInfo, ...]
 
 
 class ClusterMember(ABC):
-    """What `Replica` and `ByteReplica` share. Calls raise Stopped while the replica does not run.
+    """The lifecycle, leadership and membership API shared by `Replica` and `ByteReplica`.
 
-    `async with` returns as soon as the replica listens, without waiting for the others. It raises ValueError
-    for invalid arguments, and Stopped if the replica cannot start. At its end, a leader transfers leadership.
-    An object runs only once.
+    Entering `async with` starts the replica and returns as soon as it is listening, without waiting for its
+    peers. It raises ValueError for invalid arguments, and Stopped if startup fails. On exit, a leader
+    transfers leadership before it stops. A replica object cannot be restarted, and its methods raise Stopped
+    when it is not running.
 
-    `add`, `promote`, `remove`, `transfer_leadership` and `reset_clock` work at any replica. They raise
-    Refusal if the change is impossible, NotDone if it had no effect, and OutcomeUnknown if it has begun but
-    did not complete within `request_timeout_ms`.
+    You can call `add`, `promote`, `remove`, `transfer_leadership` and `reset_clock` on any replica. They
+    raise Refusal if the change is not possible, NotDone if it had no effect, and OutcomeUnknown if it started
+    but did not complete within `request_timeout_ms`.
     """
 
-    #: The name of its folder in the directory. It also keeps members of other kinds out of the cluster.
+    #: The name of the data subdirectory. Also prevents other kinds of replicas from joining the cluster.
     _KIND: ClassVar[str]
-    #: Set once the replica takes part in its cluster.
+    #: Set once the replica has bootstrapped or joined a cluster.
     _engine: Engine
 
     def __init__(
@@ -118,15 +121,15 @@ class ClusterMember(ABC):
         **settings: Any,
     ) -> None:
         if directory is None and address and storage != "memory":
-            raise ValueError("a replica needs a directory; only storage='memory' works without one")
+            raise ValueError("a directory is required unless storage='memory'")
         if directory is not None and storage == "memory":
-            raise ValueError("storage='memory' takes no directory, because nothing outlasts the process")
+            raise ValueError("storage='memory' is not persistent and cannot be combined with a directory")
         if not address and (members or listen):
-            raise ValueError("a replica in a cluster needs its own address")
+            raise ValueError("address is required if members or listen is set")
         storage = storage or ("memory" if directory is None else "rocksdb")
         if isinstance(storage, str) and storage not in ("rocksdb", *PLUGGABLE):
             raise ValueError(f"storage: {storage!r} must be 'rocksdb', 'sqlite', 'memory' or a function")
-        # Without an address it is a cluster of one, which nobody can reach.
+        # Without an address, this is a single-node cluster with no network access.
         self._network = network_of(network or "tcp") if address else MemoryNetwork()
         self._storage = storage
         self._environment = Environment(network=self._network, open_log=partial(open_log, storage))
@@ -143,24 +146,24 @@ class ClusterMember(ABC):
         self._pid = os.getpid()
         self._task: asyncio.Task[None] | None = None
         self._is_started = False
-        #: Why calls are refused. None while the replica runs.
+        #: The reason why calls are rejected. None while the replica is running.
         self._end: str | None = "the replica has not started; use `async with`"
         self._cause: BaseException | None = None
-        #: The callers of `_propose`, by sequence number, and of `_until`.
+        #: Pending `_propose` calls by sequence number, and pending `_until` calls with their conditions.
         self._writes: dict[int, asyncio.Future[bytes]] = {}
         self._seqs = itertools.count()
         self._waits: dict[asyncio.Future[bool], Callable[[], object]] = {}
-        #: The queues of `events`, and the newest events of each kind.
+        #: One queue per consumer of `events`, and the latest event of each kind.
         self._listeners: dict[int, deque[object]] = {}
         self._last_events: tuple[object, ...] = ()
 
     @abstractmethod
     def _make_machine(self, resources: Resources) -> RowMachine | ByteMachine: ...
 
-    # -- start and end ----------------------------------------------------------------------
+    # -- startup and shutdown ---------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        """Return once the replica listens. Raises Stopped, or ValueError for wrong arguments."""
+        """Start the replica and wait until it is listening. Raises Stopped or ValueError."""
         if os.getpid() != self._pid:
             if self._task is not None:
                 raise Stopped(_FORKED_TEXT)
@@ -168,7 +171,7 @@ class ClusterMember(ABC):
             self._environment.random.seed()
             self._pid = os.getpid()
         if self._task is not None:
-            raise RuntimeError("a replica runs only once; make a new one")
+            raise RuntimeError("a replica can be started only once; create a new one")
         if self._directory is not None and self._environment.durability_warning:
             log.warning("%s", self._environment.durability_warning)
         self._loop = asyncio.get_running_loop()
@@ -188,7 +191,7 @@ class ClusterMember(ABC):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Hand leadership over, and close everything. Raises Stopped if the directory was just replaced."""
+        """Transfer leadership and shut down. Raises Stopped if the data directory was just replaced."""
         assert self._task is not None, "the replica was not started"
         if os.getpid() != self._pid:
             return
@@ -203,7 +206,7 @@ class ClusterMember(ABC):
             raise Stopped(str(self._cause)) from self._cause
 
     async def _run(self) -> None:
-        """Run the engine until the replica stops. Start it again whenever it has found its data damaged."""
+        """Run the engine until the replica stops, restarting it whenever it detects data corruption."""
         try:
             while self._end is None:
                 self._ended.clear()
@@ -247,9 +250,9 @@ class ClusterMember(ABC):
             self._fail(error)
 
     def _config_in(self, directory: Path) -> ReplicaConfig:
-        """Return the settings with this replica's subfolder as `data_dir`. Raises Stopped."""
+        """Return the config with `data_dir` inside `directory`. Raises Stopped if that holds foreign data."""
         if any((directory / name).exists() for name in _OWNERS if name != self._KIND):
-            raise Stopped(f"{directory} has the data of another kind of replica, or of a Redis node")
+            raise Stopped(f"{directory} contains data from another kind of replica or from a Redis node")
         return replace(self._config, data_dir=str(directory / self._KIND))
 
     def _make_engine(self, settings: RuntimeSettings, resources: Resources) -> Engine:
@@ -259,7 +262,8 @@ class ClusterMember(ABC):
         self._is_started = True
         if unlisted := self._engine.address_book.unlisted_voters():
             log.warning(
-                "add %s to members: if all listed replicas lose their data, they form a second cluster",
+                "add %s to members, or the listed replicas will bootstrap a second cluster"
+                " if they all lose their data",
                 ", ".join(each.address for each in unlisted),
             )
         return self._engine
@@ -270,33 +274,33 @@ class ClusterMember(ABC):
             return
         reason = str(error) or type(error).__name__
         if isinstance(error, DataDirInUse):
-            reason += "; only one process can run a replica, so use a Client in the other workers of a server"
+            reason += "; only one process can run a replica, so use a Client in the other worker processes"
         if self._is_listening.is_set():  # otherwise `async with` raises it
-            log.critical("the replica stops: %s", reason, exc_info=None if type(error) is Stopped else error)
+            log.critical("stopping replica: %s", reason, exc_info=None if type(error) is Stopped else error)
         if self._end is None or isinstance(error, DataDirRefused):
             self._cause = self._cause or error
         self._stop(reason)
 
     def _start_again(self, corruption: RestartNeeded) -> None:
-        """End the engine, so that `_run` starts one that repairs the data. Waits go on with that one."""
+        """Stop the engine so that `_run` restarts it to recover. Pending writes fail, but waits continue."""
         if self._ended.is_set():
             return
-        log.error("the replica starts again: %s", corruption)
+        log.error("restarting replica: %s", corruption)
         if self._is_started:
             self._node.loop.is_running = False
         self._is_started = False
         for future in self._writes.values():
-            _resolve(future, error_reply(OutcomeUnknown(f"the replica starts again: {corruption}")))
+            _resolve(future, error_reply(OutcomeUnknown(f"the replica is restarting: {corruption}")))
         self._writes.clear()
         self._ended.set()
 
     @property
     def _has_state(self) -> bool:
-        """True if the engine runs, and its state is neither damaged nor quarantined."""
+        """True if the engine is running, and its state is neither corrupt nor quarantined."""
         return self._is_started and self._engine.group.applier.is_state_readable
 
     def _stop(self, reason: str) -> None:
-        """Refuse all calls from now on, including those that wait."""
+        """Start shutting down, and fail all pending and future calls with Stopped."""
         self._end = self._end or reason
         if self._is_started:
             self._node.loop.is_running = False
@@ -314,20 +318,20 @@ class ClusterMember(ABC):
         return error
 
     def _check_running(self) -> None:
-        """Raise Stopped unless the replica runs in this process. Any thread may call this."""
+        """Raise Stopped unless the replica is running in this process. Thread-safe."""
         if self._end is not None:
             raise self._stopped()
         if os.getpid() != self._pid:
             raise Stopped(_FORKED_TEXT)
 
     def _check(self) -> None:
-        """Raise an exception unless the replica runs, in this process and on this event loop. End a rest."""
+        """Raise unless the replica is running in this process and event loop. Also wakes it if idle."""
         self._check_running()
         if asyncio.get_running_loop() is not self._loop:
-            raise RuntimeError("the replica runs on another event loop; use Blocking, or a Client")
+            raise RuntimeError("the replica is running on another event loop; use Blocking or a Client")
         if self._is_started:
             self._engine.group.ticker.on_input()
-            if self._end is not None:  # by that tick
+            if self._end is not None:  # waking up ran a tick, which stopped the replica
                 raise self._stopped()
 
     def _tick_due_ns(self) -> int:
@@ -341,7 +345,7 @@ class ClusterMember(ABC):
                 future.set_result(True)
 
     async def _until(self, is_done: Callable[[], object], seconds: float | None = None) -> bool:
-        """Wait for a condition, which each tick checks. Return False after `seconds`. Raises Stopped."""
+        """Wait until `is_done()`, polling on every tick. Return False on timeout. Raises Stopped."""
         self._check()
         if self._is_started and is_done():
             return True
@@ -360,10 +364,10 @@ class ClusterMember(ABC):
                 timer.cancel()
 
     async def ready(self) -> None:
-        """Wait until the cluster has a leader and this replica has caught up, however long that takes.
+        """Wait, with no timeout, until the cluster has a leader and this replica has caught up.
 
-        A replica that is listed in its `members` also waits until it is a voter. So in a rolling replacement,
-        the next replica may be stopped once this call returns.
+        If the replica is listed in its own `members`, this also waits until it is a voter. During a rolling
+        replacement, it is therefore safe to stop the next replica once this call returns.
         """
         await self._until(self._is_ready)
 
@@ -375,18 +379,18 @@ class ClusterMember(ABC):
         return group.is_current and (is_voter or self._config.listed is None)
 
     async def serve_forever(self) -> None:
-        """Wait until this call is cancelled. Raises Stopped if the replica fails."""
+        """Keep serving until the calling task is canceled. Raises Stopped if the replica fails."""
         await self._sleep(None)
 
     async def _sleep(self, seconds: float | None) -> None:
-        """Raises Stopped."""
+        """Sleep for `seconds`, or forever if None. Raises Stopped as soon as the replica stops."""
         await self._until(lambda: False, seconds)
 
     async def _wait_for_leader(self, wait_ms: int | None = None) -> None:
         seconds = (wait_ms or self._config.leader_wait_ms) / 1000
         if not await self._until(lambda: self._engine.group.is_current, seconds):
             is_behind = self._is_started and self._engine.group.leader_id != NOBODY
-            raise NotDone("this replica has not caught up yet" if is_behind else "no leader is known")
+            raise NotDone("this replica has not caught up yet" if is_behind else "no leader available")
         self._check()
         if not self._has_state:
             raise NotDone(CORRUPT_TEXT)
@@ -401,7 +405,7 @@ class ClusterMember(ABC):
         seq = next(self._seqs)
         size_bytes = sum(map(len, words)) + 32
         if size_bytes > self._config.command_bytes_max:
-            raise ValueError(f"the call has {size_bytes} bytes, which exceeds command_bytes_max")
+            raise ValueError(f"call size of {size_bytes} bytes exceeds command_bytes_max")
         try:
             self._engine.group.writes.submit(self, seq, 0, [words], size_bytes)
         except NoSpace:
@@ -413,7 +417,7 @@ class ClusterMember(ABC):
 
     # This field and the next three methods make this a `WriteSink`.
 
-    #: For the engine: all calls of a replica count as one client, so they keep their order.
+    #: The engine treats all calls on a replica as one client, which preserves their order.
     client_id = 0
 
     def resolve(self, first_seq: int, replies: Sequence[Any]) -> None:
@@ -427,11 +431,11 @@ class ClusterMember(ABC):
 
     def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
         """For the engine: these commands may still be committed, so their callers get OutcomeUnknown."""
-        unknown = OutcomeUnknown("the command was proposed, but no majority confirmed it in time")
+        unknown = OutcomeUnknown("timed out waiting for a quorum to commit the command")
         self.resolve(first_seq, [error_reply(unknown)] * len(commands))
 
     async def _catch_up(self) -> None:
-        """Return once this replica has stored all that was acknowledged anywhere before the call."""
+        """Wait until the local state includes every write that was acknowledged before this call."""
         self._check()
         if not (self._is_started and self._engine.group.is_current):
             await self._wait_for_leader()
@@ -444,32 +448,33 @@ class ClusterMember(ABC):
         group.reads.when_caught_up(lambda: _resolve(future, True))
         group.wake()
         if not await self._wait(future, lambda: False, self._config.request_timeout_ms / 1000):
-            raise NotDone("no majority confirmed the read in time")
+            raise NotDone("timed out waiting for a quorum to confirm the read")
         self._check()
 
-    # -- the leader -------------------------------------------------------------------------
+    # -- leadership -------------------------------------------------------------------------
 
     @property
     def id(self) -> int | None:
-        """This replica's id, or None before it is a member. Initial members are numbered by address."""
+        """This replica's ID, or None until it is a member. Initial members are numbered in address order."""
         return self._engine.settings.config.node_id if self._is_started else None
 
     @property
     def leader(self) -> int | None:
-        """The id of the leader, or None if this replica knows none."""
+        """The ID of the current leader, or None if there is no known leader."""
         return (self._engine.group.leader_id or None) if self._is_started and self._end is None else None
 
     @property
     def is_leader(self) -> bool:
-        """True if this replica considers itself the leader. Any thread may ask.
+        """True if this replica considers itself the leader. Safe to read from any thread.
 
-        A partitioned leader takes a moment to notice, so use `lead` and its fencing token for exclusive work.
+        This can briefly remain True on a partitioned leader, so use `lead` and its fencing token if you need
+        mutual exclusion.
         """
         return (leader := self.leader) is not None and leader == self.id and os.getpid() == self._pid
 
     @property
     def members(self) -> tuple[MemberInfo, ...]:
-        """The committed members, as far as this replica knows."""
+        """This replica's view of the committed cluster membership."""
         if not self._is_started:
             return ()
         membership = self._engine.group.core.committed_membership
@@ -481,16 +486,16 @@ class ClusterMember(ABC):
 
     @property
     def _serving_term(self) -> int | None:
-        """The current term if this replica serves as the leader, else None."""
+        """The current term if this replica is the leader and is serving requests, else None."""
         core = self._engine.group.core
         return core.current_term if self._is_started and core.is_serving else None
 
     async def lead(self, work: Callable[[int], Awaitable[_Result]]) -> _Result:
-        """Run `work(term)` whenever this replica leads, and cancel it when leadership ends.
+        """Run `work(term)` whenever this replica is the leader, and cancel it when leadership is lost.
 
-        Return its result. After NotDone or OutcomeUnknown it starts again a second later. Other exceptions
-        reach the caller. A former leader may work a moment longer than it leads, so pass the term to other
-        systems as a fencing token.
+        Return the result of `work` once it completes. If it raises NotDone or OutcomeUnknown, it is restarted
+        after one second; other exceptions propagate. The work can briefly continue after a new leader is
+        elected, so pass the term to external systems as a fencing token.
         """
         while True:
             await self._until(lambda: self._engine.group.is_serving)
@@ -506,15 +511,16 @@ class ClusterMember(ABC):
                 await asyncio.wait([task])
                 failure = None if task.cancelled() else task.exception()
             if isinstance(failure, NotDone | OutcomeUnknown):
-                log.warning("the leader's work starts again: %s", failure)
+                log.warning("restarting leader task: %s", failure)
                 await self._sleep(_RETRY_SECONDS)
             elif has_returned or failure is not None:
                 return task.result()
 
     async def events(self, *kinds: type[_Event]) -> AsyncIterator[_Event]:
-        """Yield the current `LeaderChanged` and `MembersChanged`, then each change.
+        """Yield `LeaderChanged` and `MembersChanged` events, starting with the current leader and members.
 
-        `kinds` selects among these classes. A reader that falls 1000 events behind loses the oldest.
+        Pass event classes as `kinds` to filter by type. If the consumer falls 1000 events behind, the oldest
+        events are dropped.
         """
         await self._until(lambda: True)
         self._publish_events()
@@ -537,13 +543,14 @@ class ClusterMember(ABC):
     # -- disaster recovery ------------------------------------------------------------------
 
     async def backup(self, file: str | Path) -> None:
-        """Write a snapshot with every command that was acknowledged before the call. Any replica can do so.
+        """Write a snapshot to `file` that includes all previously acknowledged commands.
 
-        Commands continue meanwhile. The new file is synced and verified, and then replaces `file` atomically.
+        You can back up any replica while it serves requests. The backup is fsynced and verified before it
+        atomically replaces `file`.
 
         Raises:
             NotDone: There is no quorum, or this replica's disk is full or failing.
-            OSError: The file can't be written.
+            OSError: The file cannot be written.
         """
         await self._catch_up()
         if not self._has_state:
@@ -551,24 +558,25 @@ class ClusterMember(ABC):
         await recovery.back_up(self._node, Path(file), self._KIND)
 
     def restore(self, file: str | Path) -> None:
-        """Fill this replica's empty directory from a `backup`. Call it before `async with`; it blocks.
+        """Restore a `backup` into this replica's empty directory. Blocks; call it before `async with`.
 
-        Restore the same file on all `members`. They form a new cluster, whose addresses, size and `storage`
-        may differ from the old one's. An interrupted restore can be repeated.
+        Restore the same file on all `members`. They bootstrap a new cluster, which can have a different size,
+        addresses and `storage`. If a restore is interrupted, run it again.
 
         Raises:
-            ValueError: The file is corrupt or from another kind of replica, or `members` lacks this replica.
-            Stopped: The directory is not empty, or can't be written.
-            OSError: The file can't be read or copied.
+            ValueError: The file is corrupt or from another kind of replica, or this replica is not listed in
+                `members`.
+            Stopped: The directory is not empty or not writable.
+            OSError: The file cannot be read or copied.
         """
         recovery.restore(self._offline_config(), self._storage, Path(file), self._KIND)
 
     def force_new_cluster(self) -> None:
-        """Make this replica the only voter of a new cluster. The last resort after a loss of quorum.
+        """Make this replica the only voter of a new cluster, as a last resort after permanent quorum loss.
 
-        Acknowledged commands that only the other replicas had are lost. Call it once, on one replica, before
-        `async with`; it blocks. See docs/library/recovery.md. Raises Stopped if the directory is in use,
-        empty or corrupt.
+        Acknowledged commands that did not reach this replica are lost. Call this blocking method once, on a
+        single replica, before `async with`; see docs/library/recovery.md. Raises Stopped if the directory is
+        in use, empty or corrupt.
         """
         recovery.recover(self._offline_config(), self._storage)
 
@@ -577,13 +585,14 @@ class ClusterMember(ABC):
             raise ValueError("only a replica with a directory can be restored or recovered")
         return self._config_in(self._directory)
 
-    # -- changes of the members, at any replica ---------------------------------------------
+    # -- membership changes -----------------------------------------------------------------
 
     async def add(self, address: str, *, learner: bool = False, replaces: int = NOBODY) -> int:
-        """Make the replica at `HOST:PORT` a voter once it has caught up. Return its id.
+        """Add the replica at `HOST:PORT`, promote it to voter once it has caught up, and return its ID.
 
-        It must be empty, removed, a learner, or a member that has moved there. With `learner`, it gets no
-        vote. `replaces` is the id of a voter that is removed when the new one gets its vote.
+        The replica must be empty, previously removed, a learner, or an existing member with a new address.
+        Set `learner` to add it as a non-voting member. `replaces` is the ID of a voter to remove when the new
+        replica is promoted.
         """
         host, port = address_of(address)
         return await self._change(
@@ -591,35 +600,35 @@ class ClusterMember(ABC):
         )
 
     async def remove(self, member: int) -> None:
-        """Remove the member with this id. It keeps its files, and serves nothing until it is added again."""
+        """Remove the member with this ID. It keeps its files, but rejects calls until it is added again."""
         await self._wait_for_leader()
         if member == self.leader:
             await self.transfer_leadership()
             await self._until(lambda: self.leader != member, self._config.request_timeout_ms / 1000)
-            # The new leader refuses until the remaining voters have answered it.
+            # The new leader rejects the removal until the remaining voters have responded to it.
             await self._sleep(self._config.election_timeout_ms / 1000)
         await self._change(b"remove", b"%d" % member)
 
     async def promote(self, member: int) -> None:
-        """Make the learner with this id a voter. It must have caught up."""
+        """Promote the learner with this ID to voter. The learner must have caught up with the leader."""
         await self._change(b"promote", b"%d" % member)
 
     async def transfer_leadership(self, to: int = NOBODY) -> int:
-        """Make the voter `to` the leader, by default the most up-to-date other one. Return its id.
+        """Transfer leadership to the voter `to`, or else to the most up-to-date follower. Return its ID.
 
-        A voter that has just started cannot take over yet, which raises NotDone or OutcomeUnknown.
+        Raises NotDone or OutcomeUnknown if the target has only just started and cannot take over yet.
         """
         return await self._change(b"transfer", b"%d" % to)
 
     async def reset_clock(self) -> float:
-        """Set the cluster's time back to the clocks of a majority. Return by how many seconds.
+        """Set cluster time back to match a majority of the system clocks. Return the adjustment in seconds.
 
-        Call it once after clocks that were ahead have been corrected. Expired entries stay deleted.
+        Call this once after correcting clocks that were ahead. Entries that already expired are not restored.
         """
         return await self._change(b"reset-clock") / 1000
 
     async def _change(self, *words: bytes) -> int:
-        """Raises Refusal if the change is impossible."""
+        """Run the admin operation `words` on the leader, and return its result. Raises ReplicaError."""
         await self._wait_for_leader()
         leader = self._engine.address_book.member(self.leader or NOBODY)
         if self._engine.group.is_leader or leader is None:
@@ -634,9 +643,9 @@ class ClusterMember(ABC):
             connection.abort()
 
     async def _serve(self, words: list[bytes], _wait_for_capacity: WaitForCapacity) -> bytes:
-        """Return the reply to a request of another process. Raises ReplicaError, ProtocolError."""
+        """Handle an RPC from another process and return the reply. Raises ReplicaError, ProtocolError."""
         if words[:1] != [CHANGE]:
-            raise ProtocolError("an unknown request")
+            raise ProtocolError("unknown request")
         return await self._serve_change(*words[1:])
 
     async def _serve_change(self, *words: bytes) -> bytes:
@@ -663,7 +672,7 @@ class ClusterMember(ABC):
                 raise Refusal(reason)
             case Failed(reason) | Waiting(reason):
                 raise NotDone(reason)
-        raise OutcomeUnknown("the change has begun, but did not complete in time")
+        raise OutcomeUnknown("timed out waiting for the change to complete")
 
     def _begin_change(self, words: Sequence[bytes]) -> Operation:
         engine = self._engine
@@ -684,7 +693,7 @@ class ClusterMember(ABC):
                     return engine.remove_member(int(member))
                 case [b"promote", member]:
                     return engine.promote_member(int(member))
-        raise ProtocolError("an unknown change")
+        raise ProtocolError("unknown admin operation")
 
 
 def _resolve(future: asyncio.Future[_Result], result: _Result) -> None:

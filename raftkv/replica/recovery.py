@@ -1,4 +1,4 @@
-"""Backs up, restores and recovers a replica with the engine's tools. `ClusterMember` documents the calls."""
+"""Implements backup, restore and quorum-loss recovery for replicas. `ClusterMember` has the public API."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ log = logging.getLogger(__name__)
 
 
 async def back_up(node: Node, path: Path, kind: str) -> None:
-    """Write all that a running node has applied to a backup file. Raises NotDone, OSError."""
+    """Write the applied state of a running node to a backup file. Raises NotDone, OSError."""
     disks = node.engine.disks
     if disks.space.is_low:
         raise NotDone(NO_SPACE_TEXT)
     if not node.engine.group.callbacks.maybe_store_all():
-        raise NotDone("writes to the disk are stalled")
+        raise NotDone("disk writes are stalled")
     made: Future[Snapshot] = Future()
 
     def make() -> None:
@@ -42,7 +42,7 @@ async def back_up(node: Node, path: Path, kind: str) -> None:
         if made.exception() is None:
             made.result().remove()
 
-    # Only this thread may make snapshots. Another one copies, so that a slow target delays no follower.
+    # Only this worker may create snapshots. Copy on another thread, so a slow target cannot delay followers.
     worker = node.engine.snapshots.outgoing
     worker.submit(make)
     try:
@@ -52,9 +52,9 @@ async def back_up(node: Node, path: Path, kind: str) -> None:
             await asyncio.sleep(TICK_SECONDS)
         await asyncio.to_thread(write_backup, made.result(), path, kind)
     except (StorageFailure, ValueError) as failure:
-        raise NotDone(f"the backup failed: {failure}") from failure
+        raise NotDone(f"backup failed: {failure}") from failure
     finally:
-        if node.loop.is_running:  # otherwise the next start removes the snapshot
+        if node.loop.is_running:  # otherwise the snapshot is removed at the next startup
             worker.submit(remove)
     log.info("backed up the state at index %d to %s", made.result().manifest.index, path)
 
@@ -62,7 +62,7 @@ async def back_up(node: Node, path: Path, kind: str) -> None:
 def restore(config: EngineConfig, storage: Storage, path: Path, kind: str) -> None:
     """Create the data directory of an initial member from a backup. Raises ValueError, Stopped, OSError."""
     if config.listed is None:
-        raise ValueError(f"add {config.member.address} to members: only initial members are restored")
+        raise ValueError(f"add {config.member.address} to members: only initial members can be restored")
     members = tuple((each.node_id, each.peer_address) for each in config.members)
     try:
         check_volume(config.data_dir, config.data_mount)

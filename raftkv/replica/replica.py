@@ -1,4 +1,4 @@
-"""`Replica` and `ByteReplica`: members of a cluster inside the user's program."""
+"""`Replica` and `ByteReplica`: cluster members embedded in the user's program."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raftkv.replica.rpc import APPLY, READ, WaitForCapacity
 from raftkv.replica.settings import arguments_in
 from raftkv.replica.state import Command, P, R, S
 
-#: Time between two calls of a watched function: while the state changes, and if it only uses `State.now`.
+#: Polling intervals for a watched function: while the state is changing, and if only `State.now` changes.
 _POLL_NS: Final = 50_000_000
 _TIMED_POLL_NS: Final = 1_000_000_000
 
@@ -39,7 +39,7 @@ class _Watched:
     watchers_count: int = 0
     value: object = None
     failure: Exception | None = None
-    #: Rises with each call whose outcome is new.
+    #: Incremented whenever the result changes or the function raises.
     version: int = 0
     #: The applied index and the time of the last call.
     index: int = -1
@@ -47,14 +47,14 @@ class _Watched:
     uses_now: bool = False
 
     def due_ns(self, applied_index: int) -> int:
-        """Return when the function has to be called again."""
+        """Return the monotonic time at which the watched function must be reevaluated, or NEVER_NS."""
         if self.index != applied_index:
             return self.called_ns + _POLL_NS
         return self.called_ns + _TIMED_POLL_NS if self.uses_now else NEVER_NS
 
 
 class Replica(ClusterMember, Commands[S]):
-    """A copy of a `State` that takes part in its cluster during `async with`. Any replica takes any call."""
+    """A cluster member that holds a copy of a `State`. Every replica accepts both reads and commands."""
 
     _KIND = "replica"
 
@@ -70,19 +70,23 @@ class Replica(ClusterMember, Commands[S]):
         network: str | Network = "",
         **settings: Any,
     ) -> None:
-        """`Replica(Bank)` alone is a cluster of one that keeps nothing, for tests.
+        """Create a replica, to be started with `async with`.
+
+        With no other arguments, `Replica(Bank)` is a temporary single-node cluster, useful in tests.
 
         Args:
-            kind: The subclass of `State`.
-            directory: Where the data is kept. One process uses it at a time. Never copy it to make a member.
-            address: `HOST:PORT` at which replicas and clients reach this one.
-            members: The addresses of the replicas that should vote, the same on each. An empty replica forms
-                a cluster with them, or joins theirs. The leader must list it too, or `add` must name it.
-            listen: `HOST:PORT` to listen on, if that differs from `address`, as behind NAT.
-            storage: For the Raft log: `"rocksdb"` (the default), `"sqlite"`, `"memory"`, or a function that
-                opens a `LogStorage`.
-            network: `"tcp"` (the default), `"grpc"`, or a `Network`.
-            settings: Settings of the engine, such as `cluster_secret_file`; see docs/library/running.md.
+            kind: Your `State` subclass.
+            directory: The data directory. Only one process can use it at a time. Never copy it to create
+                another member.
+            address: The `HOST:PORT` advertised to other replicas and clients.
+            members: The addresses of the voting replicas. Use the same list on every replica. A replica with
+                no data bootstraps a cluster with these members, or joins their existing cluster. To join, it
+                must be in the leader's list or be added with `add`.
+            listen: The `HOST:PORT` to listen on if it differs from `address`, for example behind NAT.
+            storage: The Raft log backend: `"rocksdb"` (the default), `"sqlite"`, `"memory"`, or a function
+                that opens a `LogStorage`.
+            network: The transport: `"tcp"` (the default), `"grpc"`, or a `Network`.
+            settings: Engine settings such as `cluster_secret_file`; see docs/library/running.md.
 
         Raises:
             ValueError: An argument or a setting is invalid.
@@ -95,9 +99,10 @@ class Replica(ClusterMember, Commands[S]):
 
     @classmethod
     def configured(cls, kind: type[S], source: Mapping[str, object] | str | Path) -> Self:
-        """Return a replica whose arguments come from a mapping, or from a TOML, YAML or ini file.
+        """Create a replica from a mapping of arguments, or from a TOML, YAML or INI configuration file.
 
-        YAML needs PyYAML. An ini file has them in the section `[replica]`. Raises ValueError and OSError.
+        YAML requires PyYAML. In an INI file, use a `[replica]` section. Raises ValueError if the
+        configuration is invalid, and OSError if the file cannot be read.
         """
         return cls(kind, **arguments_in(source))
 
@@ -109,32 +114,33 @@ class Replica(ClusterMember, Commands[S]):
         return await self._propose(words)
 
     async def read(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Return `function(state, *args, **kwargs)`. It sees every command that was acknowledged before.
+        """Perform a linearizable read, and return `function(state, *args, **kwargs)`.
 
-        Any function that does not change the state will do. Its exceptions reach the caller unchanged.
+        The state reflects all previously acknowledged commands. You can pass any function that does not
+        modify the state, and its exceptions propagate unchanged.
 
         Raises:
-            NotDone: There was no leader, or no majority confirmed the read in time. A retry is always safe.
+            NotDone: There was no leader, or the read timed out waiting for a quorum. It is safe to retry.
         """
         bound = self._bound(function, args, kwargs)
         await self._catch_up()
         return self._read_local(bound)[0]
 
     def read_stale(self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Like `read`, but at once and without a majority, so the result may be arbitrarily old.
+        """Read the local state without contacting a quorum. The result can be arbitrarily stale.
 
-        Any thread may call it. The function always runs on the replica's event loop, so that it sees a
-        consistent state, and another thread blocks until then.
+        This method is thread-safe. `function` always runs on the replica's event loop so that it sees a
+        consistent state, and callers on other threads block until it returns.
 
-        Raises NotDone until the cluster is bootstrapped or joined, while a damaged state heals, and if the
-        event loop does not answer another thread within `request_timeout_ms`.
+        Raises NotDone if the replica has not joined a cluster yet, if it is resyncing after corruption, or if
+        a call from another thread waits longer than `request_timeout_ms` for the event loop.
         """
         self._check_running()
         if threading.get_ident() != self._thread_id:
             return self._call_on_loop(lambda: self.read_stale(function, *args, **kwargs))
         self._check()
         if not self._is_started:
-            raise NotDone("the cluster is not bootstrapped or joined yet")
+            raise NotDone("this replica has not bootstrapped or joined a cluster yet")
         return self._read_local(self._bound(function, args, kwargs))[0]
 
     def _call_on_loop(self, function: Callable[[], R]) -> R:
@@ -175,12 +181,12 @@ class Replica(ClusterMember, Commands[S]):
     async def watch(
         self, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> AsyncIterator[R]:
-        """Yield the result of `read` as soon as there is a majority, then whenever it has changed.
+        """Yield the result of a `read` once a quorum is available, and again whenever the result changes.
 
-        The function is called at most 20 times a second, so values may be skipped. If it uses `now`, it is
-        also called once a second without changes. Watchers with equal arguments share these calls and get the
-        same object, so do not change it. An exception of the function ends the iteration. A lost majority
-        does not; `events` reports that.
+        `function` is evaluated at most 20 times per second, so intermediate values may be skipped. If it uses
+        `now`, it is also evaluated once per second while the state is unchanged. Watchers with the same
+        function and arguments share the result object, so do not modify it. If `function` raises, iteration
+        ends with that exception. Quorum loss does not end iteration; use `events` to detect it.
         """
         bound = self._bound(function, args, kwargs)
         try:
@@ -198,7 +204,7 @@ class Replica(ClusterMember, Commands[S]):
             index = self._engine.group.core.last_applied
             if watched.index != index or watched.uses_now:
                 self._refresh(watched)
-            await self._until(lambda: watched.index >= index)  # only a damaged state makes this wait
+            await self._until(lambda: watched.index >= index)  # waits only if the state is corrupt
             while watched.failure is None:
                 version = watched.version
                 yield watched.value  # type: ignore[misc]  # it is the function's result
@@ -215,7 +221,7 @@ class Replica(ClusterMember, Commands[S]):
         for watched in self._watched.values():
             if watched.due_ns(group.core.last_applied) <= now_ns:
                 self._refresh(watched)
-        if self._is_started:  # a watched function may have met damage
+        if self._is_started:  # a watched function may have hit corruption
             super()._on_tick()
 
     def _tick_due_ns(self) -> int:
@@ -224,7 +230,7 @@ class Replica(ClusterMember, Commands[S]):
 
     def _refresh(self, watched: _Watched) -> None:
         index = self._engine.group.core.last_applied
-        if not self._has_state or index < watched.index:  # a healed state may be older at first
+        if not self._has_state or index < watched.index:  # a resynced state may lag at first
             return
         former_index = watched.index
         watched.index = index
@@ -237,7 +243,7 @@ class Replica(ClusterMember, Commands[S]):
             watched.failure = None
         except Exception as failure:  # noqa: BLE001 - the watchers get it
             if not self._has_state:
-                watched.index = former_index  # call it again once the state has healed
+                watched.index = former_index  # reevaluate after the resync
                 return
             watched.failure = failure
         watched.version += 1
@@ -245,7 +251,7 @@ class Replica(ClusterMember, Commands[S]):
     # -- clients ----------------------------------------------------------------------------
 
     async def _serve(self, words: list[bytes], wait_for_capacity: WaitForCapacity) -> bytes:
-        await self._wait_for_leader(2 * self._config.election_timeout_ms)  # then the client tries another
+        await self._wait_for_leader(2 * self._config.election_timeout_ms)  # then the client fails over
         match words:
             case [operation, *call] if operation == APPLY and len(call) in (2, 5):
                 try:
@@ -266,7 +272,7 @@ class Replica(ClusterMember, Commands[S]):
                 reply = RESULT + self._read_local(lambda state: method.run(state, data))[0]
             except Refusal as refusal:
                 reply = error_reply(refusal)
-        except BaseException as error:  # noqa: BLE001 - a bug of the user must not stop the replica
+        except BaseException as error:  # noqa: BLE001 - a bug in user code must not stop the replica
             self._check()
             if not self._has_state:
                 raise NotDone(CORRUPT_TEXT) from None
@@ -277,16 +283,16 @@ class Replica(ClusterMember, Commands[S]):
 
 
 class ByteReplica(ClusterMember):
-    """A replica that applies commands of bytes to your own `StateMachine`.
+    """A replica that applies opaque byte string commands to your own `StateMachine`.
 
-    It shares the methods under "Lifecycle and members" with `Replica`, but has no `Client`, `once` or
+    It has the same lifecycle and membership methods as `Replica`, but does not support `Client`, `once` or
     `watch`.
     """
 
     _KIND = "byte-replica"
 
     def __init__(self, machine: StateMachine, directory: str | Path | None = None, **arguments: Any) -> None:
-        """Pass a new `machine`, in its initial state, at each start. The rest is as for `Replica`."""
+        """Create a replica for `machine`, which must be in its initial state. See `Replica` for the rest."""
         super().__init__(directory, **arguments)
         self._state_machine = machine
         #: A snapshot of the machine before its first command.
@@ -298,23 +304,24 @@ class ByteReplica(ClusterMember):
             self._initial = self._state_machine.snapshot()
         elif not (
             store.applied.index or store.corruption
-        ):  # after a repair, it applies the log from the start
+        ):  # after rejoining, the replica replays the log from the beginning
             self._state_machine.restore(self._initial)
         return ByteMachine(self._state_machine, store, self._config)
 
     async def propose(self, command: bytes) -> bytes:
-        """Apply a command on all replicas. Return its result once the command is durable on a majority.
+        """Apply a command on all replicas, and return its result once the command is durable on a quorum.
 
-        A result of None becomes `b""`. Raises NotDone, OutcomeUnknown and ValueError as `apply` of a
-        `Replica` does, and TypeError if the command is not bytes.
+        A result of None is returned as `b""`. Raises NotDone, OutcomeUnknown and ValueError in the same cases
+        as `Replica.apply`, and TypeError if the command is not bytes.
         """
         if not isinstance(command, bytes):
-            raise TypeError(f"a command is bytes, not {type(command).__name__}")
+            raise TypeError(f"command must be bytes, not {type(command).__name__}")
         return result_in(await self._propose([command]))
 
     async def catch_up(self) -> None:
-        """Wait until the machine has every command acknowledged before. Reading it then is linearizable.
+        """Wait until the local state machine has applied all previously acknowledged commands.
 
-        Raises NotDone as `read` does.
+        Call this before reading from the machine to make the read linearizable. Raises NotDone in the same
+        cases as `Replica.read`.
         """
         await self._catch_up()

@@ -1,4 +1,4 @@
-"""The rows of a replicated `State`, as one call sees them.
+"""Defines how a replicated `State` is laid out in storage rows, and provides read access to those rows.
 
     plain field   20 | name | 00                     ->  value
     table         20 | name | "[]" | 00              ->  number of entries 8
@@ -7,8 +7,8 @@
 
 Values are MessagePack, so no row is empty. `expires_ms` is 0 if the entry does not expire.
 
-Invariants: an entry that expires has exactly one expiry row. A table's number counts its rows, including
-those that are due and not removed yet.
+Invariants: an entry with a TTL has exactly one expiry row. A table's entry count includes expired entries
+that have not been deleted yet.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ EXPIRIES_FIRST: Final = b"\x21"
 TABLE_MARK: Final = "[]"
 #: Length of an expiry row's key before the entry's row key.
 EXPIRY_PREFIX_BYTES: Final = 9
-#: How far a scan of the expiry rows looks into the future at first.
+#: Initial lookahead of a scan over the expiry rows.
 _AHEAD_MS_MIN: Final = 100
 
-#: New rows by key. An empty one deletes the row.
+#: New row values by row key. An empty value deletes the row.
 Changes = dict[bytes, bytes]
 
 
@@ -43,30 +43,30 @@ def field_row_of(row_key: bytes) -> bytes:
 
 
 def expiry_row(expires_ms: int, row_key: bytes) -> bytes:
-    """Return the key of the expiry row of a Table's entry, which expires at this log time."""
+    """Return the expiry index key for the Table entry at `row_key`, which expires at `expires_ms`."""
     return EXPIRIES_FIRST + expires_ms.to_bytes(8) + row_key
 
 
 class StoredRows:
-    """Finds the fields, and the entries that are due, in the stored or in the newest state."""
+    """Finds the fields and the expired Table entries in either the stored or the uncommitted state."""
 
     def __init__(self, store: RowReader) -> None:
         self.store = store
-        #: Invariant: no stored expiry row comes before this. Scans begin here, behind the tombstones.
+        #: Invariant: no stored expiry row sorts before this key. Scans start here to skip tombstones.
         self._first_expiry = EXPIRIES_FIRST
-        #: How far the next scan looks into the future, where renewed entries have left tombstones. It doubles
-        #: while nothing is found.
+        #: The lookahead of the next scan, limited because renewed TTLs leave tombstones in the future.
+        #: Doubles after each scan that finds nothing.
         self._ahead_ms = _AHEAD_MS_MIN
 
     def note_stored(self, row_keys: Iterable[bytes]) -> None:
-        """Take note of rows that were written, so that `expired` finds the expiry rows among them."""
+        """Record newly written rows, so that `expired` does not skip any expiry rows among them."""
         for row_key in row_keys:
             if EXPIRIES_FIRST < row_key < self._first_expiry:
                 self._first_expiry = row_key
                 self._ahead_ms = _AHEAD_MS_MIN
 
     def expired(self, time_ms: int) -> Iterator[bytes]:
-        """Yield the keys of the expiry rows that are due at this time, oldest first."""
+        """Yield the expiry row keys of the entries that have expired as of `time_ms`, oldest first."""
         end = expiry_row(time_ms + 1, b"")
         if self._first_expiry < end:
             horizon = expiry_row(time_ms + self._ahead_ms, b"")
@@ -77,7 +77,7 @@ class StoredRows:
             yield from (row_key for row_key, _ in self.store.scan(self._first_expiry, end))
 
     def field_rows(self) -> Iterator[bytes]:
-        """Yield the `field_row` of each field that has rows."""
+        """Yield the first row key (see `field_row`) of each State field that has stored data."""
         first = FIELDS_FIRST
         while found := next(self.store.scan(first, EXPIRIES_FIRST), None):
             yield (row_key := field_row_of(found[0]))
@@ -85,7 +85,7 @@ class StoredRows:
 
 
 class RowView:
-    """The rows for the user's code. Without `stored` there are none, as in unit tests."""
+    """Reads rows on behalf of user code, and records disk failures. Empty if `stored` is None."""
 
     def __init__(self, stored: StoredRows | None) -> None:
         self._stored = stored
@@ -93,7 +93,7 @@ class RowView:
         self.failure: RowStoreFailure | None = None
 
     def get(self, row_key: bytes) -> bytes:
-        """Return a row, which is empty if it does not exist."""
+        """Return the value of a row, or empty bytes if the row does not exist."""
         row = None
         if self._stored is not None:
             try:
@@ -110,7 +110,7 @@ class RowView:
         return self._guarded(key for key, _ in groupby(heapq.merge(unstored, stored)))
 
     def expired_count(self, table_row: bytes, time_ms: int) -> int:
-        """Return the number of a table's rows that are due, and not removed yet."""
+        """Return how many entries of a table have expired as of `time_ms` but are not deleted yet."""
         expired = () if self._stored is None else self._guarded(self._stored.expired(time_ms))
         return sum(key.startswith(table_row, EXPIRY_PREFIX_BYTES) for key in expired)
 

@@ -2,8 +2,8 @@
 
     message   length u32 | MessagePack [number, [word, ...]]
 
-A request's words begin with its operation. The answer has the same number, and the reply as its only word.
-Answers may come in any order. The replica also sends a heartbeat, so that callers notice when it is frozen.
+The first word of a request is its operation. The response has the same number, and the reply as its only
+word. Responses may arrive out of order. The replica also sends heartbeats, so that clients can detect a hang.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ APPLY: Final = b"apply"
 READ: Final = b"read"
 CHANGE: Final = b"change"
 
-#: Calls of one connection that run at a time, and their size. The others wait in the socket.
+#: Limits on the number and total size of concurrent calls per connection. Further calls wait in the socket.
 _RUNNING_MAX: Final = 256
 _RUNNING_BYTES_MAX: Final = 32 << 20
-#: What a message may have besides `command_bytes_max`.
+#: Message overhead allowed on top of `command_bytes_max`.
 _SLACK_BYTES: Final = 64 << 10
 _HEARTBEAT_SECONDS: Final = 0.5
-#: Missed heartbeats after which a caller ends the connection.
+#: Number of missed heartbeats after which a client closes the connection.
 _MISSED_MAX: Final = 5
 _decode: Final = msgspec.msgpack.Decoder(tuple[int, list[bytes]]).decode
 
 
-#: Waits until a connection has room for a reply.
+#: Waits until the connection's write buffer has space for a reply.
 WaitForCapacity = Callable[[], Awaitable[None]]
 
 
 class _Messages(asyncio.Protocol):
-    """What both ends share."""
+    """Message framing and the heartbeat timer, shared by `RpcServer` and `RpcClient`."""
 
     _transport: asyncio.Transport
     _timer: asyncio.TimerHandle
@@ -76,22 +76,22 @@ class _Messages(asyncio.Protocol):
 
 
 class RpcServer(_Messages):
-    """The replica's end of a connection. It runs each request as a task."""
+    """The server side of an RPC connection. Runs each request in its own task."""
 
     def __init__(
         self, bytes_max: int, serve: Callable[[list[bytes], WaitForCapacity], Awaitable[bytes]]
     ) -> None:
-        """`serve` returns the reply to a request, or raises ReplicaError."""
+        """Handle requests of up to `bytes_max` with `serve`, which returns a reply or raises ReplicaError."""
         super().__init__(bytes_max)
         self._serve = serve
-        #: Each with the size of its request.
+        #: The running tasks and their request sizes.
         self._running: dict[asyncio.Task[None], int] = {}
         self._running_bytes = 0
         self._may_write = asyncio.Event()
         self._may_write.set()
 
     def data_received(self, data: bytes) -> None:
-        """Start the requests that are complete. Raises ProtocolError, which ends the connection."""
+        """Start all fully received requests. Raises ProtocolError, which closes the connection."""
         self._splitter.feed(data)
         self._start_calls()
 
@@ -115,7 +115,7 @@ class RpcServer(_Messages):
         self._send(number, [reply])
 
     async def _wait_for_capacity(self) -> None:
-        while not self._may_write.is_set():  # another call may have used the room first
+        while not self._may_write.is_set():  # another call may have filled the buffer again
             await self._may_write.wait()
 
     def _on_timer(self) -> None:
@@ -134,11 +134,11 @@ class RpcServer(_Messages):
             self._transport.abort()
 
     def pause_writing(self) -> None:
-        """Start no further request until the caller has read its replies."""
+        """Apply backpressure: hold further requests until the client has read its replies."""
         self._may_write.clear()
 
     def resume_writing(self) -> None:
-        """Let the requests continue that wait for room for their replies."""
+        """Resume the requests that are waiting for space in the write buffer."""
         self._may_write.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -149,13 +149,13 @@ class RpcServer(_Messages):
 
 
 class RpcClient(_Messages):
-    """The caller's end of a connection. Many requests may be pending on it."""
+    """The client side of an RPC connection to a replica. Supports concurrent requests."""
 
     def __init__(self, bytes_max: int) -> None:
         super().__init__(bytes_max)
         self._numbers = itertools.count()
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
-        #: False once it takes no more calls. It closes after the last answer then.
+        #: False once the connection rejects new calls. It then closes after the last response.
         self.is_usable = True
         self._missed_count = 0
 
@@ -178,7 +178,7 @@ class RpcClient(_Messages):
     async def request(self, words: list[bytes]) -> bytes:
         """Send a request, and return its reply. Raises NotDone, OutcomeUnknown."""
         if not self.is_usable:
-            raise NotDone("the connection to the replica has ended")
+            raise NotDone("the connection to the replica is closed")
         number = next(self._numbers)
         self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
@@ -190,7 +190,7 @@ class RpcClient(_Messages):
                 self.retire()
 
     def retire(self) -> None:
-        """Take no more calls, and close the connection once the others are answered."""
+        """Stop accepting calls, and close the connection once all pending calls have completed."""
         self.is_usable = False
         if not self._waiting:
             self.abort()
@@ -215,9 +215,9 @@ class RpcClient(_Messages):
                 answer.set_result(b"".join(message[1]))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Let the pending requests raise OutcomeUnknown."""
+        """Fail all pending requests with OutcomeUnknown."""
         super().connection_lost(exc)
         self.is_usable = False
         for answer in self._waiting.values():
             if not answer.done():
-                answer.set_exception(OutcomeUnknown("the connection to the replica ended before its answer"))
+                answer.set_exception(OutcomeUnknown("lost connection to the replica before it replied"))

@@ -26,23 +26,23 @@ _KEYS: Final = """
     disk_stall_ms slice_ms tls_cluster tls_cert_file tls_key_file tls_key_password_file tls_ca_cert_file
     tls_protocols tls_ciphers snapshot_rate_bytes_max auto_rejoin data_mount
 """
-#: The engine's settings that a replica accepts.
+#: The engine settings that a replica accepts.
 ENGINE_KINDS: Final[Mapping[str, Kind]] = {
     each.name: each.metadata["kind"] for each in fields(EngineConfig) if each.name in _KEYS.split()
 }
-#: The arguments of a replica that a file may have, besides `members`.
+#: The replica arguments that a configuration file can set, in addition to `members`.
 _ARGUMENT_KINDS: Final[Mapping[str, Kind]] = dict.fromkeys(
     ("directory", "address", "listen", "storage", "network"), Text()
 )
-#: A program calls as soon as it has started, so it needs more patience than a Redis client.
+#: Longer than the server's default, because programs make their first call right after starting a replica.
 _LEADER_WAIT_MS: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConfig(EngineConfig):
-    """A replica has a single port, and none of the Redis server's."""
+    """The engine configuration of a library replica, which uses a single port for peers and clients."""
 
-    #: Where both clients and peers reach the replica. A client has none.
+    #: The address advertised to clients and peers. Empty for a `Client`.
     address: Address = ("", 0)
 
     CLOCK_RESET_ADVICE = "call reset_clock() on a replica"
@@ -51,13 +51,13 @@ class ReplicaConfig(EngineConfig):
         EngineConfig.__post_init__(self)  # super() does not work in a dataclass with slots
         if self.protected_mode and not (self.cluster_secret_file or is_loopback(self.bind)):
             raise ConfigError(
-                f"{self.bind!r} can be reached from other machines: set cluster_secret_file (`raftkv secret`"
-                " prints a secret), or protected_mode=False if the network is protected by other means"
+                f"{self.bind!r} is reachable from other machines: set cluster_secret_file (generate a secret"
+                " with `raftkv secret`), or set protected_mode=False if the network is trusted"
             )
 
     @property
     def announced(self) -> Member:
-        """The replica's `address`, for both clients and peers. The id is NOBODY."""
+        """The member record that advertises `address` to clients and peers. Its ID is NOBODY."""
         return Member(NOBODY, *self.address, *self.address)
 
 
@@ -72,7 +72,7 @@ def address_of(text: str, name: str = "address") -> Address:
 
 
 def network_of(network: str | Network) -> Network:
-    """Return the network with this name, or the given one. Raises ValueError."""
+    """Return the transport for "tcp" or "grpc". A Network instance is returned as is. Raises ValueError."""
     if not isinstance(network, str):
         return network
     if network == "grpc":
@@ -85,7 +85,7 @@ def network_of(network: str | Network) -> Network:
 
 
 def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:
-    """Return an EngineConfig with the user's settings and these other fields. Raises ValueError."""
+    """Build a config from the user's `settings` and the internal fields in `others`. Raises ValueError."""
     values = {"leader_wait_ms": _LEADER_WAIT_MS, **_checked(settings, ENGINE_KINDS)}
     try:
         return ReplicaConfig(cluster_version_max=FIRST_CLUSTER_VERSION, **values, **others)
@@ -94,20 +94,20 @@ def make_config(settings: Mapping[str, object], **others: Any) -> ReplicaConfig:
 
 
 def members_of(members: Sequence[str]) -> tuple[Member, ...]:
-    """Return the field `members` of EngineConfig for a list of HOST:PORT. Raises ValueError."""
+    """Parse a list of HOST:PORT strings into `EngineConfig.members`. Raises ValueError."""
     if isinstance(members, str):
-        raise ValueError("members must be a list of addresses, not one string")
+        raise ValueError("members must be a list of addresses, not a string")
     addresses = [address_of(each, "members") for each in members]
     if len(set(addresses)) < len(addresses):
-        raise ValueError("members has an address twice")
+        raise ValueError("members contains a duplicate address")
     return Members().check([Member(NOBODY, *each, *each) for each in addresses])
 
 
 def arguments_in(source: Mapping[str, object] | str | Path) -> dict[str, Any]:
-    """Return the arguments of a replica from a mapping or a file. Texts are converted. Raises ValueError."""
+    """Load and validate the keyword arguments for `Replica` from a mapping or file. Raises ValueError."""
     table = dict(source if isinstance(source, Mapping) else _read_file(Path(source)))
     if "address" not in table:
-        raise ValueError("the settings of a replica need an address")
+        raise ValueError("missing required setting 'address'")
     members = table.pop("members", None) or []
     if isinstance(members, str):
         members = members.replace(",", " ").split()
@@ -117,14 +117,14 @@ def arguments_in(source: Mapping[str, object] | str | Path) -> dict[str, Any]:
 
 
 def _read_file(path: Path) -> Mapping[str, object]:
-    """Read TOML, YAML or ini, by the file's ending. The settings may be in a section `replica`."""
+    """Parse a TOML, YAML or INI file by its extension. Return its `replica` section, or else all of it."""
     text = path.read_text(encoding="utf-8")
     table: object
     if path.suffix in (".yaml", ".yml"):
         try:
             yaml = importlib.import_module("yaml")
         except ImportError:
-            raise ValueError(f"{path}: YAML needs PyYAML; run `pip install pyyaml`") from None
+            raise ValueError(f"{path}: YAML requires PyYAML; run `pip install pyyaml`") from None
         parse = yaml.safe_load
         fault = yaml.YAMLError
     elif path.suffix in (".ini", ".cfg"):
@@ -134,13 +134,13 @@ def _read_file(path: Path) -> Mapping[str, object]:
         parse = tomllib.loads
         fault = tomllib.TOMLDecodeError
     else:
-        raise ValueError(f"{path}: the name must end with .toml, .yaml or .ini")
+        raise ValueError(f"{path}: file name must end with .toml, .yaml or .ini")
     try:
         table = parse(text)
     except fault as error:
         raise ValueError(f"{path}: {error}") from None
     if not isinstance(table, Mapping) or not isinstance(table := table.get("replica", table), Mapping):
-        raise ValueError(f"{path} must have names with values")
+        raise ValueError(f"{path} must contain key-value pairs")
     return table
 
 
@@ -155,10 +155,8 @@ def _checked(values: Mapping[str, object], kinds: Mapping[str, Kind]) -> dict[st
     for key, value in values.items():
         if key not in kinds:
             near = difflib.get_close_matches(str(key), [*kinds, "members"], n=1)
-            raise ValueError(
-                f"there is no setting {key!r}" + (f"; did you mean {near[0]!r}?" if near else "")
-            )
-        if isinstance(value, bool):  # YAML makes one from `tls_cluster: yes`
+            raise ValueError(f"unknown setting {key!r}" + (f"; did you mean {near[0]!r}?" if near else ""))
+        if isinstance(value, bool):  # YAML parses `tls_cluster: yes` as a bool
             value = "yes" if value else "no"
         try:
             checked[key] = (

@@ -1,4 +1,4 @@
-"""`State` and `command`: how a user describes what is replicated, and how that description is checked."""
+"""`State` and `@command`, with which users declare their replicated state, and the schema validation."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _TIME: Final[ContextVar[datetime | None]] = ContextVar("time", default=None)
 
 @contextmanager
 def at(moment: datetime) -> Iterator[None]:
-    """Set `now`, and the time by which entries expire, for states outside of a replica, as in unit tests."""
+    """Freeze the clock for `now` and expiration in unit tests. Only affects states outside a replica."""
     token = _TIME.set(moment)
     try:
         yield
@@ -61,7 +61,7 @@ def _present_ms() -> int:
 
 
 class Command(Generic[S_contra, P, R_co]):
-    """A method that changes the state. On an instance, it is called like any other."""
+    """The descriptor that `@command` returns. On a State instance, it behaves like a regular method."""
 
     def __init__(self, function: Callable[Concatenate[S_contra, P], R_co]) -> None:
         self.function = function
@@ -83,22 +83,22 @@ class Command(Generic[S_contra, P, R_co]):
 
 
 def command(function: Callable[Concatenate[S, P], R]) -> Command[S, P, R]:
-    """Mark a method of a `State` as one that changes it.
+    """Mark a `State` method as a command, which is allowed to modify the state.
 
-    The leader runs one command at a time. Its changes are stored on all replicas or, if it raises, nowhere.
-    All parameters and the result need annotations. It cannot be `async` or a generator, and cannot have
-    `*args`, `**kwargs` or positional-only parameters.
+    The leader runs one command at a time. Its changes are replicated atomically, or discarded if it raises.
+    All parameters and the return value need type annotations. A command cannot be `async` or a generator,
+    and cannot have `*args`, `**kwargs` or positional-only parameters.
     """
     return Command(function)
 
 
 def _is_constant(annotation: object) -> bool:
-    """True for ClassVar and Final, also as a text."""
+    """True if the annotation, which may be a string, is ClassVar or Final."""
     return re.match(r"(\w+\.)?(ClassVar|Final)\b", str(annotation)) is not None
 
 
 class _Field:
-    """Loads a field at its first use in a call. After that, the instance's own attribute hides it."""
+    """A descriptor that loads a State field on first access in a call, and caches it on the instance."""
 
     def __init__(self, name: str, default: object) -> None:
         self.name = name
@@ -120,36 +120,37 @@ class _Field:
 
 
 class State:
-    """The base of a replicated state. Annotated attributes are its fields: Tables, or values with defaults.
+    """Base class for replicated state. Annotated attributes are its fields: Tables, or values with defaults.
 
-    Fields, arguments and results have the types that msgspec supports: numbers, strings, bytes, dates, enums,
-    lists, sets, dicts, dataclasses and Structs. Integers have 64 bits. Other types, or an `__init__`, raise
-    TypeError when the class is defined. A value that does not fit its annotation fails its command.
+    Fields, arguments and results can use the types that msgspec supports: numbers, strings, bytes, dates,
+    enums, lists, sets, dicts, dataclasses and Structs. Integers are limited to 64 bits. Using another type or
+    defining `__init__` raises TypeError when the class is defined. A command fails if it stores a value that
+    does not match the annotation.
 
-    A plain field is one row that each change rewrites, so keep it small. Its default is not stored, so it
-    must be the same constant on all replicas. Attributes with `Final` or `ClassVar` are not fields.
+    Keep plain (non-Table) fields small, because every change rewrites the whole value. Defaults are not
+    stored, so they must be the same on all replicas. `Final` and `ClassVar` attributes are not fields.
 
-    `Bank()` makes a state outside of any replica, for unit tests.
+    In unit tests, you can instantiate your class directly, as in `Bank()`, and use it without a replica.
     """
 
     _schema: ClassVar[Schema | None] = None
 
-    #: By the key of `once`: the fingerprint of the call, and its reply.
+    #: Idempotency key -> (call fingerprint, reply).
     _once: Table[str, tuple[bytes, bytes]] = _Field("_once", _NO_DEFAULT)  # type: ignore[assignment]  # as all fields
 
     def __init_subclass__(cls) -> None:
         cls._schema = None
         if "__init__" in vars(cls):
             raise TypeError(
-                f"{cls.__name__} has __init__, which replicas never call; give its fields defaults"
+                f"{cls.__name__} must not define __init__, which replicas never call; use field defaults"
             )
         names = [name for name, kind in inspect.get_annotations(cls).items() if not _is_constant(kind)]
         inherited = [name for name in vars(cls) if isinstance(getattr(super(cls, cls), name, None), _Field)]
         for name in dict.fromkeys(names + inherited):
             if name in vars(State):
-                raise TypeError(f"{cls.__name__}.{name}: State uses this name; choose another")
+                raise TypeError(f"{cls.__name__}.{name}: this name is reserved by State")
             setattr(cls, name, _Field(name, vars(cls).get(name, _NO_DEFAULT)))
-        with suppress(NameError):  # an annotation names a later class: the first use checks it then
+        with suppress(NameError):  # a forward reference defers validation until first use
             schema_of(cls)
 
     def __init__(self) -> None:
@@ -158,7 +159,7 @@ class State:
 
     @property
     def now(self) -> datetime:
-        """The cluster's time, in UTC. It is constant during a command. Only `reset_clock` sets it back."""
+        """Cluster time in UTC. It is constant during a command, and only `reset_clock` can move it back."""
         self._call_context.has_used_now = True
         return _EPOCH + timedelta(milliseconds=self._call_context.now_ms())
 
@@ -169,25 +170,25 @@ class State:
             field = schema_of(type(self)).fields.get(name)
             if field is None and not hasattr(getattr(type(self), name, None), "__set__"):
                 raise AttributeError(
-                    f"{type(self).__name__} has no field {name!r}, so it would not be stored"
+                    f"{type(self).__name__} has no field {name!r}; only declared fields are stored"
                 )
             if field is not None and len(field) == 3:
-                raise AttributeError(f"the Table {name!r} can't be replaced; use clear() and update()")
+                raise AttributeError(f"cannot assign to Table {name!r}; use clear() and update()")
             if field is not None and field[-1].has_members:
-                getattr(self, name)  # the former value may have unknown members
+                getattr(self, name)  # load the old value, which may have unknown members
             self._call_context.assigned |= {name}
             object.__setattr__(self, name, value)
 
 
 def open_state(kind: type[S], context: CallContext) -> S:
-    """Return the state for one call."""
+    """Return an instance of `kind` that loads its fields through `context`, valid for a single call."""
     state = object.__new__(kind)
     vars(state)["_call_context"] = context
     return state
 
 
 def changes_of(state: State) -> Changes:
-    """Return the rows that a command has changed. Raises an exception for a value of a wrong type."""
+    """Return the rows that a command changed in `state`. Raises TypeError if a value cannot be stored."""
     changes: Changes = {}
     fields = schema_of(type(state)).fields
     context = state._call_context
@@ -200,20 +201,20 @@ def changes_of(state: State) -> Changes:
                 add_changes(value, changes)
                 continue
             former = context.view.get(row_key)
-            if not former and name not in context.assigned:  # looking at a default stores nothing
+            if not former and name not in context.assigned:  # reading a default must not store it
                 former = _encode(getattr(type(state), name).default)
             if (row := context.encode(codecs[0], value, row_key, former)) != former:
                 changes[row_key] = row
         except (msgspec.MsgspecError, TypeError, OverflowError) as fault:
-            raise TypeError(f"a value in the field {name!r} can't be stored: {fault}") from None
+            raise TypeError(f"cannot store a value in field {name!r}: {fault}") from None
     context.unknown_members.check_stored()
     return changes
 
 
 class Method:
-    """Encodes the calls and results of a method by its annotations. Raises TypeError if they don't allow it.
+    """Serializes the arguments and results of a State method. Raises TypeError for unsupported signatures.
 
-    Arguments travel by name. So a release can add a parameter with a default while older callers go on.
+    Arguments are sent by name, so a new version can add a parameter with a default without breaking callers.
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:
@@ -223,13 +224,13 @@ class Method:
         _, *parameters = self._signature.parameters.values()
         is_later = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
         if any(test(function) for test in is_later):
-            raise TypeError("it must run to its end at once, without await or yield")
+            raise TypeError("the method must be synchronous, without await or yield")
         for each in parameters:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
-                raise TypeError(f"the parameter {each} can't be passed by name")
+                raise TypeError(f"parameter {each} cannot be passed by name")
         for name in (*(each.name for each in parameters), "return"):
             if name not in hints:
-                raise TypeError(f"{name!r} needs an annotation")
+                raise TypeError(f"missing type annotation for {name!r}")
         fields: list[Any] = [
             (each.name, hints[each.name], msgspec.NODEFAULT if each.default is each.empty else msgspec.UNSET)
             for each in parameters
@@ -243,24 +244,24 @@ class Method:
         self._names = [each.name for each in parameters]
 
     def encode_call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
-        """Return the arguments for `run`. Raises TypeError, or ValueError as for an int beyond 64 bits."""
+        """Encode arguments for `run`. Raises TypeError, or ValueError for values such as oversized ints."""
         if kwargs or not len(args) == len(self._positional) == len(self._names):
             self._signature.bind(None, *args, **kwargs)
         try:
             data = _encode(dict(zip(self._positional, args, strict=False), **kwargs))
         except (OverflowError, UnicodeError) as fault:
-            raise ValueError(f"an argument can't be sent: {fault}") from None
+            raise ValueError(f"cannot encode an argument: {fault}") from None
         if self._arguments.has_members:  # the leader would preserve the extra members of a subclass
             with suppress(msgspec.DecodeError):  # the leader reports it
                 data = _encode(self._arguments.decode(data))
         return data
 
     def fingerprint(self, name: str, data: bytes) -> bytes:
-        """Return what identifies a call of this command for `once`. Raises CommandFailed if it is invalid."""
+        """Return the fingerprint that `once` uses to detect retries. Raises CommandFailed for bad `data`."""
         try:
             return _encode(fingerprint(self._arguments.decode(data), self._version) | {"": name.encode()})
         except msgspec.DecodeError as fault:
-            raise CommandFailed(f"{name}: the arguments do not fit: {fault}") from None
+            raise CommandFailed(f"{name}: invalid arguments: {fault}") from None
 
     def run(self, state: State, data: bytes) -> bytes:
         """Call the method with the arguments from `encode_call`, and return its encoded result."""
@@ -270,28 +271,28 @@ class Method:
         try:
             values = msgspec.structs.asdict(context.decode(self._arguments, data))
         except msgspec.DecodeError as fault:
-            raise TypeError(f"the arguments do not fit: {fault}") from None
+            raise TypeError(f"invalid arguments: {fault}") from None
         arguments = {name: each for name, each in values.items() if each is not msgspec.UNSET}
         result = self.function(state, **arguments)
         try:
             return context.encode(self._result, result)
         except (msgspec.MsgspecError, TypeError, OverflowError) as fault:
-            raise TypeError(f"the result does not fit its annotation: {fault}") from None
+            raise TypeError(f"the result does not match the return annotation: {fault}") from None
 
     def result_of(self, reply: bytes) -> Any:
         """Return the result in a reply, or raise its error."""
         try:
             return self._result.decode(result_in(reply))
         except msgspec.DecodeError as fault:
-            raise OutcomeUnknown(f"the result is of another release, and can't be read: {fault}") from None
+            raise OutcomeUnknown(f"cannot decode the result from another code version: {fault}") from None
 
 
 class Schema:
-    """The fields and methods of a subclass of State. Raises TypeError, and names the one that is wrong."""
+    """The validated fields and methods of a State subclass. Raises TypeError if any of them is invalid."""
 
     def __init__(self, kind: type[State]) -> None:
         self._kind = kind
-        #: By name: the key of the field's first row, and the codec of a value or those of a table.
+        #: Field name -> (row key, value codec), or (row key, key codec, value codec) for a Table.
         self.fields: dict[str, tuple[bytes, *tuple[Codec, ...]]] = {}
         self.commands: dict[str, Method] = {}
         self._reads: dict[str, Method] = {}
@@ -304,13 +305,13 @@ class Schema:
                 elif isinstance(member, _Field):
                     self.fields[name] = _field_of(member, hints[name])
                 elif isinstance(member, list | dict | set) and name not in hints and name[:2] != "__":
-                    raise TypeError("changes of it would not be stored; annotate it as a field or a ClassVar")
+                    raise TypeError("a mutable attribute must be annotated as a field or a ClassVar")
         for name in hints.keys() - self.fields.keys():
             if not _is_constant(hints[name]):
                 raise TypeError(f"{kind.__name__}.{name}: the class that declares it must inherit from State")
 
     def read(self, name: str) -> Method:
-        """Return a public method that only reads, for a client. Raises TypeError."""
+        """Return the read-only method `name` for a client call. Raises TypeError unless it is public."""
         if name not in self._reads:
             with self._naming(name):
                 function = inspect.getattr_static(self._kind, name, None)
@@ -329,21 +330,21 @@ class Schema:
 
 def _field_of(field: _Field, hint: Any) -> tuple[bytes, *tuple[Codec, ...]]:
     if hint is Table:
-        raise TypeError("name the types of its keys and values, as in Table[str, int]")
+        raise TypeError("key and value types are required, as in Table[str, int]")
     if get_origin(hint) is Table:
         if field.default is not _NO_DEFAULT:
-            raise TypeError("a Table begins empty, and takes no default")
+            raise TypeError("a Table starts empty and cannot have a default")
         keys, values = get_args(hint)
         return field_row(field.name + TABLE_MARK), Codec(keys, is_key=True), Codec(values)
     codec = Codec(hint)
     if field.default is _NO_DEFAULT:
-        raise TypeError("a field that is no Table needs a default")
+        raise TypeError("a non-Table field needs a default")
     codec.decode(_encode(field.default))
     return field_row(field.name), codec
 
 
 def schema_of(kind: type[State]) -> Schema:
-    """Return the schema of a class, which is made at the first call. Raises TypeError."""
+    """Return the schema of a State subclass, building it on first use. Raises TypeError."""
     if kind._schema is None:
         kind._schema = Schema(kind)
     return kind._schema

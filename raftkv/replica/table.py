@@ -1,7 +1,7 @@
-"""`Table`: a dictionary in a `State` whose entries are rows, so it may be larger than memory.
+"""`Table`: an on-disk dictionary in a `State`. Each entry is a row, so a Table can be larger than memory.
 
-A Table lives for one call of a method. It makes an object from each row that the method uses. At the end of a
-command, each object is encoded again and compared with its row. So changes in place need no assignment.
+A Table object lives for one method call, and decodes each row that the method accesses. At the end of a
+command, each value is re-encoded and compared with its row, which also detects in-place changes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _ABSENT: Final[Any] = object()
 _INT_OFFSET: Final = 1 << 63
 _ONE_MS: Final = timedelta(milliseconds=1)
 _encode: Final = msgspec.msgpack.Encoder().encode
-#: For keys whose rows sort as the keys do: the functions to and from bytes.
+#: Order-preserving (encode, decode) functions by key type.
 _ORDERED_KEYS: Final[dict[Any, tuple[Callable[[Any], bytes], Callable[[bytes], Any]]]] = {
     str: (str.encode, bytes.decode),
     bytes: (bytes, bytes),
@@ -39,7 +39,7 @@ _AMBIGUOUS: Final = (
 
 
 class Codec:
-    """Decodes the values of one annotation. Raises TypeError if they can't be stored."""
+    """Decodes stored values of one annotated type. Raises TypeError if the type is not supported."""
 
     def __init__(self, kind: Any, *, is_key: bool = False) -> None:
         self.decode: Callable[[bytes], Any] = msgspec.msgpack.Decoder(kind).decode
@@ -51,24 +51,24 @@ class Codec:
         self.has_members = False
         for info in parts:
             if is_key and isinstance(info, _AMBIGUOUS):
-                raise TypeError("a key can't contain a set, a dict, a Decimal or Any")
+                raise TypeError("a key cannot contain a set, dict, Decimal or Any")
             if isinstance(info, inspect.CustomType) and info.cls is not object:
-                raise TypeError(f"{info.cls.__name__} can't be stored; make it a dataclass or msgspec.Struct")
+                raise TypeError(f"cannot store {info.cls.__name__}; make it a dataclass or msgspec.Struct")
             if isinstance(info, inspect.StructType | inspect.DataclassType | inspect.TypedDictType):
                 self.has_members |= not getattr(info, "forbid_unknown_fields", False)
             if is_key and isinstance(info, inspect.Field) and not info.required:
                 raise TypeError(
-                    f"the member {info.name!r} of a key can't have a default. Adding a member to a key"
+                    f"key member {info.name!r} cannot have a default. Adding a member to a key"
                     " would hide the stored entries, so migrate them to a new Table instead"
                 )
 
 
 @dataclass(slots=True)
 class CallContext:
-    """One call of a method of a State: the rows that it sees, its time, and what it may do."""
+    """The context of one State method call: its view of the rows, its clocks, and whether it may write."""
 
     view: RowView
-    #: The time of `State.now`, and the time by which entries expire.
+    #: The clocks for `State.now` and for expiration.
     now_ms: Callable[[], int]
     log_time_ms: Callable[[], int]
     is_read: bool = False
@@ -80,26 +80,26 @@ class CallContext:
     _is_preserving: bool = False
 
     def preserve_unknown_members(self) -> None:
-        """Let `encode` restore the members that `decode` skips. A local read encodes nothing."""
+        """Make `encode` restore the undeclared members that `decode` skips. Local reads do not need this."""
         self._is_preserving = True
 
     def decode(self, codec: Codec, data: bytes, row_key: bytes | None = None) -> Any:
-        """Return the value of this row, or else of the arguments."""
+        """Decode the value of the row `row_key`, or the call's arguments if `row_key` is None."""
         value = codec.decode(data)
         if codec.has_members and self._is_preserving:
             self.unknown_members.note(value, data, None if self.is_read else row_key)
         return value
 
     def encode(self, codec: Codec, value: object, row_key: bytes | None = None, former: bytes = b"") -> bytes:
-        """Return the bytes of a value for this row, or else of the result. `former` is the stored value."""
+        """Encode a value for the row `row_key`, or as the result if None. `former` is the old value."""
         data = _encode(value)
         if data != former:
-            readable = codec.decode(data)  # what is stored must be readable
+            readable = codec.decode(data)  # never store a value that cannot be decoded
             if codec.has_members:  # the extra members of a subclass would later count as unknown ones
                 data = _encode(readable)
         if self.unknown_members.affected:
             return self.unknown_members.encode(value, row_key)
-        # Merely looking at a value must not store the defaults of members that this version has added.
+        # Merely reading a value must not store the defaults of members that this version added.
         if former and len(data) != len(former) and _encode(codec.decode(former)) == data:
             return former
         return data
@@ -107,28 +107,28 @@ class CallContext:
     def check(self, *, changes: bool) -> None:
         """Raise RuntimeError if the call has ended, or if a read is about to make `changes`."""
         if self.is_over:
-            raise RuntimeError("the state is used after the call has ended; return values, not the Table")
+            raise RuntimeError("cannot use the state after the call has ended; return values, not the Table")
         if changes and self.is_read:
-            raise RuntimeError("a read can't change the state; mark the method with @command, and use apply")
+            raise RuntimeError("a read cannot modify the state; mark the method with @command and use apply")
 
 
 @dataclass(slots=True)
 class _LoadedEntry:
-    """An entry that the method has used."""
+    """A decoded Table entry that the current call has accessed."""
 
-    #: The row as it was before. Empty if there was none.
+    #: The stored row before the call. Empty if there was none.
     row: bytes
     value: Any
     expires_ms: int
 
 
 class Table(MutableMapping[K, V]):
-    """A dictionary in a `State`, with one row per entry, so it may be larger than memory.
+    """An on-disk dictionary in a `State`. Entries are loaded on demand, so it can be larger than memory.
 
-    Keys of the types `str`, `bytes` and `int` are iterated in ascending order. Keys may also be tuples, enums
-    and the like, but cannot contain a set, a dict, a Decimal or a member with a default. A command holds the
-    entries that it uses in memory, so let it use thousands at most. Using a Table after its call has ended
-    raises RuntimeError.
+    `str`, `bytes` and `int` keys are iterated in ascending order. Other key types, such as tuples and enums,
+    are allowed, but cannot contain a set, a dict, a Decimal or a member with a default. A command keeps every
+    entry that it accesses in memory, so limit it to a few thousand entries. Using a Table after the command
+    or read has returned raises RuntimeError.
     """
 
     __slots__ = ("_call_context", "_first", "_keys", "_loaded", "_row", "_values")
@@ -148,7 +148,7 @@ class Table(MutableMapping[K, V]):
         return value
 
     def __setitem__(self, key: K, value: V) -> None:
-        """Set an entry. If it exists and expires, it still does."""
+        """Set an entry. An existing entry keeps its TTL."""
         self._entry(key, changes=True).value = value
 
     def __delitem__(self, key: K) -> None:
@@ -160,10 +160,11 @@ class Table(MutableMapping[K, V]):
         entry.expires_ms = 0
 
     def expire(self, key: K, after: float | timedelta | None) -> None:
-        """Delete an entry after this time, in seconds if it is a number. None keeps it forever.
+        """Set the TTL of an entry, as a timedelta or in seconds. None removes the TTL.
 
-        A later assignment keeps the expiry. Entries expire by the time of the log, so reads may see them a
-        moment longer, and for as long as there is no leader. Raises KeyError if there is no such entry.
+        Assigning a new value keeps the TTL. Expiration follows the timestamps in the Raft log, so reads can
+        still see an entry briefly after it expires, or for as long as there is no leader. Raises KeyError if
+        the entry does not exist.
         """
         entry = self._entry(key, changes=True)
         if entry.value is _ABSENT:
@@ -181,17 +182,17 @@ class Table(MutableMapping[K, V]):
             del self[key]
 
     def __iter__(self) -> Iterator[K]:
-        """Entries may be deleted meanwhile. Those that are added meanwhile are left out."""
+        """Iterate over the keys. Deleting during iteration is safe, and newly added keys are skipped."""
         return self._keys_from(self._first)
 
     def page(self, after: K | None = None, limit: int = 100) -> list[tuple[K, V]]:
-        """Return up to `limit` pairs of key and value, in the order of iteration.
+        """Return up to `limit` (key, value) pairs that follow the key `after`, in iteration order.
 
-        For the next page, pass the last key as `after`; it may have been deleted since. A page with fewer
-        than `limit` entries is the last one. Raises ValueError unless `limit` is positive.
+        To get the next page, pass the last key as `after`, even if it has since been deleted. A page with
+        fewer than `limit` entries is the last one. Raises ValueError unless `limit` is positive.
         """
         if limit < 1:
-            raise ValueError(f"the limit of a page must be positive, not {limit}")
+            raise ValueError(f"page limit must be positive, not {limit}")
         first = self._first if after is None else self._row_key(after) + b"\0"
         return [(key, self[key]) for key in islice(self._keys_from(first), limit)]
 
@@ -219,7 +220,7 @@ class Table(MutableMapping[K, V]):
         if (ordered := _ORDERED_KEYS.get(kind)) is None:
             return self._first + _encode(self._keys.decode(_encode(key)))  # 1 and 1.0 get the same row
         if not isinstance(key, kind):
-            raise TypeError(f"the keys of {self!r} are {kind.__name__}, not {type(key).__name__}")
+            raise TypeError(f"keys of {self!r} must be {kind.__name__}, not {type(key).__name__}")
         return self._first + ordered[0](key)
 
     def _entry(self, key: K, *, changes: bool = False) -> _LoadedEntry:
@@ -231,7 +232,7 @@ class Table(MutableMapping[K, V]):
             entry = _LoadedEntry(row, _ABSENT, int.from_bytes(row[:8]))
             if self._is_alive(row):
                 entry.value = self._call_context.decode(self._values, row[8:], row_key)
-            if not self._call_context.is_read:  # a read may go through more than fits in memory
+            if not self._call_context.is_read:  # a read may scan more entries than fit in memory
                 self._loaded[row_key] = entry
         if entry.expires_ms and self._is_expired(entry.expires_ms):
             entry.value = _ABSENT
@@ -252,7 +253,7 @@ class Table(MutableMapping[K, V]):
 
 
 def add_changes(table: Table[Any, Any], changes: Changes) -> None:
-    """Add the rows that a command has changed in a table. Raises an exception for a value of a wrong type."""
+    """Add the rows that a command changed in `table` to `changes`. Raises if a value has the wrong type."""
     grown_count = 0
     for row_key, entry in table._loaded.items():
         row = b""
@@ -274,6 +275,6 @@ def add_changes(table: Table[Any, Any], changes: Changes) -> None:
 
 
 def count_row(former: bytes, grown_count: int) -> bytes:
-    """Return a table's first row with a new number of entries. An empty table has no row."""
+    """Return the encoded entry count `former` plus `grown_count`. Empty for zero, which deletes the row."""
     count = int.from_bytes(former) + grown_count
     return count.to_bytes(8) if count else b""

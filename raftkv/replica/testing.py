@@ -1,4 +1,4 @@
-"""Runs a test on replicas that crash and are cut apart, in virtual time. Equal seeds give equal runs.
+"""A deterministic simulator that tests replicas under crashes and network partitions, in virtual time.
 
     async def test_bank(simulation: Simulation) -> None:
         cluster = await simulation.start(Bank)
@@ -7,7 +7,7 @@
 
     Simulation(seed=1).run(test_bank)      # `raftkv.pytest_plugin` does this for pytest
 
-The replicas are the real ones. `virtual` and `MemoryNetwork` replace what is around them.
+The replicas run the production code. `virtual_time` and `MemoryNetwork` replace their environment.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from raftkv.replica.replica import ByteReplica, Replica
 from raftkv.replica.state import S, State
 from raftkv.replica.virtual_time import VirtualLoop, simulated_environment
 
-#: With these, a short test also sees flushes, and replicas that need a snapshot.
+#: Low limits, so that even short tests exercise flushes and snapshot transfers.
 _SETTINGS: Final = {"flush_commands_max": 50, "log_tail_bytes": 1024, "log_cache_bytes_max": 1024}
 _DELAY_MS: Final = (0.2, 10)
-#: The range of the time between two random faults.
+#: Minimum and maximum interval between random faults.
 _FAULT_SECONDS: Final = (0.05, 1.5)
-#: The number of faults that a failure lists.
+#: The number of faults listed in a failure report.
 _SHOWN_FAULTS_MAX: Final = 20
 
 _Member = TypeVar("_Member", bound=ClusterMember)
@@ -48,21 +48,18 @@ _Result = TypeVar("_Result")
 
 
 class Simulation:
-    """One run of one test, in virtual time. Equal seeds give equal runs. The fixture `simulation` is one.
+    """A single test run in virtual time, reproducible from its seed. Provided by the `simulation` fixture.
 
     Attributes:
-        random: A seeded `Random`, for the choices of the test.
-        history: The faults so far, as lines of text.
-        seconds_max: Virtual seconds after which the test fails: 600, unless the test sets it.
+        random: A seeded `Random` for the test to use.
+        history: The faults injected so far, one line of text each.
+        seconds_max: The test timeout in virtual seconds. The default is 600.
     """
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
-        #: For the choices of the test.
         self.random = Random(f"test {seed}")
-        #: The faults so far, each with its time.
         self.history: list[str] = []
-        #: Virtual seconds after which the test fails. The test may change it.
         self.seconds_max = 600.0
         self._clusters: list[SimulatedCluster[Any]] = []
         self._stack = AsyncExitStack()
@@ -72,12 +69,12 @@ class Simulation:
     def run(self, test: Callable[[Simulation], Awaitable[_Result]]) -> _Result:
         """Run `test(self)`, heal all faults, and compare the replicas. Return the test's result.
 
-        Raises AssertionError if their states differ, and TimeoutError after `seconds_max`. The test also
-        fails if a replica stops with an error, or if a program or a callback of the event loop raises.
-        Exceptions of other tasks that nobody awaits are only logged.
+        Raises AssertionError if the replicas have diverged, and TimeoutError after `seconds_max`. The test
+        also fails if a replica stops with an error, or if an event loop callback or a program started with
+        `SimulatedCluster.run` raises. Exceptions in other unawaited tasks are only logged.
         """
         if self._main is not None:
-            raise RuntimeError("a simulation runs only once; make a new one")
+            raise RuntimeError("a simulation can be run only once; create a new one")
         former = random.getstate()
         random.seed(self.seed)  # for commands that use the module's functions
         try:
@@ -85,7 +82,7 @@ class Simulation:
                 return runner.run(self._run(test))
         except BaseException as error:
             faults = self.history[-_SHOWN_FAULTS_MAX:] or ["none"]
-            error.add_note("\n  ".join([f"The seed was {self.seed}. The last faults:", *faults]))
+            error.add_note("\n  ".join([f"The seed was {self.seed}. Most recent faults:", *faults]))
             raise
         finally:
             random.setstate(former)
@@ -93,10 +90,11 @@ class Simulation:
     async def start(
         self, kind: type[S] | Sequence[type[S]], size: int | None = None, **settings: Any
     ) -> SimulatedCluster[Replica[S]]:
-        """Return a cluster of `size` Replicas, 1 to 9, once all are ready. `settings` are as for `Replica`.
+        """Start a cluster of `size` replicas (1 to 9, default 3), and return it once all are ready.
 
-        `kind` is one class for all replicas, three by default, or a list with a class for each replica.
-        By default they flush after 50 commands and keep a short log, so that short tests meet snapshots too.
+        `kind` is the state class, or a list with one class per replica. `settings` are passed to `Replica`.
+        By default, replicas flush every 50 commands and retain a short log, so that even short tests exercise
+        snapshots.
         """
         kinds = list(kind) if isinstance(kind, Sequence) else [kind] * (3 if size is None else size)
         if size not in (None, len(kinds)):
@@ -106,9 +104,9 @@ class Simulation:
     async def start_bytes(
         self, make_machine: Callable[[], StateMachine], size: int = 3, **settings: Any
     ) -> SimulatedCluster[ByteReplica]:
-        """Like `start`, for ByteReplicas. Each start of a replica calls `make_machine`.
+        """Like `start`, but for `ByteReplica`. `make_machine` is called every time a replica starts.
 
-        Equal states must give equal snapshots, so sort sets in `snapshot`.
+        Equal states must produce identical snapshots, so sort any sets in `snapshot`.
         """
         return await self._start(
             lambda make, *args, **kwargs: ByteReplica(make(), *args, **kwargs),
@@ -120,9 +118,9 @@ class Simulation:
         self, make: Callable[..., _Member], kinds: list[Any], settings: dict[str, Any]
     ) -> SimulatedCluster[_Member]:
         if not isinstance(asyncio.get_running_loop(), VirtualLoop):
-            raise RuntimeError("this is not the simulation's event loop; use Simulation.run")
+            raise RuntimeError("not running on the simulation's event loop; use Simulation.run")
         if not 1 <= len(kinds) <= 9:
-            raise ValueError("a simulated cluster has 1 to 9 replicas")
+            raise ValueError("a simulated cluster must have 1 to 9 replicas")
         directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-")))
         cluster = SimulatedCluster(self, make, kinds, directory, _SETTINGS | settings)
         self._clusters.append(cluster)
@@ -153,10 +151,10 @@ class Simulation:
     async def _limit_time(self) -> None:
         while asyncio.get_running_loop().time() < self.seconds_max:
             await asyncio.sleep(1)
-        raise TimeoutError(f"the test has not ended after {self.seconds_max:g} virtual seconds (seconds_max)")
+        raise TimeoutError(f"the test timed out after {self.seconds_max:g} virtual seconds (seconds_max)")
 
     def _spawn(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-        """Start a task whose exception fails the test."""
+        """Run `work` in a background task, and fail the test if it raises."""
         task = asyncio.create_task(work)
         task.add_done_callback(lambda _: self._fail(None if task.cancelled() else task.exception()))
         return task
@@ -167,7 +165,7 @@ class Simulation:
             self._main.cancel()
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        # Forgotten futures are only logged: the garbage collector reports them, at no repeatable time.
+        # Unawaited futures are only logged, because the garbage collector reports them nondeterministically.
         if "exception" in context and "future" not in context:
             self._fail(context["exception"])
         else:
@@ -175,10 +173,10 @@ class Simulation:
 
 
 class SimulatedCluster(Generic[_Member]):
-    """The replicas of a simulation. `cluster[1]` is the first, and iteration yields those that run.
+    """A cluster in a simulation. `cluster[1]` is the first replica, and iteration yields the running ones.
 
-    `ids` has their numbers. Other numbers raise ValueError. After a crash, a replica's calls raise Stopped,
-    and a restart makes a new object. So write `cluster[1]` at each use, or use a client.
+    `ids` holds the valid replica numbers; any other number raises ValueError. Calls on a crashed replica
+    raise Stopped and a restart creates a new object, so look up `cluster[1]` each time or use a client.
     """
 
     def __init__(
@@ -200,7 +198,7 @@ class SimulatedCluster(Generic[_Member]):
         self._network = MemoryNetwork(random=self._new_random(), delay_ms=_DELAY_MS)
         self._addresses = [f"{_host(number)}:1" for number in self.ids]
         self._logs = {number: MemoryLog() for number in self.ids}
-        #: The newest run of each replica, and the tasks of its programs.
+        #: The latest instance of each replica, and the tasks of its programs.
         self._replicas: dict[int, _Member] = {}
         self._tasks: dict[int, list[asyncio.Task[object]]] = {number: [] for number in self.ids}
         self._programs: list[Callable[[_Member], Coroutine[Any, Any, object]]] = []
@@ -209,18 +207,18 @@ class SimulatedCluster(Generic[_Member]):
         self._changing = asyncio.Lock()
 
     def __getitem__(self, number: int) -> _Member:
-        """Return a replica. After a crash its calls raise Stopped, and a restart makes a new object."""
+        """Return the current instance of replica `number`. Each restart creates a new instance."""
         self._check(number)
         return self._replicas[number]
 
     def __iter__(self) -> Iterator[_Member]:
-        """Yield the replicas that run."""
+        """Yield the running replicas."""
         return (self[number] for number in self._running())
 
     def client(self: SimulatedCluster[Replica[S]], kind: type[S] | None = None, **settings: Any) -> Client[S]:
-        """Return a new `Client`. It reaches all replicas that run, also those that are cut off.
+        """Return a new `Client` that can reach all running replicas, even partitioned ones.
 
-        `kind` is its class, by default that of the first replica.
+        `kind` is the client's state class, and defaults to the class of the first replica.
         """
         addresses = self._random.sample(self._addresses, len(self._addresses))
         network = self._network.host("client")
@@ -236,7 +234,7 @@ class SimulatedCluster(Generic[_Member]):
             self._tasks[number].append(self._simulation._spawn(program(self[number])))
 
     async def leader(self) -> int:
-        """Wait for a leader that is not cut off from the majority, and return its number."""
+        """Wait for a leader that can reach a quorum, and return its replica number."""
         while (number := self._leader()) is None:
             await asyncio.sleep(TICK_SECONDS)
         return number
@@ -244,7 +242,7 @@ class SimulatedCluster(Generic[_Member]):
     # -- faults -----------------------------------------------------------------------------
 
     async def crash(self, number: int) -> None:
-        """Kill a replica, if it runs. It loses all that it has not synced."""
+        """Kill a replica if it is running. Any data that it has not fsynced is lost."""
         self._check(number)
         async with self._changing:
             self._note(f"crash {number}")
@@ -253,9 +251,9 @@ class SimulatedCluster(Generic[_Member]):
     async def restart(
         self, number: int, kind: type[State] | Callable[[], StateMachine] | None = None
     ) -> None:
-        """Start a replica again from its disk. If it still runs, it crashes first.
+        """Restart a replica with its existing data, crashing it first if it is still running.
 
-        With `kind`, it runs that class from now on, as in a rolling upgrade or a rollback.
+        Pass `kind` to switch the replica to another class, as in a rolling upgrade or rollback.
         """
         self._check(number)
         async with self._changing:
@@ -265,9 +263,10 @@ class SimulatedCluster(Generic[_Member]):
             await self._boot(number)
 
     async def wipe(self, number: int) -> None:
-        """Kill a replica, and delete its data. After a restart it joins with a new id, and the same number.
+        """Kill a replica and delete its data.
 
-        That needs a majority of the other voters.
+        When restarted, it keeps its number but rejoins with a new ID, provided that the remaining voters
+        have a quorum.
         """
         self._check(number)
         async with self._changing:
@@ -277,16 +276,16 @@ class SimulatedCluster(Generic[_Member]):
             (self._directory / str(number)).mkdir()
 
     def cut(self, *numbers: int) -> None:
-        """Separate these replicas from the others until `heal`. Neither side is told."""
+        """Partition these replicas from the rest until `heal`. Neither side gets a connection error."""
         self._check(*numbers)
-        self._note(f"cut off {', '.join(map(str, numbers))}")
+        self._note(f"partition {', '.join(map(str, numbers))}")
         for one, other in combinations(self.ids, 2):
             if (one in numbers) != (other in numbers):
                 self._cuts.add(frozenset((one, other)))
                 self._network.cut(_host(one), _host(other))
 
     async def heal(self) -> None:
-        """Remove all cuts, and restart the replicas that have crashed."""
+        """Remove all partitions and restart all crashed replicas."""
         self._note("heal")
         self._cuts.clear()
         self._network.heal()
@@ -296,7 +295,7 @@ class SimulatedCluster(Generic[_Member]):
 
     @asynccontextmanager
     async def faults(self) -> AsyncIterator[None]:
-        """During the block, crash and cut off replicas and break connections at random. Then `heal`."""
+        """Inject random crashes, partitions and connection resets during the block, then call `heal`."""
         task = self._simulation._spawn(self._cause_faults(self._new_random()))
         try:
             yield
@@ -322,13 +321,13 @@ class SimulatedCluster(Generic[_Member]):
                 case "restart":
                     await self.restart(victim)
                 case "reset":
-                    self._note("break all connections")
+                    self._note("reset all connections")
                     self._network.reset()
                 case "blackout":
                     for number in self.ids:
                         await self.crash(number)
 
-    # -- the runs of a replica --------------------------------------------------------------
+    # -- replica lifecycle ------------------------------------------------------------------
 
     async def _boot(self, number: int) -> None:
         network = self._network.host(_host(number))
@@ -355,7 +354,7 @@ class SimulatedCluster(Generic[_Member]):
 
     def _on_end(self, number: int, replica: _Member) -> None:
         if replica._cause is not None:
-            replica._cause.add_note(f"This has stopped replica {number}.")
+            replica._cause.add_note(f"This error stopped replica {number}.")
             self._simulation._fail(replica._cause)
 
     async def _kill(self, number: int) -> None:
@@ -367,7 +366,7 @@ class SimulatedCluster(Generic[_Member]):
             await replica.__aexit__()
 
     async def _close(self) -> None:
-        async with AsyncExitStack() as stack:  # all of them, even if the test is cancelled meanwhile
+        async with AsyncExitStack() as stack:  # kills every replica, even if the test is canceled
             for number in self.ids:
                 stack.push_async_callback(self._kill, number)
 
@@ -396,7 +395,7 @@ class SimulatedCluster(Generic[_Member]):
         if isinstance(leader, ByteReplica):
             restored: Any = self._make(self._kinds[1], None)
             restored._state_machine.restore(_content_of(leader))
-            contents["a restored one"] = _content_of(restored)
+            contents["a restored copy"] = _content_of(restored)
         _check_equal(contents)
 
     def _running(self) -> list[int]:
@@ -418,7 +417,7 @@ class SimulatedCluster(Generic[_Member]):
     def _check(self, *numbers: int) -> None:
         for number in numbers:
             if number not in self.ids:
-                raise ValueError(f"there is no replica {number!r}; the ids are 1 to {len(self.ids)}")
+                raise ValueError(f"no replica {number!r}; valid numbers are 1 to {len(self.ids)}")
 
     def _new_random(self) -> Random:
         return Random(self._random.getrandbits(64))
@@ -432,7 +431,7 @@ def _host(number: int) -> str:
 
 
 def _content_of(replica: ClusterMember) -> bytes:
-    """Return the whole state of a replica."""
+    """Serialize the entire state of a replica for comparison."""
     if isinstance(replica, ByteReplica):
         return replica._state_machine.snapshot()
     return b"\n".join(b"%b=%b" % row for row in replica._engine.disks.kv_store.scan(b"", None))
@@ -448,5 +447,5 @@ def _check_equal(contents: dict[object, bytes]) -> None:
             raise AssertionError(
                 f"replicas {first} and {number} have applied the same commands, but their snapshots differ at"
                 f" byte {position}:\n  {first}: {expected[shown]!r}\n  {number}: {content[shown]!r}\n"
-                "A StateMachine must be deterministic, and `restore` must bring back all of its state."
+                "A StateMachine must be deterministic, and `restore` must restore its entire state."
             )

@@ -32,16 +32,16 @@ _COLLECTIONS: Final = frozenset((list, tuple, dict, set, frozenset))
 
 @dataclasses.dataclass(slots=True)
 class _Decoded:
-    """An object, and its parts at the time when it was decoded."""
+    """A decoded object, with the members that its class does not declare and that decoding skipped."""
 
     value: object
-    #: Only the parts that differ from their bytes.
+    #: Only the children whose re-encoding differs from the original bytes.
     children: dict[_Label, _Decoded]
     unknown: dict[_Label, bytes]
     #: A new object of one of these classes may be a copy of this one, or of its elements.
     classes: set[type]
-    #: Set if nested unknown members can't be matched with their objects: in a set, in the keys of a dict, or
-    #: below a `__post_init__`. The value must not change then. Holds its bytes without and with the members.
+    #: Set if nested unknown members cannot be matched to their objects: in a set, in dict keys, or below a
+    #: `__post_init__`. Such a value must not change. Holds its encoding without and with those members.
     frozen: tuple[bytes, bytes] | None = None
 
 
@@ -49,15 +49,15 @@ _NOTHING: Final = _Decoded(None, {}, {}, set())
 
 
 class UnknownMembers:
-    """Remembers the members that decoding has skipped during one call, and encodes them again.
+    """Tracks the undeclared members that decoding skips during one call, and restores them when encoding.
 
-    1. They stay with their object, wherever the command moves it.
-    2. A new object inherits them if it overwrites one of its class under the same key or attribute, as with
-       `lots[key] = replace(lots[key], price=5)`. A position in a list is no such key. If the old object is
-       stored elsewhere, the new one may be a copy or a fresh start, so the command fails.
-    3. Otherwise they are deleted with their object. But if the command also stores a new object of a related
-       class, or of any class in its place, that may be a copy, as in `[replace(each) for each in lots]`.
-       Then the command fails.
+    1. Unknown members stay with their object, wherever the command moves it.
+    2. A new object inherits them if it overwrites one of the same class under the same key or attribute, as
+       in `lots[key] = replace(lots[key], price=5)`. List positions do not count as keys. If the old object is
+       also stored elsewhere, the command fails, because the new one may or may not be a copy.
+    3. Otherwise they are deleted with their object. However, the command fails if it also stores a possible
+       copy, as in `[replace(each) for each in lots]`: a new object of a related class, or of any class in
+       the same place.
 
     Walking a value in Python is slow, so only the parts that can contain an affected class are walked.
     """
@@ -65,7 +65,7 @@ class UnknownMembers:
     def __init__(self) -> None:
         #: The classes whose objects had unknown members in this call.
         self.affected: set[type] = set()
-        #: The objects that the command has not created, by id.
+        #: Objects that were decoded rather than created by the command, by `id()`.
         self._by_id: dict[int, _Decoded] = {}
         self._by_row: dict[bytes, _Decoded] = {}
         #: The values of all loaded rows.
@@ -78,7 +78,7 @@ class UnknownMembers:
         self._new_classes: set[type] = set()
 
     def note(self, value: object, data: bytes, row_key: bytes | None) -> None:
-        """Note a value that was just decoded from `data`. `row_key` is None for arguments, and in reads."""
+        """Record any unknown members of `value`, decoded from `data`. Arguments and reads have no row key."""
         affected_before = frozenset(self.affected)
         known = _encode(value)
         # Sets encode in any order, so compare the bytes regardless of order.
@@ -97,11 +97,11 @@ class UnknownMembers:
             self._note_existing(self._loaded, affected_before)
 
     def note_deletion(self, row_key: bytes) -> None:
-        """Keep a later value of this row from inheriting anything."""
+        """Record that a row was deleted, so that a new value there inherits no unknown members."""
         self._by_row.pop(row_key, None)
 
     def _find_unknown(self, value: object, data: bytes, *, is_stored: bool) -> _Decoded:
-        """Compare an object with the bytes that it was decoded from, and descend where they differ."""
+        """Find the members of `data` that are missing from the decoded `value`, recursively."""
         kind: type = type(value)
         decoded = _Decoded(value, {}, {}, {kind})
         children = _children_of(value)
@@ -132,7 +132,7 @@ class UnknownMembers:
         return decoded
 
     def _note_existing(self, values: Iterable[object], copied: frozenset[type]) -> None:
-        """Note stored objects without unknown members, so that they are not mistaken for copies.
+        """Record stored objects without unknown members, so that they are not mistaken for copies.
 
         The command may already have put copies of the classes in `copied` into these values.
         """
@@ -144,14 +144,14 @@ class UnknownMembers:
                 self._note_existing([*_children_of(value).values(), *_keys_of(value)], copied)
 
     def _may_be_affected(self, value: Any) -> bool:
-        """True if the value may be or contain an object of an affected class."""
+        """True if the value may be or contain an instance of a class that had unknown members."""
         kinds: set[type] = {type(value)}
         if kinds <= _COLLECTIONS and not kinds <= self.affected:
             kinds = set(map(type, [*value, *value.values()] if isinstance(value, dict) else value))
         return any(_may_contain_copy(kind, original) for kind in kinds for original in self.affected)
 
     def encode(self, value: object, row_key: bytes | None) -> bytes:
-        """Encode a value with its unknown members, for this row or else as a result. Raises TypeError."""
+        """Encode a value with its unknown members. `row_key` is None for a result. Raises TypeError."""
         return self._encode_preserving(value, self._by_row.get(row_key or b""), is_stored=row_key is not None)
 
     def _encode_preserving(self, value: object, replaced: _Decoded | None, *, is_stored: bool) -> bytes:
@@ -181,7 +181,7 @@ class UnknownMembers:
         return _join(parts | {label: part for label, part in origin.unknown.items() if label not in parts})
 
     def _origin_of_new(self, value: object, replaced: _Decoded | None) -> _Decoded:
-        """Note that a new object is stored, and return the object whose unknown members it inherits."""
+        """Record that a new object is stored, and return the object whose unknown members it inherits."""
         kind = type(value)
         self._new_classes.add(kind)
         if replaced is None:
@@ -242,7 +242,7 @@ def _classes_in(kind: type) -> frozenset[type]:
 
 @cache
 def _is_related(kind: type, original: type) -> bool:
-    """True if `kind` may hold a copy of `original`: they share a base class, or it has all its members."""
+    """True if `kind` could be a copy of `original`, because it shares a base class or all its members."""
     shared = set(kind.__mro__) & set(original.__mro__)
     names = _declared_parts(_info_of(original), is_array=False).keys()
     has_all_members = bool(names) and names <= _declared_parts(_info_of(kind), is_array=False).keys()
@@ -291,7 +291,7 @@ def fingerprint(value: object, version: str, path: str = "") -> dict[str, bytes]
 
     Two calls count as equal if they agree on the paths that both have, so a member that only one version
     declares makes no difference. A collection may be large, so it is hashed as a whole, under a path that
-    includes the `version` of the types. So different versions compare at most its length.
+    includes the `version` of the types. Across versions, at most its length is compared.
     """
     if (members := _members_of(value)) is not None:
         tag = value.__struct_config__.tag if isinstance(value, msgspec.Struct) else None
@@ -306,7 +306,7 @@ def fingerprint(value: object, version: str, path: str = "") -> dict[str, bytes]
 
 
 def version_of(kind: Any) -> str:
-    """Return a short text that changes if any class in an annotation gains or loses a member."""
+    """Return a short hash that changes if any class in an annotation gains or loses a member."""
     return _digest([part.encode_name for part in type_parts(kind) if isinstance(part, inspect.Field)]).hex()
 
 
@@ -314,7 +314,7 @@ def _digest(value: object) -> bytes:
     """Return a digest that does not depend on the order of sets and dicts."""
     try:
         data = _encode_sorted(value)
-    except TypeError:  # it has a set or a dict that msgspec can't sort, such as one of enums
+    except TypeError:  # msgspec cannot sort some sets and dicts, such as a set of enums
         if isinstance(value, set | frozenset | dict):
             data = b"".join(sorted(map(_digest, value.items() if isinstance(value, dict) else value)))
         else:
@@ -336,7 +336,7 @@ def _members_of(value: Any) -> dict[str, object] | None:
 
 
 def _children_of(value: object) -> dict[_Label, object]:
-    """Return the parts of an object with the labels that `_split` gives them. Scalars and sets have none."""
+    """Return an object's children, keyed by position or encoded name. Scalars and sets have none."""
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     members = value if isinstance(value, dict) else _members_of(value)
@@ -370,7 +370,7 @@ def _split(data: bytes) -> dict[_Label, bytes]:
 
 
 def _join(parts: dict[Any, bytes]) -> bytes:
-    """The inverse of `_split`."""
+    """Assemble encoded parts into a MessagePack array or map. The inverse of `_split`."""
     if 0 in parts:
         return _encode(list(map(msgspec.Raw, parts.values())))
     header = bytes([0x80 | len(parts)]) if len(parts) < 16 else b"\xdf" + len(parts).to_bytes(4)

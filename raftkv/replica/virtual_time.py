@@ -1,4 +1,4 @@
-"""The time, the threads and the disk of a simulated replica. Nothing here depends on the machine's speed."""
+"""Simulates the clock, threads and disk of a replica, so that tests do not depend on machine speed."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from raftkv.engine.storage.log.pluggable import BufferedLog, MemoryLog
 from raftkv.engine.storage.state.store import KvStore, state_options
 from raftkv.engine.transport.network import Network
 
-#: What one turn of the event loop takes. Without it, a task that never waits would stop the time.
+#: The duration of one event loop iteration. If it were zero, a task that never sleeps would freeze time.
 _ITERATION_SECONDS: Final = 50e-6
-#: A simulation begins at 2030-01-01 00:00 UTC.
+#: A simulation starts at 2030-01-01 00:00 UTC.
 _EPOCH_US: Final = 1_893_456_000_000_000
-#: The range of the time that a sync or a flush takes.
+#: Minimum and maximum latency of an fsync or flush.
 _SYNC_SECONDS: Final = (0.001, 0.02)
 
 
 class _SkippingSelector(selectors.SelectSelector):
-    """Advances the time instead of waiting."""
+    """A selector that advances virtual time by the timeout instead of blocking."""
 
     seconds = 0.0
 
@@ -36,7 +36,7 @@ class _SkippingSelector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop whose time jumps to the next timer. It serves no sockets."""
+    """An event loop whose clock jumps ahead to the next timer. It does not support sockets."""
 
     def __init__(self) -> None:
         self._skipping = _SkippingSelector()
@@ -73,7 +73,7 @@ class VirtualClock(Clock):
         """Do nothing, because work takes no virtual time."""
 
     def wall_ms(self) -> int:
-        """Return the simulated time of day, in milliseconds of the Unix epoch."""
+        """Return the simulated wall-clock time, in milliseconds since the Unix epoch."""
         return self.wall_us() // 1000
 
     def wall_us(self) -> int:
@@ -82,7 +82,7 @@ class VirtualClock(Clock):
 
 
 class ThreadlessLoop(GuardedLoop):
-    """Does the work of a member's threads on the event loop."""
+    """Runs a member's background jobs on the event loop instead of on threads, for determinism."""
 
     def __init__(
         self,
@@ -99,11 +99,11 @@ class ThreadlessLoop(GuardedLoop):
         return _DelayedWriter(self, sync, on_synced)
 
     def start_worker(self, _name: str) -> Any:
-        """Return this loop, whose `submit` runs each job at once."""
+        """Return this loop as the worker, so that jobs run synchronously."""
         return self
 
     def submit(self, job: Callable[[], object], on_done: Callable[[object], None] | None = None) -> None:
-        """As `Worker.submit`, with a thread that runs the job at once."""
+        """Run `job` immediately, and schedule `on_done` with its result. Stands in for `Worker.submit`."""
 
         def run() -> None:
             result = job()
@@ -114,7 +114,7 @@ class ThreadlessLoop(GuardedLoop):
 
 
 class _DelayedWriter:
-    """A `SyncWriter` whose syncs take effect at the end of a random time, unless the member crashes first."""
+    """A `SyncWriter` whose syncs take effect after a random delay, unless the member crashes first."""
 
     def __init__(
         self, loop: ThreadlessLoop, sync: Callable[[], None], on_synced: Callable[[int], None]
@@ -122,7 +122,7 @@ class _DelayedWriter:
         self._loop = loop
         self._sync = sync
         self._on_synced = on_synced
-        #: The newest ticket that waits. 0 if there is none.
+        #: The latest pending ticket, or 0 if there is none.
         self._ticket = 0
 
     def request(self, ticket: int) -> None:
@@ -139,7 +139,7 @@ class _DelayedWriter:
 
 class _CrashingLog(BufferedLog):
     def close(self) -> None:
-        """Lose what was not synced."""
+        """Discard unsynced writes, as a crash would."""
 
 
 class _CrashingStore(KvStore):
@@ -148,11 +148,11 @@ class _CrashingStore(KvStore):
         # RocksDB must not change files on its own threads: the files of a snapshot would differ between runs.
         options.set_disable_auto_compactions(True)
         options.set_avoid_unnecessary_blocking_io(False)
-        options.set_memtable_prefix_bloom_ratio(0)  # it takes megabytes at each start and flush
+        options.set_memtable_prefix_bloom_ratio(0)  # the filter allocates megabytes on every open and flush
         super().__init__(path, create=is_new, options=options)
 
     def close(self) -> None:
-        """Lose what was not flushed. Closing flushes, so put back the files from before."""
+        """Discard unflushed writes, as a crash would. RocksDB flushes on close, so restore the old files."""
         before = Path(shutil.copytree(self._path, self._path.with_name("crashed")))
         super().close()
         shutil.rmtree(self._path)
@@ -162,9 +162,9 @@ class _CrashingStore(KvStore):
 def simulated_environment(
     random: Random, network: Network, open_log: Callable[[bool], MemoryLog]
 ) -> Environment:
-    """Return the environment for one run of a member. Its end is a crash, whatever the reason.
+    """Return the simulated environment for one run of a member. Every shutdown behaves like a crash.
 
-    `open_log` gets True if the log is to be created.
+    `open_log` is called with True to create a new log, and with False to open the existing one.
     """
     return Environment(
         clock=VirtualClock(),

@@ -26,7 +26,7 @@ def test_the_rate_limiter_counts_across_clients_and_leaders(tmp_path: Path) -> N
         leader.kill()
         with redis.Redis(port=cluster.wait_for_leader().standalone_port, protocol=3) as client:
             assert client.execute_command("LIMIT.USED", "ann") == 3
-            with pytest.raises(redis.ResponseError, match="LIMITED all 3 requests are used"):
+            with pytest.raises(redis.ResponseError, match="LIMITED rate limit of 3 requests exceeded"):
                 client.execute_command(*take)
 
 

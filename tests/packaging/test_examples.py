@@ -151,7 +151,7 @@ def test_the_bank_keeps_its_money_when_the_leader_is_killed(start: Start) -> Non
     for terminal in example.terminals:
         terminal.skip_to(bank.HELP)
     assert example.terminals[0].ask(b"deposit ann 100") == "ann has 100"
-    assert example.terminals[1].ask(b"leader") == f"replica {example.leader().number} leads"
+    assert example.terminals[1].ask(b"leader") == f"replica {example.leader().number} is the leader"
     killed, first, second = example.kill_leader()
     assert first.ask(b"transfer ann bob 30") == "ann has 70"
     assert second.ask(b"balance bob") == "bob has 30"
@@ -211,16 +211,16 @@ def test_the_bank_reads_a_file_and_explains_a_wrong_start(start: Start, tmp_path
 
 def test_the_auction_shows_bids_and_the_end_of_a_sale_everywhere(start: Start) -> None:
     example = start("auction.py")
-    example.terminals[0].skip_to("nothing is on offer")
+    example.terminals[0].skip_to("no lots listed")
     example.terminals[0].type(b"offer vase 3600\nbid vase ann 10")
     for terminal in example.terminals:
         terminal.skip_to("vase (open): 10 by ann")
     killed, first, second = example.kill_leader()
-    assert first.ask(b"bid vase bob 10") == "Rejected: vase stands at 10"
+    assert first.ask(b"bid vase bob 10") == "Rejected: the current bid for vase is 10"
     assert first.ask(b"bid vase bob 11") == second.line() == "vase (open): 11 by bob"
     second.type(b"offer lamp 1")
     first.skip_to(board := "lamp (closed): 0 by nobody | vase (open): 11 by bob")
-    assert first.ask(b"bid lamp bob 1") == "Rejected: lamp is not on offer"
+    assert first.ask(b"bid lamp bob 1") == "Rejected: lamp is not open for bidding"
     killed.start()
     assert [killed.line(), killed.line()] == [auction.HELP, board]
     assert killed.end_with(CTRL_D) == 0

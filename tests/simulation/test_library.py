@@ -333,7 +333,7 @@ async def test_bytes_that_the_disks_have_no_room_for_are_refused_at_each_replica
     assert await cluster[1].propose(b"first") == b"0"
     await asyncio.sleep(1)  # virtual time: until the next sample
     for number in cluster.ids:
-        with pytest.raises(NotDone, match="too little free disk space"):
+        with pytest.raises(NotDone, match="not enough free disk space"):
             await cluster[number].propose(b"x" * 101)
         assert await cluster[number].propose(b"line") == b"%d" % number
 
@@ -346,7 +346,7 @@ def test_machine_that_forgets_in_restore_is_named() -> None:
     async def test(simulation: Simulation) -> None:
         await (await simulation.start_bytes(Forgetful))[1].propose(b"line")
 
-    with pytest.raises(AssertionError, match="replicas 1 and a restored one"):
+    with pytest.raises(AssertionError, match="replicas 1 and a restored copy"):
         Simulation(0).run(test)
 
 
@@ -374,7 +374,7 @@ async def fail_in_callback(_replica: ByteReplica) -> None:
         (fail_in_machine, "in the machine"),
         (fail_in_program, "in the program"),
         (fail_in_callback, "in a callback"),
-        (ByteReplica.ready, "has not ended after 3 virtual seconds"),
+        (ByteReplica.ready, "timed out after 3 virtual seconds"),
     ],
 )
 def test_failure_in_the_background_ends_the_test(program: Any, text: str) -> None:

@@ -1,4 +1,4 @@
-"""The JSON type and its commands, with the replies of RedisJSON.
+"""The JSON data type and its RedisJSON-compatible commands.
 
 Start with `commands`. `documents` stores a document, `path_parser` parses a path, and `path` finds the values
 that a path selects.

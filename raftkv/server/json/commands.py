@@ -1,10 +1,10 @@
-"""The JSON commands, with the replies of RedisJSON. `documents` stores the documents.
+"""Implements the RedisJSON-compatible JSON.* commands. `documents` handles storage.
 
-Most commands apply to each value that a path selects. With a path that begins with `$`, they reply with an
-array that has null for the values of another type. With a legacy path such as `.a.b`, they reply with one
-result, or with an error. What they reply to a missing key or path differs from command to command.
+Most commands apply to every value that a path selects. If the path starts with `$`, the reply is an array,
+with null for each value of the wrong type. With a legacy path such as `.a.b`, the reply is a single result or
+an error. The reply for a missing key or path varies by command.
 
-docs/use/differences.md lists the choices where RedisJSON 2.8, RedisJSON 8.8 and valkey-json differ.
+docs/use/differences.md describes what raftkv does where RedisJSON 2.8, RedisJSON 8.8 and valkey-json differ.
 """
 
 from __future__ import annotations
@@ -76,9 +76,9 @@ _TYPE_NAMES: Final = {
 }
 _NUMBERS: Final = (int, float)
 _ROOTS: Final = {b"$": Path((), is_legacy=False), b".": Path((), is_legacy=True)}
-#: Longer paths are parsed each time, which bounds the memory of the cache.
+#: Longer paths are not cached, which bounds the cache's memory use.
 _CACHED_PATH_BYTES_MAX: Final = 128
-#: JSON.GET parses the whole document if its paths together are longer, so that it holds only one at a time.
+#: Above this total path length, JSON.GET parses the whole document, and holds one parsed path at a time.
 _HELD_PATHS_BYTES_MAX: Final = 1024
 #: Cost of parsing one byte of a path, in units of `Keyspace.work`.
 _PATH_BYTE_WORK: Final = 512
@@ -102,7 +102,7 @@ def _path_of(text: bytes) -> Path:
 
 @lru_cache(maxsize=1024)
 def _parse_path(text: bytes) -> Path:
-    # Imported here, so that a node without JSON paths saves the time and memory of the library.
+    # Imported lazily, to save startup time and memory on nodes that never see a JSON path.
     from raftkv.server.json.path_parser import parse_path
 
     return parse_path(text)
@@ -160,7 +160,7 @@ def _existing_text(keyspace: Keyspace, key: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class _Layout:
-    """The white space that JSON.GET adds."""
+    """The INDENT, NEWLINE and SPACE formatting options of JSON.GET."""
 
     indent: bytes = b""
     newline: bytes = b""
@@ -182,7 +182,7 @@ def on_get(keyspace: Keyspace, args: list[bytes]) -> Steps:
             options[option.decode()] = white_space
         elif option == b"format":
             return Error("ERR FORMAT is not supported; parse the JSON text of the reply")
-        elif option != b"noescape":  # nothing but quotes and control characters is escaped anyway
+        elif option != b"noescape":  # a no-op: only quotes and control characters are ever escaped
             names.append(word)
     if (text := find_text(keyspace, args[1])) is None:
         return None
@@ -256,7 +256,7 @@ def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], white_space: _
 def _lay_out(value: Value, white_space: _Layout, out: bytearray, margin: bytes) -> Iterable[None]:
     """Append `value` to `out` as indented JSON. `margin` is the indentation of the current level.
 
-    This yields after each piece, so that the caller can check the size and pause.
+    This yields after each item, so that the caller can check the size and pause.
     """
     if type(value) not in CONTAINERS or not value:
         out += encode(value)
@@ -307,10 +307,7 @@ def _describe(
 
 
 def _size_of(result: Reply) -> int:
-    """Estimate the bytes of memory of the array reply `result`, including nested arrays.
-
-    0 for other replies.
-    """
+    """Estimate the memory in bytes of an array reply, including nested arrays. 0 for other replies."""
     if type(result) is not list:
         return 0
     return sum([ITEM_BYTES + (len(item) if type(item) is bytes else _size_of(item)) for item in result])
@@ -405,7 +402,7 @@ def on_memory(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_fields(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """JSON.DEBUG FIELDS: return the number of values in each selected one, at any depth. 1 for a scalar."""
+    """JSON.DEBUG FIELDS: count the values nested in each match, at any depth. A scalar counts as 1."""
 
     def count_of(value: Value) -> Reply:
         return sum(_level_sizes(keyspace, value)) if type(value) in CONTAINERS else 1
@@ -414,7 +411,7 @@ def on_fields(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
 
 
 def on_depth(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
-    """JSON.DEBUG DEPTH: return the number of segments of the document's longest path."""
+    """JSON.DEBUG DEPTH: return the maximum nesting depth of the document."""
     return _measure(keyspace, args, lambda root: len(_level_sizes(keyspace, root)))
 
 
@@ -427,7 +424,7 @@ def _measure(keyspace: Keyspace, args: list[bytes], measure: Callable[[Value], R
 
 
 def _level_sizes(keyspace: Keyspace, value: Value) -> list[int]:
-    """Return the number of children of `value`, then that of their children, and so on."""
+    """Return the number of values at each nesting level below `value`, starting with its children."""
     sizes = []
     level = [value]
     while level := [
@@ -485,7 +482,7 @@ def on_set(keyspace: Keyspace, args: list[bytes]) -> Reply:
     condition = b""
     for option, _ in split_options(args[4:], {b"nx": 0, b"xx": 0, b"fpha": 1}):
         if option == b"fpha":
-            return Error("ERR FPHA is not supported, because all numbers keep 64 bits; leave it out")
+            return Error("ERR FPHA is not supported; numbers are always stored with 64-bit precision")
         if condition:
             return SYNTAX_ERROR
         condition = option
@@ -550,7 +547,7 @@ def _put(
 
 
 def _parents_of_new_member(keyspace: Keyspace, search: Search, path: Path) -> list[Value]:
-    """Return the objects that can get the missing member that `path` names: those at `$.a[*]` for `$.a[*].b`.
+    """Return the objects to which the last name in `path` can be added, such as `$.a[*]` for `$.a[*].b`.
 
     There are none unless the path ends in a single name. Raises CommandError if it names one array element.
     """
@@ -579,7 +576,7 @@ def _merged(target: Value, patch: Value) -> Value:
 
 
 def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
-    """JSON.DEL, JSON.FORGET: delete the values that a path selects, and return their number.
+    """JSON.DEL, JSON.FORGET: delete the values that a path selects, and return how many were deleted.
 
     Values inside other deleted values are not counted. Only deleting the root itself deletes the key.
     """
@@ -593,7 +590,7 @@ def on_del(keyspace: Keyspace, args: list[bytes]) -> Reply:
     if matches and type(search.root) not in CONTAINERS:  # a filter has selected the root
         return int(keyspace.delete(args[1]))
     deleted_ids = _ids_of_containers([match.value for match in matches])
-    # By the id of a container: the container, and its keys that are deleted.
+    # id(container) -> (container, keys to delete).
     deletions: dict[int, tuple[Any, set[Any]]] = {}
     for match in matches:
         if id(match.container) not in deleted_ids:
@@ -660,7 +657,7 @@ def _change(
     added_bytes = sum(parsed_bytes(text) + HELD_ITEM_BYTES for text in added)
     keyspace.rows.check_space(len(changed) * added_bytes)
     results: list[Any] = [None] * len(matches)
-    # Inner arrays come first, so that JSON.ARRPOP returns an outer one without what it has taken from them.
+    # Process inner arrays first, so that an outer value returned by JSON.ARRPOP omits the nested pops.
     for position, match in reversed(changed) if list in kinds else changed:
         results[position] = change(match)
         keyspace.check_time()
@@ -670,7 +667,7 @@ def _change(
 
 
 def _reply_of(path: Path, results: list[Any], no_match: Error) -> Reply:
-    """Return the reply of a JSON write that has one of `results` per match, or None where it did nothing.
+    """Build the reply to a JSON write. `results` has one item per match, which is None if it was skipped.
 
     A `$` path gets all results. A legacy path gets the last result that is not None, or else `no_match`.
     """
@@ -700,7 +697,7 @@ def _on_arithmetic(operation: Callable[[Any, Any], Any], keyspace: Keyspace, arg
 
 
 def _power(base: Any, exponent: Any) -> Any:
-    """Return the power of two integers or two floats, or infinity if that type can't hold the result."""
+    """Return `base ** exponent` for two ints or two floats, or infinity if that type cannot hold it."""
     if type(base) is int:
         is_too_large = abs(base) > 1 and exponent >= 64  # computing it could take hours
         return math.inf if exponent < 0 or is_too_large else base**exponent

@@ -1,14 +1,14 @@
-"""Parses and stores JSON documents. A document is stored as one JSON text without white space:
+"""Parses and stores JSON documents. A document is stored as compact JSON text:
 
-    short   RAW 1                 | the text
-    long    RAW 1, with LARGE set | `StringHead`; the text has a row of its own
+    small   RAW 1                 | the text
+    large   RAW 1, with LARGE set | `StringHead`; the text is in a separate row
 
-So a read of a whole document parses nothing. Other commands parse the arrays and objects along their path,
-and keep the other values as text (`Unparsed`), which `encode` copies. The log carries only the changed part
-of a long row.
+Reading a whole document therefore requires no parsing. Other commands parse the arrays and objects along
+their path, and keep the other values as text (`Unparsed`), which `encode` copies. A change to a large row is
+logged as a delta.
 
-A parsed document needs many times the memory of its text. A write may store only a document that it could
-parse within `command_bytes_max`, so a stored one is parsed without a check.
+A parsed document needs many times the memory of its text. Writes only store documents that can be parsed
+within `command_bytes_max`, so stored documents are parsed without a memory check.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Value = Any
 Unparsed = msgspec.Raw
 CONTAINERS: Final = (list, dict)
 
-#: Maximum nesting of arrays and objects. RedisJSON refuses the 128th level, also when it loads a file.
+#: Maximum nesting of arrays and objects. RedisJSON rejects the 128th level, even when loading an RDB file.
 DEPTH_MAX: Final = 127
 TOO_DEEP: Final = Error("ERR recursion limit exceeded")
 _WRONG_TYPE: Final = Error("WRONGTYPE Existing key has wrong Redis type")
@@ -48,7 +48,7 @@ decode_level: Final = msgspec.json.Decoder(dict[str, Unparsed] | list[Unparsed])
 
 
 def parsed_bytes(text: bytes) -> int:
-    """Estimate the bytes of memory that a JSON text takes once parsed.
+    """Estimate how many bytes of memory the JSON `text` will use once parsed.
 
     The estimate counts commas and opening brackets, even those inside strings.
     """
@@ -56,12 +56,12 @@ def parsed_bytes(text: bytes) -> int:
 
 
 def _count(text: bytes, characters: bytes) -> int:
-    """Return how often any of the `characters` occurs. This takes as long as `count` does for one."""
+    """Count the occurrences of any of `characters` in `text`, as fast as a single `bytes.count`."""
     return len(text) - len(text.translate(None, characters))
 
 
 def parse(keyspace: Keyspace, text: bytes) -> Value:
-    """Parse a JSON text that a client has sent.
+    """Parse and validate JSON received from a client.
 
     Raises CommandError if the text is invalid or nested too deeply, and TooLarge if it needs too much memory.
     """
@@ -95,7 +95,7 @@ def _check_depth(value: Value, text: bytes) -> None:
 
 
 def _with_short_integers(value: Value) -> Value:
-    """Return the value with floats for the integers beyond 64 bits, as in RedisJSON. Raises OverflowError."""
+    """Convert integers beyond 64 bits in `value` to floats, as RedisJSON does. Raises OverflowError."""
     if type(value) is list:
         return [_with_short_integers(item) for item in value]
     if type(value) is dict:
@@ -104,7 +104,7 @@ def _with_short_integers(value: Value) -> Value:
 
 
 def text_in(stored: bytes, get_page: Callable[[bytes], bytes | None]) -> bytes:
-    """Return a document's JSON text, given the value `stored` at its key. `get_page` reads a long text."""
+    """Return a document's JSON text, given the value `stored` at its key. `get_page` reads large values."""
     return string_head_of(stored).join(get_page) if stored[0] & LARGE else stored[len(_HEAD) :]
 
 
@@ -151,11 +151,11 @@ class Document:
 
 
 def fault_of(stored: bytes, get_page: Callable[[bytes], bytes | None]) -> str:
-    """Return a description of the damage in a stored JSON document, or "" if the document is intact."""
+    """Describe the corruption in a stored JSON document, or return "" if the document is intact."""
     if not stored or stored[0] & ~LARGE != RAW:
-        return "its document is damaged: its first byte is wrong"
+        return "corrupt JSON document: invalid first byte"
     try:
         decode(text_in(stored, get_page))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as fault:
-        return f"its document is damaged: {fault}"
+        return f"corrupt JSON document: {fault}"
     return ""

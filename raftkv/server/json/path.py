@@ -1,8 +1,8 @@
-"""Finds the values that a path selects in a JSON document, in the order of RedisJSON.
+"""Finds the values that a path selects in a JSON document, in the same order as RedisJSON.
 
-`path_parser` parses the paths. A short path can take hours and select billions of values, such as
-`$..*..*..*..*`. So the search is lazy, and yields after each small piece of work: a read then lets other
-commands run, and a write checks its time. No library for JSONPath can be interrupted like that.
+`path_parser` parses the paths. A path as short as `$..*..*..*..*` can take hours and select billions of
+values. The search is therefore lazy and yields frequently, so that a read can let other commands run and a
+write can check its time limit. No existing JSONPath library can be interrupted in this way.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ PATH_BYTES_MAX: Final = 4096
 
 #: A shorter value is parsed as a whole, which is faster than following a path through it.
 _PARTLY_PARSED_BYTES_MIN = 1024
-#: Each level that is parsed alone reads the text below it again. So deeper values are parsed as a whole.
+#: Each separately parsed level rescans the text below it, so deeper values are parsed as a whole.
 _PARTLY_PARSED_LEVELS_MAX: Final = 6
 
 #: RE2 does not backtrack. At worst it takes a step of about 10 ns for each instruction and byte of text.
 _REGEX_STEPS_MAX: Final = 1 << 28
-#: Memory for the instructions of one expression, and the number of compiled ones that a search keeps.
+#: Memory limit per compiled regex, and the number of compiled regexes that a search caches.
 _REGEX_MEMORY_BYTES: Final = 512 << 10
 _REGEXES_MAX: Final = 4
-#: `Keyspace.work` of compiling one byte of an expression. That is the size of the syntax tree of `\pL\pL...`.
+#: `Keyspace.work` charged per byte of regex compiled, based on the syntax tree size of `\pL\pL...`.
 _REGEX_BYTE_WORK: Final = 8192
 _REGEX_TOO_SLOW: Final = Error("ERR the regular expression is too large for this string; use a simpler one")
 
@@ -86,7 +86,7 @@ class Path:
     """A parsed JSON path. The path of the root has no segments."""
 
     segments: tuple[Segment, ...]
-    #: True for the older syntax without `$`. Commands then reply with one result instead of an array.
+    #: True for the legacy syntax without `$`, for which commands return one result instead of an array.
     is_legacy: bool
     #: False if it is certain that no filter refers to the root, as `[?(@.price < $.limit)]` does.
     may_revisit_root: bool = False
@@ -102,8 +102,8 @@ def decode_along(
 ) -> Value:
     """Parse as much of a stored document as a search for `paths` needs. The rest stays `Unparsed`.
 
-    A selected value is always parsed, but its children only with `is_deep`. Everything is parsed from the
-    first segment on that is not a single name or index. `depth` is the number of segments that led to `text`.
+    A selected value is always parsed, but its children only with `is_deep`. Everything below a segment other
+    than a single name or index is parsed in full. `depth` is the number of segments that led to `text`.
     """
     if (
         len(text) < _PARTLY_PARSED_BYTES_MIN
@@ -127,7 +127,7 @@ def decode_along(
 
 
 class Match(msgspec.Struct, gc=False):
-    """A value that a path has selected, with its place: it was `container[key]` when it was found."""
+    """A value selected by a JSON path, and its location, `container[key]`, at the time of the match."""
 
     container: Any
     key: str | int
@@ -157,7 +157,7 @@ class Search:
         CommandError if a filter's regular expression is too costly.
         """
         first = Match(self._top, 0, self.root) if start is None else start
-        # For each level: the values that are left, and the position of the segment that they go through next.
+        # For each level: the remaining values, and the index of the next segment to apply to them.
         pending: list[tuple[Iterator[Match | None], int]] = [(iter((first,)), 0)]
         while pending:
             candidates, position = pending[-1]
@@ -189,7 +189,7 @@ class Search:
             yield None
 
     def _filter_scalar(self, match: Match, selectors: tuple[Selector, ...]) -> Iterator[Match | None]:
-        """Yield `match` if it passes a filter, as in `$.stock[?(@>0)]`. Other selectors need children."""
+        """Yield the scalar `match` if it passes a filter, as in `$.stock[?(@>0)]`. Skip other selectors."""
         for selector in selectors:
             if isinstance(selector, Condition) and (yield from self._holds(selector, match)):
                 yield match
@@ -251,7 +251,7 @@ class Search:
         return bool(left == right)
 
     def _contains(self, text: bytes, pattern: bytes) -> bool:
-        """True if a regular expression matches a part of the text. An invalid one matches nothing."""
+        """True if the regex `pattern` matches anywhere in `text`. An invalid pattern matches nothing."""
         self._keyspace.work += len(text)
         if pattern not in self._regexes:
             if len(self._regexes) == _REGEXES_MAX:

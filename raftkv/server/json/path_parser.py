@@ -1,6 +1,6 @@
-"""Parses the paths of JSON commands with the library python-jsonpath, for the module `path` to evaluate.
+"""Parses JSON paths with python-jsonpath, into the form that the `path` module evaluates.
 
-The library reads RFC 9535 and extensions of it. RedisJSON and valkey-json allow more after a dot: `$.2024`,
+The library accepts RFC 9535 and some extensions. RedisJSON and valkey-json allow more after a dot: `$.2024`,
 `$.user:1`, `$.@id` and `$.[0]`. These are first rewritten with brackets.
 """
 
@@ -55,21 +55,21 @@ _ENVIRONMENT: Final = _Environment(well_typed=False, unicode_escape=False)
 
 
 def parse_path(text: bytes) -> Path:
-    """Parse `$.a.b`, or one of the older forms `.a.b` and `a.b`. Raises CommandError."""
+    """Parse a JSONPath such as `$.a.b`, or a legacy path such as `.a.b` or `a.b`. Raises CommandError."""
     is_legacy = text[:2] not in (b"$", b"$.", b"$[")
     try:
         if len(text) > PATH_BYTES_MAX:
-            raise ValueError(f"it is longer than {PATH_BYTES_MAX} bytes")
+            raise ValueError(f"longer than {PATH_BYTES_MAX} bytes")
         rooted = text.decode()
         if is_legacy:
             rooted = "$" if rooted == "." else f"${rooted}" if rooted.startswith(".") else f"$.{rooted}"
         segments = _segments_of(_ENVIRONMENT.compile(_PARTS.sub(_rewritten, rooted)))
         return Path(segments, is_legacy, may_revisit_root="$" in rooted[1:])
     except (RecursionError, JSONPathRecursionError):
-        reason = "it has too many conditions"
+        reason = "too many conditions"
     except jsonpath.JSONPathError as fault:
         reason = str(fault.message)
-    except (ValueError, OverflowError, KeyError) as fault:  # the library lets some through
+    except (ValueError, OverflowError, KeyError) as fault:  # the library does not wrap every error
         reason = str(fault)
     raise CommandError(Error(f"ERR invalid path '{printable(text)}': {printable(reason.encode())}"))
 
@@ -85,10 +85,10 @@ def _rewritten(part: re.Match[str]) -> str:
 
 
 def _unescaped(text: str, *, is_regex: bool = False) -> str:
-    r"""Decode `\'` and the escapes of JSON in a quoted text. Raises ValueError for half a surrogate pair.
+    r"""Decode `\'` and JSON escapes in a quoted string. Raises ValueError for an unpaired surrogate.
 
-    Other escapes, such as `\d`, stay as they are; the library would refuse them. So does `\b` in a regular
-    expression, where it means a word boundary.
+    Other escapes such as `\d`, which the library would reject, are left unchanged. `\b` is also left
+    unchanged in a regular expression, where it means a word boundary.
     """
 
     def decoded(escape: re.Match[str]) -> str:
@@ -98,7 +98,7 @@ def _unescaped(text: str, *, is_regex: bool = False) -> str:
             return escape[0]
         characters: str = json.loads(f'"{escape[0]}"')
         if any("\ud800" <= each <= "\udfff" for each in characters):
-            raise ValueError("it has half a surrogate pair")
+            raise ValueError("unpaired surrogate")
         return characters
 
     return _ESCAPE.sub(decoded, text)

@@ -1,6 +1,6 @@
-"""Finds the numbers of a JSON text that raftkv can't store exactly.
+"""Finds the numbers in a JSON document that raftkv cannot store exactly.
 
-raftkv stores integers of 64 bits and doubles, as RedisJSON does. valkey-json keeps any number as its text.
+Like RedisJSON, raftkv stores 64-bit integers and doubles, whereas valkey-json stores numbers as text.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import re
 from decimal import Decimal, InvalidOperation
 from typing import Final
 
-#: A double keeps every number that has at most 15 digits and an exponent of two digits.
+#: Any number with at most 15 digits and a two-digit exponent round-trips through a double.
 _SUSPECT: Final = re.compile(rb"\d(?:[\d.]{15}|[eE][-+]?\d{3})")
 _STRING_OR_NUMBER: Final = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|(-?\d[\d.eE+-]*)')
 _INTEGERS: Final = range(-1 << 63, 1 << 64)
@@ -17,13 +17,13 @@ _INTEGER_LEN_MAX: Final = 20
 
 
 def stored_integer(digits: str) -> int | float:
-    """Return the number that raftkv stores for a JSON integer."""
+    """Parse a JSON integer as raftkv stores it: as an int if it fits in 64 bits, else as a float."""
     fits = len(digits) <= _INTEGER_LEN_MAX and int(digits) in _INTEGERS
     return int(digits) if fits else float(digits)
 
 
 def first_rounded(text: bytes) -> bytes | None:
-    """Return the first number of a valid JSON text that raftkv would change. None if it keeps all."""
+    """Return the first number in the valid JSON `text` that would lose precision when stored, or None."""
     if not _SUSPECT.search(text):
         return None
     numbers = (token[1] for token in _STRING_OR_NUMBER.finditer(text) if token[1])

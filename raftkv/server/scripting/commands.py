@@ -1,4 +1,4 @@
-"""EVAL and SCRIPT. The texts of scripts are part of the replicated state; `runner` runs them."""
+"""Handles EVAL and SCRIPT. Script sources are part of the replicated state, and `runner` executes them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class ScriptHost(Protocol):
     def load(self, text: bytes, *, may_evict: bool) -> bytes:
         """Compile and store a script, and return its SHA-1 digest. Raises InvalidScript, CommandError.
 
-        With `may_evict`, as for EVAL, newer scripts may displace it. Otherwise it stays until SCRIPT FLUSH.
+        With `may_evict`, as for EVAL, newer scripts may evict it. Otherwise it stays until SCRIPT FLUSH.
         """
 
     def flush(self) -> None:

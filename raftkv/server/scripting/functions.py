@@ -1,4 +1,4 @@
-"""FUNCTION and FCALL. The leader runs a new library to find its functions, and stores them as rows."""
+"""Handles FUNCTION and FCALL. The leader runs each new library to discover and store its functions."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ from raftkv.server.scripting.stored_functions import (
     decode_function,
 )
 
-#: Limits of all libraries together. Subcommands of FUNCTION read them without a pause.
+#: Limits across all libraries, because FUNCTION subcommands read them all without yielding.
 _FUNCTIONS_MAX: Final = 2048
 _LIBRARIES_BYTES_MAX: Final = 2 << 20
-#: functions.lua has the same limit for the names of functions.
+#: functions.lua applies the same limit to function names.
 _NAME_BYTES_MAX: Final = 128
 
 
 class FunctionHost(Protocol):
-    """The access to the keyspace and the Lua engine that the handlers of FUNCTION and FCALL need."""
+    """The keyspace and Lua engine operations that the FUNCTION and FCALL handlers need."""
 
     @property
     def keyspace(self) -> Keyspace:
@@ -111,7 +111,7 @@ def library_name_in(code: bytes) -> bytes:
             "character long"
         )
     if len(name) > _NAME_BYTES_MAX:
-        raise refusal(f"a name has at most {_NAME_BYTES_MAX} bytes")
+        raise refusal(f"name must be at most {_NAME_BYTES_MAX} bytes")
     if engine.lower() != b"#!lua":
         raise refusal(f"Engine '{printable(engine[2:])}' not found")
     return name
@@ -122,9 +122,8 @@ def change_libraries(
 ) -> Reply:
     """Delete the Lua libraries `removed`, store the libraries `added`, and return OK.
 
-    `before` are the libraries that are stored now.
-
-    Raises CommandError, before any change, if the result would repeat a name or be too large.
+    `before` lists the currently stored libraries. Raises CommandError, without changing anything, if the
+    result would contain a duplicate name or be too large.
     """
     gone = {library.name for library in removed}
     after = [library for library in before if library.name not in gone] + added

@@ -1,4 +1,4 @@
-"""Loads the modules of the setting `command_modules`, and adds their commands to the command table."""
+"""Loads the Python modules listed in `command_modules`, and adds their commands to the command table."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ def with_modules(built_in: CommandTable, config: ServerConfig) -> CommandTable:
 
     def on_bug(name: str) -> Error:
         if (omitted := limited_log.admit(name)) is not None:
-            log.exception("command %s failed and was undone (%d failures were not logged)", name, omitted)
+            log.exception(
+                "command %s failed and was rolled back (%d similar errors suppressed)", name, omitted
+            )
         return Error(f"ERR '{name}' failed, nothing was done; see the log of the node that ran it")
 
     for source in filter(None, map(str.strip, config.command_modules.split(","))):
@@ -45,18 +47,19 @@ def with_modules(built_in: CommandTable, config: ServerConfig) -> CommandTable:
             raise ConfigError(f"{source} has no function with @command()", key="command_modules")
         for spec in specs:
             if by_name.setdefault(spec.name, spec) is not spec:
-                raise ConfigError(f"{source}: the command {spec.name.decode()} exists", key="command_modules")
+                reason = f"{source}: command {spec.name.decode()} already exists"
+                raise ConfigError(reason, key="command_modules")
     return CommandTable(by_name.values())
 
 
 def _import(source: str) -> ModuleType:
     if not source.endswith(".py"):
         return import_module(source)
-    name = str(Path(source).resolve())  # its stem could hide another module
+    name = str(Path(source).resolve())  # the bare file name could shadow another module
     if name not in sys.modules:
         spec = spec_from_file_location(name, name)
         if spec is None or spec.loader is None:
-            raise ImportError(f"it is a link to {name}, which does not end in .py")
+            raise ImportError(f"symlink target {name} does not end in .py")
         sys.modules[name] = module_from_spec(spec)  # dataclasses look their module up
         spec.loader.exec_module(sys.modules[name])
     return sys.modules[name]

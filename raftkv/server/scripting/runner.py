@@ -1,7 +1,7 @@
-"""Runs Lua scripts, functions and commands in Python on a keyspace.
+"""Runs Lua scripts, Lua functions and Python commands against a keyspace.
 
-A script that may write runs at the leader, like any other write. So it need not be deterministic, and it can
-be undone at a limit. A read-only script runs on the committed data of its client's node.
+A script that may write runs on the leader like any other write, so it need not be deterministic and can be
+rolled back if it exceeds a limit. A read-only script runs on the committed data of its client's node.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from raftkv.server.scripting.lua.timer import ScriptTimedOut
 from raftkv.server.scripting.stored_functions import LIBRARY_PREFIX, Library, LuaFunction, decode_library
 from raftkv.server.scripting.stored_scripts import is_evictable, mark_used, script_text, store_script
 
-#: Precedes the request that redis.acl_check_cmd asks about.
+#: Prefix that marks a request as a redis.acl_check_cmd query.
 _CHECK: Final = b"\x00check"
 
 _JUST_TIMED_OUT: Final = Error(
-    "ERR the script was not run, because a script ahead of it in the queue has exceeded its time limit"
+    "ERR the script was not run because a script ahead of it in the queue timed out"
 )
-#: Timeouts are forgotten this long after the last one, even if the write queue is never empty.
+#: Recorded timeouts are cleared this long after the last one, even if the write queue never drains.
 _TIMED_OUT_NS: Final = 5_000_000_000
-#: After so many different scripts have timed out, all queued scripts are refused.
+#: Once this many different scripts have timed out, all queued scripts are rejected.
 _TIMED_OUT_COUNT: Final = 3
 
 
 class _NeedsEntry(Exception):
-    """Raised when a read-only call, such as EVAL_RO, brings a script that is not stored yet.
+    """Raised when a read-only call, such as EVAL_RO, supplies a script that is not stored yet.
 
     Storing the script needs a Raft log entry, so the command has to run again as a write.
     """
@@ -60,7 +60,7 @@ class _NeedsEntry(Exception):
 class TimedOutScripts:
     """The scripts that have exceeded a time limit since the write queue was last empty.
 
-    Their queued calls are refused. Otherwise a pipeline of endless ones would hold all writes for hours.
+    Queued calls to them are rejected, or a pipeline of infinite loops could block all writes for hours.
     """
 
     def __init__(self) -> None:
@@ -123,23 +123,23 @@ class ScriptRunner:
         self._known: dict[bytes, Script] = {}
         # The other fields belong to the running script.
         self.context = NO_CLIENT
-        #: True if its calls are recorded, for CLIENT TRACKING or MONITOR.
+        #: True if the script's calls are recorded for CLIENT TRACKING or MONITOR.
         self._is_observed = False
-        #: True while the script gets -OOM. As in Redis, its first write ends that.
+        #: True while the script is subject to -OOM. As in Redis, this ends with its first successful write.
         self._denies_oom = False
         self._is_readonly = False
-        #: True if `_refusal` may refuse commands that other scripts can call.
+        #: True if `_refusal` may reject commands that other scripts can call.
         self._is_restricted = False
         self._has_keys = False
-        #: Number of changed rows and of messages when the running script began. Its text may be among them.
+        #: Number of changed rows and published messages at script start, possibly including its own source.
         self._earlier_count = 0
-        #: The digest or name of the script that has begun last.
+        #: The digest or name of the most recently started script.
         self._name = b""
 
     def run(
         self, spec: CommandSpec, args: list[bytes], context: CallContext, *, is_out_of_memory: bool = False
     ) -> Reply:
-        """Run the script command `args`, such as EVAL, and return its reply. An aborted script is undone.
+        """Run the script command `args`, such as EVAL, and return its reply. Aborted scripts are rolled back.
 
         Failures become error replies. Raises _NeedsEntry if a read-only runner would have to store a script.
         """
@@ -159,7 +159,7 @@ class ScriptRunner:
             return refused.reply
         except _NeedsEntry:
             raise
-        except Exception as failure:  # noqa: BLE001 - `error_of` raises what must not be answered
+        except Exception as failure:  # noqa: BLE001 - `error_of` re-raises fatal errors
             keyspace.rollback(savepoint)
             del self._publications[published_count:]
             self._known.clear()
@@ -196,7 +196,7 @@ class ScriptRunner:
             if not self._may_store:
                 raise _NeedsEntry
             if not (self.checks.may_add or may_evict or self.has(script.sha)):
-                raise CommandError(NO_SPACE)  # nothing else bounds the size of such texts
+                raise CommandError(NO_SPACE)  # nothing else limits the total size of non-evictable scripts
             store_script(self.keyspace.rows, script.sha, text, may_evict=may_evict)
             self._known = {script.sha: script}  # others may be evicted now, or marked as unused
         return script.sha
@@ -211,7 +211,7 @@ class ScriptRunner:
             if (text := script_text(self.keyspace.rows, sha)) is None:
                 return NO_SCRIPT
             script = self._known[sha] = self._engine.compile(text)
-            if self._may_store:  # a read leaves no mark, because it has to work while writes are refused
+            if self._may_store:  # reads skip this, because they must work while writes are rejected
                 mark_used(self.keyspace.rows, sha)
         if is_readonly and script.has_shebang and "no-writes" not in script.flags:
             return MAY_WRITE
@@ -229,9 +229,9 @@ class ScriptRunner:
             raise TooSlow
 
     def _begin(self, name: bytes, is_readonly: bool) -> None:
-        """Note that the script with the digest or name `name` starts.
+        """Prepare to run the script with the digest or name `name`.
 
-        Raises CommandError if the script is refused because of recent timeouts; see `TimedOutScripts`.
+        Raises CommandError if the script is rejected because of recent timeouts; see `TimedOutScripts`.
         """
         self._name = name
         self._is_readonly = is_readonly
@@ -260,11 +260,11 @@ class ScriptRunner:
     def call_python(self, name: bytes, run: Callable[..., Reply], is_readonly: bool) -> Reply:
         """Call `run`, the body of the operator's Python command `name`, and return its reply.
 
-        Raises ScriptAborted at a limit or if the reply is an error, so that the writes are undone. Raises
-        CommandError if the command is refused because of recent timeouts.
+        Raises ScriptAborted at a limit or if the reply is an error, so that the writes are rolled back.
+        Raises CommandError if the command is rejected because of recent timeouts.
         """
         self._begin(name, is_readonly)
-        self._has_keys = True  # it may have some
+        self._has_keys = True  # unknown here, so assume that it does
         self._earlier_count = len(self._publications)
         reply = self._engine.run_python(name, run, self._call, self._check_deadline)
         if type(reply) is Error:
@@ -312,7 +312,7 @@ class ScriptRunner:
         return reply
 
     def _record(self, spec: CommandSpec, args: list[bytes]) -> None:
-        """Record a call that has run, for MONITOR and for the caller's CLIENT TRACKING."""
+        """Record a command that the script executed, for MONITOR and the caller's CLIENT TRACKING."""
         if self._monitored.listener is not None:
             self._monitored.add(self.keyspace.db, spec, args)
         read_keys = self.context.read_keys

@@ -1,4 +1,4 @@
-"""The rows of Lua libraries (redis FUNCTION). Their values are MessagePack arrays:
+"""Stores Lua function libraries (redis FUNCTION) as rows, whose values are MessagePack arrays:
 
     07 | "f" | name in lower case   ->  LuaFunction
     07 | "l" | name                 ->  Library
@@ -48,7 +48,7 @@ def all_libraries(rows: WriteBatch) -> list[Library]:
 
 
 def library_fault(get: Callable[[bytes], bytes | None], row_key: bytes, row: bytes) -> str:
-    """Check a stored Lua library or function. Return a description of its damage, or "" if it is intact.
+    """Check a stored Lua library or function. Return a description of any corruption, or "" if intact.
 
     `get` reads other rows, to verify that a library and its functions agree.
     """
@@ -61,5 +61,5 @@ def library_fault(get: Callable[[bytes], bytes | None], row_key: bytes, row: byt
             expected = decode_library(row).rows()
             agree = row_key in expected and all(get(key) == value for key, value in expected.items())
     except DecodeError:
-        return "its library is damaged or missing"
-    return "" if agree else "a library and its functions differ"
+        return "corrupt or missing function library"
+    return "" if agree else "library does not match its stored functions"

@@ -1,4 +1,4 @@
-"""The rows of stored Lua scripts, and the eviction of those that only EVAL has stored.
+"""Stores Lua scripts as rows, and evicts scripts that were loaded only through EVAL.
 
     06 | "t" | digest   ->  text
     06 | "u" | digest   ->  1 if the script was used in this round of the ring, else 0
@@ -23,7 +23,7 @@ from msgspec import DecodeError, Struct, msgpack
 from raftkv.engine.storage.overlay import WriteBatch
 from raftkv.server.core.keyspace.layout import SCRIPTS
 
-#: Scripts that only EVAL has stored (as in Redis 7.4).
+#: Maximum number of scripts loaded only through EVAL, as in Redis 7.4.
 EVICTABLE_SCRIPTS_MAX: Final = 500
 
 _TEXT_PREFIX: Final = b"%ct" % SCRIPTS
@@ -109,16 +109,16 @@ def _free_cell(rows: WriteBatch, info: ScriptsInfo) -> bytes:
 
 
 def script_fault(row_key: bytes, row: bytes) -> str:
-    """Check a row of the stored scripts. Return a description of its damage, or "" if it is intact."""
+    """Check a row of the script store. Return a description of any corruption, or "" if it is intact."""
     if row_key.startswith(_TEXT_PREFIX):
         sha = sha1(row, usedforsecurity=False).hexdigest().encode()
-        return "" if row_key == _TEXT_PREFIX + sha else "the script has another digest"
+        return "" if row_key == _TEXT_PREFIX + sha else "script digest mismatch"
     if row_key.startswith(_USE_PREFIX):
-        return "" if row in (_UNUSED, _USED) else "it is neither 0 nor 1"
+        return "" if row in (_UNUSED, _USED) else "script usage flag is neither 0 nor 1"
     if row_key == _INFO_ROW:
         try:
             _decode_info(row)
         except DecodeError:
-            return "the counters of scripts are damaged"
+            return "corrupt script counters"
         return ""
-    return "" if row_key.startswith(_CELL_PREFIX) else "its kind is unknown"
+    return "" if row_key.startswith(_CELL_PREFIX) else "unknown script row type"

@@ -200,7 +200,7 @@ async def test_a_client_needs_the_secret_and_the_certificate(tmp_path: Path) -> 
             assert await client.apply(Bank.deposit, "ann", 1) == 1
         for partly in ({}, {"cluster_secret_file": settings["cluster_secret_file"]}):
             async with Client(Bank, cluster.addresses, leader_wait_ms=1, **partly) as stranger:
-                with pytest.raises(NotDone, match="no replica answers"):
+                with pytest.raises(NotDone, match="failed to connect to any replica"):
                     await stranger.read(Bank.balance, "ann")
 
 
@@ -277,7 +277,7 @@ def test_workers_use_a_replica_and_a_client_that_were_made_before_the_fork(tmp_p
     """As with `gunicorn --preload`. The parent's connection survives its workers."""
     words = [sys.executable, "-c", PRELOADING_SERVER, tmp_path, *free_addresses(1)]
     lines = subprocess.check_output(words, cwd=ROOT, text=True, timeout=120).splitlines()
-    refusal = "a started replica can't be used after a fork"
+    refusal = "cannot use a started replica after a fork"
     assert lines == ["1", "new nonces", "2", "new nonces", "3", "4", refusal, "5"]
 
 

@@ -71,7 +71,7 @@ async def test_a_renamed_field_is_named_at_the_start(
 async def test_a_directory_is_only_for_its_own_replica(tmp_path: Path) -> None:
     async with Replica(Bank, tmp_path) as bank:
         await bank.apply(Bank.deposit, "ann", 100)
-        with pytest.raises(Stopped, match=r"in use by process .* use a Client in the other workers"):
+        with pytest.raises(Stopped, match=r"in use by process .* use a Client in the other worker processes"):
             await Replica(Bank, tmp_path).__aenter__()
     with pytest.raises(Stopped, match="another kind of replica"):
         await ByteReplica(None, tmp_path).__aenter__()
@@ -111,7 +111,7 @@ async def test_wrong_calls_are_refused() -> None:
     async with Replica(Bank, command_bytes_max=2000) as bank:
         with pytest.raises(TypeError, match="deposit is a command; use apply"):
             await bank.read(Bank.deposit, "ann", 5)
-        with pytest.raises(RuntimeError, match="a read can't change the state"):
+        with pytest.raises(RuntimeError, match="a read cannot modify the state"):
             await bank.read(lambda state: state.deposit("ann", 5))
         with pytest.raises(TypeError, match="balance is not a command"):
             await bank.apply(Bank.balance, "ann")
@@ -119,7 +119,7 @@ async def test_wrong_calls_are_refused() -> None:
             await bank.apply(Bank.deposit, "ann")
         with pytest.raises(CommandFailed, match="Expected `int`, got `str`"):
             await bank.apply(Bank.deposit, "ann", "5")
-        with pytest.raises(ValueError, match="can't be sent"):
+        with pytest.raises(ValueError, match="cannot encode an argument"):
             await bank.apply(Bank.deposit, "ann", 1 << 70)
         with pytest.raises(ValueError, match="command_bytes_max"):
             await bank.apply(Bank.deposit, "a" * 2000, 5)
@@ -328,9 +328,9 @@ async def test_a_replica_refuses_calls_after_a_fork() -> None:
     [
         ({"address": "10.0.0.1:7000"}, "set cluster_secret_file"),
         ({"address": "127.0.0.1"}, "address: '127.0.0.1'"),
-        ({"address": "127.0.0.1:1", "members": "127.0.0.1:1"}, "not one string"),
-        ({"address": "127.0.0.1:1", "members": ["127.0.0.1:2"] * 2}, "an address twice"),
-        ({"members": ["127.0.0.1:1"]}, "needs its own address"),
+        ({"address": "127.0.0.1:1", "members": "127.0.0.1:1"}, "not a string"),
+        ({"address": "127.0.0.1:1", "members": ["127.0.0.1:2"] * 2}, "duplicate address"),
+        ({"members": ["127.0.0.1:1"]}, "address is required"),
         ({"storage": "paper"}, "storage: 'paper'"),
         ({"election_timeout": 5}, "did you mean 'election_timeout_ms'"),
         ({"election_timeout_ms": 1}, "election_timeout_ms: 1"),
@@ -360,7 +360,7 @@ async def test_settings_come_from_files(tmp_path: Path, name: str, text: str) ->
     async with Replica.configured(Bank, path) as bank:
         await bank.ready()
         assert ([each.address for each in bank.members], bank._config.batch_wait_ms) == ([address], 3)
-    with pytest.raises(ValueError, match="need an address"):
+    with pytest.raises(ValueError, match="missing required setting 'address'"):
         Replica.configured(Bank, {})
     path.write_text("[[nonsense: {")
     with pytest.raises(ValueError, match=name):

@@ -105,22 +105,22 @@ def test_a_state_works_without_a_cluster() -> None:
 @pytest.mark.parametrize(
     ("body", "complaint"),
     [
-        ("count: int", "count: a field that is no Table needs a default"),
+        ("count: int", "count: a non-Table field needs a default"),
         ("count: int = 'many'", "count: Expected `int`"),
-        ("rows: Table", "name the types"),
-        ("rows: Table[str, int] = {}", "takes no default"),
-        ("rows: Table[str, list[Custom]]", "Custom can't be stored"),
-        ("rows: Table[frozenset[str], int]", "a key can't contain"),
-        ("rows: Table[tuple[str, Decimal], int]", "a key can't contain"),
-        ("rows: Table[Key, int]", "'zone' of a key can't have a default"),
-        ("seen = []", "seen: changes of it would not be stored"),
-        ("now: int = 0", "State uses this name"),
+        ("rows: Table", "key and value types are required"),
+        ("rows: Table[str, int] = {}", "cannot have a default"),
+        ("rows: Table[str, list[Custom]]", "cannot store Custom"),
+        ("rows: Table[frozenset[str], int]", "a key cannot contain"),
+        ("rows: Table[tuple[str, Decimal], int]", "a key cannot contain"),
+        ("rows: Table[Key, int]", "key member 'zone' cannot have a default"),
+        ("seen = []", "seen: a mutable attribute must be annotated"),
+        ("now: int = 0", "reserved by State"),
         ("def __init__(self): ...", "replicas never call"),
-        ("@command\n async def go(self) -> None: ...", "go: it must run to its end at once"),
-        ("@command\n def go(self, count) -> None: ...", "'count' needs an annotation"),
-        ("@command\n def go(self, count: int): ...", "'return' needs an annotation"),
-        ("@command\n def go(self, *counts: int) -> None: ...", "can't be passed by name"),
-        ("@command\n def go(self) -> Custom: ...", "Custom can't be stored"),
+        ("@command\n async def go(self) -> None: ...", "go: the method must be synchronous"),
+        ("@command\n def go(self, count) -> None: ...", "missing type annotation for 'count'"),
+        ("@command\n def go(self, count: int): ...", "missing type annotation for 'return'"),
+        ("@command\n def go(self, *counts: int) -> None: ...", "cannot be passed by name"),
+        ("@command\n def go(self) -> Custom: ...", "cannot store Custom"),
     ],
 )
 def test_a_wrong_class_is_refused_when_it_is_made(body: str, complaint: str) -> None:
@@ -226,7 +226,7 @@ def test_objects_from_a_read_are_not_the_state() -> None:
     "change", [lambda h: h.run("pass"), lambda h: h.numbers.update({1: 1}), lambda h: setattr(h, "total", 1)]
 )
 def test_a_read_cannot_change_the_state(change: Callable[[House], None]) -> None:
-    with pytest.raises(RuntimeError, match="a read can't change the state"):
+    with pytest.raises(RuntimeError, match="a read cannot modify the state"):
         Leader(House).read(change)
 
 
@@ -238,12 +238,12 @@ def test_a_read_cannot_change_the_state(change: Callable[[House], None]) -> None
         ("import asyncio; raise asyncio.CancelledError", "CancelledError"),
         ("raise KeyError(10**5000)", "KeyError"),
         ("def f(): f()\nf()", "RecursionError"),
-        ("self.total = 10 * 90 / 100", "the field 'total' can't be stored"),
-        ("self.total = 1 << 70", "the field 'total' can't be stored"),
-        ("self.lots['vase'] = Lot('five')", "the field 'lots' can't be stored"),
-        ("self.lots[5] = Lot(5)", "keys of <Table lots> are str, not int"),
+        ("self.total = 10 * 90 / 100", "cannot store a value in field 'total'"),
+        ("self.total = 1 << 70", "cannot store a value in field 'total'"),
+        ("self.lots['vase'] = Lot('five')", "cannot store a value in field 'lots'"),
+        ("self.lots[5] = Lot(5)", "keys of <Table lots> must be str, not int"),
         ("self.totl = 1", "no field 'totl'"),
-        ("self.lots = {}", "can't be replaced"),
+        ("self.lots = {}", "cannot assign to Table"),
         ("self.notes.append('x' * 100_000)", "exceed command_bytes_max"),
     ],
 )
@@ -324,7 +324,7 @@ def test_only_commands_that_add_no_data_run_while_space_is_short() -> None:
     leader = Leader(House)
     leader.apply(House.run, "self.numbers[1] = self.numbers[2] = 7")
     leader.may_add = False
-    with pytest.raises(NotDone, match="too little free disk space"):
+    with pytest.raises(NotDone, match="not enough free disk space"):
         leader.apply(House.run, "self.numbers[3] = 7")
     leader.apply(House.run, "del self.numbers[1]")
     assert leader.read(lambda house: dict(house.numbers)) == {2: 7}
@@ -334,6 +334,6 @@ def test_a_command_that_the_disks_have_no_room_for_changes_nothing() -> None:
     leader = Leader(House)
     leader.available_bytes = 1000
     leader.apply(House.run, "self.numbers[1] = 7")
-    with pytest.raises(NotDone, match="too little free disk space"):
+    with pytest.raises(NotDone, match="not enough free disk space"):
         leader.apply(House.run, "for key in range(200): self.numbers[key] = 8")
     assert leader.read(lambda house: dict(house.numbers)) == {1: 7}

@@ -1,8 +1,8 @@
 """Checks and adjusts the output of Lua 5.1's compiler.
 
 1. If a function with `...` gets fewer arguments than it has named parameters, Lua 5.1.5 may write beyond its
-   stack (CVE-2014-5461). So such a function is refused if it has more parameters than the stack has spare
-   cells. Functions that never use their `...` get the old `arg` table, and with it enough room.
+   stack (CVE-2014-5461), so such a function is rejected if it has more parameters than the stack has spare
+   cells. Functions that never use `...` are safe, because the legacy `arg` table reserves enough space.
 2. Tail calls at the top level become plain calls. Our `redis.call` is a Lua function, so an error in
    `return redis.call(...)` would otherwise have no line number.
 
@@ -34,7 +34,7 @@ def patch_bytecode(bytecode: bytes) -> tuple[bytes, bytes]:
     """Check a compiled Lua script for unsafe vararg functions, and remove its top-level tail calls.
 
     `bytecode` is the output of `string.dump`. Return (patched bytecode, b""), or (b"", the reason for
-    refusing the script).
+    rejecting the script).
     """
     data = bytearray(bytecode)
     pos = _HEADER_BYTES

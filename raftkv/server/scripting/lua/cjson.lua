@@ -1,4 +1,4 @@
--- The library cjson. It is written in Lua so that the limits apply to it. decoders.py takes ordinary texts.
+-- The cjson library, written in Lua so that script limits apply. decoders.py is the fast path for decoding.
 local shared = ...
 local settings = shared.settings
 local byte, char, find, format = string.byte, string.char, string.find, string.format
@@ -63,7 +63,7 @@ local function encode_number(number)
   return format(precision and "%." .. precision[1] .. "g" or "%.14g", number)
 end
 
--- Returns nil if the table is an object.
+-- Returns the length of a table as a JSON array, or nil if it must be encoded as an object.
 local function array_length(value)
   local metatable = getmetatable(value)
   if type(metatable) == "table" and rawget(shared.contents[metatable] or metatable, "__is_cjson_array") then
@@ -141,7 +141,7 @@ function cjson.encode(...)
   return concat(chunks)
 end
 
--- Decoding. A token is its kind, its position, the position behind it, and its value.
+-- Decoding. A token consists of its kind, its start position, the position after it, and its value.
 -- The kinds are the words in cjson's error messages.
 
 local PUNCTUATION = {
@@ -153,7 +153,7 @@ local WORDS = {
   [110] = {"null", "T_NULL", null},
 }
 
--- Returns the UTF-8 bytes of a \u escape and the position behind it, or nil if it is invalid.
+-- Returns the UTF-8 bytes of a \u escape and the position after it, or nil if it is invalid.
 local function unicode_escape(text, pos)
   local code = tonumber(match(text, "^\\u(%x%x%x%x)", pos) or "", 16)
   if not code then return nil end
@@ -218,7 +218,7 @@ local function unexpected(expected, kind, pos)
   error(format("Expected %s but found %s at character %d", expected, kind, pos))
 end
 
--- Returns the value that begins with the given token, and the position behind it.
+-- Returns the value that starts with the given token, and the position after it.
 local function decode(text, depth, kind, first, pos, value)
   if value ~= nil then return value, pos end
   local is_object = kind == "T_OBJ_BEGIN"

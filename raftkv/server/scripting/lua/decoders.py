@@ -1,7 +1,7 @@
 """Decodes ordinary JSON and MessagePack for Lua with msgspec, which is several times as fast as Lua.
 
-The decoders in cjson.lua and binary.lua define the results. They get all input that is invalid, long, deeply
-nested, or that msgspec may read differently than Redis.
+The decoders in cjson.lua and binary.lua are the reference implementations. They handle any input that is
+invalid, large or deeply nested, or that msgspec might decode differently from Redis.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ def decode_msgpack(data: bytes) -> Any:
     if len(data) > MSGPACK_BYTES_MAX:
         return None
     try:
-        _skip_msgpack(data)  # decoding allocates an array of the announced length, even if the data ends
+        _skip_msgpack(data)  # decoding allocates the declared array length, even for truncated data
         value = _decode_msgpack(data)
-        # If a map repeats a key, the value that is lost might be one that Redis refuses.
+        # If a map has a duplicate key, the overwritten value might be one that Redis rejects.
         return _table_of(value, None, DEPTH_MAX) if _encode_msgpack(value) == data else None
     except _REFUSALS:
         return None
@@ -61,7 +61,7 @@ def _table_of(value: Any, null: object, depth_left: int) -> Any:
 
     Raises ValueError or TypeError for an unsupported type, or for nesting deeper than `depth_left`.
 
-    Only the types that are named here may reach Lua. lupa would give a script any other as a Python object.
+    Only the types listed here may reach Lua, because lupa would expose any other type as a Python object.
     """
     is_map = type(value) is dict
     if not depth_left or not (is_map or type(value) is list):

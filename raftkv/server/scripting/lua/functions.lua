@@ -3,7 +3,7 @@ local shared = ...
 local globals = shared.globals
 local NAME_BYTES_MAX = 128
 local FLAGS = {"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"}
--- The type of each named argument, and the error for another type.
+-- The expected type of each named argument, and the error for a mismatch.
 local ARGUMENTS = {
   function_name = {"string", "function_name argument given to %s must be a string"},
   description = {"string", "description argument given to %s must be a string"},
@@ -54,7 +54,7 @@ local function read_flags(words)
   return flags
 end
 
--- Returns the callbacks by name in lower case, and a list of {name, description, flags}.
+-- Runs a library. Returns its callbacks by lowercase name, and a list of {name, description, flags}.
 function shared.run_library(bytecode)
   local callbacks, listed, is_loading = {}, {}, true
   local redis = setmetatable({}, getmetatable(globals))
@@ -66,7 +66,7 @@ function shared.run_library(bytecode)
     demand(is_loading, "%s can only be called on FUNCTION LOAD command")
     local named = read_arguments(...)
     local name, flags = named.function_name, read_flags(named.flags or {})
-    demand(#name <= NAME_BYTES_MAX, "a name has at most " .. NAME_BYTES_MAX .. " bytes")
+    demand(#name <= NAME_BYTES_MAX, "name must be at most " .. NAME_BYTES_MAX .. " bytes")
     demand(string.find(name, "^[A-Za-z0-9_]+$"), "Library names can only contain letters, numbers, "
       .. "or underscores(_) and must be at least one character long")
     demand(not callbacks[string.lower(name)], "Function already exists in the library")

@@ -1,5 +1,5 @@
--- find, match, gmatch and gsub that the time limit can stop.
--- They use the C functions if the worst case is short, and otherwise a matcher in Lua.
+-- Versions of find, match, gmatch and gsub that the time limit can interrupt.
+-- They use the C functions if the worst case is fast enough, and otherwise a matcher written in Lua.
 local shared = ...
 local check, integer = shared.check, shared.integer
 local find, match, gmatch, gsub = string.find, string.match, string.gmatch, string.gsub
@@ -18,7 +18,7 @@ local function charge(steps)
   end
 end
 
--- Returns the position behind the character class at `pos`. C reports malformed classes when they are used.
+-- Returns the position after the character class at `pos`. C reports malformed classes when they are used.
 local function class_end(pattern, pos)
   local first = sub(pattern, pos, pos)
   if first ~= "[" then return pos + (first == "%" and 2 or 1) end

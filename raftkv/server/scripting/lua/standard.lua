@@ -45,7 +45,7 @@ function globals.pairs(target)
   return pairs(target)
 end
 
--- A C function has room for 8000 arguments and results together, so pass no needless argument.
+-- A C function is limited to 8000 arguments and results combined, so omit unnecessary arguments.
 function globals.unpack(list, first, last)
   if #check("table", list, 1, "unpack") <= 8000 and last == nil then
     if first == nil then return unpack(list) end
@@ -69,7 +69,7 @@ local function after_pcall(ok, ...)
   return false, type(text) == "string" and text or problem
 end
 
--- Like `unpack`, but also for the few values that its own arguments leave no room for.
+-- Like `unpack`, but also handles lists that just exceed the C stack limit because of its own arguments.
 local function spread(list, first, last)
   if last - first < 7997 or last - first > 8100 then return unpack(list, first, last) end
   return list[first], spread(list, first + 1, last)
@@ -113,14 +113,14 @@ end
 
 -- Compiling
 
--- Returns bytecode, or nil and a message. Some texts take quadratic time, so the parser gets small pieces.
+-- Returns bytecode, or nil and a message. Parsing can take quadratic time, so check limits between chunks.
 function shared.compile(text, name)
   if #text > shared.TEXT_BYTES_MAX then return nil, "the script is too long" end
   -- The parser does not protect its copy of the name from the collector (CVE-2025-49844). Without a NUL byte,
   -- that copy is the very string that this frame holds.
   name = string.match(sub(name, 1, 200), "^%Z*")
   local pos = 0
-  text = " " .. text -- so that it is never taken for bytecode, which could access any memory
+  text = " " .. text -- so that it is never treated as bytecode, which could access arbitrary memory
   local body, problem = load(function()
     shared.tick()
     pos = pos + 256

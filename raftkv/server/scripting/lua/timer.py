@@ -1,4 +1,4 @@
-"""Enforces the time limits of scripts and of commands in Python.
+"""Enforces the time limits for Lua scripts and Python commands.
 
 This module must stay interpreted. Long loops in compiled code call `ScriptTimer.check`, and other threads and
 signal handlers run only while the interpreter does.
@@ -13,7 +13,7 @@ from typing import Final, Protocol
 from raftkv.server.core.executor.interfaces import ScriptAborted
 from raftkv.server.core.resp.replies import Error
 
-#: Time between two checks of the CPU time, each of which needs a system call.
+#: Interval between CPU time checks, each of which needs a system call.
 _CHECK_NS: Final = 1_000_000
 
 
@@ -38,7 +38,7 @@ class ScriptLimits(Protocol):
 
 
 class ScriptTimer:
-    """Measures the real time and the CPU time of the running script."""
+    """Measures the elapsed time and CPU time of the running script."""
 
     def __init__(self, limits: Callable[[], ScriptLimits]) -> None:
         self._limits = limits
@@ -56,13 +56,13 @@ class ScriptTimer:
         self._listeners.append(listener)
 
     def start(self, name: bytes, check_deadline: Callable[[], None] | None) -> None:
-        """Start timing the script `name`. `check_deadline` raises once the whole request's time is over."""
+        """Start timing the script `name`. `check_deadline` raises once the request's deadline has passed."""
         assert not self._is_running, "a script is running"
         self._is_running = True
         self._check_deadline = check_deadline
         for listener in self._listeners:
             listener(name)
-        # Short scripts share one reading of the CPU clock, so a limit may come a millisecond early.
+        # Short scripts share one reading of the CPU clock, so a limit may trigger a millisecond early.
         now_ns = self._began_ns = monotonic_ns()
         if now_ns - self._sampled_at_ns > _CHECK_NS:
             self._sampled_at_ns = now_ns
@@ -74,9 +74,9 @@ class ScriptTimer:
         self._check_deadline = None
 
     def check(self) -> None:
-        """Raise ScriptAborted if the running script has exceeded the time limit of all work, or a lower one.
+        """Raise ScriptTimedOut if the running script has exceeded `work_ms_max` or `script_ms_max`.
 
-        The lower limit counts CPU time, so that a short script does not fail on an overloaded machine.
+        `script_ms_max` counts CPU time, so that a short script does not fail on an overloaded machine.
         """
         if monotonic_ns() < self._next_check_ns or not self._is_running:
             return
@@ -94,5 +94,5 @@ class ScriptTimer:
 
 
 def exceeded(limit: str, kind: type[ScriptAborted] = ScriptAborted) -> ScriptAborted:
-    """Return the exception that ends a script at `limit`, such as "memory limit"."""
+    """Return the exception that aborts a script for exceeding `limit`, such as "memory limit"."""
     return kind(Error(f"ERR the script exceeded the {limit}, nothing was done"))

@@ -435,8 +435,8 @@ def test_a_small_change_of_a_long_document_makes_a_small_entry() -> None:
 def test_the_check_finds_a_damaged_document() -> None:
     stored = holding(b"[1]").all_rows()[0][1][layout.VALUE_OFFSET :]
     assert fault_of(stored, lambda _: None) == ""
-    assert fault_of(stored[:-1], lambda _: None).startswith("its document is damaged")
-    assert fault_of(b"\x00" + stored[1:], lambda _: None).startswith("its document is damaged")
+    assert fault_of(stored[:-1], lambda _: None).startswith("corrupt JSON document")
+    assert fault_of(b"\x00" + stored[1:], lambda _: None).startswith("corrupt JSON document")
 
 
 # -- hostile requests ---------------------------------------------------------------------------

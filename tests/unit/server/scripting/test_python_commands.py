@@ -176,7 +176,7 @@ def test_the_rights_of_the_caller_apply_and_replicas_agree_on_rules() -> None:
         ("@command(name='a|b')\ndef f(r: Redis): ...", "must be a letter"),
         ("@command()\nasync def f(r: Redis): ...", "must be a plain function"),
         ("@command()\ndef f(key: Key): ...", "first parameter is a Redis"),
-        ("@command()\ndef f(r: Redis, a): ...", "a must be positional, and a Key"),
+        ("@command()\ndef f(r: Redis, a): ...", "a must be positional, of type Key"),
         ("@command()\ndef f(r: Redis, *, a: int): ...", "a must be positional"),
         ("@command()\ndef f(r: Redis, a: int, b: Key): ...", "the key b must precede"),
         ("def f(): ...", "has no function with @command"),
