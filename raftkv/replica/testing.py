@@ -275,7 +275,7 @@ class SimulatedCluster(Generic[_Member]):
             shutil.rmtree(self._directory / str(number))
             (self._directory / str(number)).mkdir()
 
-    def cut(self, *numbers: int) -> None:
+    def partition(self, *numbers: int) -> None:
         """Partition these replicas from the rest until `heal`. Neither side gets a connection error."""
         self._check(*numbers)
         self._note(f"partition {', '.join(map(str, numbers))}")
@@ -312,12 +312,12 @@ class SimulatedCluster(Generic[_Member]):
             if is_hurt and random.random() < (0.4 if self._leader() else 0.8):
                 await self.heal()
                 continue
-            match random.choices(["crash", "cut", "restart", "reset", "blackout"], [3, 3, 2, 2, 1])[0]:
+            match random.choices(["crash", "partition", "restart", "reset", "blackout"], [3, 3, 2, 2, 1])[0]:
                 case "crash":
                     await self.crash(victim)
-                case "cut":
+                case "partition":
                     others = random.sample(self.ids, random.randrange(max(1, len(self.ids) // 2)))
-                    self.cut(*sorted({victim, *others}))
+                    self.partition(*sorted({victim, *others}))
                 case "restart":
                     await self.restart(victim)
                 case "reset":

@@ -92,7 +92,7 @@ async def test_reads_and_writes_are_linearizable(simulation: Simulation) -> None
 
 async def test_leader_that_is_cut_off_answers_no_stale_read(simulation: Simulation) -> None:
     cluster = await simulation.start(Bank)
-    cluster.cut(old := await cluster.leader())
+    cluster.partition(old := await cluster.leader())
     assert await cluster[await cluster.leader()].apply(Bank.increment) == 1
     assert cluster[old].read_stale(Bank.counted) == 0
     with pytest.raises(NotDone):
@@ -103,7 +103,7 @@ async def test_client_leaves_a_replica_that_is_cut_off(simulation: Simulation) -
     cluster = await simulation.start(Bank)
     client = cluster.client()
     await client.apply(Bank.increment)
-    cluster.cut(int(client._addresses[-1][0].removeprefix("replica")))
+    cluster.partition(int(client._addresses[-1][0].removeprefix("replica")))
     await asyncio.sleep(2)
     async with asyncio.timeout(5):
         assert await client.apply(Bank.increment) == 2
@@ -149,7 +149,7 @@ async def test_holder_that_is_cut_off_loses_the_lock_before_another_gets_it(simu
     cluster = await simulation.start(Bank)
 
     async def take_over() -> int:
-        cluster.cut(1)
+        cluster.partition(1)
         async with lock(cluster[2], "door") as token:
             return token
 
@@ -191,7 +191,7 @@ async def test_lead_works_at_one_replica_in_each_term_and_follows_the_leader(sim
         leader = await cluster.leader()
         assert working == [leader]
         await cluster.heal()
-        cluster.cut(leader)
+        cluster.partition(leader)
 
 
 @pytest.mark.slow
@@ -223,7 +223,7 @@ async def test_replica_that_was_away_gets_a_snapshot(
     away = leader % 3 + 1
     counts = cluster[away].watch(Bank.counted)
     assert await anext(counts) == 0
-    cluster.cut(away)
+    cluster.partition(away)
     for _ in range(100):
         await asyncio.gather(*(cluster[leader].apply(Bank.increment) for _ in range(3)))
     await cluster.restart(leader)  # or the entries that the cut has stalled would still arrive
@@ -239,7 +239,7 @@ async def test_leader_can_be_removed_while_a_follower_is_slow(simulation: Simula
     cluster = await simulation.start(Bank)
     leader = await cluster.leader()
     slow, fast = (number for number in cluster.ids if number != leader)
-    cluster.cut(slow)
+    cluster.partition(slow)
     await cluster[fast].apply(Bank.increment)
     removal = asyncio.create_task(cluster[fast].remove(leader))
     await asyncio.sleep(0.25)

@@ -32,7 +32,7 @@ async def test_a_partitioned_replica_writes_no_stale_backup(simulation: Simulati
     follower = leader % 3 + 1
     await cluster[follower].apply(Bank.deposit, "ann", 5)
     await cluster[follower].backup(tmp_path / "current")
-    cluster.cut(follower)
+    cluster.partition(follower)
     await cluster[leader].apply(Bank.deposit, "ann", 5)
     with pytest.raises(NotDone):
         await cluster[follower].backup(tmp_path / "stale")

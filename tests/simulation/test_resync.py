@@ -153,7 +153,7 @@ async def test_damage_that_no_read_meets_is_found(simulation: Simulation, is_sus
 
 async def test_a_corrupt_state_is_not_resumed(simulation: Simulation) -> None:
     cluster, (_, victim, _) = await filled(simulation)
-    cluster.cut(victim)
+    cluster.partition(victim)
     flip_bit(largest_table(state_of(cluster[victim])))
     cluster[victim]._engine.disks.kv_store.request_verification()
     await asyncio.sleep(3)
@@ -233,7 +233,7 @@ async def test_a_damaged_leader_needs_no_snapshot_to_replace_the_end_of_a_log(si
     await asyncio.sleep(1)
     await until(cluster[victim]._engine.compact(0))
     cluster[victim]._engine.disks.log_store.sync()
-    cluster.cut(leader)
+    cluster.partition(leader)
     with pytest.raises(OutcomeUnknown):
         await cluster[leader].apply(Book.add)
     await cluster.crash(leader)

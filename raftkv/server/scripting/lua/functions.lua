@@ -11,8 +11,8 @@ local ARGUMENTS = {
   flags = {"table", "flags argument to %s must be a table representing function flags"},
 }
 
-local function demand(condition, complaint)
-  return condition or error({err = "ERR " .. string.format(complaint, "redis.register_function")})
+local function ensure(condition, message)
+  return condition or error({err = "ERR " .. string.format(message, "redis.register_function")})
 end
 
 -- Returns a value as the given type, or false.
@@ -23,23 +23,23 @@ end
 
 local function read_arguments(...)
   local count, first, second = select("#", ...), ...
-  demand(count == 1 or count == 2, "wrong number of arguments to %s")
+  ensure(count == 1 or count == 2, "wrong number of arguments to %s")
   if count == 2 then
     return {
-      function_name = demand(as("string", first), "first argument to %s must be a string"),
-      callback = demand(as("function", second), "second argument to %s must be a function"),
+      function_name = ensure(as("string", first), "first argument to %s must be a string"),
+      callback = ensure(as("function", second), "second argument to %s must be a function"),
     }
   end
-  demand(as("table", first),
+  ensure(as("table", first),
     "calling %s with a single argument is only applicable to Lua table (representing named arguments).")
   local named = {}
   for key, value in next, first do
-    key = string.lower(demand(as("string", key), "named argument key given to %s is not a string"))
-    local kind, complaint = unpack(demand(ARGUMENTS[key], "unknown argument given to %s"))
-    named[key] = demand(as(kind, value), complaint)
+    key = string.lower(ensure(as("string", key), "named argument key given to %s is not a string"))
+    local kind, message = unpack(ensure(ARGUMENTS[key], "unknown argument given to %s"))
+    named[key] = ensure(as(kind, value), message)
   end
-  demand(named.function_name, "%s must get a function name argument")
-  demand(named.callback, "%s must get a callback argument")
+  ensure(named.function_name, "%s must get a function name argument")
+  ensure(named.callback, "%s must get a callback argument")
   return named
 end
 
@@ -50,7 +50,7 @@ local function read_flags(words)
     if given[flag] then flags[#flags + 1] = flag end
     given[flag] = nil
   end
-  demand(not next(given), "unknown flag given")
+  ensure(not next(given), "unknown flag given")
   return flags
 end
 
@@ -63,13 +63,13 @@ function shared.run_library(bytecode)
   end
 
   function redis.register_function(...)
-    demand(is_loading, "%s can only be called on FUNCTION LOAD command")
+    ensure(is_loading, "%s can only be called on FUNCTION LOAD command")
     local named = read_arguments(...)
     local name, flags = named.function_name, read_flags(named.flags or {})
-    demand(#name <= NAME_BYTES_MAX, "name must be at most " .. NAME_BYTES_MAX .. " bytes")
-    demand(string.find(name, "^[A-Za-z0-9_]+$"), "Library names can only contain letters, numbers, "
+    ensure(#name <= NAME_BYTES_MAX, "name must be at most " .. NAME_BYTES_MAX .. " bytes")
+    ensure(string.find(name, "^[A-Za-z0-9_]+$"), "Library names can only contain letters, numbers, "
       .. "or underscores(_) and must be at least one character long")
-    demand(not callbacks[string.lower(name)], "Function already exists in the library")
+    ensure(not callbacks[string.lower(name)], "Function already exists in the library")
     callbacks[string.lower(name)] = named.callback
     listed[#listed + 1] = {name, named.description or false, flags}
   end
