@@ -60,7 +60,7 @@ async def show_board(house: Replica[House]) -> None:
         print(" | ".join(board) or "no lots listed")
 
 
-async def obey(house: Replica[House], line: str) -> None:
+async def handle(house: Replica[House], line: str) -> None:
     match line.split():
         case ["offer", name, seconds]:
             await house.apply(House.offer, name, int(seconds))
@@ -77,7 +77,7 @@ async def main(number: str) -> None:
         showing = tasks.create_task(show_board(house))
         while line := await asyncio.to_thread(sys.stdin.buffer.readline):
             try:
-                await obey(house, line.decode())
+                await handle(house, line.decode())
             except (ReplicaError, ValueError) as error:
                 print(f"{type(error).__name__}: {error}")
         showing.cancel()

@@ -37,7 +37,7 @@ class Bank(State):
         return self.cents.get(owner, 0)
 
 
-async def answer(bank: Replica[Bank], line: str) -> str:
+async def handle(bank: Replica[Bank], line: str) -> str:
     match line.split():
         case ["deposit", owner, amount]:
             return f"{owner} has {await bank.apply(Bank.deposit, owner, int(amount))}"
@@ -57,7 +57,7 @@ async def main(number: str) -> None:
         print(HELP)
         while line := await asyncio.to_thread(sys.stdin.buffer.readline):
             try:
-                print(await answer(bank, line.decode()))
+                print(await handle(bank, line.decode()))
             except (ReplicaError, ValueError) as error:
                 print(f"{type(error).__name__}: {error}")
 

@@ -25,7 +25,7 @@ class Job:
 
 
 class Jobs(State):
-    newest: Job | None = None
+    latest: Job | None = None
     pending: Table[int, Job]
     leases: Table[int, str]  # job number -> worker; the lease expires if the worker dies
     finished: Table[int, Job]
@@ -33,9 +33,9 @@ class Jobs(State):
     @command
     def plan(self) -> None:
         """Add a job if one is due. Retries are safe because each interval starts where the last one ended."""
-        last = self.newest or Job(0, self.now, self.now - PERIOD)
+        last = self.latest or Job(0, self.now, self.now - PERIOD)
         if self.now >= last.end + PERIOD:
-            self.pending[last.number + 1] = self.newest = Job(last.number + 1, last.end, self.now)
+            self.pending[last.number + 1] = self.latest = Job(last.number + 1, last.end, self.now)
 
     @command
     def take(self, worker: str) -> Job | None:

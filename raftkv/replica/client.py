@@ -23,7 +23,7 @@ from raftkv.replica.settings import address_of, make_config, network_of
 from raftkv.replica.state import Command, P, R, S, State, schema_of
 
 _ONCE_KEY_BYTES_MAX: Final = 1024
-_KEEP: Final = timedelta(hours=1)
+_RETENTION: Final = timedelta(hours=1)
 #: Delay before retrying a failed request.
 _PAUSE_SECONDS: Final = 0.1
 #: If a connection attempt takes longer than this (slow DNS, for example), try the next replica in parallel.
@@ -58,18 +58,18 @@ class Commands(ABC, Generic[S]):
         """
         return await self._apply(command, args, kwargs, [])
 
-    def once(self, key: str, *, keep: timedelta = _KEEP) -> Once[S]:
+    def once(self, key: str, *, retention: timedelta = _RETENTION) -> Once[S]:
         """Return an object whose `apply` takes effect at most once for the idempotency key `key`.
 
-        Within the `keep` period, a retry on any replica gets the result or Refusal of the first call,
+        Within the `retention` period, a retry on any replica gets the result or Refusal of the first call,
         so it is safe to retry after any error. Raises ValueError unless `key` is 1 to 1024 bytes long and
-        `keep` is positive.
+        `retention` is positive.
         """
-        if not 0 < len(key.encode()) <= _ONCE_KEY_BYTES_MAX or keep <= timedelta(0):
+        if not 0 < len(key.encode()) <= _ONCE_KEY_BYTES_MAX or retention <= timedelta(0):
             raise ValueError(
                 f"once requires a key of 1 to {_ONCE_KEY_BYTES_MAX} bytes and a positive retention"
             )
-        return Once(self, [key.encode(), b"%d" % max(1, keep // timedelta(milliseconds=1))])
+        return Once(self, [key.encode(), b"%d" % max(1, retention // timedelta(milliseconds=1))])
 
     async def _apply(
         self,
@@ -142,14 +142,14 @@ class Client(Commands[S]):
         self._secrets = Secrets(self._config, purpose="replica")
         #: Objects inherited across a fork. Closing or freeing them would unregister the parent's sockets.
         self._inherited: list[object] = []
-        self._forget_connection()
+        self._reset_connection()
 
     def _reset_if_forked(self) -> None:
         if os.getpid() != self._pid:
             self._inherited += [self._loop, self._connection, self._connecting]
-            self._forget_connection()
+            self._reset_connection()
 
-    def _forget_connection(self) -> None:
+    def _reset_connection(self) -> None:
         self._connection: RpcClient | None = None
         self._connecting: asyncio.Task[RpcClient | str] | None = None
         self._pid = os.getpid()
@@ -174,16 +174,16 @@ class Client(Commands[S]):
         """
         name = function.name if isinstance(function, Command) else function.__name__
         method = self._schema.read(name)
-        reply = await self._request([READ, name.encode(), method.encode_call(args, kwargs)], may_repeat=True)
+        reply = await self._request([READ, name.encode(), method.encode_call(args, kwargs)], may_retry=True)
         return method.result_of(reply)  # type: ignore[no-any-return]  # decoded by the annotation
 
     async def _submit(self, words: list[bytes]) -> bytes:
-        return await self._request([APPLY, *words], may_repeat=len(words) > 2)
+        return await self._request([APPLY, *words], may_retry=len(words) > 2)
 
-    async def _request(self, words: list[bytes], *, may_repeat: bool) -> bytes:
+    async def _request(self, words: list[bytes], *, may_retry: bool) -> bytes:
         """Send a request and return its reply, failing over between replicas for up to `leader_wait_ms`.
 
-        A command with an unknown outcome is retried only if `may_repeat` is set.
+        A command with an unknown outcome is retried only if `may_retry` is set.
         """
         loop = asyncio.get_running_loop()
         config = self._config
@@ -207,7 +207,7 @@ class Client(Commands[S]):
                     connection.retire()
                 if isinstance(error, OutcomeUnknown) and words[0] == APPLY:
                     unknown = error
-                if loop.time() >= deadline or (unknown and not may_repeat):
+                if loop.time() >= deadline or (unknown and not may_retry):
                     raise (unknown or NotDone(error)) from None
             await asyncio.sleep(_PAUSE_SECONDS)
         raise Stopped("the client was closed")
@@ -294,9 +294,9 @@ class Blocking(Generic[S]):
         """Run a read and block until it completes. Returns and raises the same as the target's `read`."""
         return self._run(lambda target: target.read(function, *args, **kwargs))
 
-    def once(self, key: str, *, keep: timedelta = _KEEP) -> BlockingOnce[S]:
+    def once(self, key: str, *, retention: timedelta = _RETENTION) -> BlockingOnce[S]:
         """Return an object whose blocking `apply` takes effect at most once for `key`; see `Replica.once`."""
-        return BlockingOnce(self, key, keep)
+        return BlockingOnce(self, key, retention)
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
         """Await `call(target)` and return its result, as in `bank.run(lambda replica: replica.ready())`."""
@@ -310,7 +310,7 @@ class Blocking(Generic[S]):
             target: Any = self._target
             if isinstance(target, Client):
                 target = copy(target)
-                target._forget_connection()
+                target._reset_connection()
             self._threads.setdefault(pid, _LoopThread(target))
         return self._threads[pid]
 
@@ -318,15 +318,15 @@ class Blocking(Generic[S]):
 class BlockingOnce(Generic[S]):
     """Applies commands under one idempotency key, without `await`. `Blocking.once` returns it."""
 
-    def __init__(self, blocking: Blocking[S], key: str, keep: timedelta) -> None:
+    def __init__(self, blocking: Blocking[S], key: str, retention: timedelta) -> None:
         self._blocking = blocking
         self._key = key
-        self._keep = keep
+        self._retention = retention
 
     def apply(self, command: Command[S, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Blocking version of `Once.apply`. Also raises ValueError if the key or `keep` is invalid."""
+        """Blocking version of `Once.apply`. Also raises ValueError if the key or `retention` is invalid."""
         return self._blocking._run(
-            lambda to: to.once(self._key, keep=self._keep).apply(command, *args, **kwargs)
+            lambda to: to.once(self._key, retention=self._retention).apply(command, *args, **kwargs)
         )
 
 
@@ -339,12 +339,12 @@ class _LoopThread:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         #: The reason why calls are rejected, set after `close` or a failed start.
-        self._end: BaseException | None = None
+        self._stop_reason: BaseException | None = None
 
     def start(self) -> None:
         """Start the thread and enter the target, unless already started. Propagates startup errors."""
         with self._lock:
-            if self._loop is not None or self._end is not None:
+            if self._loop is not None or self._stop_reason is not None:
                 return
             self._loop = asyncio.new_event_loop()
             self._closing = asyncio.Event()
@@ -355,8 +355,8 @@ class _LoopThread:
             )
             self._runner.start()
             has_entered.wait()
-            if self._end is not None:
-                raise self._end
+            if self._stop_reason is not None:
+                raise self._stop_reason
 
     def _serve(self, has_entered: threading.Event) -> None:
         async def hold() -> None:
@@ -369,7 +369,7 @@ class _LoopThread:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:  # type: ignore[arg-type, return-value]  # it is set
                 runner.run(hold())
         except Exception as error:  # noqa: BLE001 - `start` raises it
-            self._end = error
+            self._stop_reason = error
         has_entered.set()
 
     def run(self, call: Callable[[Any], Coroutine[Any, Any, R]]) -> R:
@@ -377,8 +377,8 @@ class _LoopThread:
         if threading.current_thread() is self._runner:
             raise RuntimeError("a blocking call on the replica's own thread would deadlock")
         with self._lock:
-            if self._end is not None or self._loop is None:
-                raise Stopped(self._end)
+            if self._stop_reason is not None or self._loop is None:
+                raise Stopped(self._stop_reason)
             future = asyncio.run_coroutine_threadsafe(call(self._target), self._loop)
         try:
             return future.result()
@@ -389,8 +389,8 @@ class _LoopThread:
 
     def close(self) -> None:
         with self._lock:
-            if self._end is None and self._loop is not None:
+            if self._stop_reason is None and self._loop is not None:
                 self._loop.call_soon_threadsafe(self._closing.set)
-            self._end = self._end or Stopped("the replica or client was closed")
+            self._stop_reason = self._stop_reason or Stopped("the replica or client was closed")
         if self._runner is not None:
             self._runner.join()

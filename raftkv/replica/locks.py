@@ -14,7 +14,7 @@ from raftkv.replica.state import State, command
 from raftkv.replica.table import Table
 
 #: The holder relies on only this fraction of its lease, to allow for clock drift between machines.
-_SAFE_SHARE: Final = 0.9
+_SAFE_FRACTION: Final = 0.9
 _RETRY_SECONDS: Final = 0.1
 
 
@@ -76,7 +76,7 @@ async def lock(cluster: Commands[Any], name: str, *, seconds: float = 10) -> Asy
         The deadline counts from when the request is sent, because the lease cannot start any earlier.
         """
         while True:
-            safe_until = loop.time() + _SAFE_SHARE * seconds
+            safe_until = loop.time() + _SAFE_FRACTION * seconds
             with suppress(NotDone, OutcomeUnknown):  # the command is idempotent
                 return await cluster.apply(Locks.acquire_lock, name, owner, seconds), safe_until
             await asyncio.sleep(_RETRY_SECONDS)

@@ -132,7 +132,7 @@ class RowMachine(LibraryMachine):
         self.digest_to_compare = pending_digest(self._store.get(COMPARISON_ROW))
         self._stored = StoredRows(self._store)
         self._overlay = Overlay(self._store)
-        self._newest = StoredRows(self._overlay.pending)
+        self._uncommitted = StoredRows(self._overlay.pending)
         declared = {row_key for row_key, *_ in self._schema.fields.values()}
         if unknown := [key[1:-1].decode() for key in self._stored.field_rows() if key not in declared]:
             log.warning(
@@ -159,7 +159,7 @@ class RowMachine(LibraryMachine):
 
     def execute(self, run: SubBatch, answer: Answer) -> None:
         """Run commands until the entry is full, and add their replies to `answer`. Raises RowStoreFailure."""
-        view = RowView(self._newest)
+        view = RowView(self._uncommitted)
         time_ms = self._time_ms
         for words in run.commands:
             reply, changes = self._run(view, lambda: time_ms, *words, may_add=self._may_add)
@@ -179,12 +179,12 @@ class RowMachine(LibraryMachine):
 
     def needs_cleanup(self, time_ms: int) -> bool:
         """True if any Table entry has expired as of `time_ms` and still needs to be deleted."""
-        return any(self._newest.expired(time_ms))
+        return any(self._uncommitted.expired(time_ms))
 
     def run_cleanup(self, count_max: int) -> None:
         """Delete up to `count_max` expired Table entries, oldest first, until the log entry is full."""
         pending = self._overlay.pending
-        for expiry_key in islice(self._newest.expired(self._time_ms), count_max):
+        for expiry_key in islice(self._uncommitted.expired(self._time_ms), count_max):
             row_key = expiry_key[EXPIRY_PREFIX_BYTES:]
             table_row = field_row_of(row_key)
             self._put(
@@ -196,7 +196,7 @@ class RowMachine(LibraryMachine):
     def _put(self, changes: Changes) -> None:
         for row_key, row in changes.items():
             self._overlay.pending.edit(row_key, row or None)
-        self._newest.note_stored(changes)
+        self._uncommitted.note_stored(changes)
 
     def end_entry(self, entry_id: EntryId, **_: bool) -> tuple[EntryChanges, int]:
         """Finish the log entry. Return its changed rows, and the memory in bytes for its rows and replies."""
@@ -229,7 +229,7 @@ class RowMachine(LibraryMachine):
     def _advance(self, entry_id: EntryId, time_ms: int, membership: bytes) -> None:
         if entry_id.term != self.applied.term:
             self._overlay.discard(self.applied.index)
-            self._newest = StoredRows(self._overlay.pending)
+            self._uncommitted = StoredRows(self._overlay.pending)
         super()._advance(entry_id, time_ms, membership)
 
     def store(self) -> int:

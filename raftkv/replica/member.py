@@ -49,7 +49,7 @@ from raftkv.replica.settings import ReplicaConfig, address_of, make_config, memb
 
 log = logging.getLogger(__name__)
 
-_NOT_TAKEN_TEXT = "the leader has changed or is overloaded"
+_DROPPED_TEXT = "the leader has changed or is overloaded"
 _FORKED_TEXT = "cannot use a started replica after a fork; start it in the child process, or use a Client"
 CORRUPT_TEXT = "this replica is corrupt or was removed, and is waiting for a snapshot"
 
@@ -147,7 +147,7 @@ class ClusterMember(ABC):
         self._task: asyncio.Task[None] | None = None
         self._is_started = False
         #: The reason why calls are rejected. None while the replica is running.
-        self._end: str | None = "the replica has not started; use `async with`"
+        self._stop_reason: str | None = "the replica has not started; use `async with`"
         self._cause: BaseException | None = None
         #: Pending `_propose` calls by sequence number, and pending `_until` calls with their conditions.
         self._writes: dict[int, asyncio.Future[bytes]] = {}
@@ -176,7 +176,7 @@ class ClusterMember(ABC):
             log.warning("%s", self._environment.durability_warning)
         self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
-        self._end = None
+        self._stop_reason = None
         self._ended = asyncio.Event()
         self._is_listening = asyncio.Event()
         self._task = asyncio.create_task(self._run())
@@ -195,7 +195,7 @@ class ClusterMember(ABC):
         assert self._task is not None, "the replica was not started"
         if os.getpid() != self._pid:
             return
-        was_running = self._end is None
+        was_running = self._stop_reason is None
         try:
             if self._is_started and was_running:
                 await self._node.prepare_to_stop()
@@ -208,7 +208,7 @@ class ClusterMember(ABC):
     async def _run(self) -> None:
         """Run the engine until the replica stops, restarting it whenever it detects data corruption."""
         try:
-            while self._end is None:
+            while self._stop_reason is None:
                 self._ended.clear()
                 await self._run_engine()
         except Exception as error:  # noqa: BLE001 - closing a failed disk fails again
@@ -270,18 +270,18 @@ class ClusterMember(ABC):
 
     def _fail(self, error: BaseException) -> None:
         if isinstance(error, RestartNeeded) and self._directory is not None:  # a log in memory would be lost
-            self._start_again(error)
+            self._restart_engine(error)
             return
         reason = str(error) or type(error).__name__
         if isinstance(error, DataDirInUse):
             reason += "; only one process can run a replica, so use a Client in the other worker processes"
         if self._is_listening.is_set():  # otherwise `async with` raises it
             log.critical("stopping replica: %s", reason, exc_info=None if type(error) is Stopped else error)
-        if self._end is None or isinstance(error, DataDirRefused):
+        if self._stop_reason is None or isinstance(error, DataDirRefused):
             self._cause = self._cause or error
         self._stop(reason)
 
-    def _start_again(self, corruption: RestartNeeded) -> None:
+    def _restart_engine(self, corruption: RestartNeeded) -> None:
         """Stop the engine so that `_run` restarts it to recover. Pending writes fail, but waits continue."""
         if self._ended.is_set():
             return
@@ -301,7 +301,7 @@ class ClusterMember(ABC):
 
     def _stop(self, reason: str) -> None:
         """Start shutting down, and fail all pending and future calls with Stopped."""
-        self._end = self._end or reason
+        self._stop_reason = self._stop_reason or reason
         if self._is_started:
             self._node.loop.is_running = False
         futures: list[asyncio.Future[Any]] = [*self._writes.values(), *self._waits]
@@ -313,13 +313,13 @@ class ClusterMember(ABC):
         self._is_listening.set()
 
     def _stopped(self) -> Stopped:
-        error = Stopped(self._end)
+        error = Stopped(self._stop_reason)
         error.__cause__ = self._cause
         return error
 
     def _check_running(self) -> None:
         """Raise Stopped unless the replica is running in this process. Thread-safe."""
-        if self._end is not None:
+        if self._stop_reason is not None:
             raise self._stopped()
         if os.getpid() != self._pid:
             raise Stopped(_FORKED_TEXT)
@@ -331,7 +331,7 @@ class ClusterMember(ABC):
             raise RuntimeError("the replica is running on another event loop; use Blocking or a Client")
         if self._is_started:
             self._engine.group.ticker.on_input()
-            if self._end is not None:  # waking up ran a tick, which stopped the replica
+            if self._stop_reason is not None:  # waking up ran a tick, which stopped the replica
                 raise self._stopped()
 
     def _tick_due_ns(self) -> int:
@@ -411,7 +411,7 @@ class ClusterMember(ABC):
         except NoSpace:
             raise NotDone(NO_SPACE_TEXT) from None
         except ProposalDropped:
-            raise NotDone(_NOT_TAKEN_TEXT) from None
+            raise NotDone(_DROPPED_TEXT) from None
         self._writes[seq] = self._loop.create_future()
         return await self._writes[seq]
 
@@ -427,7 +427,7 @@ class ClusterMember(ABC):
 
     def reject(self, first_seq: int, commands: list[list[bytes]]) -> None:
         """For the engine: these commands will never run, so their callers get NotDone."""
-        self.resolve(first_seq, [error_reply(NotDone(_NOT_TAKEN_TEXT))] * len(commands))
+        self.resolve(first_seq, [error_reply(NotDone(_DROPPED_TEXT))] * len(commands))
 
     def time_out(self, first_seq: int, commands: list[list[bytes]]) -> None:
         """For the engine: these commands may still be committed, so their callers get OutcomeUnknown."""
@@ -461,7 +461,9 @@ class ClusterMember(ABC):
     @property
     def leader(self) -> int | None:
         """The ID of the current leader, or None if there is no known leader."""
-        return (self._engine.group.leader_id or None) if self._is_started and self._end is None else None
+        return (
+            (self._engine.group.leader_id or None) if self._is_started and self._stop_reason is None else None
+        )
 
     @property
     def is_leader(self) -> bool:

@@ -174,7 +174,7 @@ class Replica(ClusterMember, Commands[S]):
             return self._machine.read(function, self._engine.group.now_ms())
         except RowStoreFailure as failure:
             self._fail(failure)
-            raise NotDone(CORRUPT_TEXT) if self._end is None else self._stopped() from failure
+            raise NotDone(CORRUPT_TEXT) if self._stop_reason is None else self._stopped() from failure
 
     # -- watching ---------------------------------------------------------------------------
 

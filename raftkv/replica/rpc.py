@@ -42,7 +42,7 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[int, list[bytes]]).decode
 WaitForCapacity = Callable[[], Awaitable[None]]
 
 
-class _Messages(asyncio.Protocol):
+class _RpcProtocol(asyncio.Protocol):
     """Message framing and the heartbeat timer, shared by `RpcServer` and `RpcClient`."""
 
     _transport: asyncio.Transport
@@ -75,7 +75,7 @@ class _Messages(asyncio.Protocol):
             self._transport.write(with_length(msgspec.msgpack.encode((number, words))))
 
 
-class RpcServer(_Messages):
+class RpcServer(_RpcProtocol):
     """The server side of an RPC connection. Runs each request in its own task."""
 
     def __init__(
@@ -100,13 +100,13 @@ class RpcServer(_Messages):
             if (message := self._next_message()) is None:
                 self._transport.resume_reading()
                 return
-            task = asyncio.get_running_loop().create_task(self._answer(*message))
+            task = asyncio.get_running_loop().create_task(self._respond(*message))
             self._running[task] = size_bytes = sum(map(len, message[1]))
             self._running_bytes += size_bytes
             task.add_done_callback(self._on_done)
         self._transport.pause_reading()
 
-    async def _answer(self, number: int, words: list[bytes]) -> None:
+    async def _respond(self, number: int, words: list[bytes]) -> None:
         await self._wait_for_capacity()
         try:
             reply = await self._serve(words, self._wait_for_capacity)
@@ -148,7 +148,7 @@ class RpcServer(_Messages):
             task.cancel()
 
 
-class RpcClient(_Messages):
+class RpcClient(_RpcProtocol):
     """The client side of an RPC connection to a replica. Supports concurrent requests."""
 
     def __init__(self, bytes_max: int) -> None:
@@ -211,13 +211,13 @@ class RpcClient(_Messages):
         self._missed_count = 0
         self._splitter.feed(data)
         while (message := self._next_message()) is not None:
-            if (answer := self._waiting.get(message[0])) is not None and not answer.done():
-                answer.set_result(b"".join(message[1]))
+            if (response := self._waiting.get(message[0])) is not None and not response.done():
+                response.set_result(b"".join(message[1]))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all pending requests with OutcomeUnknown."""
         super().connection_lost(exc)
         self.is_usable = False
-        for answer in self._waiting.values():
-            if not answer.done():
-                answer.set_exception(OutcomeUnknown("lost connection to the replica before it replied"))
+        for response in self._waiting.values():
+            if not response.done():
+                response.set_exception(OutcomeUnknown("lost connection to the replica before it replied"))

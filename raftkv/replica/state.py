@@ -46,18 +46,18 @@ _TIME: Final[ContextVar[datetime | None]] = ContextVar("time", default=None)
 
 
 @contextmanager
-def at(moment: datetime) -> Iterator[None]:
+def at(when: datetime) -> Iterator[None]:
     """Freeze the clock for `now` and expiration in unit tests. Only affects states outside a replica."""
-    token = _TIME.set(moment)
+    token = _TIME.set(when)
     try:
         yield
     finally:
         _TIME.reset(token)
 
 
-def _present_ms() -> int:
-    moment = _TIME.get()
-    return time.time_ns() // 1_000_000 if moment is None else round(moment.timestamp() * 1000)
+def _current_ms() -> int:
+    when = _TIME.get()
+    return time.time_ns() // 1_000_000 if when is None else round(when.timestamp() * 1000)
 
 
 class Command(Generic[S_contra, P, R_co]):
@@ -155,7 +155,7 @@ class State:
 
     def __init__(self) -> None:
         self._call_context: CallContext
-        vars(self)["_call_context"] = CallContext(RowView(None), _present_ms, _present_ms)
+        vars(self)["_call_context"] = CallContext(RowView(None), _current_ms, _current_ms)
 
     @property
     def now(self) -> datetime:
@@ -222,8 +222,12 @@ class Method:
         self._signature = inspect.signature(function)
         hints = get_type_hints(function, include_extras=True)
         _, *parameters = self._signature.parameters.values()
-        is_later = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
-        if any(test(function) for test in is_later):
+        deferred_tests = (
+            inspect.iscoroutinefunction,
+            inspect.isgeneratorfunction,
+            inspect.isasyncgenfunction,
+        )
+        if any(test(function) for test in deferred_tests):
             raise TypeError("the method must be synchronous, without await or yield")
         for each in parameters:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):

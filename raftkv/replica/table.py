@@ -254,7 +254,7 @@ class Table(MutableMapping[K, V]):
 
 def add_changes(table: Table[Any, Any], changes: Changes) -> None:
     """Add the rows that a command changed in `table` to `changes`. Raises if a value has the wrong type."""
-    grown_count = 0
+    count_delta = 0
     for row_key, entry in table._loaded.items():
         row = b""
         if entry.value is not _ABSENT:
@@ -264,17 +264,17 @@ def add_changes(table: Table[Any, Any], changes: Changes) -> None:
         if row == entry.row:
             continue
         changes[row_key] = row
-        grown_count += bool(row) - bool(entry.row)
+        count_delta += bool(row) - bool(entry.row)
         if (former_ms := int.from_bytes(entry.row[:8])) != entry.expires_ms:
             if former_ms:
                 changes[expiry_row(former_ms, row_key)] = b""
             if entry.expires_ms:
                 changes[expiry_row(entry.expires_ms, row_key)] = b"\0"
-    if grown_count:
-        changes[table._row] = count_row(table._call_context.view.get(table._row), grown_count)
+    if count_delta:
+        changes[table._row] = count_row(table._call_context.view.get(table._row), count_delta)
 
 
-def count_row(former: bytes, grown_count: int) -> bytes:
-    """Return the encoded entry count `former` plus `grown_count`. Empty for zero, which deletes the row."""
-    count = int.from_bytes(former) + grown_count
+def count_row(former: bytes, count_delta: int) -> bytes:
+    """Return the encoded entry count `former` plus `count_delta`. Empty for zero, which deletes the row."""
+    count = int.from_bytes(former) + count_delta
     return count.to_bytes(8) if count else b""

@@ -308,8 +308,8 @@ class SimulatedCluster(Generic[_Member]):
             await asyncio.sleep(random.uniform(*_FAULT_SECONDS))
             victim = (random.random() < 0.5 and self._leader()) or random.choice(self.ids)
             # Without a leader, healing is more likely, so that tests make progress.
-            is_hurt = self._cuts or len(self._running()) < len(self.ids)
-            if is_hurt and random.random() < (0.4 if self._leader() else 0.8):
+            is_degraded = self._cuts or len(self._running()) < len(self.ids)
+            if is_degraded and random.random() < (0.4 if self._leader() else 0.8):
                 await self.heal()
                 continue
             match random.choices(["crash", "partition", "restart", "reset", "blackout"], [3, 3, 2, 2, 1])[0]:
@@ -399,7 +399,7 @@ class SimulatedCluster(Generic[_Member]):
         _check_equal(contents)
 
     def _running(self) -> list[int]:
-        return [number for number, replica in self._replicas.items() if replica._end is None]
+        return [number for number, replica in self._replicas.items() if replica._stop_reason is None]
 
     def _leader(self) -> int | None:
         running = self._running()

@@ -177,9 +177,9 @@ def on_get(keyspace: Keyspace, args: list[bytes]) -> Steps:
     for word in words:
         option = word.lower()
         if option in (b"indent", b"newline", b"space"):
-            if (white_space := next(words, None)) is None:
+            if (whitespace := next(words, None)) is None:
                 return wrong_arity(args)
-            options[option.decode()] = white_space
+            options[option.decode()] = whitespace
         elif option == b"format":
             return Error("ERR FORMAT is not supported; parse the JSON text of the reply")
         elif option != b"noescape":  # a no-op: only quotes and control characters are ever escaped
@@ -212,16 +212,16 @@ def on_mget(keyspace: Keyspace, args: list[bytes]) -> Reply | Sliced:
     return in_steps(keyspace, steps())
 
 
-def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], white_space: _Layout) -> Steps:
+def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], whitespace: _Layout) -> Steps:
     """Return the reply of JSON.GET for the document `text` and the paths in `names`.
 
     With several paths, the reply is a JSON object that maps each path to its result.
     """
-    if len(names) == 1 and names[0] in _ROOTS and white_space is _COMPACT:
+    if len(names) == 1 and names[0] in _ROOTS and whitespace is _COMPACT:
         return text if names[0] == b"." else b"[%b]" % text
     if sum(map(len, names)) <= _HELD_PATHS_BYTES_MAX:
         paths = [_path_of(name) for name in names]
-        search = yield from _open_to_read(keyspace, text, paths, is_deep=white_space is not _COMPACT)
+        search = yield from _open_to_read(keyspace, text, paths, is_deep=whitespace is not _COMPACT)
     else:
         search = yield from _open_to_read(keyspace, text, [_ROOTS[b"$"]], is_deep=True)
     is_legacy = True
@@ -244,16 +244,16 @@ def _text_at(keyspace: Keyspace, text: bytes, names: list[bytes], white_space: _
             yield
         keyspace.work += _PATH_BYTE_WORK * len(name)
     result = results if len(names) > 1 else results[names[0].decode()]
-    if white_space == _COMPACT:
+    if whitespace == _COMPACT:
         return encode(result)
     out = bytearray()
-    for _ in _lay_out(result, white_space, out, b""):
+    for _ in _lay_out(result, whitespace, out, b""):
         _check_size(keyspace, len(out))
         yield
     return bytes(out)
 
 
-def _lay_out(value: Value, white_space: _Layout, out: bytearray, margin: bytes) -> Iterable[None]:
+def _lay_out(value: Value, whitespace: _Layout, out: bytearray, margin: bytes) -> Iterable[None]:
     """Append `value` to `out` as indented JSON. `margin` is the indentation of the current level.
 
     This yields after each item, so that the caller can check the size and pause.
@@ -262,16 +262,16 @@ def _lay_out(value: Value, white_space: _Layout, out: bytearray, margin: bytes) 
         out += encode(value)
         return
     is_object = type(value) is dict
-    inner_margin = margin + white_space.indent
+    inner_margin = margin + whitespace.indent
     separator = b"{" if is_object else b"["
     for item in value:
-        out += separator + white_space.newline + inner_margin
+        out += separator + whitespace.newline + inner_margin
         if is_object:
-            out += encode(item) + b":" + white_space.space
+            out += encode(item) + b":" + whitespace.space
         yield None
-        yield from _lay_out(value[item] if is_object else item, white_space, out, inner_margin)
+        yield from _lay_out(value[item] if is_object else item, whitespace, out, inner_margin)
         separator = b","
-    out += white_space.newline + margin + (b"}" if is_object else b"]")
+    out += whitespace.newline + margin + (b"}" if is_object else b"]")
     yield None
 
 

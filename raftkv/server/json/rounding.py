@@ -27,10 +27,10 @@ def first_rounded(text: bytes) -> bytes | None:
     if not _SUSPECT.search(text):
         return None
     numbers = (token[1] for token in _STRING_OR_NUMBER.finditer(text) if token[1])
-    return next((number for number in numbers if not _is_kept(number.decode())), None)
+    return next((number for number in numbers if not _is_exact(number.decode())), None)
 
 
-def _is_kept(number: str) -> bool:
+def _is_exact(number: str) -> bool:
     if number.lstrip("-").isdigit():
         return isinstance(stored_integer(number), int)
     double = float(number)

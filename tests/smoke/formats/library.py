@@ -10,7 +10,7 @@ import pytest
 from raftkv.replica import ByteReplica, Locks, Refusal, Replica, Table, command
 
 STORAGES = ("rocksdb", "sqlite")
-_KEEP = timedelta(days=70_000)
+_RETENTION = timedelta(days=70_000)
 
 
 class SoldOut(Refusal):
@@ -31,7 +31,7 @@ class Shop(Locks):
         if not number:
             raise SoldOut(name)
         self.by_name[name] = [number]
-        self.by_name.expire(name, _KEEP)
+        self.by_name.expire(name, _RETENTION)
         self.by_number[number] = name
         self.by_bytes[name.encode()] = number / 2
         self.by_pair[name, number] = True
@@ -63,10 +63,10 @@ async def record(root: Path) -> None:
     """Fill a folder with the content of library.tar.gz."""
     for storage in STORAGES:
         async with Replica(Shop, root / f"shop-{storage}", storage=storage) as shop:
-            await shop.once("sale", keep=_KEEP).apply(Shop.sell, "tea", -3)
-            await shop.apply(Shop.acquire_lock, "door", "ada", _KEEP.total_seconds())
+            await shop.once("sale", retention=_RETENTION).apply(Shop.sell, "tea", -3)
+            await shop.apply(Shop.acquire_lock, "door", "ada", _RETENTION.total_seconds())
             with pytest.raises(SoldOut):
-                await shop.once("refusal", keep=_KEEP).apply(Shop.sell, "rum", 0)
+                await shop.once("refusal", retention=_RETENTION).apply(Shop.sell, "rum", 0)
         directory = root / f"journal-{storage}"
         async with ByteReplica(Journal(), directory, storage=storage, flush_commands_max=2) as journal:
             for letter in (b"a", b"b", b"c"):

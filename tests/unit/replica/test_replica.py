@@ -145,7 +145,7 @@ async def test_once_keeps_results_and_refusals() -> None:
 @on_a_loop
 async def test_once_forgets_its_keys() -> None:
     async with Replica(Bank) as bank:
-        once = bank.once("a", keep=timedelta(milliseconds=1))
+        once = bank.once("a", retention=timedelta(milliseconds=1))
         assert await once.apply(Bank.deposit, "ann", 5) == 5
         await until(lambda: not bank.read_stale(lambda state: len(state._once)))
         assert await once.apply(Bank.deposit, "ann", 5) == 10

@@ -19,7 +19,7 @@ DEPTH_MAX: Final = 32
 
 #: msgspec drops the sign of this number.
 _NEGATIVE_ZERO: Final = re.compile(rb"-0[\s,\]}]")
-_REFUSALS: Final = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError)
+_DECODE_ERRORS: Final = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError)
 
 _decode_json: Final = msgspec.json.Decoder().decode
 _decode_msgpack: Final = msgspec.msgpack.Decoder().decode
@@ -36,7 +36,7 @@ def decode_json(text: bytes, null: object) -> Any:
         return None
     try:
         return _table_of(_decode_json(text), null, DEPTH_MAX)
-    except _REFUSALS:
+    except _DECODE_ERRORS:
         return None
 
 
@@ -52,7 +52,7 @@ def decode_msgpack(data: bytes) -> Any:
         value = _decode_msgpack(data)
         # If a map has a duplicate key, the overwritten value might be one that Redis rejects.
         return _table_of(value, None, DEPTH_MAX) if _encode_msgpack(value) == data else None
-    except _REFUSALS:
+    except _DECODE_ERRORS:
         return None
 
 
