@@ -22,7 +22,7 @@ from tests.support.cluster import NodeProcess
 from tests.support.wire import AsyncWire, NoAnswer
 
 #: The client whose reads end a history.
-FINAL_READER = "last look"
+FINAL_READER = "final read"
 _PIPELINE_MAX = 100
 _ANSWER_SECONDS_MAX = 2.0
 #: Timeout for trying the nodes round-robin. Quorum is restored soon after every fault.

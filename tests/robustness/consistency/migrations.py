@@ -122,8 +122,8 @@ class Operator:
             yield step, move, [source.leader, target.leader]
 
     def note(self, text: str) -> None:
-        """Append a line to `moves.log`, with the clock of the history and that of the nodes' logs."""
-        with (self._cluster.directory / "moves.log").open("a") as file:
+        """Append a line to `migrations.log`, with the clock of the history and that of the nodes' logs."""
+        with (self._cluster.directory / "migrations.log").open("a") as file:
             print(f"{time.monotonic():.3f} {time.strftime('%H:%M:%S', time.gmtime())} {text}", file=file)
 
     async def _operate(self, shard: Cluster) -> None:
