@@ -1,1 +1,1 @@
-"""Comparisons with a real Redis, and real applications."""
+"""Compatibility tests against real Redis servers and real applications."""

@@ -1,4 +1,4 @@
-"""Makes the replies of commands on collections comparable with those of Redis."""
+"""Normalizes the replies of collection commands for comparison with Redis."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def is_left_out(args: list[bytes], *, is_7_0: bool) -> bool:
     if args[0] in RANDOM and any(-(1 << 63) < (parse_integer(arg) or 0) < -10_000 for arg in args[2:3]):
         return True  # Redis would send billions of elements
     if args[0].endswith(b"SCAN") and (args[2:3] != [b"0"] or args[-2:] != [b"COUNT", b"100000"]):
-        return True  # cursors and pages are each server's own
+        return True  # cursors and pages are implementation-specific
     if args[0].endswith(b"SCAN") and max(map(len, args)) > 4096:
         return True  # raftkv limits patterns
     if args[0] == b"LSET" and any(abs(parse_integer(arg) or 0) >= 1 << 31 for arg in args[2:3]):

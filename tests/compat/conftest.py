@@ -1,4 +1,4 @@
-"""A real Redis for the comparisons of handlers."""
+"""Provides a real Redis server to compare command handlers with."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ from tests.support.wire import Wire
 
 @pytest.fixture(scope="module")
 def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
-    """One for all tests; each begins with FLUSHALL."""
+    """A Redis connection shared by all tests, each of which starts with FLUSHALL."""
     with running_redis(tmp_path_factory.mktemp("redis")) as port, Wire(port) as redis:
         yield redis

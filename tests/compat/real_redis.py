@@ -1,4 +1,4 @@
-"""Runs a command's handler, and makes its reply comparable with that of a real Redis."""
+"""Runs a command handler, and normalizes its reply for comparison with a real Redis."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def list_of(raw: bytes) -> list[bytes]:
 
 
 def comparable(args: list[bytes], raw: bytes) -> bytes:
-    """Return a reply without what may differ: remaining times, and the order of KEYS."""
+    """Normalize the parts of a reply that may differ: TTLs, and the order of KEYS."""
     name = args[0].lower()
     if name in (b"ttl", b"pttl", b"expiretime", b"pexpiretime"):
         return re.sub(rb":\d+\r\n", b":some time\r\n", raw)

@@ -1,4 +1,4 @@
-"""Compares what is refused beyond `maxmemory` with redis-server."""
+"""Compares which commands are rejected above `maxmemory` with redis-server."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from tests.support.programs import running_redis
 from tests.support.waiting import wait_until
 from tests.support.wire import LOOPBACK, Wire
 
-#: These would let a client without a login see or disturb the clients of the data ports.
+#: These would let an unauthenticated client see or disturb the clients of the data ports.
 ABOUT_OTHER_CLIENTS = {b"client|list", b"client|kill", b"client|pause", b"client|unpause", b"client|unblock"}
 
 OPTIONS = (

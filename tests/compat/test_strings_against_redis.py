@@ -221,6 +221,6 @@ def described(raw: bytes) -> list[object]:
     ],
 )
 def test_row_is_the_one_of_redis(redis: Wire, name: str) -> None:
-    """redis COMMAND INFO. Redis 7 lacks DELEX."""
+    """redis COMMAND INFO. Redis 7 does not have DELEX."""
     ours = encode(ask(open_session(), "COMMAND", "INFO", name), 2)
     assert described(ours) == described(redis.raw_reply([b"COMMAND", b"INFO", name.encode()]))

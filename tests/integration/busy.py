@@ -1,4 +1,4 @@
-"""Checks that long work causes no election, and no error for other clients."""
+"""Checks that long-running commands cause no elections, and no errors for other clients."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def count_until(is_over: Event, writer: NodeProcess, reader: NodeProcess) -> Non
 
 @contextlib.contextmanager
 def undisturbed(cluster: Cluster) -> Iterator[None]:
-    """Check that no election is held, and that the clients of all running nodes get right answers."""
+    """Check that no election occurs, and that clients of all running nodes get correct replies."""
     before, nodes, is_over = terms(cluster), cluster.awake(), Event()
     with ThreadPoolExecutor(len(nodes)) as pool:
         clients = [pool.submit(count_until, is_over, node, nodes[pos - 1]) for pos, node in enumerate(nodes)]

@@ -30,7 +30,7 @@ def _standing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def mended(_standing: Cluster) -> Cluster:
     """Three nodes without data, for tests that pause, stop and kill nodes.
 
-    They are shared by such tests. Tests that read logs or damage directories use `cluster`.
+    Such tests share the nodes. Tests that read logs or corrupt directories use `cluster`.
     """
     _standing.mend()
     assert ask(_standing.wait_until_healthy().port, "FLUSHALL") == b"OK"

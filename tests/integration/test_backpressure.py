@@ -43,14 +43,14 @@ def node(cluster: Cluster) -> Iterator[NodeProcess]:
 
 
 def together(node: NodeProcess, count: int, work: Callable[[Wire], bool]) -> None:
-    """Run `work` on `count` connections at once. It must return True on each."""
+    """Run `work` concurrently on `count` connections. It must return True on each."""
     with ExitStack() as stack, ThreadPoolExecutor(count) as pool:
         wires = [stack.enter_context(connect(node)) for _ in range(count)]
         assert list(pool.map(work, wires)) == [True] * count
 
 
 def test_many_clients_upload_at_once(node: NodeProcess) -> None:
-    """A socket that is read without a grant delivers 256 KB, which is too much for this many clients."""
+    """Reading a socket without reserving memory delivers 256 KB, too much for this many clients."""
     value = bytes(MB // 2)
     together(node, 400, lambda wire: wire.call("SET", "missing", value, "XX") is None)
 
@@ -110,7 +110,7 @@ def test_a_request_that_cannot_fit_gets_an_error_while_it_is_being_sent(
 
 @pytest.mark.release
 def test_clients_that_do_not_read_are_closed_to_serve_one_that_does(node: NodeProcess) -> None:
-    """The kernel takes most of each reply at once, but the node keeps all of it until the rest is sent."""
+    """The kernel takes most of each reply immediately, but the node keeps it all until the rest is sent."""
     with ExitStack() as stack:
         for _ in range(15):
             stack.enter_context(connect(node)).send(("GET", "large"), ("GET", "large"))

@@ -1,4 +1,4 @@
-"""Long work costs no leadership, and its clients only wait. All timeouts are the defaults."""
+"""Long-running commands only delay clients, and cause no failover. All timeouts are the defaults."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.certificates import Authority
 from tests.support.cluster import Cluster, NodeProcess
 from tests.support.effort import by_effort
 
-#: Moves a job after so many rounds of a loop.
+#: Moves a job after the given number of loop iterations.
 SLOW_SCRIPT = "for _ = 1, tonumber(ARGV[1]) do end return redis.call('RPUSH', KEYS[1], 'job')"
 
 

@@ -264,7 +264,7 @@ def test_every_node_names_the_same_master_and_replicas(shared: Cluster) -> None:
 
 
 def test_wait_counts_the_replicas_that_have_the_write(shared: Cluster) -> None:
-    """redis WAIT: finally both followers have it."""
+    """redis WAIT: both followers eventually have the write."""
     with shared.wait_for_leader().connect() as wire:
         assert wire.call("SET", "waited", "1") == b"OK"
         assert wire.call("WAIT", 2, 10_000) == 2
@@ -325,7 +325,7 @@ def test_increments_of_many_connections_are_not_mixed_up(shared: Cluster) -> Non
 
 
 def test_large_values_come_back_whole(shared: Cluster) -> None:
-    """One entry is sent to the followers in many pieces."""
+    """One entry is sent to the followers in many chunks."""
     value = bytes(range(256)) * (6 << 12)
     with shared.wait_for_leader().connect() as wire:
         assert wire.call("SET", "large", value) == b"OK"

@@ -1,4 +1,4 @@
-"""The secret by which nodes know each other, and what strangers achieve without it, on real clusters."""
+"""Peer authentication with the cluster secret on real clusters: rotation, and unauthenticated peers."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ from tests.unit.engine.transport.loopback import listened
 
 
 class Secretive(Loopback):
-    """Nodes with a secret, which is changed while clients write."""
+    """Nodes whose secret is rotated while clients write."""
 
     clients = staticmethod(few_clients)
 
     async def open(self) -> Cluster:
-        """Let all nodes begin with the old one."""
+        """Create a cluster whose nodes all have the old secret."""
         cluster = await super().open()
         for node in cluster.nodes:
             write_secret(node, OLD)
         return cluster
 
     def faults(self, cluster: Cluster, recorder: Recorder, source: random.Random) -> Steps:
-        """Change it."""
+        """Return the steps that rotate the secret."""
         del source
         return Steps(cluster, recorder, change_in_two_rounds)
 
 
 def change_in_two_rounds(steps: Steps) -> None:
-    """SIGHUP has a node read its file again; it loses no client, no write and no peer."""
+    """Rotate the secret with SIGHUP, which must not drop any client, write or peer."""
     cluster = steps.cluster
     pids = [node.pid for node in cluster.nodes]
     for text in (f"{NEW}\n{OLD}\n", NEW):
@@ -51,7 +51,7 @@ def change_in_two_rounds(steps: Steps) -> None:
             wait_until(lambda: node.log_text().count("cluster_secret: ") > reads_count, "the file is read")  # noqa: B023
             cluster.wait_until_healthy()
             steps.wait_for_write()
-    # A file that can't be taken changes nothing.
+    # An invalid file changes nothing.
     node = cluster.nodes[0]
     write_secret(node, "")
     node.signal(signal.SIGHUP)
@@ -75,7 +75,7 @@ def test_the_secret_is_changed_in_two_rounds_while_clients_write(tmp_path: Path)
 
 
 class Impostor(socketserver.ThreadingTCPServer):
-    """Listens where a node did, and tells everybody that they were removed from the cluster."""
+    """Listens on a dead node's port, and replies to every peer that it was removed from the cluster."""
 
     allow_reuse_address = True
     daemon_threads = True
@@ -96,7 +96,7 @@ class _RemovedHandler(socketserver.BaseRequestHandler):
 
 
 def test_a_program_on_the_port_of_a_dead_node_removes_nobody(cluster: Cluster) -> None:
-    """Without a cluster_secret, too: one voice does not count."""
+    """Even without a cluster_secret, a removal notice from a single peer is not enough."""
     leader = cluster.wait_until_healthy()
     dead = cluster.followers()[0]
     dead.kill()

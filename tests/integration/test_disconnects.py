@@ -1,4 +1,4 @@
-"""Connections that end while writes are in flight, with the kernel's real resets and with TLS."""
+"""Disconnects while writes are in flight, with real TCP resets and with TLS."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Very many hash fields expire at once, on a cluster with the default settings.
+"""Very many hash fields expire simultaneously, on a cluster with the default settings.
 
-`EFFORT=release pytest -s ...` runs the full size, and prints the figures.
+`EFFORT=release pytest -s ...` runs the full size, and prints the results.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def test_fields_that_expire_at_once_cause_no_election(tmp_path: Path, hash_size:
         with connect(leader) as wire, connect(cluster.followers()[0]) as follower:
             sets = (("HSET", key, "kept", 0, *[n for n in names for _ in "nv"]) for key, names in parts)
             assert sum(run_all(wire, sets, at_once=1000 // step)) == FIELDS_COUNT + len(keys)
-            # A first pass shows how long it takes to give all fields a time. Late ones are deleted at once.
+            # A first pass shows how long it takes to set all TTLs. Late ones are deleted immediately.
             began = time.monotonic()
             expire_all(wire, 9_000_000_000_000)
             expires_ms = int(1000 * (time.time() + 2 * (time.monotonic() - began) + 1))

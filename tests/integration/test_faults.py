@@ -19,7 +19,7 @@ _DEFINITE = {"CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING"}
 
 
 def test_redis_cluster_finds_the_new_leader_by_itself(mended: Cluster) -> None:
-    """One client with default arguments works through three changes of the leader."""
+    """One client with default arguments works through three leader changes."""
     with redis.RedisCluster(host="127.0.0.1", port=mended.node(1).port) as client:
         for iteration in range(3):
             leader = mended.wait_until_healthy()
@@ -38,7 +38,7 @@ def _is_set(client: redis.RedisCluster, value: str) -> bool:
 
 
 def test_sigterm_transfers_leadership(cluster: Cluster) -> None:
-    """The successor leads before the process ends, without an election timeout."""
+    """The successor becomes the leader before the process exits, without an election timeout."""
     leader = cluster.wait_until_healthy()
     put(leader, 10)
     leader.signal(signal.SIGTERM)
@@ -85,7 +85,7 @@ def test_a_leader_that_was_paused_gives_no_stale_read(mended: Cluster) -> None:
 
 
 def test_a_leader_whose_disk_fails_stops_and_the_others_go_on(cluster: Cluster) -> None:
-    """After a failed write the process ends with the reason. It can start again with its data.
+    """After a failed write, the process logs the reason and exits. It can restart with its data.
 
     A limit on the size of files simulates a full disk.
     """

@@ -1,6 +1,6 @@
 """Large and endless scripts cause no election, and other clients only wait.
 
-`EFFORT=release pytest -s ...` runs the full sizes with the default time limits, and prints the figures.
+`EFFORT=release pytest -s ...` runs the full sizes with the default time limits, and prints the results.
 """
 
 from __future__ import annotations

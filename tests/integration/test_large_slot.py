@@ -1,6 +1,6 @@
-"""A slot with a very large hash moves while clients write to that hash, with the default settings.
+"""Migrates a slot with a very large hash while clients write to it, with default settings.
 
-`EFFORT=release pytest -s ...` runs the full size, and prints the figures.
+`EFFORT=release pytest -s ...` runs the full size, and prints the results.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ ELEMENTS_COUNT: Final = by_effort(ci=30_000, release=2_000_000)
 KEY: Final = b"large"
 _WRITERS_COUNT: Final = 8
 _PIPELINE_COUNT: Final = 4
-#: The load runs for so many writes before the move, and again after it.
+#: The number of writes before the migration, and again after it.
 _CALM_WRITES_COUNT: Final = ELEMENTS_COUNT // 200
 
 
@@ -76,7 +76,7 @@ def fill(leader: NodeProcess) -> None:
 
 
 def move(leader: NodeProcess) -> int:
-    """Move the slot, and return how many rows that has taken."""
+    """Migrate the slot, and return the number of rows transferred."""
     assert isinstance(leader.ask("RAFT", "SHARD", "MOVE", 2, slot_of(KEY), slot_of(KEY)), int)
     rows_count = 0
     with leader.connect() as wire:
@@ -135,7 +135,7 @@ def test_a_large_hash_moves_under_a_full_load_of_writes(tmp_path: Path) -> None:
         "during the copy": [
             seconds for at, seconds, is_moved in waits if began <= at < ended and not is_moved
         ],
-        "at the hand-over": [seconds for _, seconds, is_moved in waits if is_moved],
+        "at cutover": [seconds for _, seconds, is_moved in waits if is_moved],
         "afterwards": [seconds for at, seconds, is_moved in waits if at >= ended and not is_moved],
     }
     seconds = ended - began

@@ -1,4 +1,4 @@
-"""Large commands succeed on nodes with 2 GB each and default settings, and a fatal one harms few nodes."""
+"""Large commands succeed on 2 GB nodes with default settings, and a crashing command is contained."""
 
 from __future__ import annotations
 

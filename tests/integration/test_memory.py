@@ -1,4 +1,4 @@
-"""Real nodes stay within their memory, and agree on the size of values.
+"""Real nodes stay within their memory limit, and agree on the maximum value size.
 
 `EFFORT=release pytest -s ...` also prints the peaks under a large load, which takes several minutes.
 Nodes whose memory is measured are not forked.
@@ -77,7 +77,7 @@ def test_the_replies_of_transactions_are_freed_at_once(tmp_path: Path) -> None:
 
 @contextmanager
 def limited_host(name: str, memory: int) -> Iterator[Host]:
-    """Yield a host in a new control group below this process's. Without the right to that, a plain host."""
+    """Yield a host in a new child cgroup, or an unrestricted host if creating one is not permitted."""
     for parent in islice(control_groups(Path("/")), 1):
         # In version 2, a group with processes can't have limited children.
         if os.access(parent, os.W_OK) and (parent / "memory.limit_in_bytes").exists():

@@ -1,4 +1,4 @@
-"""What a node tells systemd and its log, from its start to its end."""
+"""A node's systemd notifications and log output, from startup to shutdown."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def listening_at(address: str) -> socket.socket:
 
 
 def test_an_initial_member_is_ready_before_its_peers_exist(tmp_path: Path) -> None:
-    """sd_notify(3). Otherwise starting the machines one after the other would never end."""
+    """sd_notify(3). Otherwise, starting the machines one at a time would deadlock."""
     address = f"@raftkv-test-{os.getpid()}"
     with listening_at(address) as systemd, Cluster(tmp_path, node_count=2) as cluster:
         first = cluster.node(1)

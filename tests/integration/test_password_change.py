@@ -1,4 +1,4 @@
-"""The password changes node by node, and clients can log in at each node all the time."""
+"""Clients can authenticate at every node throughout a rolling password change."""
 
 from __future__ import annotations
 

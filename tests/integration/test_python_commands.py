@@ -1,4 +1,4 @@
-"""The example of commands in Python, with real nodes and clients."""
+"""Runs the custom Python command example with real nodes and clients."""
 
 from __future__ import annotations
 

@@ -19,8 +19,8 @@ from tests.support.cluster import Cluster
 
 _NODE_IDS = (1, 2, 3)
 
-#: (method, arguments, what it gives to a client that decodes), in this order. `{key}` is a prefix of the
-#: run's own, and all keys share its slot.
+#: (method, arguments, decoded result), in execution order. `{key}` is a prefix unique to the run, and all
+#: keys share its slot.
 CALLS: tuple[tuple[str, tuple[Any, ...], Any], ...] = (
     ("ping", (), True),
     ("set", ("{key}", "10"), True),
@@ -60,7 +60,7 @@ CALLS: tuple[tuple[str, tuple[Any, ...], Any], ...] = (
 )
 
 
-#: Those that a cluster client takes in a pipeline: PING has no key, and from EXISTS on some are refused by
+#: The calls that a cluster pipeline accepts: PING has no key, and from EXISTS on some are rejected by
 #: name, or split by slot outside the pipeline's order.
 PIPELINED = tuple(takewhile(lambda call: call[0] != "exists", CALLS[1:]))
 

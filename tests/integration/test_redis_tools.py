@@ -29,7 +29,7 @@ class Listener:
 
 @pytest.fixture(params=LISTENERS)
 def listener(request: pytest.FixtureRequest, shared: Cluster) -> Listener:
-    """Each of them in turn."""
+    """Parametrizes a test over the ports that do not redirect."""
     leader = shared.wait_for_leader()
     face, _, place = request.param.partition(" at ")
     if face == "cluster":

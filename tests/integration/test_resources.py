@@ -1,4 +1,4 @@
-"""What clients can make a node keep: unread replies before a login, and the texts of scripts."""
+"""Limits on the memory that clients can pin: unread replies before authentication, and cached scripts."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_stranger_that_reads_no_replies_is_closed(
     with socket.socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         sock.connect((LOOPBACK, getattr(node, port_name)))
-        # Only sending reveals the end. It goes on slowly, so that no timeout or other limit applies.
+        # Only a send detects the close. Send slowly, so that no timeout or other limit applies.
         pieces = chain([request_data * _REQUESTS_COUNT], (bytes([each]) for each in cycle(request_data)))
 
         def is_closed() -> bool:
@@ -69,7 +69,7 @@ def test_stranger_that_reads_its_replies_stays(locked: Cluster) -> None:
 
 
 def test_replies_behind_a_login_may_stay_unread(locked: Cluster) -> None:
-    """The login is part of the pipeline, and RESET ends it before the client reads."""
+    """The pipeline authenticates, and RESET deauthenticates it before the client reads."""
     value = b"x" * 4000
     with locked.node(1).connect() as wire:
         wire.send(("AUTH", _PASSWORD), *[("ECHO", value)] * 500, ("RESET",), ("PING",))

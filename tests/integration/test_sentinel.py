@@ -1,4 +1,4 @@
-"""The Sentinel port of real nodes, with redis-py's Sentinel client and beside a real Redis Sentinel."""
+"""Tests the Sentinel port with redis-py's Sentinel client, and compares it with a real Redis Sentinel."""
 
 from __future__ import annotations
 

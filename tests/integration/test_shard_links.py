@@ -1,4 +1,4 @@
-"""Links between the shards of real processes: pub/sub and caches of redis-py, and TLS."""
+"""Links between real shards: pub/sub and client-side caching with redis-py, and TLS."""
 
 from __future__ import annotations
 

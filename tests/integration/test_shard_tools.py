@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs_tool("redis-cli")
 
-#: Each client with the server that it is installed beside.
+#: Each client with the server that it is installed next to.
 CLIS = (
     pytest.param(("redis-cli", "redis-cli"), id="redis-cli"),
     pytest.param(

@@ -50,7 +50,7 @@ def options_in(directory: Path) -> list[str]:
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes without any plain port, with the documented certificates."""
+    """Three nodes without any plaintext port, using the documented certificates."""
     directory = tmp_path_factory.mktemp("secured")
     run_documented(directory)
     context = ssl.create_default_context(cafile=directory / "ca.crt")
@@ -164,7 +164,7 @@ def test_the_documented_settings_leave_no_plain_port_in_the_example_configuratio
 
 
 class Switching(Stage):
-    """Three nodes that go to TLS, to another secret, and back to plain text. None is restarted."""
+    """Three nodes that enable TLS, rotate their secret and return to plaintext, without a restart."""
 
     clients = staticmethod(few_clients)
 
@@ -217,7 +217,7 @@ def switch(steps: Steps) -> None:
             settle(is_plain=False)
     set_mode("allow")
     set_mode("no")
-    # MOVED is no refusal: the clients connect to any node.
+    # MOVED is not a failure, because the clients connect to any node.
     failures = {f"errorstat_{prefix}" for prefix in (*REFUSALS, "UNKNOWN") if prefix != "MOVED"}
     for node in cluster.nodes:
         assert not failures & node.fields("INFO", "errorstats").keys()

@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 
 
 def has_ended(pid: int) -> bool:
-    """An orphan may remain a zombie. Its files are open until its last thread has ended."""
+    """True if a process has exited. An orphan may remain a zombie, with open files until its threads exit."""
     try:
         process = psutil.Process(pid)
         return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
@@ -31,7 +31,7 @@ def has_ended(pid: int) -> bool:
 
 
 def wait_for_end(pids: list[int]) -> None:
-    """Wait until all these processes have ended."""
+    """Wait until all these processes have exited."""
     wait_until(lambda: all(map(has_ended, pids)), f"the end of the processes {pids}")
 
 
@@ -129,7 +129,7 @@ def test_status_shows_the_addresses_for_applications_and_the_usage(tmp_path: Pat
 
 
 def test_nodes_import_nothing_from_the_working_directory(tmp_path: Path) -> None:
-    """The directory above a clone has a folder `raftkv`, which is not the package."""
+    """The directory above a clone has a directory `raftkv`, which is not the package."""
     (tmp_path / "raftkv").mkdir()
     (tmp_path / "raftkv" / "__init__.py").touch()
     with running(tmp_path / "data", free_port_run(1), "--nodes", "1", "--no-restart") as up:
@@ -156,7 +156,7 @@ def test_killed_leader_is_shown_replaced_and_started_again(tmp_path: Path) -> No
 
 
 def test_killed_node_stays_down_with_no_restart(tmp_path: Path) -> None:
-    """--no-restart: `status` shows nulls, and what the leader knows about the dead node."""
+    """--no-restart: `status` shows nulls, and the leader's view of the dead node."""
     port = free_port_run(3)
     with running(tmp_path / "data", port, "--no-restart") as up:
         up.line_with("the cluster is ready")

@@ -1,4 +1,4 @@
-"""Users on a real node: the command line, a restart, and the way back in."""
+"""ACL users on a real node: the CLI, restarts, and recovery from a lockout."""
 
 from __future__ import annotations
 

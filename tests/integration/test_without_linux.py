@@ -1,4 +1,4 @@
-"""raftkv works without the calls and files that only Linux has. On macOS, these tests use the real system."""
+"""raftkv works without Linux-specific system calls and files. On macOS, these tests use the real system."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The program in the clients' pod: a plain, a Sentinel and a cluster client write new keys without end.
+"""Runs in the client pod, where a standalone, a Sentinel and a cluster client continuously write new keys.
 
 Each line of its input is a JSON list. The first has the arguments of `Clients`. Each later one has the name
 of a method and its arguments, and is answered with a line of JSON. The pod has redis-py, but no test code.
@@ -71,7 +71,7 @@ class Writer(threading.Thread):
 
 
 class Clients:
-    """The three writers. They know only the name of the Service, and keep redis-py's default retries."""
+    """The three writers, configured with only the Service name and redis-py's default retries."""
 
     def __init__(self, host: str, password: str, has_tls: bool) -> None:
         network: dict[str, Any] = {"socket_timeout": 8, "socket_connect_timeout": 1}

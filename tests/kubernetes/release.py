@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 
 CHART = str(Path(__file__).parents[2] / "ops/helm/raftkv")
 NODES = "--selector=app.kubernetes.io/component=node"
-#: Far below the chart's grace period, so that a pod which drains without end fails the test.
+#: Far below the chart's grace period, so that a pod that never finishes draining fails the test.
 _SECONDS_MAX = 900
 _TIMEOUT = f"--timeout={_SECONDS_MAX}s"
 #: With these values, all pods fit on one small machine.
@@ -33,7 +33,7 @@ _SMALL = "--set=spread.machines=preferred,resources.requests.cpu=100m,resources.
 
 
 class CommandFailed(Exception):
-    """`helm` or `kubectl` has failed. The message has its output."""
+    """`helm` or `kubectl` failed. The message contains its output."""
 
 
 def wait_for(condition: Callable[[], Any], what: str) -> Any:
@@ -172,7 +172,7 @@ class Release(contextlib.ExitStack):
 
     @contextlib.contextmanager
     def keeping_majority(self) -> Iterator[None]:
-        """Fail if Kubernetes reports, at any moment, that fewer than two of the three nodes run."""
+        """Fail if Kubernetes ever reports fewer than two of the three nodes running."""
         columns = "{.type} {.object.metadata.name} {.object.status.containerStatuses[0].state.running}"
         watch = ["get", "pods", NODES, "--watch", "--output-watch-events", f"-o=jsonpath={columns}{{'\\n'}}"]
         running = set(self.processes())
@@ -181,7 +181,7 @@ class Release(contextlib.ExitStack):
                 try:
                     wait_for(lambda: os.fstat(output.fileno()).st_size, "the watch has begun")
                     yield
-                    assert watcher.poll() is None, "the watch has ended too early"
+                    assert watcher.poll() is None, "the watch exited early"
                 finally:
                     watcher.kill()
             output.seek(0)
@@ -250,7 +250,7 @@ class Release(contextlib.ExitStack):
         """Call a method of `Clients` in the pod, and return its result."""
         self._tell_clients(method, *arguments)
         answer = self._clients.stdout.readline()
-        assert answer, "the clients' program has ended"
+        assert answer, "the client program exited"
         return json.loads(answer)
 
     def wait_for_writes(self, count: int) -> None:

@@ -1,6 +1,6 @@
-"""Installs, damages, upgrades and resizes the chart's cluster, while three kinds of clients write.
+"""Installs, disrupts, upgrades and scales the chart's cluster while three kinds of clients write.
 
-Each test has its own namespace, so it can run alone, or beside the others.
+Each test has its own namespace, so the tests can run individually or in parallel.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def ids_of(members: dict[str, dict]) -> dict[str, int]:
 
 
 def lose_volume(release: Release, role: str) -> None:
-    """Delete a pod with this role, and its claim. Wait until it votes again, under a new id."""
+    """Delete a pod with this role and its PVC. Wait until it rejoins as a voter with a new id."""
     members = release.wait_for_voters(3)
     pod = next(pod for pod, member in members.items() if member["role"] == role)
     old = release.processes()[pod]
@@ -136,7 +136,7 @@ def test_changing_the_replicas_leaves_no_dead_voter(release: Release) -> None:
 
 
 def test_the_job_of_a_failed_upgrade_removes_no_voter(release: Release) -> None:
-    """One pod of three is no majority, so its job still waits when the other two return."""
+    """One of three pods is not a quorum, so the job is still waiting when the other two return."""
     ids = {node["id"] for node in release.wait_for_voters(3).values()}
     release.upgrade("--set=replicas=0")
     wait_for(lambda: not release.processes(), "all nodes have stopped")

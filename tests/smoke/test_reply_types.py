@@ -1,4 +1,4 @@
-"""The compiled build enforces annotations, so each one on a reply's way must admit all kinds of replies."""
+"""The compiled build enforces annotations, so those on the reply path must allow every reply type."""
 
 from __future__ import annotations
 

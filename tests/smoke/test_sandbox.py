@@ -1,4 +1,4 @@
-"""Hostile values cross the bridge between Lua and Python.
+"""Passes malicious values across the bridge between Lua and Python.
 
 These are smoke tests so that they also run on the compiled build, in which a false annotation raises
 TypeError, and deep recursion crashes the process.

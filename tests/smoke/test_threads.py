@@ -1,4 +1,4 @@
-"""Compiled loops keep Python's global lock, but a long command must not stop the sync thread."""
+"""Compiled loops hold the GIL, but a long command must not block the fsync thread."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The programs are in `workers/`. They get these variables:
 
-* APP_URL: `redis://host:port/db`, or `redis://name/db` with the name that the Sentinels know.
+* APP_URL: `redis://host:port/db`, or `redis://name/db` with the Sentinel master name.
 * APP_SENTINELS: the ports of the Sentinels, or nothing.
 * APP_JOURNAL: a file. A job stores its number and the time in the hash `done`, then appends its number here.
 
@@ -91,7 +91,7 @@ class Application:
         return self.start(f"{_PROGRAMS[library]} {action}", stdin=PIPE, stdout=PIPE)
 
     def ended(self) -> list[str]:
-        """Return the commands of the programs that have ended by themselves."""
+        """Return the command lines of the programs that exited unexpectedly."""
         return [" ".join(process.args) for process in self._processes if process.poll() is not None]
 
     def jobs_done(self) -> list[int]:
@@ -109,7 +109,7 @@ class Application:
 
 
 def ask(producer: subprocess.Popen[str], number: int) -> str:
-    """Let a producer run one step. Return "ok", its error, or nothing if it has ended."""
+    """Run one step in a producer. Return "ok", its error, or an empty string if it has exited."""
     try:
         print(number, file=producer.stdin, flush=True)
         return producer.stdout.readline().strip()

@@ -13,7 +13,7 @@ from tests.support.cluster import Cluster
 
 @pytest.fixture
 def trial(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Trial]:  # noqa: F811 (the fixture)
-    """A trial on the standalone port, unless the test has the mark `on_both_ports`."""
+    """A trial on the standalone port, unless the test is marked `on_both_ports`."""
     is_cluster = getattr(request, "param", "") == "cluster"
     with Trial(cluster, is_cluster=is_cluster) as made, pytest.MonkeyPatch.context() as patch:
         for name, value in made.environment.items():

@@ -1,4 +1,4 @@
-"""Measures how clients of Sentinel get through the loss of the server that they are connected to.
+"""Measures how Sentinel clients recover when the server that they are connected to fails.
 
 `python -m tests.compat.apps.failover` prints a table for raftkv and for real Redis with real Sentinels.
 """
@@ -40,15 +40,15 @@ _JOBS_MIN = 20
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What happened to one client."""
+    """The effect of a failover on one client."""
 
-    #: The longest time between two jobs that the new master knows. None if the client did not recover.
+    #: The longest gap between two jobs recorded on the new master. None if the client did not recover.
     pause_s: float | None
-    #: Number of jobs whose write was acknowledged, and which the new master does not know.
+    #: Number of acknowledged jobs that are missing on the new master.
     lost: int
     #: The errors of the producer.
     errors: Counter[str]
-    #: The programs that have ended.
+    #: The programs that exited.
     ended: list[str]
 
     def __str__(self) -> str:
@@ -59,9 +59,9 @@ class Outcome:
 def measure(
     servers: Servers, directory: Path, fault: str, seconds_max: float = SECONDS_MAX
 ) -> dict[str, Outcome]:
-    """Kill the master's host or cut it off, and wait for up to `seconds_max` until all clients work again.
+    """Kill or partition the master's host, and wait up to `seconds_max` for all clients to recover.
 
-    The clients ask that host's Sentinel first, which is the worst case. The fault is never repaired.
+    The clients query that host's Sentinel first, which is the worst case. The fault is never repaired.
     """
     first = servers.master()
     sentinels = [servers.sentinel_ports[host] for host in sorted(HOSTS, key=lambda host: host != first)]
@@ -83,7 +83,7 @@ def measure(
         else:
             servers.network.isolate(victim)
         port = servers.ports[servers.master([host for host in HOSTS if host != victim])]
-        # Jobs before this time may have been on their way at the fault.
+        # Jobs before this time may have been in flight during the fault.
         elected_s = time.time()
         stores = {
             name: stack.enter_context(Redis(port=port, db=each.db)) for name, each in applications.items()
@@ -109,7 +109,7 @@ def measure(
 
 
 def _produce(producer: Popen[str]) -> Counter[str]:
-    """Send jobs until the producer ends. Return its errors."""
+    """Send jobs until the producer exits. Return its errors."""
     errors: Counter[str] = Counter()
     numbers = itertools.count()
     while outcome := ask(producer, next(numbers)):
@@ -123,8 +123,8 @@ def main() -> None:
     """Print the table. The programs write their errors to standard error."""
     systems = {"raftkv": running_raftkv, "Redis": running_redis}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--system", choices=systems, help="only this one")
-    parser.add_argument("--fault", choices=FAULTS, help="only this one")
+    parser.add_argument("--system", choices=systems, help="test only this system")
+    parser.add_argument("--fault", choices=FAULTS, help="inject only this fault")
     parser.add_argument("--seconds", type=float, default=150, help="how long to wait for a recovery")
     options = parser.parse_args()
     columns = {}

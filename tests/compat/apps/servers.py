@@ -1,4 +1,4 @@
-"""Three hosts with a server and a Sentinel each, which can be killed or cut off: raftkv, or real Redis."""
+"""Runs raftkv or Redis on three hosts that can be killed or partitioned, each with a Sentinel."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ class _Network(ThreadedRelay):
 
 @dataclass(slots=True)
 class Servers:
-    """The ports for clients, by host, and the network."""
+    """The client ports of each host, and the network between the hosts."""
 
     ports: dict[int, int]
     sentinel_ports: dict[int, int]
     network: _Network
 
     def master(self, asked: Iterable[int] = HOSTS) -> int:
-        """Wait until the Sentinels of these hosts name the same one of them, and return it."""
+        """Wait until the Sentinels on these hosts agree that one of them is the master, and return it."""
 
         def agreed() -> int | None:
             named = set()
@@ -74,7 +74,7 @@ class RaftkvServers(Servers):
 
 
 def make_leader(cluster: Cluster, node: NodeProcess) -> None:
-    """Transfer the leadership to this node. On a busy machine, that can take several attempts."""
+    """Transfer leadership to this node, which can take several attempts on a busy machine."""
 
     def is_leader() -> bool:
         if cluster.leader() is node:
@@ -82,7 +82,7 @@ def make_leader(cluster: Cluster, node: NodeProcess) -> None:
         node.ask("CLUSTER", "FAILOVER")
         return False
 
-    cluster.wait_for(is_leader, f"node {node.node_id} leads")
+    cluster.wait_for(is_leader, f"node {node.node_id} is the leader")
 
 
 @contextlib.contextmanager
@@ -100,7 +100,7 @@ class _RedisNetwork(_Network):
     """Redis has one port for peers and clients, so all use the relay. Host N dials from 127.0.1.N."""
 
     def refuse(self, server_id: int) -> None:
-        """Stop listening in place of a server that was killed."""
+        """Refuse connections to a server that was killed."""
         self._loop.call_soon_threadsafe(self._servers[_REDIS_IDS.index(server_id)].close)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, to: int) -> None:
@@ -131,7 +131,7 @@ class RedisServers(Servers):
 
 @contextlib.contextmanager
 def running_redis(directory: Path) -> Iterator[RedisServers]:
-    """Run a master, two replicas and three Sentinels. Only the two timeouts above are not the defaults."""
+    """Run a master, two replicas and three Sentinels, with default settings except for two timeouts."""
     with _RedisNetwork() as network, contextlib.ExitStack() as stack:
         network.targets.update(zip(_REDIS_IDS, free_ports(len(_REDIS_IDS)), strict=True))
         announced = dict(zip(_REDIS_IDS, network.run(network.open(_REDIS_IDS)), strict=True))

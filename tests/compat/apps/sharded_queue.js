@@ -1,5 +1,5 @@
 // Usage: node sharded_queue.js PORT
-// Adds and does BullMQ jobs until standard input ends. Prints the number of each job that it does, then "added COUNT".
+// Adds and processes BullMQ jobs until standard input ends. Prints the number of each processed job, then "added COUNT".
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Queue, Worker } = require("bullmq");
 const { Cluster } = require("ioredis");

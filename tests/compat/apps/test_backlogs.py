@@ -1,4 +1,4 @@
-"""Job queues work off a backlog of due jobs. Some of them move all of these jobs in one script."""
+"""Job queues drain a backlog of delayed jobs, in some cases by moving all of them in one script."""
 
 from __future__ import annotations
 

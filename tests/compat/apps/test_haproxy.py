@@ -36,7 +36,7 @@ class Proxy:
         return re.findall(r"Server raftkv/(\w+) is (UP|DOWN), reason: ([\w ]+)", self.log.read_text())
 
     def leaders(self) -> list[int]:
-        """Return the nodes that HAProxy takes for the leader. At its start, that is all of them."""
+        """Return the nodes that HAProxy considers the leader. At startup, that is all of them."""
         states = dict(re.findall(r"Server leader/node(\d) is (UP|DOWN)", self.log.read_text()))
         return [host for host in HOSTS if states.get(str(host)) != "DOWN"]
 

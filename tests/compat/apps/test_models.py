@@ -1,4 +1,4 @@
-"""Libraries that store objects."""
+"""Object mapping libraries."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_redis_om_json(trial: Trial) -> None:
         class Meta:
             database = connection
 
-    Client.model_rebuild()  # pydantic does not find the local class Address by itself
+    Client.model_rebuild()  # pydantic does not find the local class Address automatically
 
     def step(number: int) -> None:
         client = Client(number=number, tags=["new"], address=Address(city="Köln")).save()

@@ -48,7 +48,7 @@ def test_application(trial: Trial, name: str) -> None:
 def test_a_bullmq_worker_keeps_its_lock_during_a_bulk_add_and_closes_quietly(
     cluster: Cluster, is_at_leader: bool
 ) -> None:
-    """Without turns, one renewal waits for nearly all jobs. With 100,000 of them, the lock then expires."""
+    """Without time slicing, a lock renewal waits for nearly all jobs. With 100,000, the lock expires."""
     count = 8000
     node = cluster.wait_for_leader() if is_at_leader else cluster.followers()[0]
     result = json.loads(run("node", CHECKOUT / "tests/compat/apps/bulk_add.js", node.standalone_port, count))

@@ -1,4 +1,4 @@
-"""Applications go on after the loss of their node, and after a time without a majority."""
+"""Applications recover from the loss of their node, and from a temporary loss of quorum."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_sentinel_clients_go_on_without_their_node(
 @pytest.mark.needs_tool("node")
 @pytest.mark.needs_tool("sidekiq")
 def test_idle_workers_survive_a_time_without_a_majority(servers: RaftkvServers, tmp_path: Path) -> None:
-    """Each library has one worker on a follower's standalone port, and for a release one on Sentinel."""
+    """Each library has a worker on a follower's standalone port. Release runs add one that uses Sentinel."""
     port = servers.cluster.followers()[0].standalone_port
     ways = {"standalone": {"port": port}, "Sentinel": {"sentinels": list(servers.sentinel_ports.values())}}
     with contextlib.ExitStack() as stack:
@@ -54,7 +54,7 @@ def test_idle_workers_survive_a_time_without_a_majority(servers: RaftkvServers, 
                 applications[library, way] = application
 
         def run_job(number: int) -> None:
-            """Only the workers are on trial, so each job has a new producer."""
+            """Run a job from a new producer, because only the workers are under test."""
             for (library, way), application in applications.items():
                 assert ask(application.start_producer(library), number) == "ok", (library, way)
             for name, application in applications.items():

@@ -16,7 +16,7 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 
 
 def connect(trial: Trial, **options: object) -> Redis | RedisCluster:
-    """The cluster client loses its connections. It must not retry, or the tests could not count writes."""
+    """Return a client. Cluster clients must not retry lost connections, or writes could not be counted."""
     if trial.is_cluster:
         return RedisCluster(
             "127.0.0.1", trial.port, reinitialize_steps=1, retry=Retry(NoBackoff(), 0), **options

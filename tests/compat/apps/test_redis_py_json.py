@@ -21,7 +21,7 @@ NEVER_RUN = {"test_clear", "test_toggle"}
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_json_tests_of_redis_py_pass(cluster: Cluster, tmp_path: Path, protocol: int) -> None:
-    """They talk to a follower, so the replies to their writes travel in the log. raftkv refuses FPHA."""
+    """They talk to a follower, so the replies to their writes travel in the log. raftkv rejects FPHA."""
     follower = next(node for node in cluster.nodes if node is not cluster.leader())
     url = f"redis://127.0.0.1:{follower.standalone_port}/0"
     report = tmp_path / "report.xml"

@@ -1,4 +1,4 @@
-"""A job queue on a sharded cluster, while its slot moves."""
+"""A job queue on a sharded cluster during a slot migration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Libraries of web applications: a lock, a cache, sessions, channels and a rate limiter."""
+"""Web application libraries: a lock, a cache, sessions, channels and a rate limiter."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Runs an application at one node, which gets the leadership and gives it away. Then the leader is killed.
+"""Runs an application against a node while it gains and loses leadership, and then kills the leader.
 
 The application works in numbered steps. A step that returns is acknowledged, and must take effect exactly
-once. On the standalone port, no step may fail. The cluster port allows the errors of a lost leader, because
-its clients use that node. Such a step is uncertain, and may take effect once.
+once. On the standalone port, no step may fail. On the cluster port, failover errors are allowed, because the
+clients connect to the leader. The outcome of a failed step is uncertain: it takes effect at most once.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ KILLS = 2
 _STANDALONE_KILLS = by_effort(ci=1, release=KILLS)
 #: Number of threads that run steps.
 CLIENTS = 3
-#: Acknowledged steps before, between and after the changes of the leader.
+#: Acknowledged steps before, between and after the leader changes.
 _STEPS_MIN = 10
 _BACKOFF_SECONDS = 0.05
-#: The pause between steps while a node restarts. Changes of the leader happen under full load.
+#: The pause between steps while a node restarts. Leader changes happen under full load.
 _RESTART_PAUSE_SECONDS = 0.2
 _LEADER_LOST = (
     exceptions.ConnectionError,
@@ -62,7 +62,7 @@ class Trial(Application):
         self._error_replies: Counter[str] = Counter()
 
     def run(self, step: Callable[[int], object]) -> None:
-        """Run steps through all changes of the leader."""
+        """Run steps through all leader changes."""
         numbers = itertools.count()
         stop = threading.Event()
         full_load = threading.Event()

@@ -28,9 +28,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.compat.differential", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
-    parser.add_argument("--count", type=int, default=1000, help="how many seeds")
+    parser.add_argument("--count", type=int, default=1000, help="number of seeds")
     parser.add_argument(
-        "--face", choices=sorted(FACES), default="cluster", help="as what both servers are run"
+        "--face", choices=sorted(FACES), default="cluster", help="the mode to run both servers in"
     )
     parser.add_argument("--case", type=Path, help="a file with a case, instead of seeds")
     parser.add_argument("--keep-going", action="store_true", help="don't stop at the first difference")

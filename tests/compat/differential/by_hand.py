@@ -1,4 +1,4 @@
-"""Arguments that can't be drawn from the documentation of a command, and commands that are left out.
+"""Handwritten argument generators for commands whose docs are not enough, and the excluded commands.
 
 Each writer returns the arguments after the command's name, mostly valid ones. The generator adds errors.
 """
@@ -45,7 +45,7 @@ LEFT_OUT: Final = {
 _SHORT_MAX: Final = 90_000_000
 _WAIT_MS_MAX: Final = 20
 _NAME_BYTES_MAX: Final = 1024
-#: Longer pauses are refused.
+#: Longer pauses are rejected.
 _PAUSE_MS_END: Final = (1 << 63) - (1 << 42)
 #: Numbers and addresses that no connection has.
 _NO_CLIENT_IDS: Final = (b"999999999", b"9223372036854775807")
@@ -73,8 +73,8 @@ def is_racy(request: Request) -> bool:
 def derails(request: Request, *, is_first: bool) -> bool:
     """True if a known difference would spoil the comparison of later requests.
 
-    Redis 7.2 drops the error of a failed login if earlier replies are unsent, so such a request must be the
-    first of its pipeline. It also keeps names of clients that raftkv refuses: long ones, and ones with a NUL.
+    Redis 7.2 drops the error of a failed AUTH if earlier replies are unsent, so such a request must be the
+    first of its pipeline. It also keeps names of clients that raftkv rejects: long ones, and ones with a NUL.
     """
     logins = (user for word, user in pairwise(request[:-1]) if word.lower() == b"auth")
     if not is_first and any(user != b"default" for user in logins):
@@ -87,7 +87,7 @@ def _is_racy_of_clients(subcommand: bytes, words: Request) -> bool:
     """True if CLIENT PAUSE would take long, or if CLIENT KILL could find a client."""
     if subcommand == b"pause":
         return _WAIT_MS_MAX < (parse_integer(words[0]) or 0) < _PAUSE_MS_END
-    if subcommand != b"kill" or len(words) % 2:  # incomplete filters are refused
+    if subcommand != b"kill" or len(words) % 2:  # incomplete filters are rejected
         return False
     last = {filter_name.lower(): value for filter_name, value in zip(words[::2], words[1::2], strict=True)}
     addresses = (last.get(b"addr"), last.get(b"laddr"))

@@ -1,4 +1,4 @@
-"""A test case: requests, their division into steps and connections, and a text for people.
+"""A test case: requests grouped into steps and connections, with a human-readable text format.
 
 The text has one request per line, quoted as for redis-cli. Successive lines are one pipeline, and an empty
 line ends a step:
@@ -7,7 +7,7 @@ line ends a step:
     SET {t}a "\\x00"
     GET {t}a
 
-    !"*1\\r\\n$-5\\r\\n"    plain bytes, after which the client closes its sending direction
+    !"*1\\r\\n$-5\\r\\n"    raw bytes, after which the client half-closes the connection
     ~PING                   an inline request
 """
 
@@ -29,14 +29,14 @@ _SHORT = {0x22: '\\"', 0x5C: "\\\\", 0x0A: "\\n", 0x0D: "\\r", 0x09: "\\t"}
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Requests that a client sends at once before it waits for the replies."""
+    """A pipeline of requests that a client sends before it waits for the replies."""
 
     requests: tuple[Request, ...] = ()
     #: Number of the connection.
     client: int = 0
     #: True if the requests are sent as inline commands.
     is_inline: bool = False
-    #: Bytes to send instead of requests. The client then closes its sending direction.
+    #: Raw bytes to send instead of requests. The client then half-closes the connection.
     raw: bytes = b""
 
     @property
@@ -129,5 +129,5 @@ def case_of(text: str) -> Case:
 
 def _words(line: str) -> list[bytes]:
     words = split_inline(line.encode("latin-1"))
-    assert words is not None, f"the quotes of {line!r} don't end"
+    assert words is not None, f"unterminated quotes in {line!r}"
     return words

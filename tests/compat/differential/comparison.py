@@ -1,6 +1,6 @@
 """Compares two replies to the same request.
 
-There is a rule for each command whose replies may differ by chance, by the clock or in their order.
+There is a rule for each command whose replies are random, time-dependent or unordered.
 `differences` explains all other allowed differences.
 """
 

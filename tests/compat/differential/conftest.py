@@ -1,4 +1,4 @@
-"""The servers for all tests in this folder."""
+"""The servers for all tests in this directory."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.cluster import Cluster
 
 @pytest.fixture(scope="session", params=sorted(FACES))
 def face(request: pytest.FixtureRequest) -> Face:
-    """Each face in turn."""
+    """Parametrizes a test over the client port modes."""
     return FACES[request.param]
 
 
 @pytest.fixture(scope="session")
 def redis(face: Face, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SocketServer]:
-    """A redis-server that behaves like the face."""
+    """A redis-server configured for the same mode."""
     with redis_with(face, tmp_path_factory.mktemp("redis")) as server:
         yield server
 

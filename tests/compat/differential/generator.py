@@ -1,4 +1,4 @@
-"""Draws cases from a seed: all commands of the table, with valid and slightly invalid arguments.
+"""Generates random cases from a seed, covering all commands with valid and slightly invalid arguments.
 
 The arguments come from the documentation of the command (COMMAND DOCS), or from a writer in `by_hand`. So new
 commands are included automatically. The same seed and table give the same case.

@@ -1,4 +1,4 @@
-"""Names the servers after Redis 7.2, and makes their replies comparable."""
+"""Lists the reference servers newer than Redis 7.2, and normalizes their replies."""
 
 from __future__ import annotations
 

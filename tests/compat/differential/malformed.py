@@ -1,6 +1,6 @@
 """Invalid and nearly valid requests.
 
-After these bytes the client closes its sending direction, so that both servers close the connection.
+After sending these bytes, the client half-closes the connection, so that both servers close it.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ class Reply:
     mark: str
     #: The content of a line or bulk. None for containers and for RESP2's nulls.
     text: bytes | None = None
-    #: The items of a container, for a map its keys and values in turn. None for other types and null arrays.
+    #: The items of a container (alternating keys and values for a map). None for other types and null arrays.
     items: tuple[Reply, ...] | None = None
 
     @property
@@ -88,7 +88,7 @@ def read_reply(data: bytes, position: int) -> tuple[Reply, int] | None:
         if len(data) < end + count + 2:
             return None
         if data[end + count : end + count + 2] != b"\r\n":
-            raise NotAReply(f"a bulk of {count} bytes that ends otherwise")
+            raise NotAReply(f"unterminated bulk string of {count} bytes")
         return Reply(mark, data[end : end + count]), end + count + 2
     return _read_items(data, end, mark, 2 * count if mark == "%" else count)
 

@@ -121,7 +121,7 @@ def _ending(answer: Answer) -> tuple[bool, bool, bytes]:
 
 
 def _ending_text(answer: Answer) -> str:
-    how = "closed" if answer.is_closed else "silent" if answer.is_silent else "open"
+    how = "closed" if answer.is_closed else "timed out" if answer.is_silent else "open"
     replies = ", ".join(map(str, answer.replies[-3:]))
     rest = f", then {answer.rest[:80]!r}" if answer.rest else ""
     return f"{len(answer.replies)} replies ({replies}){rest}, {how}"

@@ -47,7 +47,7 @@ class Expected:
     replies_count: int
     #: True if the server closes the connection after them.
     closes: bool = False
-    #: True if the client closes its sending direction first.
+    #: True if the client half-closes the connection first.
     ends: bool = False
 
 
@@ -76,7 +76,7 @@ class Server(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Face:
-    """A client port of raftkv, and the options with which redis-server behaves like it."""
+    """A raftkv client port, and the options that make redis-server behave the same way."""
 
     name: str
     redis_options: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""Shortens a case that shows a difference. The shorter case may show another difference."""
+"""Shrinks a failing case. The shrunk case may fail with another difference."""
 
 from __future__ import annotations
 

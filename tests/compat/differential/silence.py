@@ -17,11 +17,11 @@ class Silence:
 
     @property
     def holds(self) -> bool:
-        """True if the next request gets no reply, unless it ends the silence."""
+        """True if the next request gets no reply, unless it turns replies back on."""
         return self._is_off or self._skips_next
 
     def breaks(self, request: Request) -> bool:
-        """Take the next request. Return True if it gets a reply."""
+        """Update the reply mode for the next request, and return True if it gets a reply."""
         mode = _mode_of(request)
         if mode == b"on" or tuple(map(bytes.lower, request)) == (b"reset",):
             self._is_off = self._skips_next = False

@@ -1,4 +1,4 @@
-"""Where COMMAND INFO and COMMAND DOCS of raftkv differ from those of Redis 7.2, and of 7.0."""
+"""The known differences in COMMAND INFO and COMMAND DOCS between raftkv and Redis 7.2 or 7.0."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import Final
 
 from raftkv.server.core.commands.specs import read_docs
 
-#: The `since` of arguments that Redis 7.2 doesn't know.
+#: The `since` versions of arguments added after Redis 7.2.
 LATER_VERSIONS: Final = frozenset({"7.4.0", "8.0.0", "8.1.0", "8.2.0", "8.4.0", "8.6.0", "8.8.0", "9.0.0"})
-#: The commands that came with Redis 7.2.
+#: The commands that were added in Redis 7.2.
 NEW_IN_7_2: Final = frozenset({"client|no-touch", "client|setinfo", "cluster|myshardid", "waitaof"})
-#: Commands that Redis 7.2 doesn't know: those of later releases, of RedisJSON and of Sentinel, and our own,
+#: Commands missing from Redis 7.2: those of later releases, RedisJSON and Sentinel, and raftkv's own,
 #: whose `since` is 7.2.0.
 NEW_COMMANDS: Final = {
     name: "Redis 7.2 lacks it"
@@ -19,7 +19,7 @@ NEW_COMMANDS: Final = {
     or (tuple(map(int, docs.since.split("."))) >= (7, 2) and name not in NEW_IN_7_2)
 }
 
-#: Commands whose arguments 7.2 names, nests or dates otherwise.
+#: Commands whose arguments have different names, nesting or versions in 7.2.
 _OTHER_ARGUMENTS: Final = """
 cluster|setslot
 acl|cat bitcount bitfield bitfield_ro bitop bitpos client|list client|reply client|unblock

@@ -100,7 +100,7 @@ NOT_PAUSED = (b"client|", b"shutdown", b"sync", b"psync", b"failover", b"quit", 
 
 
 def is_blocked(control: Twins, client_ids: tuple[int, int]) -> tuple[bool, bool]:
-    """Return whether each server blocks its client. Redis must have got the client's requests."""
+    """Return whether each server blocks its client. Redis must already have received the requests."""
     control.theirs.call("PING")  # after this, Redis has run all that it received earlier
     (ours,) = control.ours.ask(f"CLIENT LIST ID {client_ids[0]}")
     theirs = control.theirs.call("CLIENT", "LIST", "ID", client_ids[1])
@@ -159,7 +159,7 @@ def test_a_client_that_counts_as_blocked_can_be_unblocked(node_id: int) -> None:
     (client_id,) = client.ask("CLIENT ID")
     for request in blocking_requests():
         if node_id == 2 and request[0].startswith(b"WAIT"):
-            continue  # a follower answers at once
+            continue  # a follower answers immediately
         client.send(request)
         control.send("INFO clients", f"CLIENT UNBLOCK {client_id} ERROR")
         info, count = control.replies()
@@ -315,7 +315,7 @@ REFUSED = """
     server_cpulist set-proc-title shutdown-on-sigint shutdown-on-sigterm shutdown-timeout slave-announce-ip
     slave-announce-port slave-priority slave-read-only slave-serve-stale-data slaveof socket-mark-id
     supervised syslog-enabled syslog-facility syslog-ident tcp-backlog unixsocket unixsocketperm"""
-#: Redis takes these only at its start.
+#: Redis accepts these only at startup.
 IMMUTABLE = ("disable-thp", "io-threads", "io-threads-do-reads", "rdbchecksum")
 #: CONFIG GET shows what raftkv really does.
 OVERRULED = {"appendfsync": ("no", b"always"), "latency-tracking": ("no", b"yes"), "save": ("60 1", b"")}

@@ -68,7 +68,7 @@ def fields_of(link: Link, name: str) -> Iterator[tuple[str, object]]:
 
 
 def plain(reply: Reply) -> object:
-    """Return a reply whose sets are sorted, without the arguments that came after Redis 7.2."""
+    """Return a reply whose sets are sorted, without the arguments that were added after Redis 7.2."""
     if reply.items is None:
         return str(reply)
     later = {version.encode() for version in LATER_VERSIONS}
@@ -121,4 +121,4 @@ def test_every_other_command_is_described_as_redis_describes_it(
     explained = TABLE_DIFFERENCES | TABLE_FROM_7_0 if redis.is_7_0() else TABLE_DIFFERENCES
     unexplained = {key: text for key, text in differing.items() if key not in explained}
     assert not unexplained, "\n".join(f"{key}\n{text}" for key, text in unexplained.items())
-    assert set(differing) == set(explained), "an explanation is of no use any more"
+    assert set(differing) == set(explained), "a listed difference no longer exists"

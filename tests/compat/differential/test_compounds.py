@@ -140,7 +140,7 @@ class Rounds:
     def _pop(self) -> Args:
         args = self._command(POPS.get(self._family, POPS["list"]))
         timeout = args[1] if args[0].endswith(b"MPOP") else args[-1]
-        # Both refuse huge timeouts, but with other texts: Redis reads a long double, and 7.0 overflows.
+        # Both reject huge timeouts, but with other texts: Redis reads a long double, and 7.0 overflows.
         is_huge = re.search(rb"e400|inf|\d{16}" if self._is_7_0 else rb"e400", timeout)
         is_short = re.fullmatch(rb"\+?0?x?[1-9]\.?\d?", timeout)  # it could end during a round
         return self._pop() if is_huge or is_short else args
@@ -154,7 +154,7 @@ class Rounds:
             )
         name, key = self._draw("EVAL|EVAL|EVALSHA|EVALSHA|EVAL_RO|EVALSHA_RO key")
         args = self._command()
-        if random.random() < 0.2 and not self._is_7_0:  # 7.0 refuses most blocking commands in scripts
+        if random.random() < 0.2 and not self._is_7_0:  # 7.0 rejects most blocking commands in scripts
             args = random.choice((self._pop(), self._draw(_LOCAL)))
         return [name, digest if b"SHA" in name else text, b"1", key, *args]
 

@@ -86,7 +86,7 @@ def test_streams_keep_their_groups(wire: Wire, seed: int) -> None:
             expected, restore = wire.call(*info), [b"RESTORE", key, b"0", wire.call("DUMP", key), b"REPLACE"]
             reply, found, payload = client.ask(restore, info, [b"DUMP", key])
             assert reply == b"OK"
-            if is_7_0:  # it has other figures for groups, and can't load our consumers
+            if is_7_0:  # it has different group counters, and can't load our consumers
                 assert [group[9:12] for group in found[-1]] == [group[9:12] for group in expected[-1]]
                 assert found[6:-1] == expected[6:-1]
             else:

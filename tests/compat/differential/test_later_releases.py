@@ -1,4 +1,4 @@
-"""Compares what came after Redis 7.2 with Redis 8.8 and Valkey 9.1."""
+"""Compares features added after Redis 7.2 with Redis 8.8 and Valkey 9.1."""
 
 from __future__ import annotations
 

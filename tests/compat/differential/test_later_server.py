@@ -1,4 +1,4 @@
-"""Compares the list of commands, and those for operators, with Redis 8.8 and Valkey 9.1."""
+"""Compares the command list and the administrative commands with Redis 8.8 and Valkey 9.1."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def cluster_twins(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Tw
         twins.ours = leader.connect()
         with twins.theirs as wire:
             wire.call("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
-            wait_until(lambda: b"cluster_state:ok" in wire.call("CLUSTER", "INFO"), "the cluster serves")
+            wait_until(lambda: b"cluster_state:ok" in wire.call("CLUSTER", "INFO"), "the cluster is ready")
             for number in range(300):
                 twins.agree(f"{'SET' if number % 3 else 'SADD'} {{{number % 17}}}{number} x")
             yield twins

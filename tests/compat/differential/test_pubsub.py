@@ -1,4 +1,4 @@
-"""Pub/sub on three driven nodes, beside one redis-server."""
+"""Compares pub/sub on three driven nodes with a single redis-server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A part of what `python -m tests.compat.differential` runs.
+"""Runs a subset of the seeds of `python -m tests.compat.differential`.
 
 Source: Redis 7.2. `differences` lists where raftkv differs, and what else is allowed against 7.0.
 """
@@ -30,7 +30,7 @@ def test_any_sequence_is_answered_as_redis_answers_it(runner: Runner, face: Face
         if mismatch is not None:
             again = f"python -m tests.compat.differential --face {face.name} --seed {seed} --count 1"
             pytest.fail(f"{shrunk(runner, mismatch).report()}\n\n{again}", pytrace=False)
-    assert runner.requests_count > 50 * _SEEDS_PER_TEST, "the cases ask for nothing"
+    assert runner.requests_count > 50 * _SEEDS_PER_TEST, "the cases contain too few requests"
 
 
 SHORT_LIVES = """
@@ -96,7 +96,7 @@ GET {t}c
 
 
 def test_databases_are_kept_apart(runner: Runner) -> None:
-    """redis SELECT, MOVE, SWAPDB, COPY DB, FLUSHDB, FLUSHALL. Cluster nodes refuse other databases."""
+    """redis SELECT, MOVE, SWAPDB, COPY DB, FLUSHDB, FLUSHALL. Cluster nodes reject other databases."""
     mismatch = runner.run(case_of(DATABASES))
     assert mismatch is None, mismatch.report()
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.needs_tool("redis-server")
 
 _TIMES = (b"idle", b"inactive", b"seen-time", b"active-time")
 _OWN_FIELDS = (b"radix-tree-keys", b"radix-tree-nodes")
-#: Redis 7.0 lacks these, or computes them in another way.
+#: Redis 7.0 does not have these, or computes them in another way.
 _NEWER_FIELDS = (b"inactive", b"active-time", b"lag", b"entries-read")
 _SCRIPT = b"redis.setresp(%d) return redis.pcall(unpack(ARGV))"
 
@@ -101,7 +101,7 @@ def test_random_commands_get_the_replies_of_redis(
                 requests = [[b"EVAL", _SCRIPT % protocol, b"0", *args]]
             client.send(*requests)
             cluster.settle()
-            cluster.run_until(lambda: client.owes_nothing)  # noqa: B023 - it is called at once
+            cluster.run_until(lambda: client.owes_nothing)  # noqa: B023 - it is called immediately
             ours = ReplyReader().feed(client.take())[-1]
             theirs = ReplyReader().feed(b"".join(map(redis.raw_reply, requests)))[-1]
             if is_7_0 and "Unbalanced" in str(theirs) and "Unbalanced" in str(ours):

@@ -1,4 +1,4 @@
-"""Random rules for a user, and random requests that are checked with them, beside a redis-server."""
+"""Compares the effect of random ACL rules on random requests with a redis-server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One client of a follower of raftkv, and one of redis-server, for tests that are written by hand."""
+"""A pair of clients, for a raftkv follower and a redis-server, for handwritten comparisons."""
 
 from __future__ import annotations
 

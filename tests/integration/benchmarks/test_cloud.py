@@ -26,7 +26,7 @@ def can_simulate() -> None:
 
 @pytest.mark.parametrize(("count", "size_bytes"), [(6000, 4096), (250, 1 << 20)], ids=["IOPS", "throughput"])
 def test_disk_keeps_its_limits_after_a_short_burst(count: int, size_bytes: int) -> None:
-    """The requests are those of two seconds, and all arrive at once."""
+    """Two seconds' worth of requests arrive simultaneously."""
     disk = devices.Disk(devices.Controls(disk_seconds=0.001), machine=0, image=-1)
     completions = [disk.schedule(size_bytes, now=100.0) for _ in range(count)]
     assert completions[:10] == pytest.approx([100.001] * 10, abs=0.0003)

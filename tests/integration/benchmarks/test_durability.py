@@ -1,4 +1,4 @@
-"""Systems that don't sync their writes are refused."""
+"""Systems that don't sync their writes are rejected."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from benchmarks.workload import APPLICATION_MIX, Keys
 
 @pytest.mark.needs_tool("redis-server")
 def test_redis_that_syncs_once_a_second_is_refused(tmp_path: Path) -> None:
-    """It is refused before anything is measured."""
+    """It is rejected before anything is measured."""
     results = Results(["Redis"], "")
     session = Session(tmp_path, results, Plan(keys=Keys(100), rounds=1, seconds=0.1))
     factories = {"Redis": lambda deployment: Redis(deployment, appendfsync="everysec")}

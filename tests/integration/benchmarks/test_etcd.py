@@ -32,7 +32,7 @@ def test_range_has_the_key_alone() -> None:
 
 @pytest.mark.needs_tool("etcd")
 def test_etcd_stores_what_is_sent_and_its_errors_are_noticed(tmp_path: Path) -> None:
-    """The replies exceed the initial window of HTTP/2. etcd refuses duplicate keys with a status of 200."""
+    """The replies exceed the initial window of HTTP/2. etcd rejects duplicate keys with a status of 200."""
     with contextlib.closing(Etcd(Deployment(tmp_path))) as etcd:
         etcd.start()
         client = etcd.client

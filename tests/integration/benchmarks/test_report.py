@@ -1,4 +1,4 @@
-"""The tables, and their places in the documentation."""
+"""Formatting the result tables, and publishing them in the documentation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def run_of(system: str, workload: str, per_second: float, *, number: int = 1, co
 
 
 def test_ratio_is_the_median_of_the_rounds_ratios() -> None:
-    """If the machine becomes slower, both runs of a round do."""
+    """A slowdown of the machine affects both runs of a round."""
     rates = {"raftkv": (50.0, 10.0, 60.0), "Redis": (100.0, 25.0, 100.0)}
     runs = [
         run_of(system, "set", rate, number=number)

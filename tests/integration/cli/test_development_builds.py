@@ -1,4 +1,4 @@
-"""Directories from before the first release are refused with advice, and stay unchanged."""
+"""Directories from before the first release are rejected with advice, and stay unchanged."""
 
 from __future__ import annotations
 

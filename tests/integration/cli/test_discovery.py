@@ -1,4 +1,4 @@
-"""Commands reach a cluster through any client port, and past nodes that can't help them."""
+"""Commands reach a cluster through any client port, and skip unusable nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raftkv serve` and common parts of all commands: wrong settings end with exit code 2 and one line."""
+"""`raftkv serve` and behavior common to all commands: invalid settings exit with code 2 and one line."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_variable_of_the_users_own_is_ignored_with_a_warning(tmp_path: Path) -
 
 
 def test_unknown_flag_names_the_nearest(tmp_path: Path) -> None:
-    """Abbreviations are refused, because a future setting could make them ambiguous."""
+    """Abbreviations are rejected, because a future setting could make them ambiguous."""
     for given, nearest in (("--prot", "--port"), ("--clients-ma", "--clients-max")):
         done = raftkv("serve", given, "1", cwd=tmp_path)
         assert (done.returncode, done.stdout) == (2, "")
@@ -85,7 +85,7 @@ def test_value_is_taken_as_it_was_typed(tmp_path: Path) -> None:
 
 
 def test_flag_wins_over_environment_and_file(tmp_path: Path) -> None:
-    """The values are valid by themselves, but contradict each other. The error names the one that is used."""
+    """The values are individually valid, but conflict. The error shows which one took effect."""
     (tmp_path / "node.toml").write_text('bind = "10.0.0.1"\n')
     line = refusal(tmp_path, "--config", "node.toml", "--bind", "10.0.0.3", RAFTKV_BIND="10.0.0.2")
     assert line.startswith("raftkv: bind: '10.0.0.3' is reachable from other machines")
@@ -104,7 +104,7 @@ def test_flag_wins_over_environment_and_file(tmp_path: Path) -> None:
 def test_environment_names_the_default_node(
     tmp_path: Path, command: str, variables: dict[str, str], address: str
 ) -> None:
-    """So commands in a node's container need no address."""
+    """This lets commands in a node's container run without an address."""
     done = raftkv(*command.split(), cwd=tmp_path, **variables)
     assert done.returncode == 1
     assert address in done.stderr

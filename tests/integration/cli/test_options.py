@@ -1,4 +1,4 @@
-"""Passwords of the command line: their sources, and the output without one."""
+"""Where CLI commands get their password, and what they print without one."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_a_missing_and_a_wrong_password_are_told_apart(password: str, reason: st
 
 
 def test_a_member_with_another_password_is_not_called_unreachable() -> None:
-    """The node replies, but its row has no figures."""
+    """The node replies, but its row has no data."""
     status = look_at({1: b"secret", 2: b"other"}, "secret")
     row = status.nodes[1]
     assert (row.reachable, row.role, row.refusal) == (True, None, "password")
@@ -158,7 +158,7 @@ def status_with_input(place: Address, stdin: int) -> subprocess.Popen[str]:
 
 
 def test_on_a_terminal_it_is_asked_for() -> None:
-    """Without a terminal, nobody could answer."""
+    """There is no prompt without a terminal."""
     places = places_of(1)
 
     async def ask() -> tuple[str, str]:

@@ -47,7 +47,7 @@ def fetch(
 
 
 def basic(login: str) -> str:
-    """Return the header Authorization for user:password."""
+    """Return the Authorization header for user:password."""
     return f"Basic {base64.b64encode(login.encode()).decode()}"
 
 

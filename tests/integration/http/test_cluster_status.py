@@ -1,4 +1,4 @@
-"""The reports and the activity that nodes give each other."""
+"""The status reports and activity samples that nodes exchange."""
 
 from __future__ import annotations
 

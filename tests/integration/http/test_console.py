@@ -220,7 +220,7 @@ def test_login(page: Page, tmp_path: Path) -> None:
 
 
 def test_page_of_a_stranger_can_neither_read_nor_write(page: Page, tmp_path: Path) -> None:
-    """The stranger's name leads to the node, as after DNS rebinding."""
+    """The attacker's host name resolves to the node, as after DNS rebinding."""
     with Cluster(tmp_path, node_count=1, with_http=True) as cluster:
         node = started(cluster)
         stranger = f"http://evil.example:{node.http_port}"

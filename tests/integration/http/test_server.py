@@ -1,4 +1,4 @@
-"""Logins, and the limits of the HTTP port, on a real node with a password."""
+"""Authentication and limits on the HTTP port of a real node with a password."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def sent(stack: ExitStack, node: NodeProcess, data: bytes) -> socket.socket:
 
 
 def rest_of(connection: socket.socket) -> bytes:
-    """Return what arrives until the node closes the connection."""
+    """Read until the node closes the connection, and return the data."""
     data = b""
     with suppress(ConnectionResetError):
         while chunk := connection.recv(1 << 16):

@@ -1,4 +1,4 @@
-"""Runs the tests that every network must pass over gRPC, and those that only gRPC needs."""
+"""Runs the network contract tests over gRPC, plus gRPC-specific tests."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_the_largest_entry_arrives(with_any_net: WithNet) -> None:
 
 
 def test_failed_attempts_do_not_delay_the_next_one(with_any_net: WithNet) -> None:
-    """During gRPC's own backoff, the last question would fail without an attempt to connect."""
+    """During gRPC's own backoff, the last request would fail without a connection attempt."""
 
     async def body(net: Net) -> None:
         first, second = await net.pair()

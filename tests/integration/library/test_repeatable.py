@@ -1,4 +1,4 @@
-"""A seed gives the same simulated run in another process, where strings have other hashes."""
+"""A seed reproduces the same simulation in another process, despite hash randomization."""
 
 from __future__ import annotations
 

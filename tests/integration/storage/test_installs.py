@@ -1,4 +1,4 @@
-"""Interrupted installs: the node has the old or the new state, never a mixture, and leftovers are removed."""
+"""An interrupted snapshot install leaves either the old or the new state, and leftovers are removed."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.unit.engine.storage.states import send, snapshot_at
 
 
 class _Crash(BaseException):
-    """Simulates the end of the process."""
+    """Simulates a process crash."""
 
 
 def crash() -> None:
@@ -108,7 +108,7 @@ def test_an_install_replaces_state_and_log(node: Path, leader: Path) -> None:
 def test_a_crash_at_any_call_leaves_the_old_or_the_new_state(
     follower: Path, leader: Path, tmp_path: Path, first: int
 ) -> None:
-    """Each call that changes a directory or makes something durable is once the first that is not made."""
+    """Injects a crash before each call that changes a directory or makes something durable."""
     found: list[EntryId] = []
     for calls_before in range(first, 1000, 4):
         node = Path(shutil.copytree(follower, tmp_path / str(calls_before)))
@@ -172,9 +172,9 @@ def test_what_was_received_survives_a_crash_before_the_pointer(
 
 
 def test_what_counts_is_durable_before_the_pointer_names_it(node: Path, leader: Path) -> None:
-    """A power loss undoes what was not synced.
+    """Files, their directory entries and the parent directory are synced in that order.
 
-    So files, their names and their directory's name are synced in this order.
+    Otherwise a power loss could leave the pointer referring to missing data.
     """
     data_dir = DataDir.open(node, 1)
     snapshot = snapshot_of(leader)
@@ -279,7 +279,7 @@ def test_any_pointer_is_read_back(
 def test_a_damaged_pointer_is_refused_or_unchanged(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
-    """After a flipped bit or a cut, the result is the old value or the documented exception."""
+    """After a bit flip or truncation, the result is the old value or the documented exception."""
     path = tmp_path_factory.mktemp("node")
     pointer = StatePointer("state-3", EntryId(4, 500))
     save_pointer(path, pointer)

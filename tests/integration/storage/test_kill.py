@@ -22,7 +22,7 @@ from raftkv.raft.types import Entry
 SEED = 20
 ROW_COUNT = 20
 
-#: Writes rows that all contain the applied index, while RocksDB flushes by itself (the memtable is small) and
+#: Writes rows that all contain the applied index, while RocksDB flushes automatically (small memtable) and
 #: on request. Prints each durable index.
 STATE_WRITER = """
 import sys
@@ -109,7 +109,7 @@ def last_report_before_kill(program: str, arguments: list[str], dice: random.Ran
     ) as child:
         assert child.stdout is not None
         reports = [child.stdout.readline() for _ in range(dice.randint(1, 5))]
-        time.sleep(dice.random() * 0.02)  # Not a synchronization: it varies the moment of the kill.
+        time.sleep(dice.random() * 0.02)  # Not a synchronization: it varies the timing of the kill.
         child.kill()
         reports += child.stdout.readlines()
     assert child.returncode == -signal.SIGKILL

@@ -1,6 +1,6 @@
 """Files and messages that each release has written, and which every later version must read.
 
-`make fixtures` records them in a folder that is named after the version:
+`make fixtures` records them in a directory that is named after the version:
 
     messages.jsonl    a sample of each message and record, and the numbers that name their kinds (`messages`)
     peers.json        a handshake, frames, and the writes that a follower has forwarded (`peers`)

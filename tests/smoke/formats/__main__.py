@@ -16,7 +16,7 @@ from tests.support.programs import run
 
 
 def _pack(directory: Path) -> None:
-    """Replace a folder by a tar file. Leave out reserved space, RocksDB's diagnostics, and the owner."""
+    """Replace a directory with a tar file, omitting reserved space, RocksDB's logs and file ownership."""
 
     def select(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         if Path(member.name).name.startswith(("RESERVE", "LOG")):

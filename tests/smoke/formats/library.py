@@ -1,4 +1,4 @@
-"""Records and reads data directories of the library: both kinds of replicas, on both stores of the log."""
+"""Records and reads the library's data directories, for both replica types and both log stores."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Journal:
 
 
 async def record(root: Path) -> None:
-    """Fill a folder with the content of library.tar.gz."""
+    """Fill a directory with the content of library.tar.gz."""
     for storage in STORAGES:
         async with Replica(Shop, root / f"shop-{storage}", storage=storage) as shop:
             await shop.once("sale", retention=_RETENTION).apply(Shop.sell, "tea", -3)

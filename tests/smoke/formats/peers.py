@@ -1,4 +1,4 @@
-"""Records and replays what a node sends to another one: a connection's bytes, and forwarded writes."""
+"""Records and replays peer traffic: the bytes of a connection, and forwarded writes."""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ def _requests(tag: str) -> Iterator[tuple[str, str]]:
 
 
 def _parse(text: str, tag: str) -> list[list[str]]:
-    """Split requests at semicolons, and arguments at white space. ␣ and ␤ are white space in an argument."""
+    """Split requests at semicolons, and arguments at whitespace. ␣ and ␤ are whitespace in an argument."""
     table = str.maketrans({"@": f"{tag}:", "␣": " ", "␤": "\n"})
     return [[word.translate(table) for word in request.split()] for request in text.split(";")]
 
@@ -136,7 +136,7 @@ def _write(node: NodeProcess, tag: str) -> list[list[str]]:
 
 
 def _copy_node(cluster: Cluster, target: Path, requests: list[list[str]]) -> None:
-    """Kill the only node, and copy its directory. Save its replies to the requests beside the copy."""
+    """Kill the only node, and copy its directory. Save its replies to the requests next to the copy."""
     cluster.node(1).kill()
     shutil.copytree(cluster.node(1).data_dir, target)
     replies = replies_to(cluster.start_and_wait(), requests)
@@ -144,7 +144,7 @@ def _copy_node(cluster: Cluster, target: Path, requests: list[list[str]]) -> Non
 
 
 def record(directory: Path, scratch: Path) -> None:
-    """Fill a folder with the content of server.tar.gz."""
+    """Fill a directory with the content of server.tar.gz."""
     key = x25519.Identity.generate()
     (directory / "age.key").write_text(f"{key}\n")
     archives = {"archive": [], "encrypted": ["--encrypt-to", str(key.to_public())]}

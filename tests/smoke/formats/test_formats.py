@@ -35,7 +35,7 @@ def unpack(path: Path, directory: Path) -> None:
 
 
 def check_replies(cluster: Cluster, path: Path) -> None:
-    """Start the node, and repeat the recorded requests. Then `raftkv check` must find no damage."""
+    """Start the node, and repeat the recorded requests. Then `raftkv check` must find no corruption."""
     recorded = json.loads(path.read_text())
     node = cluster.start_and_wait()
     replies = server.replies_to(node, recorded["requests"])

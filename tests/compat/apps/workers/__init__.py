@@ -1,4 +1,4 @@
-"""The programs of the applications.
+"""The worker and producer programs of the tested applications.
 
 `tests/compat/apps/application.py` describes their arguments and environment.
 """
@@ -44,7 +44,7 @@ def run_steps(step: Callable[[int], object]) -> None:
     for line in sys.stdin:
         try:
             step(int(line))
-        except Exception as error:  # noqa: BLE001 (the test judges it)
+        except Exception as error:  # noqa: BLE001 (the test checks it)
             print(type(error).__name__, *str(error).split(), flush=True)
         else:
             print("ok", flush=True)

@@ -1,4 +1,4 @@
-"""A queue in a list, with redis-py. The worker ends at any error but a lost connection."""
+"""A list-based queue using redis-py. The worker exits on any error except a lost connection."""
 
 import sys
 import time

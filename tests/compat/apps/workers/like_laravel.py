@@ -1,4 +1,4 @@
-"""A queue that uses Redis as Laravel does. The worker ends at any error but a lost connection.
+"""A queue that uses Redis as Laravel does. The worker exits on any error except a lost connection.
 
 Before each job, one script moves all jobs that are due, however many there are. A second script reserves the
 first job, and counts the attempt in its JSON.

@@ -29,7 +29,7 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 
 @contextmanager
 def following(node: NodeProcess, path: Path, *options: str) -> Iterator[None]:
-    """Run an agent, and end it with SIGTERM."""
+    """Run a backup agent, and stop it with SIGTERM on exit."""
     words = ["backup", str(path), "--follow", "--node", f"127.0.0.1:{node.port}", *options]
     log = node.directory / "backup.log"
     with start_raftkv(*words, log=log) as process:
@@ -56,7 +56,7 @@ def replayed(cluster_archive: ClusterArchive) -> bytes:
 
 
 def copy_round(node: NodeProcess, path: Path, *members: NodeProcess) -> None:
-    """Do what a restarted agent does first."""
+    """Run the first archiving round of a newly started agent."""
     seeds = [Address("127.0.0.1", each.port) for each in (node, *members)]
     job = Job(
         seeds=seeds, login=Login(), is_following=True, snapshot_interval_ms=10**9, bucket=TokenBucket(0)
@@ -109,7 +109,7 @@ def test_the_log_is_kept_for_an_absent_agent_and_its_loss_is_a_gap(tmp_path: Pat
         (cluster_archive,) = directories(path)
         assert b"held" in replayed(cluster_archive)
 
-        node.kill()  # it forgets the hold
+        node.kill()  # the hold is lost
         cluster.start_and_wait()
         assert node.ask("SET", "dropped", 1) == b"OK"
         node.ask("RAFT", "COMPACT")
@@ -121,7 +121,7 @@ def test_the_log_is_kept_for_an_absent_agent_and_its_loss_is_a_gap(tmp_path: Pat
 def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The nodes that answer have dropped their logs, as they do on a full disk."""
+    """The reachable nodes have dropped their logs, as they do on a full disk."""
     path = tmp_path / "archive"
 
     def leave_entry_on_killed_node() -> None:
@@ -160,7 +160,7 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
 
 @pytest.mark.parametrize("writes_count", [1, 10])
 def test_a_reverted_disk_begins_a_new_timeline(tmp_path: Path, writes_count: int) -> None:
-    """Indexes and terms repeat. An agent that compares only those mixes the two histories."""
+    """Indexes and terms repeat, so an agent that compared only those would mix the two timelines."""
     path = tmp_path / "archive"
     with Cluster(tmp_path / "nodes", node_count=1) as cluster:
         node = cluster.start_and_wait()

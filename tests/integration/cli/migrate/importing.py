@@ -13,7 +13,7 @@ from tests.support.programs import running_redis
 from tests.support.waiting import SECONDS_MAX, wait_until
 from tests.support.wire import ask
 
-#: Sources send their snapshot at once, and allow DEBUG.
+#: Sources send their snapshot immediately, and allow DEBUG.
 SOURCE_OPTIONS = ("--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes")
 
 
@@ -45,7 +45,7 @@ class Import:
         return self._log_path.read_text()
 
     def wait_for(self, condition: Callable[[], object], what: str) -> None:
-        """Fail at once if the process ends before the condition holds."""
+        """Wait for a condition, and fail immediately if the process exits first."""
 
         def holds() -> bool:
             has_ended = self.process.poll() is not None

@@ -1,4 +1,4 @@
-"""Data of all types, which is the same on every server that gets these commands."""
+"""Commands that create the same sample data, of all types, on any server."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.wire import Request, Wire, packed
 
 #: An expiry in the year 2096.
 LATE_MS = 4_000_000_000_000
-#: More than `raftkv compare` reads at once, and than a page of raftkv holds.
+#: More than one `raftkv compare` batch, and more than one raftkv page.
 LARGE_COUNT = 2500
 LIBRARY = "#!lua name=greetings\nredis.register_function('greet', function() return 'hello' end)"
 

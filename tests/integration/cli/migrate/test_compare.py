@@ -38,7 +38,7 @@ def redis(tmp_path: Path) -> Iterator[int]:
 
 
 def differences(source_port: int, port: int) -> list[str]:
-    """Compare, and return the differences without the verdict."""
+    """Run `raftkv compare`, and return the differences without the summary line."""
     done = raftkv("compare", f"redis://127.0.0.1:{source_port}", "--node", f"127.0.0.1:{port}", cwd=Path("/"))
     assert done.stderr == ""
     *lines, summary = done.stdout.splitlines()

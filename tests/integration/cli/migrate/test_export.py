@@ -64,7 +64,7 @@ def children_of(node: NodeProcess) -> list[int]:
             export = re.search(rb"rdb.export_process\0/proc/self/(fd/\d+)", path.read_bytes())
             if export and node.data_dir.samefile(path.parent / export[1].decode()):
                 found.append(int(path.parent.name))
-        except OSError:  # it has ended
+        except OSError:  # it has exited
             continue
     return found
 
@@ -270,7 +270,7 @@ def test_a_kill_during_sync_leaves_no_checkpoint(mended: Cluster, victim: str) -
 
 
 def test_documents_are_written_as_values_of_the_json_module(node: NodeProcess, tmp_path: Path) -> None:
-    """No server with that module is at hand, but one without it names the type that it lacks."""
+    """No server with the module is available, but one without it reports the unknown type by name."""
     write(node.standalone_port, ["JSON.SET order $ [1,2]"])
     assert "1 of the keys hold JSON" in export(node, tmp_path).stderr
     assert (
@@ -304,7 +304,7 @@ def test_a_full_disk_leaves_no_file(node: NodeProcess, tmp_path: Path) -> None:
 
 
 def test_a_client_that_does_not_read_holds_little_memory(node: NodeProcess, tmp_path: Path) -> None:
-    """The node serves meanwhile, and the next export begins when that client has left."""
+    """The node keeps serving requests, and the next export starts once that client disconnects."""
     _write_large_values(node)
     with Wire(node.standalone_port) as stalled:
         stalled.send(("CLIENT", "SETNAME", "stalled"), ("REPLCONF", "rdb-only", 1), ("SYNC",))

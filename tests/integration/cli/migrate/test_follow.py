@@ -114,7 +114,7 @@ def _follow_through_faults(cluster: Cluster, masters: list[int], directory: Path
         for tag in _TAGS:
             port = masters[slot_of(tag.encode()) * len(masters) // SLOT_COUNT]
             wanted = ask(port, "LLEN", f"{tag}rounds") + 10
-            tool.wait_for(lambda: length_of("LLEN", f"{tag}rounds") >= wanted, "new writes")  # noqa: B023 - called at once
+            tool.wait_for(lambda: length_of("LLEN", f"{tag}rounds") >= wanted, "new writes")  # noqa: B023 - called immediately
 
     for port, tag in zip(itertools.cycle(masters), _TAGS, strict=False):
         elements = range(_PRELOADED_COUNT)

@@ -1,4 +1,4 @@
-"""Reads recorded, damaged and hostile RDB files."""
+"""Reads recorded, corrupt and malicious RDB files."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def saved(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 @pytest.mark.parametrize("command_bytes", [8, file_reader.COMMAND_BYTES])
 def test_every_encoding_of_redis_6_and_7_is_read(monkeypatch: pytest.MonkeyPatch, command_bytes: int) -> None:
-    """With tiny commands, every value is written in pieces."""
+    """With tiny commands, every value is written in chunks."""
     monkeypatch.setattr(file_reader, "COMMAND_BYTES", command_bytes)
     client = single_node().connect_standalone()
     client.ask("RAFT IMPORT BEGIN id dump.rdb")
@@ -172,7 +172,7 @@ def test_every_truncation_and_every_changed_byte_is_found(saved: bytes) -> None:
 def test_a_hostile_file_is_refused_or_gives_valid_rows(
     monkeypatch: pytest.MonkeyPatch, saved: bytes, seed: int
 ) -> None:
-    """Its checksum is right, so the damage reaches the decoders and the node."""
+    """Its checksum is right, so the corruption reaches the decoders and the node."""
     if seed % 2:
         monkeypatch.setattr(file_reader, "COMMAND_BYTES", 8)
     random = Random(seed)

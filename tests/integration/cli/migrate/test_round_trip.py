@@ -24,7 +24,7 @@ pytestmark = pytest.mark.needs_tool("redis-server-8.8")
 _KEYS_COUNT = by_effort(ci=10_000, release=1_000_000)
 _MEMORY_BYTES_MAX = 300_000_000
 _SECONDS_MAX = 1800
-#: Runs raftkv, and then prints its peak memory and processor time.
+#: Runs raftkv, and then prints its peak memory and CPU time.
 _MEASURED = """
 import atexit, pathlib, time
 atexit.register(lambda: print(pathlib.Path("/proc/self/status").read_text(), "CPU:", time.process_time()))
@@ -50,7 +50,7 @@ def _measure(cluster: Cluster, directory: Path, title: str, count: int, *argumen
     peak_bytes = int(re.findall(r"VmHWM:\s*(\d+)", done.stdout)[0]) << 10
     sys.stdout.write(
         f"{title}: {seconds:.1f} s, {count / seconds:,.0f} per second, {peak_bytes / 1e6:.0f} MB,"
-        f" processor time: tool {float(done.stdout.split()[-1]):.1f} s,"
+        f" CPU time: tool {float(done.stdout.split()[-1]):.1f} s,"
         f" nodes {_cpu_seconds(cluster) - used_seconds:.1f} s\n"
     )
     assert peak_bytes < _MEMORY_BYTES_MAX

@@ -105,7 +105,7 @@ def _write_until(stop: threading.Event, port: int) -> None:
 def test_a_followed_server_arrives_once_although_a_leader_and_the_tool_are_killed(
     running_shards: ShardedCluster, shards: tuple[Cluster, Cluster], source: int, tmp_path: Path
 ) -> None:
-    """The tool dies while shard 2 elects, so shard 1 has usually come further."""
+    """The tool is killed during an election in shard 2, so shard 1 is usually ahead."""
     first, second = shards
     port = first.wait_for_leader().standalone_port
     write(source, ["SET {a}old 1", "SET {b}old 1", "SELECT 9", "SET old 1", "ACL SETUSER reader on >secret"])
@@ -158,7 +158,7 @@ def test_a_followed_server_arrives_once_although_a_leader_and_the_tool_are_kille
 def test_an_import_continues_with_shards_at_different_positions(
     shards: tuple[Cluster, Cluster], source: int, tmp_path: Path
 ) -> None:
-    """Shard 2 refuses a batch of the stream that shard 1 has applied."""
+    """Shard 2 rejects a batch of the stream that shard 1 has applied."""
     first, second = shards
     port = first.wait_for_leader().port
     write(source, ["SET {b}n 0", "CONFIG SET repl-ping-replica-period 3600"])
@@ -264,7 +264,7 @@ def _digest_of(path: Path) -> bytes:
 def test_a_file_is_imported_and_exported_while_slots_move(
     shards: tuple[Cluster, Cluster], source: int, tmp_path: Path
 ) -> None:
-    """Redis refuses a file that has a key twice. Only shard 2 has a field that expires."""
+    """Redis rejects a file that has a key twice. Only shard 2 has a field that expires."""
     first, second = shards
     port = first.wait_for_leader().port
     write(source, [*all_types(), *(f"SET key{number} {number}" for number in range(2000))])

@@ -20,7 +20,7 @@ from tests.unit.engine.offline.closed_node import (
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory in which no corruption found."""
+    """An intact data directory."""
     return make_closed_node(tmp_path_factory.mktemp("closed") / "data")
 
 
@@ -68,7 +68,7 @@ def test_missing_directory_is_refused(tmp_path: Path, command: str) -> None:
 
 
 def test_log_shows_a_range_with_its_rows(whole: Path, tmp_path: Path) -> None:
-    """A long value is shortened."""
+    """A large value is shortened."""
     told = raftkv("log", "--first", "90", "--last", "91", "--rows", str(whole), cwd=tmp_path)
     lines = told.stdout.splitlines()[4:]
     assert [line[:9] for line in lines[::3]] == ["90 term 2", "91 term 2"]

@@ -1,4 +1,4 @@
-"""Root works in a directory as its owner, whose symbolic links gain nothing from that.
+"""Commands run as root switch to the directory's owner, so planted symlinks cannot escalate privileges.
 
 Each command runs in its own process, because it drops its privileges permanently.
 """
@@ -30,7 +30,7 @@ def _require_root() -> None:
 
 @pytest.fixture
 def public() -> Iterator[Path]:
-    """Return a directory of root that all users can enter, unlike `tmp_path`."""
+    """Return a root-owned directory that all users can access, unlike `tmp_path`."""
     with TemporaryDirectory(dir="/tmp") as name:
         os.chmod(name, 0o755)
         yield Path(name)
@@ -49,7 +49,7 @@ def secret(public: Path) -> Iterator[Path]:
 
 
 def given_to_user(path: Path) -> Path:
-    """Give a directory and its content to the user. Create it if it is missing."""
+    """Recursively chown a directory to the user. Create it if it is missing."""
     path.mkdir(exist_ok=True)
     for each in (path, *path.rglob("*")):
         os.lchown(each, USER, USER)
@@ -57,7 +57,7 @@ def given_to_user(path: Path) -> Path:
 
 
 def plant_link(path: Path, target: Path) -> Path:
-    """Replace a file by a symbolic link of the user."""
+    """Replace a file with a symbolic link owned by the user."""
     path.unlink(missing_ok=True)
     path.symlink_to(target)
     os.lchown(path, USER, USER)
@@ -176,7 +176,7 @@ def test_temporary_states_leave_no_file_of_root(public: Path, line: str) -> None
 
 
 def test_restore_copies_no_file_that_a_backup_links_to(public: Path, secret: Path) -> None:
-    """The digest would refuse the file only after it was copied to where the user can read it."""
+    """The digest would reject the file only after it was copied to where the user can read it."""
     backup = make_backup(public / "backup")
     plant_link(next(backup.glob("*/files/*")), secret)
     assert "Permission denied" in restore(backup, given_to_user(public / "data"))

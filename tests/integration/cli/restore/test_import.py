@@ -1,4 +1,4 @@
-"""`raftkv import` brings the keys of an archive back into a running cluster."""
+"""`raftkv import` restores keys from an archive into a running cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A restore gives exactly the rows after one entry, or leaves no directory that a node would start on."""
+"""A restore produces exactly the state at one log entry, or leaves nothing that a node would start from."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ MANY = " ".join(f"element{number} {number}" for number in range(600))
 
 
 class _Crash(BaseException):
-    """Simulates the end of the process."""
+    """Simulates a process crash."""
 
 
 def crash() -> None:
@@ -114,7 +114,7 @@ def test_a_restore_needs_the_required_volume(restore_point: RestorePoint, tmp_pa
 def test_each_entry_is_restored_exactly(
     group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    """The base of a splice may be in the snapshot, in a stored batch, or in the current batch."""
+    """The base of a delta may be in the snapshot, in a stored batch, or in the current batch."""
     if limit:
         monkeypatch.setattr(replay, limit, 1)
     fill = (f"HSET hash {MANY}", f"RPUSH list {MANY}", f"MSET {MANY}", "SET short 1 PX 15")
@@ -142,7 +142,7 @@ def test_a_replay_outlasts_full_write_buffers(group: ArchivedGroup, monkeypatch:
 
 
 def test_a_snapshot_of_a_node_with_other_rows_is_noticed(group: ArchivedGroup, tmp_path: Path) -> None:
-    """All checksums are right. A splice shows the fault, and so does the check of the rows."""
+    """All checksums are right. A delta shows the fault, and so does the check of the rows."""
     group.write(f"HSET hash a {'x' * 2000}")
     row_key = key_row(0, b"hash")
     row = group.store.get(row_key)

@@ -32,7 +32,7 @@ def test_command_line_api_and_metrics_give_the_same_verdict(tmp_path: Path) -> N
             printed = json.loads(done.stdout)
             served = fetch(follower.http_port, "GET", "/v1/status").json
             for status in (printed, served):
-                status["nodes"] = [list(row) for row in status["nodes"]]  # their figures change
+                status["nodes"] = [list(row) for row in status["nodes"]]  # their numbers change
             page = fetch(nodes.node(printed["leader"] or 1).http_port, "GET", "/metrics").body
             found = done.returncode, printed["health"], printed["failure_tolerance"], printed["problems"]
             is_scraped = b"\nraftkv_failure_tolerance %d\n" % tolerance in page

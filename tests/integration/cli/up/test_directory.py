@@ -83,7 +83,7 @@ def test_directory_of_something_else_is_refused(tmp_path: Path) -> None:
 
 
 def test_locked_directory_is_refused_with_its_holder(tmp_path: Path) -> None:
-    """The lock ends with the process that holds it."""
+    """The lock is released when its holder exits."""
     directory = ClusterDir(tmp_path / "data", ClusterShape(nodes=3, port=7001))
     assert refusal(tmp_path, "--dir", "data") == (
         f"raftkv: data is in use by another raftkv up (process {os.getpid()})"
@@ -106,7 +106,7 @@ def test_environment_may_not_change_what_up_decides(tmp_path: Path) -> None:
 
 
 def test_wrong_set_is_refused_before_any_start(tmp_path: Path) -> None:
-    """The error is that of `serve`, but it is printed once."""
+    """The error is the same as from `serve`, but is printed only once."""
     assert refusal(tmp_path, "--set", "slice_ms") == "raftkv: --set: 'slice_ms' must be KEY=VALUE"
     assert "unknown setting 'slicems'" in refusal(tmp_path, "--set", "slicems=1")
     assert refusal(tmp_path, "--set", "slice_ms=0").startswith("raftkv: --slice-ms: '0' is invalid")

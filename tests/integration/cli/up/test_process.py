@@ -22,7 +22,7 @@ from raftkv.cli.up.process import (
     restart_delay,
 )
 
-#: A program that starts a child which must end with it, and waits.
+#: A program that starts a child which must exit with it, and waits.
 _PARENT = """
 import subprocess, sys
 child = subprocess.Popen([sys.executable, "-c", sys.argv[1]], stdout=sys.stdout)
@@ -39,7 +39,7 @@ print("lingered", flush=True)
 
 
 def test_node_goes_with_a_parent_that_was_killed() -> None:
-    """If `up` is killed with SIGKILL, its nodes end as well, which closes the pipe."""
+    """If `up` is killed with SIGKILL, its nodes exit as well, which closes the pipe."""
     command = [sys.executable, "-c", _PARENT, _CHILD]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=Path(__file__).parents[4]) as parent:
         assert parent.stdout is not None
@@ -82,7 +82,7 @@ def test_wrong_configuration_is_shown_and_not_started_again(tmp_path: Path) -> N
 
 
 def test_restarts_back_off_to_a_limit() -> None:
-    """A node that stops at once is not restarted without a pause."""
+    """A node that stops immediately is not restarted without a pause."""
     delays = [restart_delay(deaths) for deaths in range(1, 100)]
     assert delays[:3] == [RESTART_SECONDS_MIN, 2 * RESTART_SECONDS_MIN, 4 * RESTART_SECONDS_MIN]
     assert delays[-1] == max(delays) == RESTART_SECONDS_MAX
