@@ -55,7 +55,7 @@ _SIMULATED = ("/memory_network.py", "/transport/streams.py", "/virtual_time.py")
 _PACKET_MS = 0.05
 _SYNC_SECONDS = 250e-6
 #: A job queue that has been idle for this long is probably waiting for replies.
-_SILENCE_SECONDS = 0.02
+_IDLE_SECONDS = 0.02
 #: These columns count the calls of one function each.
 _COLUMNS = {
     "iterations": "Group._iterate",
@@ -268,7 +268,7 @@ async def run_jobs(nodes: list[tuple[Server, Meter]], library: str, pending_coun
         clients: dict[socket.socket, Client] = {}
         with suppress(ConnectionError):  # the job queue exited
             while not jobs_count.done():
-                while ready := select.select([listener, *clients], [], [], _SILENCE_SECONDS)[0]:
+                while ready := select.select([listener, *clients], [], [], _IDLE_SECONDS)[0]:
                     if ready[0] is listener:
                         clients[sockets.enter_context(listener.accept()[0])] = Client(*nodes[0])
                     elif data := ready[0].recv(1 << 16):

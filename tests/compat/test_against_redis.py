@@ -105,7 +105,7 @@ def sequence(draw: st.DrawFn) -> list[list[bytes]]:
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(commands=sequence())
-def test_any_sequence_is_answered_as_redis_answers_it(redis: Wire, commands: list[list[bytes]]) -> None:
+def test_any_sequence_matches_redis(redis: Wire, commands: list[list[bytes]]) -> None:
     """The reference is Redis 7."""
     redis.raw_reply([b"FLUSHALL"])
     replica = Replica(commands=TABLE)
@@ -147,7 +147,7 @@ def command_on_databases(draw: st.DrawFn) -> tuple[int, list[bytes]]:
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(commands=st.lists(command_on_databases(), min_size=1, max_size=30))
-def test_any_sequence_on_databases_is_answered_as_redis_answers_it(
+def test_any_sequence_on_databases_matches_redis(
     redis: Wire, commands: list[tuple[int, list[bytes]]]
 ) -> None:
     """The reference is Redis 7, with MOVE, SWAPDB and COPY between databases."""
@@ -193,7 +193,7 @@ MEMORY USAGE k SAMPLES|MEMORY USAGE k SAMPLES x|MEMORY USAGE j SAMPLES -1|MEMORY
 
 
 @pytest.mark.parametrize("line", ODD.strip().replace("\n", "|").split("|"))
-def test_odd_command_is_answered_as_redis_answers_it(redis: Wire, line: str) -> None:
+def test_odd_command_matches_redis(redis: Wire, line: str) -> None:
     """The reference is Redis 7.
 
     The key is missing, a string or a number; its value is compared afterwards.

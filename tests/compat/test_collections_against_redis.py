@@ -31,7 +31,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 @pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize(("size", "protocol"), [(8, 2), (8, 3), (150, 3), (600, 2)])
 @pytest.mark.parametrize("family", TEMPLATES)
-def test_random_commands_get_the_replies_of_redis(
+def test_random_commands_match_redis(
     port: int, monkeypatch: pytest.MonkeyPatch, family: str, size: int, protocol: int, seed: int
 ) -> None:
     if size == 150:

@@ -30,7 +30,7 @@ def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
 
 @pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("size", [4, 150, 600])
-def test_random_scripts_get_the_replies_of_redis(
+def test_random_scripts_match_redis(
     redis: Wire, monkeypatch: pytest.MonkeyPatch, size: int, seed: int
 ) -> None:
     if size == 150:

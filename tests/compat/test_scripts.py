@@ -100,7 +100,7 @@ def call(request: list[bytes]) -> Reply:
 
 
 @pytest.mark.needs_tool("redis-server")
-def test_scripts_have_the_replies_of_redis(tmp_path: Path) -> None:
+def test_scripts_match_redis(tmp_path: Path) -> None:
     config = ServerConfig()
     engine, differences = LuaEngine(lambda: config), []
     with running_redis(tmp_path) as port, Wire(port, protocol=RESP3) as wire:

@@ -132,7 +132,7 @@ COMMANDS = st.one_of(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(commands=st.lists(COMMANDS, min_size=1, max_size=25))
-def test_any_sequence_is_answered_as_redis_answers_it(redis: Wire, commands: list[list[bytes]]) -> None:
+def test_any_sequence_matches_redis(redis: Wire, commands: list[list[bytes]]) -> None:
     """The reference is Redis 7, including the stored values."""
     pair = Pair(redis)
     for args in commands:
@@ -170,7 +170,7 @@ LCS k k IDX WITHMATCHLEN MINMATCHLEN 2|LCS k k IDX MINMATCHLEN 100
 
 
 @pytest.mark.parametrize("line", ODD.strip().replace("\n", "|").split("|"))
-def test_odd_command_is_answered_as_redis_answers_it(redis: Wire, line: str) -> None:
+def test_odd_command_matches_redis(redis: Wire, line: str) -> None:
     """The reference is Redis 7.
 
     The key is missing, a string or a number; its value is compared afterwards.
@@ -183,7 +183,7 @@ def test_odd_command_is_answered_as_redis_answers_it(redis: Wire, line: str) -> 
         pair.check()
 
 
-def test_large_lcs_is_answered_as_redis_answers_it(redis: Wire) -> None:
+def test_large_lcs_matches_redis(redis: Wire) -> None:
     """redis LCS: rows with several chunks, and the maximum size."""
     pair = Pair(redis)
     columns = bytes(byte * byte % 251 for byte in range((1 << 17) - 1))
@@ -220,7 +220,7 @@ def described(raw: bytes) -> list[object]:
         if "string" in spec.acl_categories and spec.name.decode() not in NEW_COMMANDS
     ],
 )
-def test_row_is_the_one_of_redis(redis: Wire, name: str) -> None:
+def test_command_info_matches_redis(redis: Wire, name: str) -> None:
     """redis COMMAND INFO. Redis 7 does not have DELEX."""
     ours = encode(ask(open_session(), "COMMAND", "INFO", name), 2)
     assert described(ours) == described(redis.raw_reply([b"COMMAND", b"INFO", name.encode()]))

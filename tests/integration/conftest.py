@@ -20,21 +20,21 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="module")
-def _standing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def _long_lived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("standing")) as running:
         running.start_and_wait()
         yield running
 
 
 @pytest.fixture
-def mended(_standing: Cluster) -> Cluster:
+def recycled(_long_lived: Cluster) -> Cluster:
     """Three nodes without data, for tests that pause, stop and kill nodes.
 
     Such tests share the nodes. Tests that read logs or corrupt directories use `cluster`.
     """
-    _standing.mend()
-    assert ask(_standing.wait_until_healthy().port, "FLUSHALL") == b"OK"
-    return _standing
+    _long_lived.mend()
+    assert ask(_long_lived.wait_until_healthy().port, "FLUSHALL") == b"OK"
+    return _long_lived
 
 
 @pytest.fixture(scope="module")

@@ -49,7 +49,7 @@ def together(node: NodeProcess, count: int, work: Callable[[Wire], bool]) -> Non
         assert list(pool.map(work, wires)) == [True] * count
 
 
-def test_many_clients_upload_at_once(node: NodeProcess) -> None:
+def test_many_clients_upload_concurrently(node: NodeProcess) -> None:
     """Reading a socket without reserving memory delivers 256 KB, too much for this many clients."""
     value = bytes(MB // 2)
     together(node, 400, lambda wire: wire.call("SET", "missing", value, "XX") is None)
@@ -60,7 +60,7 @@ def test_many_clients_upload_at_once(node: NodeProcess) -> None:
     [[("GET", "large")], [("MULTI",), ("GET", "large"), ("EXEC",)], [("MGET", "large")]],
     ids=["get", "transaction", "long read"],
 )
-def test_many_clients_download_at_once(node: NodeProcess, requests: list[tuple[str, ...]]) -> None:
+def test_many_clients_download_concurrently(node: NodeProcess, requests: list[tuple[str, ...]]) -> None:
     """The clients begin to read only when some of them have to wait."""
     with ExitStack() as stack, ThreadPoolExecutor(40) as pool:
         wires = [stack.enter_context(connect(node)) for _ in range(40)]
@@ -71,7 +71,7 @@ def test_many_clients_download_at_once(node: NodeProcess, requests: list[tuple[s
         assert list(is_right) == [True] * 40
 
 
-def test_many_http_clients_upload_and_download_at_once(node: NodeProcess) -> None:
+def test_many_http_clients_upload_and_download_concurrently(node: NodeProcess) -> None:
     def put_and_get(_number: int) -> tuple[int, bool]:
         client = HTTPConnection(LOOPBACK, node.http_port, timeout=200)
         with ExitStack() as stack:

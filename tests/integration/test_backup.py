@@ -52,7 +52,7 @@ def restore(node: NodeProcess, backup: Path) -> None:
     assert told.returncode == 0, told.stderr
 
 
-def test_new_cluster_holds_what_the_old_one_held(filled: Cluster, tmp_path: Path) -> None:
+def test_new_cluster_has_the_data_of_the_old_one(filled: Cluster, tmp_path: Path) -> None:
     """The backup is from a follower, with all databases, expiries and settings."""
     digest = filled.wait_for_equal_digests()
     backup = backed_up(filled.followers()[0], tmp_path / "backup")
@@ -82,7 +82,7 @@ def test_new_cluster_holds_what_the_old_one_held(filled: Cluster, tmp_path: Path
         assert ask(fresh.wait_for_leader().port, "GET", "more") == b"1"
 
 
-def test_backup_under_load_is_a_moment_of_the_log(cluster: Cluster, tmp_path: Path) -> None:
+def test_backup_under_load_is_a_consistent_point_in_time(cluster: Cluster, tmp_path: Path) -> None:
     """It has the first writes of a client without a gap, and all that were acknowledged before it began."""
     leader = cluster.wait_for_leader()
     acknowledged: list[int] = []
@@ -158,7 +158,7 @@ def test_restored_initial_member_joins_no_other_cluster(filled: Cluster, tmp_pat
     assert len(filled.node(1).ask("RAFT", "MEMBERS")) == len(filled.nodes)
 
 
-def test_second_backup_waits_for_its_turn(filled: Cluster) -> None:
+def test_second_backup_waits_for_the_first(filled: Cluster) -> None:
     """A node keeps the files of one backup at a time."""
     node = filled.followers()[0]
     wire, other = Wire(node.port), Wire(node.port)

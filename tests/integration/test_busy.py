@@ -41,7 +41,7 @@ def test_ten_seconds_of_computation_are_only_a_pause(cluster: Cluster, who: str)
         compute(nodes[who], 10)
 
 
-def test_the_replacement_of_a_dead_watchdog_speaks_for_its_node(cluster: Cluster) -> None:
+def test_the_replacement_of_a_dead_watchdog_reports_its_node_as_busy(cluster: Cluster) -> None:
     leader = cluster.wait_for_leader()
     pid = leader.fields("INFO", "server")["process_id"]
     children = Path(f"/proc/{pid}/task/{pid}/children")
@@ -78,7 +78,7 @@ def test_long_scripts_in_a_row_starve_no_blocked_client(cluster: Cluster) -> Non
 @pytest.mark.parametrize(
     "fault", by_effort(ci=["hang", "SIGSTOP"], release=["hang", "hang-on-thread", "SIGKILL", "SIGSTOP"])
 )
-def test_a_leader_that_does_not_work_is_replaced_at_once(cluster: Cluster, fault: str) -> None:
+def test_a_stalled_leader_is_replaced_immediately(cluster: Cluster, fault: str) -> None:
     """Otherwise the write would fail: it waits for 5 s, or for minutes while the leader is busy."""
     leader, follower = cluster.wait_for_leader(), cluster.followers()[0]
     for node in cluster.nodes:

@@ -137,7 +137,7 @@ def test_asyncio_redis_works_at_every_standalone_listener(shared: Cluster) -> No
     asyncio.run(use())
 
 
-def test_errors_reach_the_caller_and_the_connection_goes_on(shared: Cluster) -> None:
+def test_errors_reach_the_caller_and_the_connection_stays_usable(shared: Cluster) -> None:
     """The same error messages as in Redis, also within a pipeline."""
     with leader_client(shared) as client:
         client.set("word", "abc")
@@ -183,7 +183,7 @@ def test_redis_cli_pipe_mode_loads_data(shared: Cluster) -> None:
 
 @pytest.mark.needs_tool("redis-cli")
 @pytest.mark.parametrize("node_id", _NODE_IDS)
-def test_redis_cli_cluster_check_is_content(shared: Cluster, node_id: int) -> None:
+def test_redis_cli_cluster_check_passes(shared: Cluster, node_id: int) -> None:
     """redis-cli --cluster check and info, at any node."""
     address = f"127.0.0.1:{shared.node(node_id).port}"
     checked = run("redis-cli", "--cluster", "check", address)
@@ -209,7 +209,7 @@ def test_redis_benchmark_runs_at_the_leader(shared: Cluster) -> None:
 # -- Redis Cluster ----------------------------------------------------------------------------
 
 
-def test_follower_moves_clients_to_the_leader(shared: Cluster) -> None:
+def test_follower_redirects_clients_to_the_leader(shared: Cluster) -> None:
     """-MOVED slot host:port for writes and, without READONLY, for reads (Redis Cluster)."""
     leader = shared.wait_for_leader()
     for follower in shared.followers():
@@ -232,7 +232,7 @@ def test_follower_serves_linearizable_reads_under_readonly(shared: Cluster) -> N
             assert str(reader.call("GET", "read-only")).startswith("MOVED ")
 
 
-def test_keys_of_several_slots_are_refused(shared: Cluster) -> None:
+def test_keys_of_several_slots_are_rejected(shared: Cluster) -> None:
     """-CROSSSLOT (Redis Cluster), unless a hash tag puts the keys into one slot. At every node."""
     leader = shared.wait_for_leader()
     follower = shared.followers()[0]
@@ -294,7 +294,7 @@ def test_replies_leave_in_the_order_of_the_requests(shared: Cluster) -> None:
             assert replies[4] == len(count)
 
 
-def test_deep_pipeline_is_answered_to_its_end(shared: Cluster) -> None:
+def test_deep_pipeline_is_answered_to_completion(shared: Cluster) -> None:
     """With more requests than a node accepts at a time, it stops reading for a while."""
     count = 100_000
     with shared.wait_for_leader().connect() as wire:
@@ -324,7 +324,7 @@ def test_increments_of_many_connections_are_not_mixed_up(shared: Cluster) -> Non
     assert sorted(count for own in answers for count in own) == list(range(1, 1001))
 
 
-def test_large_values_come_back_whole(shared: Cluster) -> None:
+def test_large_values_come_back_intact(shared: Cluster) -> None:
     """One entry is sent to the followers in many chunks."""
     value = bytes(range(256)) * (6 << 12)
     with shared.wait_for_leader().connect() as wire:
@@ -403,7 +403,7 @@ def test_key_that_a_client_saw_expired_never_comes_back(shared: Cluster, first: 
         assert read_everywhere(shared, "EXISTS", key) == [0] * 3
 
 
-def test_expiry_can_be_read_taken_back_and_set(shared: Cluster) -> None:
+def test_expiry_can_be_read_cleared_and_set(shared: Cluster) -> None:
     """redis TTL, PTTL, PERSIST, EXPIRE, PEXPIRE. A plain SET removes the expiry."""
     with shared.wait_for_leader().connect() as wire:
         assert wire.call("SET", "lasting", "1", "EX", 100) == b"OK"
@@ -430,7 +430,7 @@ def test_expired_keys_are_removed_without_being_touched(shared: Cluster) -> None
 # -- replicas ---------------------------------------------------------------------------------
 
 
-def test_replicas_hold_the_same_after_all_that(shared: Cluster) -> None:
+def test_replicas_have_the_same_digest(shared: Cluster) -> None:
     """RAFT DIGEST is the same on all nodes at the same index."""
     assert ask(shared.wait_for_leader().port, "SET", "last", "1") == b"OK"
     before = shared.wait_for_equal_digests()

@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 from tests.unit.engine.transport.loopback import listened
 
 
-class Secretive(Loopback):
+class SecretRotation(Loopback):
     """Nodes whose secret is rotated while clients write."""
 
     clients = staticmethod(few_clients)
@@ -67,9 +67,9 @@ def change_in_two_rounds(steps: Steps) -> None:
         assert not any(secret.encode() in word for secret in (OLD, NEW) for word in shown)
 
 
-def test_the_secret_is_changed_in_two_rounds_while_clients_write(tmp_path: Path) -> None:
+def test_the_secret_is_rotated_in_two_rounds_while_clients_write(tmp_path: Path) -> None:
     """First all nodes accept both, then only the new one."""
-    stage = Secretive(tmp_path, settings={"cluster_secret_file": "cluster.secret"})
+    stage = SecretRotation(tmp_path, settings={"cluster_secret_file": "cluster.secret"})
     result = asyncio.run(Run(stage, seed=1, seconds=0).run())
     assert result.is_good, result
 

@@ -34,7 +34,7 @@ def run_all(wire: Wire, requests: Iterator[Request], *, at_once: int) -> Iterato
 
 
 @pytest.mark.parametrize("hash_size", [FIELDS_COUNT, 10], ids=["one hash", "many hashes"])
-def test_fields_that_expire_at_once_cause_no_election(tmp_path: Path, hash_size: int) -> None:
+def test_fields_that_expire_simultaneously_cause_no_election(tmp_path: Path, hash_size: int) -> None:
     """Each hash keeps one field, so that the others must be removed one by one."""
     keys = [f"h{number}" for number in range(FIELDS_COUNT // hash_size)]
     step = min(hash_size, 1000)

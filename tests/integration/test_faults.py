@@ -18,11 +18,11 @@ from tests.support.wire import NoAnswer, ask, error_prefix
 _DEFINITE = {"CLUSTERDOWN", "MOVED", "TRYAGAIN", "LOADING"}
 
 
-def test_redis_cluster_finds_the_new_leader_by_itself(mended: Cluster) -> None:
+def test_redis_cluster_finds_the_new_leader_automatically(recycled: Cluster) -> None:
     """One client with default arguments works through three leader changes."""
-    with redis.RedisCluster(host="127.0.0.1", port=mended.node(1).port) as client:
+    with redis.RedisCluster(host="127.0.0.1", port=recycled.node(1).port) as client:
         for iteration in range(3):
-            leader = mended.wait_until_healthy()
+            leader = recycled.wait_until_healthy()
             leader.kill()
             wait_until(lambda: _is_set(client, f"turn {iteration}"), "the client writes again")  # noqa: B023
             assert client.get("followed") == f"turn {iteration}".encode()
@@ -59,15 +59,15 @@ def _since_first_leader(log_text: str) -> str:
     return log_text[log_text.index("is the leader in term 1,") :]
 
 
-def test_a_leader_that_was_paused_gives_no_stale_read(mended: Cluster) -> None:
+def test_a_leader_that_was_paused_gives_no_stale_read(recycled: Cluster) -> None:
     """Requests that arrived during the pause get current values or errors."""
-    old = mended.wait_until_healthy()
+    old = recycled.wait_until_healthy()
     assert ask(old.port, "SET", "paused", "old") == b"OK"
     readers = [old.connect() for _ in range(5)]
     for wire in readers[:3]:
         wire.call("READONLY")
     old.signal(signal.SIGSTOP)
-    new = mended.wait_for_leader()
+    new = recycled.wait_for_leader()
     assert new is not old
     assert ask(new.port, "SET", "paused", "new") == b"OK"
     for wire in readers:
@@ -80,11 +80,11 @@ def test_a_leader_that_was_paused_gives_no_stale_read(mended: Cluster) -> None:
         assert error_prefix(replies[1]) in _DEFINITE, replies
         wire.close()
     assert ask(new.port, "GET", "paused") == b"new"
-    mended.wait_until_healthy()
-    mended.wait_for_equal_digests()
+    recycled.wait_until_healthy()
+    recycled.wait_for_equal_digests()
 
 
-def test_a_leader_whose_disk_fails_stops_and_the_others_go_on(cluster: Cluster) -> None:
+def test_a_leader_whose_disk_fails_stops_and_the_others_continue(cluster: Cluster) -> None:
     """After a failed write, the process logs the reason and exits. It can restart with its data.
 
     A limit on the size of files simulates a full disk.
@@ -109,9 +109,9 @@ def test_a_leader_whose_disk_fails_stops_and_the_others_go_on(cluster: Cluster) 
     cluster.wait_for_equal_digests()
 
 
-def test_a_directory_in_use_is_refused(mended: Cluster) -> None:
+def test_a_directory_in_use_is_rejected(recycled: Cluster) -> None:
     """Two processes with one directory could vote twice."""
-    victim = mended.followers()[0]
+    victim = recycled.followers()[0]
     twin = NodeProcess(victim.node_id, victim.port, victim.directory, Path(__file__).parents[2])
     twin.start()
     try:
@@ -119,4 +119,4 @@ def test_a_directory_in_use_is_refused(mended: Cluster) -> None:
     finally:
         twin.close()
     assert victim.is_running()
-    mended.wait_until_healthy()
+    recycled.wait_until_healthy()

@@ -73,7 +73,7 @@ def test_a_script_stores_and_reads_100_mb(wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("step", ["s = s .. s", "t[#t + 1] = {s}" if IS_FULL_SIZE else "t[#t + 1] = s .. #t"])
-def test_a_script_that_allocates_without_end_changes_nothing(wire: Wire, step: str) -> None:
+def test_a_script_that_allocates_forever_changes_nothing(wire: Wire, step: str) -> None:
     text = f"redis.call('SET', KEYS[1], 1) local s, t = ('x'):rep(1e6), {{}} while true do {step} end"
     assert str(evaluate(wire, text)) == "ERR the script exceeded the memory limit, nothing was done"
     assert wire.call("GET", "key") is None

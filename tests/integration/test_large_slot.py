@@ -91,7 +91,7 @@ def move(leader: NodeProcess) -> int:
     return rows_count
 
 
-def test_a_large_hash_moves_under_a_full_load_of_writes(tmp_path: Path) -> None:
+def test_a_large_hash_migrates_under_full_write_load(tmp_path: Path) -> None:
     with ShardedCluster(tmp_path, 2) as cluster, ThreadPoolExecutor(_WRITERS_COUNT) as pool:
         cluster.start_and_wait()
         source = cluster.shards[0].wait_for_leader()

@@ -15,7 +15,7 @@ from tests.unit.engine.storage.states import flip_bit
 INTERFACES = Path("/proc/net/if_inet6").read_text() if Path("/proc/net/if_inet6").exists() else ""
 
 
-def test_addresses_of_ipv6_are_logged_in_brackets(tmp_path: Path) -> None:
+def test_ipv6_addresses_are_logged_in_brackets(tmp_path: Path) -> None:
     """Otherwise the port looks like a part of the address."""
     if "00000000000000000000000000000001" not in INTERFACES:
         skip_unless_ci("this machine has no IPv6")
@@ -64,7 +64,7 @@ def test_a_removed_node_stops_cleanly_while_it_restarts(cluster: Cluster) -> Non
     assert node.terminate() == 0
 
 
-def test_a_drained_node_with_a_damaged_log_is_replaced_only_with_auto_rejoin(cluster: Cluster) -> None:
+def test_a_drained_node_with_a_corrupt_log_is_replaced_only_with_auto_rejoin(cluster: Cluster) -> None:
     node = cluster.wait_for_leader()
     put(node, 10)
     result = raftkv("drain", "--node", f"127.0.0.1:{node.port}", cwd=cluster.directory)

@@ -64,7 +64,7 @@ def test_a_smaller_node_that_joins_lowers_the_limit_and_is_named(tmp_path: Path)
         assert "node 2 is too small" in str(leader.ask("CONFIG", "SET", "proto-max-bulk-len", "64mb"))
 
 
-def test_the_replies_of_transactions_are_freed_at_once(tmp_path: Path) -> None:
+def test_the_replies_of_transactions_are_freed_immediately(tmp_path: Path) -> None:
     """In the compiled build, a reference cycle would keep them until the next garbage collection."""
     with Cluster(tmp_path, node_count=1, settings={"memory": "256mb"}) as cluster:
         cluster.node(1).may_be_forked = False

@@ -84,7 +84,7 @@ def test_a_joining_node_logs_its_id_once_it_has_one(tmp_path: Path) -> None:
         assert [(line["event"], line["node"]) for line in (first, last)] == [("start", None), ("stop", 2)]
 
 
-def test_a_node_starts_beside_a_kubernetes_service_of_its_name(tmp_path: Path) -> None:
+def test_a_node_starts_alongside_a_kubernetes_service_of_its_name(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_count=1) as cluster:
         cluster.node(1).environment = {"RAFTKV_PORT": "tcp://10.0.0.1:1", "RAFTKV_SERVICE_HOST": "10.0.0.1"}
         warning = cluster.start_and_wait().log_text().splitlines()[0]

@@ -24,11 +24,11 @@ def test_each_line_of_the_file_is_a_password(tmp_path: Path) -> None:
     with Cluster(tmp_path, settings={"requirepass_file": write_private(path, "old\n")}) as cluster:
         cluster.start()
         cluster.wait_for(lambda: all(accepts_only(node, ["old"]) for node in cluster.nodes), "all nodes")
-        with Wire(cluster.node(1).port) as logged_in:
-            assert logged_in.call("AUTH", "old") == b"OK"
+        with Wire(cluster.node(1).port) as authenticated:
+            assert authenticated.call("AUTH", "old") == b"OK"
             for text in ("old\n\n \nnew\r\n", "new\n"):
                 write_private(path, text)
                 for node in cluster.nodes:
                     node.signal(signal.SIGHUP)
                     cluster.wait_for(partial(accepts_only, node, text.split()), "the new passwords")
-                assert logged_in.call("ACL", "WHOAMI") == b"default"
+                assert authenticated.call("ACL", "WHOAMI") == b"default"

@@ -31,7 +31,7 @@ def test_the_rate_limiter_counts_across_clients_and_leaders(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("verb", ["check-config", "serve"])
-def test_a_missing_module_is_refused_before_anything_starts(tmp_path: Path, verb: str) -> None:
+def test_a_missing_module_is_rejected_before_anything_starts(tmp_path: Path, verb: str) -> None:
     done = raftkv(verb, "--command-modules", f"{EXAMPLE},missing", cwd=tmp_path)
     assert done.returncode == 2
     assert done.stderr.endswith("command_modules: missing: ModuleNotFoundError: No module named 'missing'\n")

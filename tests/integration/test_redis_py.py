@@ -104,7 +104,7 @@ FACES = {
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("decodes", [True, False])
 @pytest.mark.parametrize("face", sorted(FACES))
-def test_every_call_gives_what_it_promises(
+def test_every_call_returns_the_expected_value(
     shared: Cluster, face: str, node_id: int, protocol: int, decodes: bool
 ) -> None:
     """The calls are made one by one, then in a pipeline."""
@@ -125,7 +125,7 @@ def test_every_call_gives_what_it_promises(
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("decodes", [True, False])
 @pytest.mark.parametrize("face", sorted(FACES))
-def test_every_awaited_call_gives_what_it_promises(
+def test_every_awaited_call_returns_the_expected_value(
     shared: Cluster, face: str, node_id: int, protocol: int, decodes: bool
 ) -> None:
     """The same with the asyncio clients."""
@@ -148,7 +148,9 @@ def test_every_awaited_call_gives_what_it_promises(
 
 @pytest.mark.parametrize("node_id", _NODE_IDS)
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_redis_py_looks_around_at_a_standalone_listener(shared: Cluster, node_id: int, protocol: int) -> None:
+def test_redis_py_introspection_works_at_a_standalone_listener(
+    shared: Cluster, node_id: int, protocol: int
+) -> None:
     """Iteration, databases, clients and settings, whose replies redis-py parses."""
     with redis.Redis(
         db=5, protocol=protocol, decode_responses=True, **standalone_options(shared, node_id)

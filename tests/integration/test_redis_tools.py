@@ -92,7 +92,7 @@ def test_cli_speaks_both_protocols_and_all_forms(listener: Listener) -> None:
     assert run(*cli, "DEL", "forms") == "1\n"
 
 
-def test_cli_is_used_by_hand(listener: Listener) -> None:
+def test_cli_works_interactively(listener: Listener) -> None:
     """redis-cli without a command: typed input, also with errors."""
     script = (
         "SET typed 'a b'",
@@ -156,7 +156,7 @@ def names_of_runs(output: str) -> list[str]:
 
 @pytest.mark.needs_tool("redis-benchmark")
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: " ".join(map(str, way)) or "plain")
-def test_benchmark_runs_to_its_end(listener: Listener, way: list[str | int]) -> None:
+def test_benchmark_runs_to_completion(listener: Listener, way: list[str | int]) -> None:
     """redis-benchmark -t ping,set,get,incr,mset -q. It would stop at an error."""
     names = ["PING_INLINE", "PING_MBULK", "SET", "GET", "INCR"]
     chosen = "ping,set,get,incr"

@@ -38,7 +38,7 @@ def locked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     ],
     ids=["cluster", "standalone", "sentinel", "http"],
 )
-def test_stranger_that_reads_no_replies_is_closed(
+def test_unauthenticated_client_that_reads_no_replies_is_closed(
     locked: Cluster, port_name: str, request_data: bytes
 ) -> None:
     """redis checkClientOutputBufferLimits"""
@@ -48,11 +48,11 @@ def test_stranger_that_reads_no_replies_is_closed(
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         sock.connect((LOOPBACK, getattr(node, port_name)))
         # Only a send detects the close. Send slowly, so that no timeout or other limit applies.
-        pieces = chain([request_data * _REQUESTS_COUNT], (bytes([each]) for each in cycle(request_data)))
+        chunks = chain([request_data * _REQUESTS_COUNT], (bytes([each]) for each in cycle(request_data)))
 
         def is_closed() -> bool:
             try:
-                sock.sendall(next(pieces))
+                sock.sendall(next(chunks))
             except ConnectionError:
                 return True
             return False
@@ -61,14 +61,14 @@ def test_stranger_that_reads_no_replies_is_closed(
     assert "Traceback" not in node.log_text()[logged:]
 
 
-def test_stranger_that_reads_its_replies_stays(locked: Cluster) -> None:
+def test_unauthenticated_client_that_reads_its_replies_stays(locked: Cluster) -> None:
     with locked.node(1).connect() as wire:
         for _ in range(_REQUESTS_COUNT):
             assert str(wire.call("PING")) == "NOAUTH Authentication required."
         assert wire.call("AUTH", _PASSWORD) == b"OK"
 
 
-def test_replies_behind_a_login_may_stay_unread(locked: Cluster) -> None:
+def test_replies_after_authentication_may_stay_unread(locked: Cluster) -> None:
     """The pipeline authenticates, and RESET deauthenticates it before the client reads."""
     value = b"x" * 4000
     with locked.node(1).connect() as wire:
@@ -93,7 +93,7 @@ def script_fields(node: NodeProcess) -> list[int]:
     ]
 
 
-def test_texts_of_eval_are_evicted_alike_on_all_nodes(tmp_path: Path) -> None:
+def test_eval_scripts_are_evicted_alike_on_all_nodes(tmp_path: Path) -> None:
     """redis 7.4 EVAL. Two nodes restart. The third has missed the evictions, and gets a snapshot."""
     loaded, promoted, busy = map(text_of, (10_000, 10_001, 10_002))
 

@@ -30,7 +30,7 @@ def test_a_leader_resyncs_without_a_supervisor_after_its_export_fails(cluster: C
 
 
 @pytest.mark.release
-def test_http_reports_the_damage_and_reveals_no_requests(tmp_path: Path) -> None:
+def test_http_reports_the_corruption_and_reveals_no_requests(tmp_path: Path) -> None:
     """The other node stays down, so no snapshot arrives."""
     with Cluster(tmp_path, node_count=2, with_http=True) as cluster:
         node = cluster.start_and_wait()

@@ -27,7 +27,7 @@ def sentinel_for(nodes: list[NodeProcess], sentinel_options: dict[str, Any], **d
     return make(addresses, sentinel_kwargs=sentinel_options, **data_options)
 
 
-def test_redis_py_goes_on_after_the_named_node_is_killed(cluster: Cluster) -> None:
+def test_redis_py_recovers_after_the_named_node_is_killed(cluster: Cluster) -> None:
     leader = cluster.wait_for_leader()
     followers = cluster.followers()
     sentinel = sentinel_for([leader, *followers], {})
@@ -79,8 +79,8 @@ def test_redis_py_finds_the_tls_port_with_a_certificate_and_a_password(tmp_path:
             assert client.incr("count") == 1
         with pytest.raises(MasterNotFoundError, match="AuthenticationError"):
             sentinel_for([follower], tls | {"retry": Retry(NoBackoff(), 0)}).discover_master("orders")
-        with pytest.raises(NoAnswer), Wire(follower.sentinel_port, tls=ca.client()) as stranger:
-            stranger.call("PING")
+        with pytest.raises(NoAnswer), Wire(follower.sentinel_port, tls=ca.client()) as unauthenticated:
+            unauthenticated.call("PING")
 
 
 def shape_of(reply: Any) -> Any:

@@ -67,7 +67,7 @@ def test_redis_py_publishes_and_caches_over_links_with_tls(tmp_path: Path) -> No
         assert client.strlen("{t}ballast") == 3 << 20
 
 
-def test_a_new_shard_whose_certificate_is_of_another_ca_says_why(tmp_path: Path) -> None:
+def test_a_new_shard_whose_certificate_is_from_another_ca_says_why(tmp_path: Path) -> None:
     settings = Authority(tmp_path / "ca").cluster_settings()
     other = Authority(tmp_path / "other").issue()
     with ShardedCluster(tmp_path, 1, node_count=1, settings=settings) as cluster:
@@ -93,7 +93,9 @@ def test_a_new_shard_whose_certificate_is_of_another_ca_says_why(tmp_path: Path)
         assert [row["shard"] for row in cluster.listed()] == [1]
 
 
-def test_a_shard_whose_certificate_is_of_another_ca_is_named_until_it_is_right_again(tmp_path: Path) -> None:
+def test_a_shard_whose_certificate_is_from_another_ca_is_named_until_it_is_right_again(
+    tmp_path: Path,
+) -> None:
     ca = Authority(tmp_path / "ca")
     settings = ca.cluster_settings()
     with ShardedCluster(tmp_path, 2, node_count=1, settings=settings) as cluster:

@@ -35,26 +35,26 @@ KEYS_COUNT = by_effort(ci=3000, release=12_000)
 COUNTERS = [f"counter{number}" for number in range(200)]
 
 
-def beside(server: str, client: str) -> str:
+def installed_with(server: str, client: str) -> str:
     return str(Path(shutil.which(server) or server).resolve().with_name(client))
 
 
 @pytest.fixture(scope="module")
-def _standing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ShardedCluster]:
+def _long_lived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ShardedCluster]:
     with ShardedCluster(tmp_path_factory.mktemp("shards"), 3, node_count=2) as cluster:
         cluster.start_and_wait()
         yield cluster
 
 
 @pytest.fixture
-def sharded(_standing: ShardedCluster) -> ShardedCluster:
+def sharded(_long_lived: ShardedCluster) -> ShardedCluster:
     """Three shards of two nodes, without data. The first two own half of the slots each."""
-    client_of(_standing).flushall()
-    _standing.wait_for_reported_keys(1, 2, 3, has_keys=False)
-    _standing.run("move", "0-8191", "--to", "1")
-    _standing.run("move", "8192-16383", "--to", "2")
-    assert counts_of(_standing) == [8192, 8192, 0]
-    return _standing
+    client_of(_long_lived).flushall()
+    _long_lived.wait_for_reported_keys(1, 2, 3, has_keys=False)
+    _long_lived.run("move", "0-8191", "--to", "1")
+    _long_lived.run("move", "8192-16383", "--to", "2")
+    assert counts_of(_long_lived) == [8192, 8192, 0]
+    return _long_lived
 
 
 def client_of(cluster: ShardedCluster) -> RedisCluster:
@@ -92,7 +92,7 @@ def fill(cluster: ShardedCluster) -> Callable[[], None]:
 
 @pytest.mark.parametrize("program", CLIS)
 def test_redis_cli_checks_reshards_and_rebalances(sharded: ShardedCluster, program: tuple[str, str]) -> None:
-    cli = beside(*program), "--cluster"
+    cli = installed_with(*program), "--cluster"
     address = address_of(sharded)
     first, second, third = masters_of(sharded)
     check_keys = fill(sharded)
@@ -126,7 +126,7 @@ def test_redis_cli_does_not_change_the_nodes(sharded: ShardedCluster) -> None:
 
 @pytest.mark.needs_tool("valkey-server")
 def test_valkey_cli_migrates_atomically(sharded: ShardedCluster) -> None:
-    cli = beside("valkey-server", "valkey-cli"), "--cluster"
+    cli = installed_with("valkey-server", "valkey-cli"), "--cluster"
     address = address_of(sharded)
     atomic = "--cluster-use-atomic-slot-migration"
     first, _, third = masters_of(sharded)
@@ -178,7 +178,7 @@ async def count_in_asyncio(port: int, must_stop: Event) -> int:
     return count
 
 
-def test_redis_py_counts_exactly_while_slots_move(sharded: ShardedCluster) -> None:
+def test_redis_py_counts_exactly_during_slot_migration(sharded: ShardedCluster) -> None:
     port = sharded.nodes[0].port
     must_stop = Event()
     with ThreadPoolExecutor() as pool:

@@ -35,7 +35,7 @@ def change_and_check(node: NodeProcess, name: str, values: dict[str, bytes]) -> 
             assert wire.call("GET", read) == wire.call("HGET", name, read) == values[read]
 
 
-def test_all_nodes_load_rows_on_threads_and_give_the_newest_values(tmp_path: Path) -> None:
+def test_all_nodes_load_rows_on_threads_and_return_the_latest_values(tmp_path: Path) -> None:
     with Cluster(tmp_path, settings=SMALL_CACHES, module="tests.support.slow_disk") as cluster:
         cluster.start_and_wait()
         names = [f"client{number}" for number in range(CLIENTS_COUNT)]

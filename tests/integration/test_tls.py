@@ -36,7 +36,7 @@ def test_each_client_is_told_the_ports_of_its_kind(tmp_path: Path) -> None:
         assert (leader.raft()["raft_tls_cluster"], leader.raft()["raft_plaintext_links"]) == ("yes", "0")
 
 
-def test_certificates_name_users_and_are_exchanged_on_sighup(tmp_path: Path) -> None:
+def test_certificates_name_users_and_are_reloaded_on_sighup(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     settings = {**ca.issue(), "tls_auth_clients": "optional", "tls_auth_clients_user": "CN"}
     with Cluster(tmp_path, node_count=1, settings=settings, tls=ca.client("default")) as cluster:

@@ -223,6 +223,6 @@ def switch(steps: Steps) -> None:
         assert not failures & node.fields("INFO", "errorstats").keys()
 
 
-def test_nodes_go_to_tls_and_back_and_to_another_secret_without_a_refused_request(tmp_path: Path) -> None:
+def test_switching_tls_and_rotating_the_secret_fails_no_request(tmp_path: Path) -> None:
     result = asyncio.run(Run(Switching(tmp_path), seed=1, seconds=0).run())
     assert result.is_good, str(result)

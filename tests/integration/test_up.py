@@ -21,7 +21,7 @@ from tests.support.up import running
 from tests.support.waiting import wait_until
 
 
-def has_ended(pid: int) -> bool:
+def has_exited(pid: int) -> bool:
     """True if a process has exited. An orphan may remain a zombie, with open files until its threads exit."""
     try:
         process = psutil.Process(pid)
@@ -32,10 +32,10 @@ def has_ended(pid: int) -> bool:
 
 def wait_for_end(pids: list[int]) -> None:
     """Wait until all these processes have exited."""
-    wait_until(lambda: all(map(has_ended, pids)), f"the end of the processes {pids}")
+    wait_until(lambda: all(map(has_exited, pids)), f"the end of the processes {pids}")
 
 
-def test_cluster_serves_stops_cleanly_and_recovers(tmp_path: Path) -> None:
+def test_cluster_starts_stops_cleanly_and_recovers(tmp_path: Path) -> None:
     """Start, run the printed commands, stop with SIGTERM, start again without the directory of node 1."""
     port = free_port_run(6)
     http_port = port + 3
@@ -175,7 +175,7 @@ def test_killed_node_stays_down_with_no_restart(tmp_path: Path) -> None:
         assert up.stop() == 0
 
 
-def test_no_node_left_ends_up_with_code_1(tmp_path: Path) -> None:
+def test_up_exits_with_code_1_when_no_node_is_left(tmp_path: Path) -> None:
     """With --no-restart all nodes can be dead."""
     port = free_port_run(1)
     with running(tmp_path / "data", port, "--nodes", "1", "--no-restart") as up:
@@ -185,7 +185,7 @@ def test_no_node_left_ends_up_with_code_1(tmp_path: Path) -> None:
         assert up.process.wait() == 1
 
 
-def test_nodes_go_with_a_killed_up(tmp_path: Path) -> None:
+def test_nodes_exit_with_a_killed_up(tmp_path: Path) -> None:
     """After SIGKILL `up` can't stop its nodes. The next `up` must find free ports and directories."""
     port = free_port_run(1)
     with running(tmp_path / "data", port, "--nodes", "1") as up:
@@ -199,7 +199,7 @@ def test_nodes_go_with_a_killed_up(tmp_path: Path) -> None:
         assert again.client().get("greeting") == b"hello"
 
 
-def test_second_up_on_a_directory_is_refused(tmp_path: Path) -> None:
+def test_second_up_on_a_directory_is_rejected(tmp_path: Path) -> None:
     """The error names the lock, not the busy ports."""
     port = free_port_run(1)
     with running(tmp_path / "data", port, "--nodes", "1") as up:
@@ -210,7 +210,7 @@ def test_second_up_on_a_directory_is_refused(tmp_path: Path) -> None:
         assert f"is in use by another raftkv up (process {up.process.pid})" in done.stderr
 
 
-def test_cluster_with_a_password_is_watched_and_asked(tmp_path: Path) -> None:
+def test_up_and_status_work_with_a_password(tmp_path: Path) -> None:
     """RAFTKV_REQUIREPASS is the password of all nodes. `status` needs it, too."""
     port = free_port_run(3)
     secret = tmp_path / "password"

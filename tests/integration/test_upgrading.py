@@ -8,7 +8,7 @@ from tests.support.cluster import Cluster
 from tests.support.releases import NEWER_RELEASE, NEWER_VERSION
 
 
-def test_an_upgraded_node_keeps_its_data_and_refuses_a_downgrade(tmp_path: Path) -> None:
+def test_an_upgraded_node_keeps_its_data_and_rejects_a_downgrade(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_count=1) as cluster:
         node = cluster.start_and_wait()
         assert node.ask("INCR", "counter") == 1

@@ -33,7 +33,7 @@ asyncio.run(main())
 """
 
 
-def test_a_cluster_serves_keeps_a_busy_leader_and_ends_with_its_parent(tmp_path: Path) -> None:
+def test_a_cluster_starts_keeps_a_busy_leader_and_exits_with_its_parent(tmp_path: Path) -> None:
     port = free_port_run(9)
     directory = tmp_path / "data"
     options = ["--standalone-port", str(port + 3), "--http-port", str(port + 6)]

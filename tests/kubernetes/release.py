@@ -171,7 +171,7 @@ class Release(contextlib.ExitStack):
         return wait_for(members, f"there are {count} healthy voters, and no other members")
 
     @contextlib.contextmanager
-    def keeping_majority(self) -> Iterator[None]:
+    def keeping_quorum(self) -> Iterator[None]:
         """Fail if Kubernetes ever reports fewer than two of the three nodes running."""
         columns = "{.type} {.object.metadata.name} {.object.status.containerStatuses[0].state.running}"
         watch = ["get", "pods", NODES, "--watch", "--output-watch-events", f"-o=jsonpath={columns}{{'\\n'}}"]

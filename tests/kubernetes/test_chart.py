@@ -77,16 +77,16 @@ def test_the_same_values_install_two_separate_clusters(new_release: Callable[[],
     assert set(first.secret().values()).isdisjoint(second.secret().values())
 
 
-def test_a_pod_that_loses_its_claim_votes_again(release: Release) -> None:
+def test_a_pod_that_loses_its_pvc_rejoins_as_a_voter(release: Release) -> None:
     for role in ("follower", "leader"):
-        with release.step(f"delete a {role} with its claim"), release.keeping_majority():
+        with release.step(f"delete a {role} with its claim"), release.keeping_quorum():
             lose_volume(release, role)
 
 
-def test_an_upgrade_keeps_the_majority_and_the_secrets(release: Release) -> None:
+def test_an_upgrade_keeps_quorum_and_the_secrets(release: Release) -> None:
     secret = release.secret()
     before = release.processes()
-    with release.step("upgrade"), release.keeping_majority():
+    with release.step("upgrade"), release.keeping_quorum():
         release.upgrade(NEW_SETTING)
         assert_all_replaced(release, before)
     assert release.secret() == secret
@@ -94,7 +94,7 @@ def test_an_upgrade_keeps_the_majority_and_the_secrets(release: Release) -> None
 
 def test_an_upgrade_waits_while_pod_1_is_down(release: Release) -> None:
     before = release.processes()
-    with release.step("upgrade while pod 1 is down"), release.keeping_majority():
+    with release.step("upgrade while pod 1 is down"), release.keeping_quorum():
         # The kubelet stops the container, and can't start another. The StatefulSet does not undo this.
         release.kubectl("set", "image", "pod/raftkv-1", "raftkv=registry.invalid/missing:0")
         wait_for(lambda: "raftkv-1" not in release.processes(), "pod 1 is down")
@@ -108,7 +108,7 @@ def test_an_upgrade_waits_while_pod_1_is_down(release: Release) -> None:
         assert_all_replaced(release, before)
 
 
-def test_a_wrong_setting_is_refused_and_costs_only_one_pod_if_forced(release: Release) -> None:
+def test_a_wrong_setting_is_rejected_and_affects_only_one_pod_if_forced(release: Release) -> None:
     before = release.processes()
     with release.step("upgrade with a wrong setting"):
         assert_upgrade_is_refused(release, WRONG_SETTING, "'plenty' is invalid")
@@ -118,7 +118,7 @@ def test_a_wrong_setting_is_refused_and_costs_only_one_pod_if_forced(release: Re
         restarts = "--output=jsonpath={.items[*].status.containerStatuses[0].restartCount}"
         return any(map(int, release.kubectl("get", "pods", NODES, restarts).split()))
 
-    with release.step("force the wrong setting, then correct it"), release.keeping_majority():
+    with release.step("force the wrong setting, then correct it"), release.keeping_quorum():
         release.begin_upgrade(WRONG_SETTING, "--no-hooks")
         wait_for(has_crashed, "a node refuses the setting")
         release.wait_for_writes(5)
@@ -255,6 +255,6 @@ def test_one_install_restores_a_deleted_namespace(new_release: Callable[[], Rele
         release.redis("FLUSHALL")  # the new clients use the same keys
         release.start_clients()
     release.kubectl("delete", "secret/key")
-    with release.step("delete a leader with its claim, after a restore"), release.keeping_majority():
+    with release.step("delete a leader with its claim, after a restore"), release.keeping_quorum():
         lose_volume(release, "leader")
     wait_until_archived(release)

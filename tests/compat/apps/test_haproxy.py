@@ -76,7 +76,7 @@ def proxy(tmp_path: Path) -> Iterator[Proxy]:
         yield Proxy(servers, port, log)
 
 
-def test_clients_follow_the_leader_and_leave_a_node_without_a_majority(proxy: Proxy, tmp_path: Path) -> None:
+def test_clients_follow_the_leader_and_leave_a_node_without_quorum(proxy: Proxy, tmp_path: Path) -> None:
     victim, wire = proxy.connect_to_leader()
     wire.close()
     with Application(tmp_path, port=proxy.port, db=1) as application:
@@ -98,7 +98,7 @@ def test_clients_follow_the_leader_and_leave_a_node_without_a_majority(proxy: Pr
     assert [change[:2] for change in proxy.changes()] == [down[:2], (f"node{victim}", "UP")]
 
 
-def test_clients_stay_with_a_node_that_is_silent_like_a_busy_one(proxy: Proxy) -> None:
+def test_clients_stay_with_a_node_that_is_briefly_unresponsive(proxy: Proxy) -> None:
     host, wire = proxy.connect_to_leader()
     node = proxy.servers.cluster.node(host)
     with wire:

@@ -67,7 +67,7 @@ def test_ioredis_over_tls(tmp_path: Path) -> None:
         )
 
 
-def test_cluster_clients_count_exactly_while_slots_move(tmp_path: Path) -> None:
+def test_cluster_clients_count_exactly_during_slot_migration(tmp_path: Path) -> None:
     names = [f"counter{number}" for number in range(200)]
     with ShardedCluster(tmp_path, 3, node_count=1) as cluster, ExitStack() as stack:
         cluster.start_and_wait()

@@ -27,7 +27,7 @@ def servers(tmp_path: Path) -> Iterator[RaftkvServers]:
 @pytest.mark.parametrize("fault", by_effort(ci=("cut",), release=FAULTS))
 @pytest.mark.needs_tool("node")
 @pytest.mark.needs_tool("sidekiq")
-def test_sentinel_clients_go_on_without_their_node(
+def test_sentinel_clients_continue_without_their_node(
     servers: RaftkvServers, tmp_path: Path, fault: str
 ) -> None:
     """Celery needs more than a minute if its first Sentinel is dead, also with Redis."""
@@ -41,7 +41,7 @@ def test_sentinel_clients_go_on_without_their_node(
 
 @pytest.mark.needs_tool("node")
 @pytest.mark.needs_tool("sidekiq")
-def test_idle_workers_survive_a_time_without_a_majority(servers: RaftkvServers, tmp_path: Path) -> None:
+def test_idle_workers_survive_a_temporary_loss_of_quorum(servers: RaftkvServers, tmp_path: Path) -> None:
     """Each library has a worker on a follower's standalone port. Release runs add one that uses Sentinel."""
     port = servers.cluster.followers()[0].standalone_port
     ways = {"standalone": {"port": port}, "Sentinel": {"sentinels": list(servers.sentinel_ports.values())}}

@@ -13,7 +13,7 @@ from tests.support.waiting import SECONDS_MAX, wait_until
 
 
 @pytest.mark.needs_tool("node")
-def test_bullmq_does_each_job_once_while_its_slot_moves(tmp_path: Path) -> None:
+def test_bullmq_does_each_job_once_during_slot_migration(tmp_path: Path) -> None:
     journal = tmp_path / "journal"
     with ShardedCluster(tmp_path, 2, node_count=1) as cluster, journal.open("w") as output:
         cluster.start_and_wait()

@@ -101,7 +101,7 @@ def _roles(exchange: Exchange) -> bool:
     return ours is not None and theirs is not None and ours[0] == theirs[0] and len(ours) == len(theirs)
 
 
-def _have_one_shape(exchange: Exchange) -> bool:
+def _have_the_same_shape(exchange: Exchange) -> bool:
     return shape_of(exchange.ours) == shape_of(exchange.theirs)
 
 
@@ -112,7 +112,7 @@ def shape_of(reply: Reply) -> object:
     return reply.mark, reply.text is None, reply.text if reply.is_error else None
 
 
-def _are_one_kind(exchange: Exchange) -> bool:
+def _have_the_same_type(exchange: Exchange) -> bool:
     return exchange.ours.mark == exchange.theirs.mark and not exchange.ours.is_error
 
 
@@ -126,7 +126,7 @@ def _scan_pages(exchange: Exchange) -> bool:
     return sorted(ours[1].leaves()) == sorted(theirs[1].leaves())
 
 
-def _greetings(exchange: Exchange) -> bool:
+def _hello_replies(exchange: Exchange) -> bool:
     """raftkv lists its JSON commands as a module, and the other server runs without modules."""
     if exchange.ours.mark != exchange.theirs.mark or exchange.ours.items is None:
         return False
@@ -153,7 +153,7 @@ def _client_lines(exchange: Exchange) -> bool:
     )
 
 
-def _nulls_stand_alike(exchange: Exchange) -> bool:
+def _have_the_same_nulls(exchange: Exchange) -> bool:
     """Compare only which commands exist. `test_command_table` compares their descriptions."""
     ours, theirs = exchange.ours.items, exchange.theirs.items
     if ours is None or theirs is None or exchange.ours.mark != exchange.theirs.mark:
@@ -171,32 +171,32 @@ _RULES: Final[dict[str, Callable[[Exchange], bool]]] = {
     "keys": _in_any_order,
     "cluster|getkeysinslot": _some_in_any_order,
     "scan": _scan_pages,
-    "randomkey": _have_one_shape,
-    "time": _have_one_shape,
-    "hello": _greetings,
+    "randomkey": _have_the_same_shape,
+    "time": _have_the_same_shape,
+    "hello": _hello_replies,
     "client|id": _are_both_integers,
-    "client|list": _are_one_kind,
+    "client|list": _have_the_same_type,
     "client|info": _client_lines,
-    "info": _are_one_kind,
+    "info": _have_the_same_type,
     "role": _roles,
     "wait": _are_both_counts,
     "lastsave": _are_both_integers,
     "memory|usage": _are_both_integers,
-    "memory|doctor": _are_one_kind,
-    "memory|malloc-stats": _are_one_kind,
-    "memory|stats": _are_one_kind,
-    "object|idletime": _have_one_shape,
-    "object|freq": _have_one_shape,
+    "memory|doctor": _have_the_same_type,
+    "memory|malloc-stats": _have_the_same_type,
+    "memory|stats": _have_the_same_type,
+    "object|idletime": _have_the_same_shape,
+    "object|freq": _have_the_same_shape,
     "command|count": _are_both_integers,
-    "command|list": _are_one_kind,
-    "command": _are_one_kind,
-    "command|info": _nulls_stand_alike,
-    "command|docs": _are_one_kind,
-    "cluster|myid": _have_one_shape,
-    "cluster|myshardid": _have_one_shape,
-    "cluster|info": _are_one_kind,
-    "cluster|nodes": _are_one_kind,
-    "cluster|slots": _are_one_kind,
-    "cluster|shards": _are_one_kind,
-    "cluster|links": _are_one_kind,
+    "command|list": _have_the_same_type,
+    "command": _have_the_same_type,
+    "command|info": _have_the_same_nulls,
+    "command|docs": _have_the_same_type,
+    "cluster|myid": _have_the_same_shape,
+    "cluster|myshardid": _have_the_same_shape,
+    "cluster|info": _have_the_same_type,
+    "cluster|nodes": _have_the_same_type,
+    "cluster|slots": _have_the_same_type,
+    "cluster|shards": _have_the_same_type,
+    "cluster|links": _have_the_same_type,
 }

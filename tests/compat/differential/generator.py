@@ -14,7 +14,7 @@ from raftkv.server.core.commands.specs import Argument, docs_of
 from tests.compat.differential.by_hand import LEFT_OUT, LEFT_OUT_FLAGS, WRITERS, derails, is_racy
 from tests.compat.differential.cases import Case, Request, Step
 from tests.compat.differential.malformed import malformed
-from tests.compat.differential.silence import BARRIER, Silence
+from tests.compat.differential.reply_mode import BARRIER, ReplyMode
 from tests.compat.differential.table_differences import LATER_VERSIONS
 from tests.compat.differential.values import ODD_KEYS, TAGGED_KEYS, Values
 
@@ -44,7 +44,7 @@ def weighted(table: CommandTable) -> list[CommandSpec]:
     return [
         spec
         for spec in _all(table)
-        if _takes_part(spec)
+        if _is_included(spec)
         for _ in range(_WEIGHTS.get(docs_of(spec.name).group, 1))
     ]
 
@@ -54,7 +54,7 @@ def _all(table: CommandTable) -> Iterator[CommandSpec]:
         yield from spec.subcommands.values() or (spec,)
 
 
-def _takes_part(spec: CommandSpec) -> bool:
+def _is_included(spec: CommandSpec) -> bool:
     name = spec.name.decode()
     if name in WRITERS:
         return True
@@ -81,7 +81,7 @@ class Generator:
         steps += [self._step() for _ in range(steps_count)]
         if self._values.chance(4):
             steps.append(Step(raw=malformed(self._values)))
-        steps += _looks()
+        steps += _final_reads()
         return Case(tuple(steps), self._seed)
 
     def _openings(self) -> Iterator[Step]:
@@ -93,7 +93,7 @@ class Generator:
     def _step(self) -> Step:
         client = 1 if self._values.chance(8) else 0
         count = self._random.randrange(2, _REQUESTS_MAX) if self._values.chance(3) else 1
-        requests = tuple(heard(self._request(is_first=not place) for place in range(count)))
+        requests = tuple(with_barriers(self._request(is_first=not place) for place in range(count)))
         is_small = all(sum(map(len, request)) < _INLINE_BYTES_MAX for request in requests)
         return Step(requests, client, is_inline=is_small and self._values.chance(20))
 
@@ -204,23 +204,23 @@ class Generator:
                 words[place : place + 1] = [values.odd_text()]
 
 
-def heard(requests: Iterable[Request]) -> Iterator[Request]:
+def with_barriers(requests: Iterable[Request]) -> Iterator[Request]:
     """Add a `BARRIER` where CLIENT REPLY would leave the last request without a reply.
 
     Also before QUIT: Redis closes the connection after the last reply, and without one it would wait.
     """
-    silence = Silence()
+    reply_mode = ReplyMode()
     for request in requests:
-        if silence.holds and request[0].lower() == b"quit":
-            silence.breaks(BARRIER)
+        if reply_mode.is_suppressing and request[0].lower() == b"quit":
+            reply_mode.gets_reply(BARRIER)
             yield BARRIER
-        silence.breaks(request)
+        reply_mode.gets_reply(request)
         yield request
-    if silence.holds:
+    if reply_mode.is_suppressing:
         yield BARRIER
 
 
-def _looks() -> Iterator[Step]:
+def _final_reads() -> Iterator[Step]:
     """Return steps that read all keys on a new connection."""
     asked = (((b"TYPE", key), (b"GET", key), (b"PTTL", key)) for key in TAGGED_KEYS + ODD_KEYS)
     yield Step(tuple(request for each in asked for request in each), client=2)

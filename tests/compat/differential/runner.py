@@ -11,8 +11,8 @@ from tests.compat.differential.cases import Case, Request, Step, line_of
 from tests.compat.differential.comparison import Exchange, are_alike
 from tests.compat.differential.differences import DIFFERENCES, FROM_7_0, Difference
 from tests.compat.differential.replies import NOTHING
+from tests.compat.differential.reply_mode import ReplyMode
 from tests.compat.differential.servers import Answer, Expected, Link, Server, SocketServer
-from tests.compat.differential.silence import Silence
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,15 +67,15 @@ class _Run:
         self._servers = ours, theirs
         self._allowed = allowed
         self._links: dict[int, tuple[Link, Link]] = {}
-        self._silences: dict[int, Silence] = {}
+        self._reply_modes: dict[int, ReplyMode] = {}
         self.history: list[Request] = []
         self.met: set[Difference] = set()
 
     def step(self, step: Step) -> str | None:
         """Send a step to both servers and compare the replies. Return the difference, or None."""
         quits = any(request[0].lower() == b"quit" for request in step.requests)
-        silence = self._silences.setdefault(step.client, Silence())
-        answered = tuple(request for request in step.requests if silence.breaks(request))
+        reply_mode = self._reply_modes.setdefault(step.client, ReplyMode())
+        answered = tuple(request for request in step.requests if reply_mode.gets_reply(request))
         expected = Expected(len(answered), closes=quits or bool(step.raw), ends=bool(step.raw))
         links = self._links.get(step.client)
         if links is None:
@@ -107,7 +107,7 @@ class _Run:
         return None
 
     def _drop(self, client: int) -> None:
-        self._silences.pop(client, None)
+        self._reply_modes.pop(client, None)
         for link in self._links.pop(client):
             link.close()
 
@@ -117,11 +117,11 @@ class _Run:
 
 
 def _ending(answer: Answer) -> tuple[bool, bool, bytes]:
-    return answer.is_closed, answer.is_silent, answer.rest
+    return answer.is_closed, answer.has_timed_out, answer.rest
 
 
 def _ending_text(answer: Answer) -> str:
-    how = "closed" if answer.is_closed else "timed out" if answer.is_silent else "open"
+    how = "closed" if answer.is_closed else "timed out" if answer.has_timed_out else "open"
     replies = ", ".join(map(str, answer.replies[-3:]))
     rest = f", then {answer.rest[:80]!r}" if answer.rest else ""
     return f"{len(answer.replies)} replies ({replies}){rest}, {how}"

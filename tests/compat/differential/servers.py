@@ -21,9 +21,9 @@ from tests.support.waiting import wait_until
 from tests.support.wire import Hang, NoAnswer, Wire
 
 #: Seconds after which an expected reply counts as missing.
-_SILENCE_SECONDS = 20.0
+_REPLY_TIMEOUT_SECONDS = 20.0
 #: The same for driven nodes, in milliseconds of their clocks. Above all time limits of a node.
-_SILENCE_MS = 20_000
+_REPLY_TIMEOUT_MS = 20_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class Answer:
     #: True if the server closed the connection after the replies.
     is_closed: bool = False
     #: True if replies are missing although the connection is open.
-    is_silent: bool = False
+    has_timed_out: bool = False
     #: Bytes of an incomplete reply.
     rest: bytes = b""
 
@@ -105,7 +105,7 @@ class SocketLink:
     """A connection to a process."""
 
     def __init__(self, port: int) -> None:
-        self._wire = Wire(port, seconds_max=_SILENCE_SECONDS)
+        self._wire = Wire(port, seconds_max=_REPLY_TIMEOUT_SECONDS)
         self._reader = ReplyReader()
 
     def send(self, data: bytes, expected: Expected) -> None:
@@ -120,7 +120,7 @@ class SocketLink:
             while expected.closes or len(replies) < expected.replies_count:
                 replies += self._reader.feed(self._wire.receive_bytes())
         except Hang:
-            return Answer(tuple(replies), is_silent=True, rest=self._reader.rest)
+            return Answer(tuple(replies), has_timed_out=True, rest=self._reader.rest)
         except NoAnswer:
             return Answer(tuple(replies), is_closed=True, rest=self._reader.rest)
         except NotAReply as failure:
@@ -206,7 +206,7 @@ class DrivenLink:
 
     def receive(self, expected: Expected) -> Answer:
         client, cluster = self._client, self._node.cluster
-        for _ in range(_SILENCE_MS // 10):
+        for _ in range(_REPLY_TIMEOUT_MS // 10):
             if client.is_closed or client.owes_nothing:
                 break
             cluster.run(10)
@@ -217,8 +217,8 @@ class DrivenLink:
             replies = self._reader.feed(client.take())
         except NotAReply as failure:
             return Answer((), rest=str(failure).encode())
-        is_silent = not client.is_closed and (expected.closes or len(replies) < expected.replies_count)
-        return Answer(tuple(replies), client.is_closed, is_silent, self._reader.rest)
+        has_timed_out = not client.is_closed and (expected.closes or len(replies) < expected.replies_count)
+        return Answer(tuple(replies), client.is_closed, has_timed_out, self._reader.rest)
 
     def close(self) -> None:
         if not self._client.is_closed:

@@ -51,9 +51,7 @@ def compare(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Compare]
     ids=["bits", "hyperloglogs"],
     indirect=["compare"],
 )
-def test_random_commands_get_the_replies_of_redis(
-    compare: Compare, templates: tuple[str, ...], seed: int
-) -> None:
+def test_random_commands_match_redis(compare: Compare, templates: tuple[str, ...], seed: int) -> None:
     """Only Valkey has both later changes of BITCOUNT: the order of its checks, and a range without an end."""
     random = Random(seed)
     for number in range(COMMANDS_COUNT if templates is BITS else COMMANDS_COUNT // 6):

@@ -107,7 +107,7 @@ def is_blocked(control: Twins, client_ids: tuple[int, int]) -> tuple[bool, bool]
     return bool(re.search(rb" flags=\w*b", ours)), bool(re.search(rb" flags=\w*b", theirs))
 
 
-def test_a_pause_of_writes_holds_what_redis_holds(connect: Connect) -> None:
+def test_a_write_pause_blocks_the_same_commands_as_redis(connect: Connect) -> None:
     """redis processCommand, getCommandFlags: for a script or function, its own flags count."""
     control = connect()
     control.agree([b"FUNCTION", b"LOAD", LIBRARY])
@@ -238,7 +238,7 @@ def test_only_writes_that_change_something_count_as_changes(connect: Connect) ->
 
 
 @pytest.mark.parametrize("size", [5, 300])
-def test_ranges_by_name_work_if_the_scores_rise_with_the_names(
+def test_lex_ranges_work_if_the_scores_increase_with_the_names(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
     """Redis does not define the result if scores differ, but gives the obvious one in this case."""
@@ -321,7 +321,7 @@ IMMUTABLE = ("disable-thp", "io-threads", "io-threads-do-reads", "rdbchecksum")
 OVERRULED = {"appendfsync": ("no", b"always"), "latency-tracking": ("no", b"yes"), "save": ("60 1", b"")}
 
 
-def test_every_parameter_of_redis_is_a_setting_or_tuning_or_refused(connect: Connect) -> None:
+def test_every_parameter_of_redis_is_a_setting_or_tuning_or_rejected(connect: Connect) -> None:
     twins = connect()
     names = {name.decode() for name in twins.ask("CONFIG GET *")[1][::2]}
     names -= {setting.redis_name for setting in SETTINGS}

@@ -9,7 +9,7 @@ from tests.compat.differential.by_hand import WRITERS, is_racy
 from tests.compat.differential.cases import Case, Step, case_of
 from tests.compat.differential.generator import Generator, weighted
 from tests.compat.differential.replies import NotAReply, Reply, ReplyReader
-from tests.compat.differential.silence import BARRIER, Silence
+from tests.compat.differential.reply_mode import BARRIER, ReplyMode
 
 TABLE = build_table()
 
@@ -47,7 +47,7 @@ def test_every_writer_is_for_a_command_and_every_command_comes_up() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "is_so"),
+    ("line", "expected"),
     [
         ("SET k v EX 5", True),
         ("SET k v px 5 NX", True),
@@ -60,12 +60,12 @@ def test_every_writer_is_for_a_command_and_every_command_comes_up() -> None:
         ("WAIT 1 5", False),
     ],
 )
-def test_what_hangs_on_speed_is_left_out(line: str, is_so: bool) -> None:
+def test_timing_dependent_requests_are_excluded(line: str, expected: bool) -> None:
     """The two servers have different speeds."""
-    assert is_racy(tuple(line.encode().split())) is is_so
+    assert is_racy(tuple(line.encode().split())) is expected
 
 
-def test_replies_are_read_with_all_that_their_bytes_say() -> None:
+def test_replies_are_parsed_losslessly() -> None:
     """RESP2 and RESP3 specifications, including types that client libraries don't distinguish."""
     nested = b"%1\r\n+a\r\n~1\r\n:-5\r\n*2\r\n*0\r\n=5\r\ntxt:x\r\n"
     data = b"+OK\r\n$2\r\nOK\r\n$-1\r\n*-1\r\n_\r\n" + nested + b"-ERR x\r\n"
@@ -89,11 +89,11 @@ def test_replies_are_read_with_all_that_their_bytes_say() -> None:
 
 def answered(*lines: str) -> list[str]:
     """Return the requests that get a reply."""
-    silence = Silence()
-    return [line for line in lines if silence.breaks(tuple(line.encode().split()))]
+    reply_mode = ReplyMode()
+    return [line for line in lines if reply_mode.gets_reply(tuple(line.encode().split()))]
 
 
-def test_only_what_is_answered_is_waited_for() -> None:
+def test_suppressed_replies_are_not_awaited() -> None:
     """redis CLIENT REPLY: OFF lasts until ON or RESET, SKIP for one request. Invalid ones get a reply."""
     skip, off, on = "client reply skip", "CLIENT REPLY OFF", "CLIENT REPLY on"
     assert answered(skip, "GET a", "GET b") == ["GET b"]
@@ -105,18 +105,18 @@ def test_only_what_is_answered_is_waited_for() -> None:
     assert answered(skip, on, "GET a") == [on, "GET a"]
 
 
-def test_no_piece_ends_in_silence() -> None:
+def test_every_step_ends_with_a_reply() -> None:
     """Otherwise the next connection's requests could be executed first."""
-    pieces = [step for seed in range(200) for step in Generator(TABLE, seed).case(40).steps if step.requests]
-    assert any(BARRIER in step.requests for step in pieces)
-    for step in pieces:
-        silence = Silence()
+    steps = [step for seed in range(200) for step in Generator(TABLE, seed).case(40).steps if step.requests]
+    assert any(BARRIER in step.requests for step in steps)
+    for step in steps:
+        reply_mode = ReplyMode()
         for request in step.requests:
-            silence.breaks(request)
-        assert not silence.holds, step
+            reply_mode.gets_reply(request)
+        assert not reply_mode.is_suppressing, step
 
 
-def test_nobody_is_killed_or_kept_waiting_by_a_case() -> None:
+def test_cases_do_not_kill_or_block_other_clients() -> None:
     """Each server also has other clients than those of the case."""
     racy = (
         "KILL TYPE normal",

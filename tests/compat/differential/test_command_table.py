@@ -87,7 +87,7 @@ def links(face: Face, redis: SocketServer) -> Iterator[tuple[Link, Link]]:
     theirs.close()
 
 
-def test_commands_that_redis_lacks_are_known(links: tuple[Link, Link], redis: SocketServer) -> None:
+def test_commands_missing_from_redis_are_known(links: tuple[Link, Link], redis: SocketServer) -> None:
     """redis COMMAND INFO returns null for them."""
     _, theirs = links
     specs = ask(theirs, "COMMAND", "INFO", *NAMES).items or ()
@@ -95,7 +95,7 @@ def test_commands_that_redis_lacks_are_known(links: tuple[Link, Link], redis: So
     assert lacking == {*NEW_COMMANDS, *(NEW_IN_7_2 if redis.is_7_0() else ())}
 
 
-def test_commands_page_answers_once_for_each_command_of_redis(links: tuple[Link, Link]) -> None:
+def test_commands_page_lists_each_redis_command_once(links: tuple[Link, Link]) -> None:
     """The reference is COMMAND LIST, with the commands that Redis 7.0 lacks. RAFT has another page."""
     expected = {(item.text or b"").decode() for item in ask(links[1], "COMMAND", "LIST").items or ()}
     expected |= NEW_IN_7_2 | {name for name in NEW_COMMANDS if not name.startswith("raft")}

@@ -240,7 +240,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 @pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
 @pytest.mark.parametrize("play", [Rounds.transaction, Rounds.watch, Rounds.scripts, Rounds.blocking])
-def test_random_rounds_get_the_replies_of_redis(
+def test_random_rounds_match_redis(
     port: int, play: Callable[[Rounds], None], node_id: int, seed: int
 ) -> None:
     with ExitStack() as stack:

@@ -33,7 +33,7 @@ def wire(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
         yield wire
 
 
-def test_values_survive_the_way_from_redis_and_back(wire: Wire, seed: int) -> None:
+def test_values_survive_a_round_trip_from_redis(wire: Wire, seed: int) -> None:
     random, client = Random(seed), single_node().connect_standalone()
 
     def call(*args: bytes) -> Any:
@@ -155,7 +155,7 @@ def unordered(reply: Reply) -> object:
     return sorted(items, key=str) if all("library_name" in str(item) for item in items) else items
 
 
-def test_random_commands_on_functions_get_the_replies_of_redis(wire: Wire, seed: int) -> None:
+def test_random_commands_on_functions_match_redis(wire: Wire, seed: int) -> None:
     random, cluster = Random(seed), three_nodes()
     client, special = cluster[2].connect_standalone(), {}
     wire.call("FLUSHALL")

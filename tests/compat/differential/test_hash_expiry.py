@@ -128,7 +128,7 @@ def test_a_new_hash_has_the_events_encoding_and_statistics_of_redis(ports: dict[
 
 @pytest.mark.parametrize("count", [5, 2000])
 @pytest.mark.parametrize("program", [REDIS, VALKEY])
-def test_expiries_survive_the_way_from_a_later_release_and_back_to_redis(
+def test_expiries_survive_a_round_trip_from_a_later_release_to_redis(
     ports: dict[str, int], program: str, count: int
 ) -> None:
     client = single_node().connect_standalone()

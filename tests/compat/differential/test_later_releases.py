@@ -194,7 +194,7 @@ _VALUES: Final = {
 
 
 @pytest.mark.parametrize("program", [REDIS, VALKEY])
-def test_values_survive_the_way_from_a_later_release_and_back(ports: dict[str, int], program: str) -> None:
+def test_values_survive_a_round_trip_from_a_later_release(ports: dict[str, int], program: str) -> None:
     client = single_node().connect_standalone()
     with Wire(ports[program]) as wire:
         wire.call("FLUSHALL")
@@ -215,7 +215,9 @@ def test_values_survive_the_way_from_a_later_release_and_back(ports: dict[str, i
         (REDIS, "VADD k VALUES 2 1 1 a", "a module value"),
     ],
 )
-def test_restore_names_what_it_lacks(ports: dict[str, int], program: str, writes: str, lacking: str) -> None:
+def test_restore_names_the_unsupported_feature(
+    ports: dict[str, int], program: str, writes: str, lacking: str
+) -> None:
     with Wire(ports[program]) as wire:
         wire.call("FLUSHALL")
         for write in writes.split(";"):

@@ -44,7 +44,9 @@ def options_by_command(docs: list[Any]) -> dict[bytes, set[bytes]]:
 
 
 @pytest.mark.parametrize("program", [REDIS, VALKEY])
-def test_every_command_and_option_is_built_or_refused_with_a_reason(tmp_path: Path, program: str) -> None:
+def test_every_command_and_option_is_implemented_or_rejected_with_a_reason(
+    tmp_path: Path, program: str
+) -> None:
     client = single_node().connect()
     with running_redis(tmp_path, program=program) as port, Wire(port) as wire:
         theirs = options_by_command(wire.call("COMMAND", "DOCS"))

@@ -73,7 +73,7 @@ def test_the_commands_that_redis_propagates_build_the_same_stream(twins: Twins, 
     assert_agree(twins, *_READS, "GET n", "PEXPIRETIME n")
 
 
-def test_a_damaged_payload_of_redis_8_is_refused_or_gives_valid_rows(twins: Twins) -> None:
+def test_a_corrupt_payload_of_redis_8_is_rejected_or_gives_valid_rows(twins: Twins) -> None:
     for write in _WRITES:
         twins.theirs.call(*write.split())
     body = twins.theirs.call("DUMP", "s")[:-10]

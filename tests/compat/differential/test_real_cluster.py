@@ -16,7 +16,7 @@ pytestmark = pytest.mark.needs_tool("redis-server")
 _SEEDS = range(1_000_001, 1_000_013)
 
 
-def test_a_real_cluster_answers_as_redis_does(face: Face, redis: SocketServer, cluster: Cluster) -> None:
+def test_a_real_cluster_matches_redis(face: Face, redis: SocketServer, cluster: Cluster) -> None:
     """Like `test_sequences`, but with sockets, disks and processes."""
     table = build_table()
     runner = Runner(ours=SocketServer(face.port_of(cluster)), theirs=redis)

@@ -23,7 +23,7 @@ _TESTS_COUNT = 10
 
 
 @pytest.mark.parametrize("first_seed", range(1, _TESTS_COUNT * _SEEDS_PER_TEST, _SEEDS_PER_TEST))
-def test_any_sequence_is_answered_as_redis_answers_it(runner: Runner, face: Face, first_seed: int) -> None:
+def test_any_sequence_matches_redis(runner: Runner, face: Face, first_seed: int) -> None:
     """All commands with any arguments, RESP2 and RESP3, pipelines, inline requests, garbage."""
     for seed in range(first_seed, first_seed + _SEEDS_PER_TEST):
         mismatch = runner.run(Generator(TABLE, seed).case(STEPS_COUNT))
@@ -53,7 +53,7 @@ MGET {t}a {t}b {t}c
 """
 
 
-def test_keys_expire_when_their_time_is_over(runner: Runner) -> None:
+def test_keys_expire_when_their_ttl_elapses(runner: Runner) -> None:
     """redis: neither reads nor writes find an expired key. WAIT lets time pass on both servers."""
     mismatch = runner.run(case_of(SHORT_LIVES))
     assert mismatch is None, mismatch.report()
@@ -101,7 +101,7 @@ def test_databases_are_kept_apart(runner: Runner) -> None:
     assert mismatch is None, mismatch.report()
 
 
-def test_any_difference_is_found_and_made_short(runner: Runner) -> None:
+def test_any_difference_is_found_and_shrunk(runner: Runner) -> None:
     """A test of the comparison: one request is known to differ, and its explanation is removed."""
     lines = ["SET {t}a 1\nGET {t}a", "#1", "INCR {t}b", "INFO", "ECHO x\nRAFT DIGEST\nECHO y", "GET {t}b"]
     mismatch = runner.run(case_of("\n\n".join(lines)))

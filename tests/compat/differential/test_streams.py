@@ -72,7 +72,7 @@ def with_possible_read_count(redis: Wire, args: list[bytes]) -> list[bytes]:
 
 @pytest.mark.parametrize("seed", seeds())
 @pytest.mark.parametrize(("size", "protocol"), [(8, 2), (60, 3)])
-def test_random_commands_get_the_replies_of_redis(
+def test_random_commands_match_redis(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, protocol: int, seed: int
 ) -> None:
     use_tiny_pages(monkeypatch)

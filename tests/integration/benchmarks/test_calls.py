@@ -8,7 +8,7 @@ import sys
 from tests.support.cluster import SOURCE
 
 
-def test_a_lone_set_is_counted_at_each_node_and_the_same_again() -> None:
+def test_counts_for_a_single_set_are_reproducible_on_each_node() -> None:
     command = [sys.executable, "-m", "benchmarks.calls", "set:1", "set:1", "--keys", "100", "--count", "40"]
     lines = subprocess.check_output(command, cwd=SOURCE, text=True).splitlines()
     assert len(lines) == 8

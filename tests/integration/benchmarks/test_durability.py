@@ -14,7 +14,7 @@ from benchmarks.workload import APPLICATION_MIX, Keys
 
 
 @pytest.mark.needs_tool("redis-server")
-def test_redis_that_syncs_once_a_second_is_refused(tmp_path: Path) -> None:
+def test_redis_that_syncs_once_a_second_is_rejected(tmp_path: Path) -> None:
     """It is rejected before anything is measured."""
     results = Results(["Redis"], "")
     session = Session(tmp_path, results, Plan(keys=Keys(100), rounds=1, seconds=0.1))

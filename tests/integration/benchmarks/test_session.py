@@ -40,7 +40,7 @@ def test_every_mix_runs_on_raftkv_and_redis(tmp_path: Path) -> None:
     assert "Application mix" in (tmp_path / "out/bench.svg").read_text()
 
 
-def test_builds_take_turns_each_on_its_own_python(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_builds_are_interleaved_each_on_its_own_python(tmp_path_factory: pytest.TempPathFactory) -> None:
     python = tmp_path_factory.mktemp("bin") / "python"
     python.write_text(f'#!/bin/sh\necho "$3" >> "$0.calls"\nexec {sys.executable} "$@"\n')
     python.chmod(0o700)

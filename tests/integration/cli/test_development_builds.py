@@ -25,7 +25,7 @@ NEWEST_FORMAT = "raftkv 9, level 1, needs raftkv 0.1.0\n"
         ("recover --force-new-cluster --yes data/node1", NEWEST_FORMAT),
     ],
 )
-def test_a_data_directory_is_refused(tmp_path: Path, command: str, content: str) -> None:
+def test_a_data_directory_is_rejected(tmp_path: Path, command: str, content: str) -> None:
     """The format "raftkv 3" stood for a level 1 with other rules than today's."""
     (tmp_path / "data").mkdir()
     (make_closed_node(tmp_path / "data/node1") / "FORMAT").write_text(content)

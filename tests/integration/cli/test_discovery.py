@@ -36,10 +36,10 @@ def chosen(*ports: int, user: str = "default", needs_one_group: bool = False) ->
 
 
 @pytest.mark.parametrize("kind", ["standalone_port", "sentinel_port"])
-def test_any_port_of_a_follower_will_do(mended: Cluster, tmp_path: Path, kind: str) -> None:
+def test_any_port_of_a_follower_works(recycled: Cluster, tmp_path: Path, kind: str) -> None:
     """A Sentinel port leads to the cluster port, so that one is tested too."""
-    leader = mended.wait_until_healthy()
-    port = next(getattr(node, kind) for node in mended.nodes if node is not leader)
+    leader = recycled.wait_until_healthy()
+    port = next(getattr(node, kind) for node in recycled.nodes if node is not leader)
     with running_redis(tmp_path, "--repl-diskless-sync-delay", "0") as source:
         assert ask(source, "MSET", "a", "1", "b", "2") == b"OK"
         assert ask(source, "MOVE", "b", "3") == 1
@@ -61,7 +61,7 @@ def test_any_port_of_a_follower_will_do(mended: Cluster, tmp_path: Path, kind: s
 
 
 def test_dead_hanging_and_removed_nodes_are_skipped(
-    cluster: Cluster, mended: Cluster, tmp_path: Path
+    cluster: Cluster, recycled: Cluster, tmp_path: Path
 ) -> None:
     leader = cluster.wait_until_healthy()
     removed = next(node for node in cluster.nodes if node is not leader)
@@ -84,10 +84,10 @@ def test_dead_hanging_and_removed_nodes_are_skipped(
     with pytest.raises(AdminError, match="it was removed from the cluster"):
         chosen(dead, removed.port)
     with pytest.raises(AdminError, match="different shards or clusters"):
-        chosen(leader.port, mended.nodes[0].port, needs_one_group=True)
+        chosen(leader.port, recycled.nodes[0].port, needs_one_group=True)
 
 
-def test_each_reason_is_given_if_no_node_answers() -> None:
+def test_each_reason_is_given_if_no_node_responds() -> None:
     ports = free_ports(2)
     with pytest.raises(AdminError) as caught:
         chosen(*ports)

@@ -21,7 +21,7 @@ def refusal(cwd: Path, *arguments: str, **settings: str) -> str:
     return line
 
 
-def test_version_is_the_packages(tmp_path: Path) -> None:
+def test_version_matches_the_package(tmp_path: Path) -> None:
     """raftkv --version."""
     done = raftkv("--version", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (0, f"raftkv {__version__} ({BUILD})\n")
@@ -56,13 +56,13 @@ def test_wrong_value_in_the_environment_names_the_variable(tmp_path: Path) -> No
     )
 
 
-def test_a_variable_of_the_users_own_is_ignored_with_a_warning(tmp_path: Path) -> None:
+def test_an_unknown_variable_is_ignored_with_a_warning(tmp_path: Path) -> None:
     done = raftkv("check-config", cwd=tmp_path, RAFTKV_VERSION="1", RAFTKV_NODE="a:1", RAFTKV_MEMORY="1.5Gi")
     warning = "raftkv: warning: ignoring variables that are not settings: RAFTKV_VERSION\n"
     assert (done.returncode, done.stderr) == (0, warning)
 
 
-def test_unknown_flag_names_the_nearest(tmp_path: Path) -> None:
+def test_unknown_flag_suggests_the_closest_match(tmp_path: Path) -> None:
     """Abbreviations are rejected, because a future setting could make them ambiguous."""
     for given, nearest in (("--prot", "--port"), ("--clients-ma", "--clients-max")):
         done = raftkv("serve", given, "1", cwd=tmp_path)
@@ -146,9 +146,7 @@ def test_secret_prints_another_one_each_time(tmp_path: Path) -> None:
         ("0123456789abcdef", 0o644, "is world-readable; run chmod o-r"),
     ],
 )
-def test_a_secret_that_can_not_be_taken_is_refused(
-    tmp_path: Path, text: str | None, mode: int, reason: str
-) -> None:
+def test_an_invalid_secret_is_rejected(tmp_path: Path, text: str | None, mode: int, reason: str) -> None:
     """The message never contains the secret."""
     if text is not None:
         (tmp_path / "secret").write_text(text)
@@ -156,7 +154,7 @@ def test_a_secret_that_can_not_be_taken_is_refused(
     assert refusal(tmp_path, "--cluster-secret-file", "secret").endswith(f"raftkv: secret: {reason}")
 
 
-def test_a_secret_in_the_environment_is_no_setting(tmp_path: Path) -> None:
+def test_a_secret_in_the_environment_is_not_a_setting(tmp_path: Path) -> None:
     """It is checked like one in a file. An option would be visible in the process list."""
     line = refusal(tmp_path, RAFTKV_CLUSTER_SECRET="short")
     assert line.endswith(

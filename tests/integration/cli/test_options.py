@@ -99,7 +99,7 @@ def test_a_member_with_another_password_is_not_called_unreachable() -> None:
     assert "auth failed" in list(table_of(status, notes={}).columns[2].cells)
 
 
-def test_only_a_change_of_refusal_is_a_line() -> None:
+def test_a_rejection_is_printed_only_when_it_changes() -> None:
     """`raftkv up` while a client runs CONFIG SET requirepass."""
     before = cluster(node(1, "leader"), leader=1)
     refusing = look_at({1: b"secret", 2: b"other"}, "secret")
@@ -110,7 +110,7 @@ def test_only_a_change_of_refusal_is_a_line() -> None:
     assert changes(before, before) == []
 
 
-def test_the_word_wins_over_the_environment(tmp_path: Path) -> None:
+def test_the_password_option_wins_over_the_environment(tmp_path: Path) -> None:
     """The client's own variable is used before the setting of the node."""
     path = tmp_path / "password"
     path.write_text("in a file \nsecond line\n")
@@ -123,7 +123,7 @@ def test_the_word_wins_over_the_environment(tmp_path: Path) -> None:
     assert given_password(password=None, path=path, environ=both) == "in a file "
 
 
-def test_a_file_without_a_password_is_refused(tmp_path: Path) -> None:
+def test_a_file_without_a_password_is_rejected(tmp_path: Path) -> None:
     """The error has the file and the reason."""
     path = tmp_path / "password"
     with pytest.raises(ConfigError, match="cannot be read: No such file or directory"):
@@ -135,7 +135,7 @@ def test_a_file_without_a_password_is_refused(tmp_path: Path) -> None:
         given_password(password="x", path=path, environ={})
 
 
-def test_the_command_takes_it_from_the_environment(tmp_path: Path) -> None:
+def test_the_command_reads_the_password_from_the_environment(tmp_path: Path) -> None:
     """RAFTKV_PASSWORD belongs to the command line, and is not a setting of nodes."""
     port = free_port_run(1)
     done = raftkv("status", "--port", str(port), cwd=tmp_path, RAFTKV_PASSWORD="x")
@@ -157,7 +157,7 @@ def status_with_input(place: Address, stdin: int) -> subprocess.Popen[str]:
     )
 
 
-def test_on_a_terminal_it_is_asked_for() -> None:
+def test_a_terminal_prompts_for_the_password() -> None:
     """There is no prompt without a terminal."""
     places = places_of(1)
 
@@ -184,6 +184,6 @@ def test_on_a_terminal_it_is_asked_for() -> None:
     assert complaint.startswith(f"raftkv: {places[1]} requires a password: ")
 
 
-def test_a_refused_password_is_no_missing_node() -> None:
+def test_a_rejected_password_is_distinct_from_an_unreachable_node() -> None:
     """The exception is a subclass, so code that handles one also handles the other."""
     assert issubclass(PasswordRefused, NodeUnavailable)

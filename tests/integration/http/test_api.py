@@ -177,12 +177,12 @@ def test_metrics_and_status_are_served_while_clients_are_paused(tmp_path: Path) 
         assert [status_of(node.http_port, path) for path in ("/metrics", "/v1/status")] == [200, 200]
 
 
-def test_metrics_are_refused_to_other_origins_but_not_to_unknown_host_names(call: Any) -> None:
+def test_metrics_are_rejected_to_other_origins_but_not_to_unknown_host_names(call: Any) -> None:
     assert call("GET", "/metrics", None, {"Origin": "http://evil.example"}).status == 403
     assert call("GET", "/metrics", None, {"Host": "raftkv.monitoring.svc"}).status == 200
 
 
-def test_long_replies_arrive_whole(call: Any) -> None:
+def test_long_replies_arrive_intact(call: Any) -> None:
     items, text = [str(number) for number in range(30_000)], "é€" * 70_000
     call("POST", "/v1/commands", ["RPUSH", "long", *items])
     assert call("POST", "/v1/commands", ["LRANGE", "long", 0, -1]).json == {"result": items}
@@ -259,7 +259,7 @@ def test_refusals(call: Any, method: str, path: str, body: object, status: int, 
     ],
     ids=str,
 )
-def test_dns_rebinding_and_cross_site_requests_are_refused(call: Any, headers: dict[str, str]) -> None:
+def test_dns_rebinding_and_cross_site_requests_are_rejected(call: Any, headers: dict[str, str]) -> None:
     assert call("POST", "/v1/commands", ["SET", "planted", 1], headers).status == 403
     assert call("GET", "/v1/keys/planted", None, headers).status == 403
     assert call("GET", "/v1/keys/planted").status == 404
@@ -293,7 +293,7 @@ def test_every_node_shows_the_whole_cluster(nodes: Cluster, call: Any) -> None:
     assert b"\nraftkv_server_has_leader 1\n" in call("GET", "/metrics").body
 
 
-def test_health_and_errors_from_the_start_to_the_loss_of_the_majority(tmp_path: Path) -> None:
+def test_health_and_errors_from_startup_to_quorum_loss(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_count=2, settings={"leader_wait_ms": 100}, with_http=True) as cluster:
         first = cluster.node(1)
         first.start()

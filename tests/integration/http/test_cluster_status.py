@@ -35,7 +35,7 @@ def test_sample_counts_the_requests_since_the_last_one() -> None:
     assert 2500 < sample.p99_us <= 5000
 
 
-def test_samples_outlast_a_kill_and_their_file_may_be_damaged(tmp_path: Path) -> None:
+def test_samples_survive_a_kill_and_their_file_may_be_corrupt(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_count=1, with_http=True) as cluster:
         node = cluster.start_and_wait()
         file = node.data_dir / "TRAFFIC"
@@ -63,7 +63,7 @@ def test_quantile_beyond_the_last_bound_is_that_bound() -> None:
     assert quantile_us(histogram.cumulated(), 0.5) == 10_000_000
 
 
-def test_largest_activity_fits_into_an_answer() -> None:
+def test_largest_activity_fits_into_a_response() -> None:
     cluster = three_nodes()
     reports, statistics = Reporter(cluster[1].server.probe), cluster[1].server.observer.statistics
     for _ in range(400):
@@ -74,7 +74,7 @@ def test_largest_activity_fits_into_an_answer() -> None:
     assert len(msgspec.msgpack.encode(report)) + 1000 < TransportLimits().handshake_bytes_max
 
 
-def test_report_on_the_most_members_with_long_names_fits_into_an_answer() -> None:
+def test_report_on_the_most_members_with_long_names_fits_into_a_response() -> None:
     report = node_report(three_nodes()[1].server.probe)
     member = replace(report.myself, host="h" * 150, ports=(65535,) * 5, clock_error_ms=1 << 40)
     report.members = [member] * MEMBERS_MAX

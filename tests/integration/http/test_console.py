@@ -166,7 +166,7 @@ def test_addresses_usage_and_escaped_slow_commands_are_shown(page: Page, tmp_pat
         visit.check()
 
 
-def test_shards_are_shown_with_their_moves_and_link_to_each_other(page: Page, tmp_path: Path) -> None:
+def test_shards_are_shown_with_their_migrations_and_link_to_each_other(page: Page, tmp_path: Path) -> None:
     with ShardedCluster(tmp_path, 3, node_count=1, with_http=True) as cluster:
         cluster.start_and_spread()
         first, second, third = cluster.nodes
@@ -219,16 +219,16 @@ def test_login(page: Page, tmp_path: Path) -> None:
         expect(page.get_by_label("Password")).to_be_visible()
 
 
-def test_page_of_a_stranger_can_neither_read_nor_write(page: Page, tmp_path: Path) -> None:
+def test_attacker_page_can_neither_read_nor_write(page: Page, tmp_path: Path) -> None:
     """The attacker's host name resolves to the node, as after DNS rebinding."""
     with Cluster(tmp_path, node_count=1, with_http=True) as cluster:
         node = started(cluster)
-        stranger = f"http://evil.example:{node.http_port}"
-        page.goto(stranger)
+        attacker = f"http://evil.example:{node.http_port}"
+        page.goto(attacker)
         expect(page.locator("#problems")).to_contain_text("must use a host in http_hosts")
-        page.route(f"{stranger}/attack", lambda route: route.fulfill(content_type="text/html", body=""))
-        page.goto(f"{stranger}/attack")
-        for origin in (stranger, f"http://127.0.0.1:{node.http_port}"):
+        page.route(f"{attacker}/attack", lambda route: route.fulfill(content_type="text/html", body=""))
+        page.goto(f"{attacker}/attack")
+        for origin in (attacker, f"http://127.0.0.1:{node.http_port}"):
             # A form with the type text/plain can make a body that is valid JSON.
             page.set_content(
                 f"""<form method=post enctype=text/plain action={origin}/v1/commands>
@@ -237,5 +237,5 @@ def test_page_of_a_stranger_can_neither_read_nor_write(page: Page, tmp_path: Pat
             with page.expect_response("**/v1/commands") as answer:
                 page.get_by_role("button").click()
             assert answer.value.status == 403
-            page.goto(f"{stranger}/attack")
+            page.goto(f"{attacker}/attack")
         assert node.ask("DBSIZE") == 0

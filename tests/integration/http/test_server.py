@@ -59,7 +59,7 @@ def rest_of(connection: socket.socket) -> bytes:
 @pytest.mark.parametrize(
     "path", ["/metrics", "/v1/status", "/v1/console", "/v1/keys", "/v1/members", "/v1/leader"]
 )
-def test_all_but_health_and_the_page_needs_a_login(call: Any, path: str) -> None:
+def test_all_but_health_and_the_page_requires_authentication(call: Any, path: str) -> None:
     for authorization in ("", basic("default:wrong"), basic("nobody:sesame"), "Bearer sesame", "Basic \xe9"):
         refused = call("GET", path, None, {"Authorization": authorization} if authorization else {})
         assert refused.status == 401
@@ -67,7 +67,7 @@ def test_all_but_health_and_the_page_needs_a_login(call: Any, path: str) -> None
     assert call("GET", path, None, {"Host": "any.example"}, login=ADMIN).status == 200
 
 
-def test_user_has_the_rights_of_the_same_commands(call: Any) -> None:
+def test_user_has_the_permissions_of_the_same_commands(call: Any) -> None:
     rules = ["ACL", "SETUSER", "ann", "on", ">a:b", "~ann:*", "+get", "+set", "+raft|info"]
     assert call("POST", "/v1/commands", rules, login=ADMIN).json == {"result": "OK"}
     as_ann = partial(call, login="ann:a:b")
@@ -101,7 +101,9 @@ def test_metrics_are_served_while_maxclients_is_reached(node: NodeProcess, call:
         wait_until(lambda: only.call("CLIENT", "LIST").count(b"\n") == 1, "the request's client is gone")
 
 
-def test_half_sent_headers_on_all_connections_keep_nobody_out(node: NodeProcess, call: Any) -> None:
+def test_half_sent_headers_on_all_connections_do_not_block_other_clients(
+    node: NodeProcess, call: Any
+) -> None:
     with ExitStack() as stack:
         slow = [sent(stack, node, b"GET /livez HTTP/1.1\r\nHost: ") for _ in range(2 * HTTP_CONNECTIONS_MAX)]
         assert call("GET", "/readyz").status == 200
@@ -130,7 +132,7 @@ def test_half_sent_bodies_leave_room_for_health_checks(node: NodeProcess, call: 
     ],
     ids=lambda data: repr(data[:20]),
 )
-def test_malformed_request_is_refused_and_not_logged(node: NodeProcess, data: bytes) -> None:
+def test_malformed_request_is_rejected_and_not_logged(node: NodeProcess, data: bytes) -> None:
     logged = node.log_text()
     with ExitStack() as stack:
         assert rest_of(sent(stack, node, data)).split(b" ")[1] == b"400"
@@ -151,7 +153,9 @@ def test_protected_mode_covers_the_http_port() -> None:
     assert ServerConfig(http_port=8001, http_bind="0.0.0.0", requirepass="x").http_bind == "0.0.0.0"
 
 
-def test_https_takes_a_new_certificate_and_stalled_handshakes_keep_nobody_out(tmp_path: Path) -> None:
+def test_https_takes_a_new_certificate_and_stalled_handshakes_do_not_block_other_clients(
+    tmp_path: Path,
+) -> None:
     authority, value = Authority(tmp_path / "ca"), bytes(range(256)) * 8192
     with Cluster(tmp_path, node_count=1, settings=authority.issue(), with_http=True) as cluster:
         cluster.node(1).environment["RAFTKV_HTTP_TLS"] = "true"
@@ -181,7 +185,7 @@ PUT = f"PUT /v1/keys/whole HTTP/1.1\r\nHost: x\r\nAuthorization: {basic(ADMIN)}\
         (b"Transfer-Encoding: gzip, chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n", b"501"),
     ],
 )
-def test_body_that_is_not_the_whole_value_is_refused(
+def test_body_that_is_not_the_whole_value_is_rejected(
     node: NodeProcess, call: Any, rest: bytes, status: bytes
 ) -> None:
     with ExitStack() as stack:
@@ -189,7 +193,7 @@ def test_body_that_is_not_the_whole_value_is_refused(
     assert call("GET", "/v1/keys/whole", login=ADMIN).status == 404
 
 
-def test_malformed_chunk_behind_the_header_is_refused(node: NodeProcess, call: Any) -> None:
+def test_malformed_chunk_behind_the_header_is_rejected(node: NodeProcess, call: Any) -> None:
     with ExitStack() as stack:
         connection = sent(stack, node, PUT + b"Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n")
         assert connection.recv(99) == b"HTTP/1.1 100 Continue\r\n\r\n"

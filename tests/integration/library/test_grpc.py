@@ -131,7 +131,7 @@ def test_a_busy_port_and_a_listener_with_tcp_are_errors(with_any_net: WithNet) -
     with_any_net(body)
 
 
-def test_a_program_with_several_loops_ends_without_output() -> None:
+def test_a_program_with_several_loops_exits_without_output() -> None:
     program = """
 import logging
 from raftkv.engine.transport.grpc_network import GrpcNetwork

@@ -78,7 +78,7 @@ def test_seeds_come_from_the_options_or_else_the_marker(
     assert [report.nodeid.rpartition("::")[2] for report in passed] == expected
 
 
-def test_no_seeds_are_refused(pytester: pytest.Pytester) -> None:
+def test_no_seeds_are_rejected(pytester: pytest.Pytester) -> None:
     pytester.makepyfile("async def test_it(simulation): pass")
     pytester.runpytest("--raftkv-seeds=0").stdout.fnmatch_lines(["*must be 1 or more, not 0*"])
 

@@ -161,7 +161,7 @@ def test_a_corrupt_sqlite_log_is_reported(tmp_path: Path, statement: str) -> Non
         rows(tmp_path, storage="sqlite").force_new_cluster()
 
 
-def test_a_refused_restore_changes_nothing(tmp_path: Path) -> None:
+def test_a_rejected_restore_changes_nothing(tmp_path: Path) -> None:
     run_once(rows(tmp_path / "old"), backup := tmp_path / "backup")
     content = backup.read_bytes()
     (tmp_path / "truncated").write_bytes(content[:-30])

@@ -96,7 +96,7 @@ async def test_members_change_at_any_replica(tmp_path: Path) -> None:
 
 
 @on_a_loop
-async def test_a_replica_warns_if_its_list_lacks_a_voter(
+async def test_a_replica_warns_if_its_list_is_missing_a_voter(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second = free_addresses(2)
@@ -154,7 +154,7 @@ class Lines:
 
 
 @on_a_loop
-async def test_machines_of_bytes_are_equal_after_restarts_and_snapshots(tmp_path: Path) -> None:
+async def test_byte_state_machines_are_equal_after_restarts_and_snapshots(tmp_path: Path) -> None:
     def make(*args: object, **arguments: object) -> ByteReplica:
         return ByteReplica(Lines(), *args, **arguments)
 
@@ -174,7 +174,7 @@ async def test_machines_of_bytes_are_equal_after_restarts_and_snapshots(tmp_path
 
 
 @on_a_loop
-async def test_a_client_goes_on_at_another_replica(tmp_path: Path) -> None:
+async def test_a_client_fails_over_to_another_replica(tmp_path: Path) -> None:
     class Newer(Bank):
         @command
         def close(self) -> None: ...
@@ -199,9 +199,9 @@ async def test_a_client_needs_the_secret_and_the_certificate(tmp_path: Path) -> 
         async with Client(Bank, cluster.addresses, **settings) as client:
             assert await client.apply(Bank.deposit, "ann", 1) == 1
         for partly in ({}, {"cluster_secret_file": settings["cluster_secret_file"]}):
-            async with Client(Bank, cluster.addresses, leader_wait_ms=1, **partly) as stranger:
+            async with Client(Bank, cluster.addresses, leader_wait_ms=1, **partly) as unauthenticated:
                 with pytest.raises(NotDone, match="failed to connect to any replica"):
-                    await stranger.read(Bank.balance, "ann")
+                    await unauthenticated.read(Bank.balance, "ann")
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

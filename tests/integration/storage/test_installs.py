@@ -129,9 +129,7 @@ def test_a_crash_at_any_call_leaves_the_old_or_the_new_state(
 
 
 @pytest.mark.release
-def test_a_crash_at_any_call_of_the_start_after_a_crash_is_no_other(
-    follower: Path, leader: Path, tmp_path: Path
-) -> None:
+def test_a_second_crash_during_startup_is_recoverable(follower: Path, leader: Path, tmp_path: Path) -> None:
     """The cleanup can be interrupted as well, here after a crash in the middle of an install."""
     crashed = Path(shutil.copytree(follower, tmp_path / "crashed"))
     with end_after(1000, crash) as calls:
@@ -156,7 +154,7 @@ def test_a_crash_at_any_call_of_the_start_after_a_crash_is_no_other(
                 shutil.rmtree(node)
 
 
-def test_what_was_received_survives_a_crash_before_the_pointer(
+def test_received_files_survive_a_crash_before_the_pointer(
     node: Path, leader: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The files were already moved to their new place. They are moved back, and nothing is sent twice."""
@@ -171,7 +169,7 @@ def test_what_was_received_survives_a_crash_before_the_pointer(
     data_dir.close()
 
 
-def test_what_counts_is_durable_before_the_pointer_names_it(node: Path, leader: Path) -> None:
+def test_the_new_state_is_durable_before_the_pointer_names_it(node: Path, leader: Path) -> None:
     """Files, their directory entries and the parent directory are synced in that order.
 
     Otherwise a power loss could leave the pointer referring to missing data.
@@ -228,7 +226,7 @@ def test_a_second_install_replaces_the_first(node: Path, leader: Path) -> None:
     assert check(node) == NEW
 
 
-def test_a_lost_pointer_is_refused_and_nothing_deleted(node: Path, leader: Path) -> None:
+def test_a_lost_pointer_is_rejected_and_nothing_deleted(node: Path, leader: Path) -> None:
     """Without STATE the node would use state/, and delete the current state."""
     live(node, leader)
     (node / "STATE").unlink()
@@ -248,7 +246,7 @@ def test_a_lost_state_is_not_replaced_by_an_older_one(node: Path, leader: Path) 
     data_dir.close()
 
 
-def test_leftovers_of_another_process_go_at_the_start(node: Path, leader: Path) -> None:
+def test_leftovers_of_another_process_are_removed_at_startup(node: Path, leader: Path) -> None:
     """Snapshots for other nodes, unusable received files, and a view of the log."""
     snapshot = snapshot_of(leader)
     begun = IncomingSnapshot(node / "incoming", snapshot.manifest)
@@ -276,7 +274,7 @@ def test_any_pointer_is_read_back(
 
 
 @given(data=st.data())
-def test_a_damaged_pointer_is_refused_or_unchanged(
+def test_a_corrupt_pointer_is_rejected_or_unchanged(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     """After a bit flip or truncation, the result is the old value or the documented exception."""
@@ -313,7 +311,7 @@ def test_a_damaged_pointer_is_refused_or_unchanged(
         b'{"directory": "../x", "term": 1, "index": 1, "checksum": "00000000"}',
     ],
 )
-def test_a_pointer_of_another_shape_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_a_malformed_pointer_is_rejected(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "STATE").write_bytes(content)
     with pytest.raises(DataDirRefused, match="STATE file is corrupt"):
         read_pointer(tmp_path)

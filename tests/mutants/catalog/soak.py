@@ -60,7 +60,7 @@ def _rotate_one_batch(queue: WriteQueue) -> None:
 
 
 _WRITE_ORDER = "unit/engine/group/test_time_slices.py::test_the_writes_of_each_client_run_once_and_in_order"
-_REVERTED_DISK = "integration/cli/backup/test_follow.py::test_a_reverted_disk_begins_a_new_timeline"
+_REVERTED_DISK = "integration/cli/backup/test_follow.py::test_a_reverted_disk_starts_a_new_timeline"
 _CONSISTENCY = "robustness/consistency/test_run.py::test_deposed_leader_serves_no_stale_read"
 _MOVES = "robustness/consistency/test_shards.py::test_writes_during_a_migration_reach_the_target"
 _PIPELINES = "robustness/transactions/test_run.py::test_interrupted_pipelines_keep_their_order_without_gaps"

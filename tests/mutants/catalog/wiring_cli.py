@@ -32,8 +32,7 @@ MUTANTS = [
         "restored_files_are_not_synced",
         edited(replay._fetch_snapshot, "os.fsync(copy.fileno())", "pass"),
         killed_by=(
-            "integration/cli/restore/test_restore.py"
-            "::test_each_step_of_a_restore_outlives_a_loss_of_power_before_the_next"
+            "integration/cli/restore/test_restore.py::test_each_step_of_a_restore_is_durable_before_the_next"
         ),
         failure=r"ValueError: .* not in list",
     ),

@@ -14,7 +14,7 @@ from raftkv.server.core.command_table import CommandTable
 from raftkv.server.server import build_table
 from tests.compat.differential.cases import Step
 from tests.compat.differential.generator import Generator
-from tests.compat.differential.silence import BARRIER
+from tests.compat.differential.reply_mode import BARRIER
 from tests.robustness.mix.drawing import Drawing, Request
 from tests.support.cluster import NodeProcess
 from tests.support.wire import AsyncWire, Hang, NoAnswer, error_prefix

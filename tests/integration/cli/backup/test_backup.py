@@ -13,7 +13,7 @@ from raftkv.engine.config.settings import ConfigError
 from tests.support.cli import raftkv
 
 
-def test_node_that_can_not_be_reached_is_named(tmp_path: Path) -> None:
+def test_unreachable_node_is_named(tmp_path: Path) -> None:
     """Exit code 1, with one line."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -37,7 +37,7 @@ def test_recovery_must_be_forced(tmp_path: Path) -> None:
         (["--follow", "--stale"], "--stale: cannot be used with --follow"),
     ],
 )
-def test_wrong_options_are_refused(tmp_path: Path, words: list[str], error: str) -> None:
+def test_wrong_options_are_rejected(tmp_path: Path, words: list[str], error: str) -> None:
     told = raftkv("backup", "archive", *words, cwd=tmp_path)
     assert (told.returncode, told.stderr) == (2, f"raftkv: {error}\n")
 

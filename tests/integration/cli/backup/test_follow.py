@@ -159,7 +159,7 @@ def test_a_gap_waits_for_an_absent_node_that_may_have_the_entries(
 
 
 @pytest.mark.parametrize("writes_count", [1, 10])
-def test_a_reverted_disk_begins_a_new_timeline(tmp_path: Path, writes_count: int) -> None:
+def test_a_reverted_disk_starts_a_new_timeline(tmp_path: Path, writes_count: int) -> None:
     """Indexes and terms repeat, so an agent that compared only those would mix the two timelines."""
     path = tmp_path / "archive"
     with Cluster(tmp_path / "nodes", node_count=1) as cluster:

@@ -23,13 +23,13 @@ from tests.support.ports import free_port_run
         (["transfer-leader", "--node", ":1"], "--node: ':1' must be HOST:PORT"),
     ],
 )
-def test_a_wrong_command_line_ends_with_code_2(tmp_path: Path, arguments: list[str], reason: str) -> None:
+def test_a_wrong_command_line_exits_with_code_2(tmp_path: Path, arguments: list[str], reason: str) -> None:
     """The error is one line."""
     done = raftkv(*arguments, cwd=tmp_path)
     assert (done.returncode, done.stdout, done.stderr) == (2, "", f"raftkv: {reason}\n")
 
 
-def test_a_node_that_is_not_there_ends_with_code_1(tmp_path: Path) -> None:
+def test_an_unreachable_node_exits_with_code_1(tmp_path: Path) -> None:
     port = free_port_run(1)
     done = raftkv("member", "remove", "3", "--node", f"127.0.0.1:{port}", cwd=tmp_path)
     assert (done.returncode, done.stdout) == (1, "")

@@ -48,9 +48,9 @@ class Import:
         """Wait for a condition, and fail immediately if the process exits first."""
 
         def holds() -> bool:
-            has_ended = self.process.poll() is not None
+            has_exited = self.process.poll() is not None
             found = bool(condition())
-            assert found or not has_ended, f"the import has ended before {what}: {self.output()}"
+            assert found or not has_exited, f"the import has ended before {what}: {self.output()}"
             return found
 
         wait_until(holds, what)

@@ -147,7 +147,7 @@ def test_other_registers_owners_and_code_are_differences(node: NodeProcess, redi
         ("redis-server-8.8", False),
     ],
 )
-def test_what_expires_during_a_cut_over_is_no_difference(
+def test_keys_that_expire_during_cutover_are_not_differences(
     node: NodeProcess, tmp_path: Path, program: str, is_importing: bool
 ) -> None:
     """A paused source hides expired keys and fields. An importing raftkv shows them."""
@@ -210,7 +210,7 @@ def test_only_the_first_differences_are_listed(node: NodeProcess, redis: int) ->
     assert (len(found), found[-1]) == (101, "... and 2400 more")
 
 
-def test_trouble_has_the_exit_code_2_and_shows_no_password(node: NodeProcess, redis: int) -> None:
+def test_errors_exit_with_code_2_and_show_no_password(node: NodeProcess, redis: int) -> None:
     write(redis, ["SELECT 1", "SET a 1", "CONFIG SET requirepass se/cret"])
     address = f"127.0.0.1:{redis}"
     standalone = f"127.0.0.1:{node.standalone_port}"

@@ -174,7 +174,7 @@ def test_the_file_is_one_state_with_all_acknowledged_writes(
         assert sum(map(int, wire.call("HVALS", "out"))) == count
 
 
-def test_a_node_without_a_majority_exports_nothing(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_node_without_quorum_exports_nothing(cluster: Cluster, tmp_path: Path) -> None:
     """Its data may lack acknowledged writes."""
     follower, other = cluster.followers()
     cluster.wait_for_leader().kill()
@@ -254,8 +254,8 @@ def test_a_kill_leaves_no_file_under_the_final_name(node: NodeProcess, tmp_path:
 
 
 @pytest.mark.parametrize("victim", ["child", "node"])
-def test_a_kill_during_sync_leaves_no_checkpoint(mended: Cluster, victim: str) -> None:
-    node = mended.followers()[0]
+def test_a_kill_during_sync_leaves_no_checkpoint(recycled: Cluster, victim: str) -> None:
+    node = recycled.followers()[0]
     _write_large_values(node)
     with Wire(node.standalone_port) as wire:
         wire.send(("REPLCONF", "rdb-only", 1), ("SYNC",))
@@ -264,8 +264,8 @@ def test_a_kill_during_sync_leaves_no_checkpoint(mended: Cluster, victim: str) -
             os.kill(child, signal.SIGKILL)
         else:
             node.kill()
-    mended.mend()
-    mended.wait_until_healthy()
+    recycled.mend()
+    recycled.wait_until_healthy()
     wait_until_clean(node)
 
 

@@ -148,7 +148,7 @@ def test_a_killed_import_of_a_file_resumes_inside_a_list(
     assert_same(redis, port)
 
 
-def test_a_damaged_file_changes_nothing(node: NodeProcess, redis: int, tmp_path: Path) -> None:
+def test_a_corrupt_file_changes_nothing(node: NodeProcess, redis: int, tmp_path: Path) -> None:
     write(redis, [("SADD", "members", *(f"m{number}" for number in range(5000))), "SAVE"])
     (tmp_path / "cut.rdb").write_bytes((tmp_path / "dump.rdb").read_bytes()[:20_000])
     done = run_import(node, tmp_path, "cut.rdb")
@@ -189,7 +189,7 @@ def test_an_import_does_not_end_while_that_would_evict_its_keys(
     assert_same(redis, node.standalone_port)
 
 
-def test_keys_that_raftkv_lacks_are_listed_and_can_be_skipped(node: NodeProcess, tmp_path: Path) -> None:
+def test_unsupported_keys_are_listed_and_can_be_skipped(node: NodeProcess, tmp_path: Path) -> None:
     with running_redis(tmp_path, *SOURCE_OPTIONS, "--databases", "20", program="redis-server-8.8") as source:
         long_member = (
             "ZADD",
@@ -370,7 +370,7 @@ def test_an_unknown_command_stops_the_import_and_abort_deletes_it(
     assert (ask(node.standalone_port, "DBSIZE"), ask(node.standalone_port, "SET", "a", 1)) == (0, b"OK")
 
 
-def test_the_import_starts_over_only_if_the_source_lacks_the_writes(
+def test_the_import_starts_over_only_if_the_source_no_longer_has_the_writes(
     node: NodeProcess, redis: int, tmp_path: Path
 ) -> None:
     write(redis, ["SET deleted 1", "CONFIG SET repl-backlog-size 16384"])
@@ -392,7 +392,7 @@ def test_the_import_starts_over_only_if_the_source_lacks_the_writes(
         assert tool.wait_for_end() == 0
 
 
-def test_a_migration_of_slots_stops_the_import(node: NodeProcess, tmp_path: Path) -> None:
+def test_a_slot_migration_stops_the_import(node: NodeProcess, tmp_path: Path) -> None:
     with (
         running_redis_cluster(tmp_path, *SOURCE_OPTIONS) as (first, second, _),
         following(node, tmp_path, first) as tool,

@@ -84,7 +84,7 @@ def test_the_oldest_files_are_read() -> None:
     ]
 
 
-def test_the_data_of_any_module_is_passed_over() -> None:
+def test_the_data_of_any_module_is_skipped() -> None:
     module = b"\x81" + bytes.fromhex("3016e5a2898bc404")
     items = b"\1\5\2\x40\xff\3" + bytes(4) + b"\4" + bytes(8) + b"\5\2ab\0"
     data = file_of(b"\xf7" + module + items, b"\7\1b" + module + items, b"\xf3\1meta" + items, b"\0\1k\1v")
@@ -169,7 +169,7 @@ def test_every_truncation_and_every_changed_byte_is_found(saved: bytes) -> None:
 
 @pytest.mark.needs_tool("redis-server-8.8", "valkey-server")
 @pytest.mark.parametrize("seed", seeds(2))
-def test_a_hostile_file_is_refused_or_gives_valid_rows(
+def test_a_hostile_file_is_rejected_or_gives_valid_rows(
     monkeypatch: pytest.MonkeyPatch, saved: bytes, seed: int
 ) -> None:
     """Its checksum is right, so the corruption reaches the decoders and the node."""

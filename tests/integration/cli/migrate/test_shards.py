@@ -201,7 +201,7 @@ def test_following_stops_at_a_command_across_slots_and_can_be_aborted(
             assert wire.call("RAFT", "IMPORT", "STATE") is None
 
 
-def test_an_import_that_one_shard_refuses_leaves_none_behind(
+def test_an_import_that_one_shard_rejects_leaves_none_behind(
     shards: tuple[Cluster, Cluster], source: int, tmp_path: Path
 ) -> None:
     first, second = shards
@@ -261,7 +261,7 @@ def _digest_of(path: Path) -> bytes:
         return digest
 
 
-def test_a_file_is_imported_and_exported_while_slots_move(
+def test_a_file_is_imported_and_exported_during_slot_migration(
     shards: tuple[Cluster, Cluster], source: int, tmp_path: Path
 ) -> None:
     """Redis rejects a file that has a key twice. Only shard 2 has a field that expires."""
@@ -316,7 +316,7 @@ def test_a_shard_that_cannot_be_reached_is_named(
 
 
 @pytest.mark.parametrize("has_other_import", [False, True])
-def test_an_import_that_a_restore_has_left_on_one_shard_never_costs_its_keys(
+def test_an_import_that_a_restore_has_left_on_one_shard_never_deletes_its_keys(
     shards: tuple[Cluster, Cluster], source: int, tmp_path: Path, has_other_import: bool
 ) -> None:
     first, second = (cluster.wait_for_leader().port for cluster in shards)

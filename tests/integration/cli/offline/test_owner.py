@@ -193,13 +193,13 @@ def test_link_of_the_user_leads_to_no_directory_of_root(public: Path, tmp_path: 
 
 
 @pytest.mark.parametrize("name", ["home", "home/data/log"])
-def test_directory_of_root_is_refused_if_the_user_could_plant_a_link_later(public: Path, name: str) -> None:
+def test_directory_of_root_is_rejected_if_the_user_could_plant_a_link_later(public: Path, name: str) -> None:
     path = make_closed_node(public / "home/data")
     shutil.chown(public / name, USER)
     assert f"another user can modify {public / name};" in recover(path)
 
 
-def test_directory_that_its_owner_cannot_reach_is_refused(tmp_path: Path) -> None:
+def test_directory_that_its_owner_cannot_reach_is_rejected(tmp_path: Path) -> None:
     assert "after switching from root to its owner, user 10001" in errors_of(
         "check", given_to_user(tmp_path / "data")
     )

@@ -80,13 +80,13 @@ def test_clients_see_no_error_and_no_partial_key(shared: Cluster, tmp_path: Path
         orders_count = 0
         with Wire(port) as client, contextlib.closing(Import(tmp_path, port, "dump.rdb", "--merge")) as tool:
             while True:
-                has_ended = tool.process.poll() is not None
+                has_exited = tool.process.poll() is not None
                 orders_count += 1
                 assert client.call("INCR", "orders") == orders_count
                 client.send(*LENGTHS)
                 for command, length in LENGTHS.items():
                     assert client.receive() in (1, length), f"{command} shows a partial key"
-                if has_ended:
+                if has_exited:
                     assert tool.wait_for_end() <= 0, tool.output()
                     return scripts_count() - before
                 if killed_at is not None and scripts_count() - before >= killed_at:

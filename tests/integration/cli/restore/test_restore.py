@@ -133,7 +133,7 @@ def test_each_entry_is_restored_exactly(
         assert rows_at(group.cluster_archive.locate(RestoreTarget(index=index))) == rows
 
 
-def test_a_replay_outlasts_full_write_buffers(group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replay_survives_full_write_buffers(group: ArchivedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replay, "_BUFFER_BYTES", 64 << 10)
     monkeypatch.setattr(replay, "_BATCH_BYTES", 1)
     for number in range(60):
@@ -169,7 +169,7 @@ def test_nodes_agree_on_an_entry_whichever_snapshot_they_use(group: ArchivedGrou
     assert replayed.nonce != copied.nonce
 
 
-def test_a_restore_names_its_entry_and_what_may_surprise(group: ArchivedGroup, tmp_path: Path) -> None:
+def test_a_restore_names_its_entry_and_prints_warnings(group: ArchivedGroup, tmp_path: Path) -> None:
     group.write(
         "RAFT IMPORT BEGIN id file",
         "RAFT IMPORT APPLY id all  1 5 SET a 1 PX 100 5 SET b 1 PXAT 4000000000000",
@@ -238,7 +238,7 @@ def test_a_mount_point_is_filled_and_not_replaced(restore_point: RestorePoint, t
 
 
 @pytest.mark.usefixtures("next_release")
-def test_a_restored_directory_is_for_releases_that_know_the_cluster_version(
+def test_a_restored_directory_is_for_releases_that_support_the_cluster_version(
     group: ArchivedGroup, tmp_path: Path
 ) -> None:
     for payload in (encode_cluster_version(2), encode_cluster_version(1), b"\0\x639.9.9"):
@@ -249,7 +249,7 @@ def test_a_restored_directory_is_for_releases_that_know_the_cluster_version(
         restore(group.cluster_archive.locate(RestoreTarget()), tmp_path / "unknown")
 
 
-def test_each_step_of_a_restore_outlives_a_loss_of_power_before_the_next(
+def test_each_step_of_a_restore_is_durable_before_the_next(
     restore_point: RestorePoint, tmp_path: Path
 ) -> None:
     """No node can use the directory before everything is durable."""
@@ -308,7 +308,7 @@ def test_directory_that_another_restore_has_just_finished_is_left_alone(
     assert_is_restored(path)
 
 
-def test_restore_that_was_cut_off_is_no_node_and_begins_anew(
+def test_interrupted_restore_cannot_be_served_and_starts_over(
     restore_point: RestorePoint, tmp_path: Path
 ) -> None:
     """Interrupted at each call that changes a directory or makes something durable."""
@@ -333,7 +333,7 @@ def test_restore_that_was_cut_off_is_no_node_and_begins_anew(
 
 @pytest.mark.parametrize("is_missing", [False, True])
 @pytest.mark.parametrize("objects", ["files/*", "timelines/*/snapshots/*", "timelines/*/log/*"])
-def test_a_damaged_archive_leaves_no_node_behind(tmp_path: Path, objects: str, is_missing: bool) -> None:
+def test_a_corrupt_archive_leaves_no_node_behind(tmp_path: Path, objects: str, is_missing: bool) -> None:
     small_archive(tmp_path / "archive")
     archive = Archive(str(tmp_path / "archive"))
     victim = min((tmp_path / "archive" / CLUSTER_ID).glob(objects))

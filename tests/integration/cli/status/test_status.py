@@ -22,7 +22,7 @@ from tests.support.wire import bulk
 from tests.unit.cli.status.reports import listener, places_of, replies_of
 
 
-def test_command_line_api_and_metrics_give_the_same_verdict(tmp_path: Path) -> None:
+def test_command_line_api_and_metrics_report_the_same_health(tmp_path: Path) -> None:
     with Cluster(tmp_path, with_http=True, settings={"clients_max": 8}) as nodes:
         leader = nodes.start_and_wait()
         follower = nodes.followers()[0]
@@ -52,7 +52,7 @@ def test_command_line_api_and_metrics_give_the_same_verdict(tmp_path: Path) -> N
         wait_until(lambda: agree_on(3, "failed", 1, problems), "the import")
 
 
-def test_unreachable_node_ends_the_command_with_code_1(tmp_path: Path) -> None:
+def test_unreachable_node_exits_with_code_1(tmp_path: Path) -> None:
     """Exit code 1 with a clear message."""
     port = free_port_run(1)
     for extra in ([], ["--json"]):
@@ -62,9 +62,7 @@ def test_unreachable_node_ends_the_command_with_code_1(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("--json",)])
-def test_a_cluster_that_does_not_serve_ends_the_command_with_code_3(
-    tmp_path: Path, options: tuple[str]
-) -> None:
+def test_an_unavailable_cluster_exits_with_code_3(tmp_path: Path, options: tuple[str]) -> None:
     places = places_of(3)
 
     async def ask() -> subprocess.CompletedProcess[str]:

@@ -59,7 +59,7 @@ def test_sentinel_needs_standalone_ports(tmp_path: Path) -> None:
     )
 
 
-def test_directory_of_another_cluster_is_refused(tmp_path: Path) -> None:
+def test_directory_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     """The directory was created for other nodes or ports."""
     directory = ClusterDir(tmp_path / "data", ClusterShape(nodes=3, port=7101))
     directory.save_shape()
@@ -73,7 +73,7 @@ def test_directory_of_another_cluster_is_refused(tmp_path: Path) -> None:
     )
 
 
-def test_directory_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_unrelated_directory_is_rejected(tmp_path: Path) -> None:
     """Other files must not be mixed with those of a cluster."""
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "letters").touch()
@@ -82,7 +82,7 @@ def test_directory_of_something_else_is_refused(tmp_path: Path) -> None:
     )
 
 
-def test_locked_directory_is_refused_with_its_holder(tmp_path: Path) -> None:
+def test_locked_directory_is_rejected_with_its_holder(tmp_path: Path) -> None:
     """The lock is released when its holder exits."""
     directory = ClusterDir(tmp_path / "data", ClusterShape(nodes=3, port=7001))
     assert refusal(tmp_path, "--dir", "data") == (
@@ -105,14 +105,14 @@ def test_environment_may_not_change_what_up_decides(tmp_path: Path) -> None:
     assert refusal(tmp_path, "--dir", "data", RAFTKV_PORT="7").startswith("raftkv: port: is set by")
 
 
-def test_wrong_set_is_refused_before_any_start(tmp_path: Path) -> None:
+def test_wrong_set_is_rejected_before_any_start(tmp_path: Path) -> None:
     """The error is the same as from `serve`, but is printed only once."""
     assert refusal(tmp_path, "--set", "slice_ms") == "raftkv: --set: 'slice_ms' must be KEY=VALUE"
     assert "unknown setting 'slicems'" in refusal(tmp_path, "--set", "slicems=1")
     assert refusal(tmp_path, "--set", "slice_ms=0").startswith("raftkv: --slice-ms: '0' is invalid")
 
 
-def test_ports_beyond_the_last_are_refused(tmp_path: Path) -> None:
+def test_ports_above_65535_are_rejected(tmp_path: Path) -> None:
     """Peer ports are 10000 higher."""
     assert "port 65536" in refusal(tmp_path, "--port", "55534")
     assert "port 65536" in refusal(tmp_path, "--port", "55536", "--nodes", "1")

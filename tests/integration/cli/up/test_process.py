@@ -38,7 +38,7 @@ print("lingered", flush=True)
 """
 
 
-def test_node_goes_with_a_parent_that_was_killed() -> None:
+def test_node_exits_with_a_parent_that_was_killed() -> None:
     """If `up` is killed with SIGKILL, its nodes exit as well, which closes the pipe."""
     command = [sys.executable, "-c", _PARENT, _CHILD]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=Path(__file__).parents[4]) as parent:
@@ -50,10 +50,10 @@ def test_node_goes_with_a_parent_that_was_killed() -> None:
     assert parent.returncode == -signal.SIGKILL
 
 
-def test_node_whose_parent_is_already_gone_ends_at_once() -> None:
+def test_node_whose_parent_is_already_gone_exits_immediately() -> None:
     """The parent may be killed before the child has asked the kernel for a signal."""
-    stranger = os.getpid() + 1
-    code = f"from raftkv.engine.system import exit_with_parent as go; go({stranger}); print('alive')"
+    other_pid = os.getpid() + 1
+    code = f"from raftkv.engine.system import exit_with_parent as go; go({other_pid}); print('alive')"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, check=False, cwd=Path(__file__).parents[4]
     )
@@ -92,7 +92,7 @@ def test_restarts_back_off_to_a_limit() -> None:
     ("returncode", "text"),
     [(0, "exit code 0"), (1, "exit code 1"), (-9, "killed by SIGKILL"), (-77, "killed by signal 77")],
 )
-def test_end_is_said_as_code_or_signal(returncode: int, text: str) -> None:
+def test_exit_is_reported_as_code_or_signal(returncode: int, text: str) -> None:
     assert how_it_ended(returncode) == text
 
 

@@ -8,7 +8,7 @@ from tests.compat.differential.cases import Request
 BARRIER: Request = (b"CLIENT", b"REPLY", b"ON")
 
 
-class Silence:
+class ReplyMode:
     """The reply mode of one connection."""
 
     def __init__(self) -> None:
@@ -16,17 +16,17 @@ class Silence:
         self._skips_next = False
 
     @property
-    def holds(self) -> bool:
+    def is_suppressing(self) -> bool:
         """True if the next request gets no reply, unless it turns replies back on."""
         return self._is_off or self._skips_next
 
-    def breaks(self, request: Request) -> bool:
+    def gets_reply(self, request: Request) -> bool:
         """Update the reply mode for the next request, and return True if it gets a reply."""
         mode = _mode_of(request)
         if mode == b"on" or tuple(map(bytes.lower, request)) == (b"reset",):
             self._is_off = self._skips_next = False
             return True
-        is_answered = not (self.holds or mode)
+        is_answered = not (self.is_suppressing or mode)
         self._skips_next = mode == b"skip" and not self._is_off
         self._is_off = self._is_off or mode == b"off"
         return is_answered
