@@ -42,9 +42,9 @@ SECTIONS = {
 }
 NOTES = {
     "Raft timing": (
-        "The nodes may differ in them, so a rolling restart can raise or lower them. Meanwhile the leader"
-        " adapts its heartbeats and\n[its lease](../use/guarantees.md#clocks) to the shortest timeout, and a"
-        " failover can take as long as with the longest."
+        "You can change these settings with a rolling restart. While they differ between nodes, the leader"
+        " adapts its heartbeats and\n[lease](../use/guarantees.md#leases-and-clock-drift) to the"
+        " shortest timeout, but failover time may be determined by the longest."
     )
 }
 
@@ -78,8 +78,8 @@ def _item(setting: Setting) -> str:
     elif isinstance(setting.kind, Choice):
         text += f" One of {', '.join(setting.kind.choices)}."
     if setting.scope is not Scope.START:
-        nodes = "the cluster" if setting.scope is Scope.CLUSTER else "one node"
-        text += f" `CONFIG SET {setting.redis_name}` changes it for {nodes}."
+        nodes = "cluster-wide" if setting.scope is Scope.CLUSTER else "per node"
+        text += f" Set {nodes} with `CONFIG SET {setting.redis_name}`."
     return _wrapped(text)
 
 
@@ -111,11 +111,11 @@ def commands_page() -> str:
         answers = defaultdict(list)
         for name in (name for name in names if docs[name].group == group):
             if reason := docs[name].summary.partition("Not supported: ")[2]:
-                answer = (2, f"**no**, because {reason}")
+                answer = (2, f"**unsupported**, because {reason}")
             elif name in differences:
-                answer = (1, f"**yes, but** {differences.pop(name)}.")
+                answer = (1, f"**supported**, but {differences.pop(name)}.")
             else:
-                answer = (0, "**yes**.")
+                answer = (0, "**supported**.")
             answers[answer].append(_as_code(name))
         assert not differences, f"notes without a command in the group {group}"
         lines.append(f"\n## {notes['title']}\n")
@@ -123,11 +123,11 @@ def commands_page() -> str:
             lines.append(_wrapped(notes["text"], indent="") + "\n")
         for answer in sorted(answers, key=lambda each: each[0]):
             lines.append(_wrapped(f"* {', '.join(answers[answer])}: {answer[1]}"))
-    for title, table in (("Refused commands", REFUSED_COMMANDS), ("Refused options", REFUSED_OPTIONS)):
-        lines.append(f"\n## {title} of later releases\n")
+    for title, table in (("commands", REFUSED_COMMANDS), ("options", REFUSED_OPTIONS)):
+        lines.append(f"\n## Unsupported {title} from later releases\n")
         for refused, reason in table.items():
             lines.append(
-                _wrapped(f"* {', '.join(map(_as_code, refused.split()))}: **no**, because {reason}.")
+                _wrapped(f"* {', '.join(map(_as_code, refused.split()))}: **unsupported**, because {reason}.")
             )
     return written + marker + "\n".join(lines) + "\n"
 
