@@ -176,12 +176,12 @@ def _has_a_long_pattern(exchange: Exchange) -> bool:
 #: These apply only against Redis 7.0, because raftkv follows 7.2.
 FROM_7_0: Final[tuple[Difference, ...]] = (
     Difference(
-        "7.2 brought these sub-commands",
+        "7.2 added these subcommands",
         _came_with_7_2,
         "CLIENT SETINFO lib-name x\n\nCLUSTER MYSHARDID\n\nCLIENT NO-TOUCH ON",
     ),
     Difference(
-        "7.2 shows CLIENT NO-TOUCH as a flag of the connection's",
+        "7.2 shows CLIENT NO-TOUCH as a connection flag",
         _shows_no_touch,
         "CLIENT NO-EVICT ON\nCLIENT REPLY SKIP\nCLIENT NO-TOUCH ON\nCLIENT INFO",
     ),
@@ -199,7 +199,7 @@ FROM_7_0: Final[tuple[Difference, ...]] = (
         "HELLO 3 AUTH nobody x nosuch",
     ),
     Difference(
-        "7.2 names nobody in a HELLO that it refuses",
+        "7.2 does not set the client name if it rejects a HELLO",
         _was_named_by_a_refused_hello,
         "HELLO 3 SETNAME me nosuch\n\nCLIENT GETNAME",
     ),
@@ -209,7 +209,7 @@ FROM_7_0: Final[tuple[Difference, ...]] = (
         "CLIENT PAUSE 9223372036854775807\n\nWAIT 0 9223372036854775807",
     ),
     Difference(
-        "7.2 has only one database in cluster mode, and COPY says so at once",
+        "7.2 has only one database in cluster mode, and COPY checks that first",
         _copies_to_another_database,
         "COPY {t}a {t}b DB 1",
         is_cluster_only=True,
@@ -251,12 +251,12 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
     ),
     Difference("the JSON commands are built in, and listed as a module", _lists_json, "MODULE LIST"),
     Difference(
-        "HELP is written from raftkv's own table: it names what there is, in its own words",
+        "HELP is generated from raftkv's own command table and descriptions",
         _is_help,
         "CLIENT HELP",
     ),
     Difference(
-        "a string's encoding follows from its bytes; in Redis, from the command that made it, too",
+        "a string's encoding depends only on its bytes; in Redis, also on the command that created it",
         _was_not_made_by_set,
         "APPEND k ab\nAPPEND k c\nOBJECT ENCODING k",
     ),
@@ -281,12 +281,12 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         '!"*1048577\\r\\n"',
     ),
     Difference(
-        "Redis closes without a word on HTTP, and loses the replies before it; raftkv says why",
+        "on HTTP input, Redis closes silently and drops earlier replies; raftkv returns an error",
         _drops_http,
         '!"POST / HTTP/1.1\\r\\n"',
     ),
     Difference(
-        "Redis drops the requests that a pause holds back when their client ends its side of the connection",
+        "Redis drops paused requests when their client half-closes the connection",
         _is_held_by_a_pause,
         'CLIENT PAUSE 500\n\n!"*1\\r\\n$4\\r\\nPING\\r\\n"',
     ),
@@ -303,12 +303,12 @@ DIFFERENCES: Final[tuple[Difference, ...]] = (
         is_cluster_only=True,
     ),
     Difference(
-        "a pattern is bounded, for the time that it takes in one piece",
+        "pattern length is limited, because matching cannot be interrupted",
         _has_a_long_pattern,
         f"KEYS {'h' * 5000}",
     ),
     Difference(
-        "Redis looks for the end of a line with strchr, and waits for ever when a NUL stands before it",
+        "Redis finds the end of a line with strchr, and waits forever if the line contains a NUL",
         _waits_behind_a_nul,
         '!"PI\\x00NG\\r\\n"',
     ),
