@@ -94,7 +94,7 @@ def cluster_options(shared: Cluster, node_id: int) -> dict[str, Any]:
     return {"host": "127.0.0.1", "port": shared.node(node_id).port}
 
 
-FACES = {
+MODES = {
     "Redis": (redis.Redis, redis.asyncio.Redis, standalone_options),
     "RedisCluster": (redis.RedisCluster, redis.asyncio.RedisCluster, cluster_options),
 }
@@ -103,13 +103,13 @@ FACES = {
 @pytest.mark.parametrize("node_id", _NODE_IDS)
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("decodes", [True, False])
-@pytest.mark.parametrize("face", sorted(FACES))
+@pytest.mark.parametrize("mode", sorted(MODES))
 def test_every_call_returns_the_expected_value(
-    shared: Cluster, face: str, node_id: int, protocol: int, decodes: bool
+    shared: Cluster, mode: str, node_id: int, protocol: int, decodes: bool
 ) -> None:
     """The calls are made one by one, then in a pipeline."""
-    make, _, options = FACES[face]
-    key = f"{{{face}:{node_id}:{protocol}:{decodes}}}"
+    make, _, options = MODES[mode]
+    key = f"{{{mode}:{node_id}:{protocol}:{decodes}}}"
     shared.wait_for_leader()
     with make(protocol=protocol, decode_responses=decodes, **options(shared, node_id)) as client:
         for method, arguments, expected in CALLS:
@@ -124,13 +124,13 @@ def test_every_call_returns_the_expected_value(
 @pytest.mark.parametrize("node_id", _NODE_IDS)
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("decodes", [True, False])
-@pytest.mark.parametrize("face", sorted(FACES))
+@pytest.mark.parametrize("mode", sorted(MODES))
 def test_every_awaited_call_returns_the_expected_value(
-    shared: Cluster, face: str, node_id: int, protocol: int, decodes: bool
+    shared: Cluster, mode: str, node_id: int, protocol: int, decodes: bool
 ) -> None:
     """The same with the asyncio clients."""
-    _, make, options = FACES[face]
-    key = f"{{async {face}:{node_id}:{protocol}:{decodes}}}"
+    _, make, options = MODES[mode]
+    key = f"{{async {mode}:{node_id}:{protocol}:{decodes}}}"
     shared.wait_for_leader()
 
     async def use() -> None:

@@ -31,8 +31,8 @@ class Listener:
 def listener(request: pytest.FixtureRequest, shared: Cluster) -> Listener:
     """Parametrizes a test over the ports that do not redirect."""
     leader = shared.wait_for_leader()
-    face, _, place = request.param.partition(" at ")
-    if face == "cluster":
+    mode, _, place = request.param.partition(" at ")
+    if mode == "cluster":
         return Listener(leader.port, is_standalone=False)
     node = leader if place == "the leader" else shared.followers()[0]
     return Listener(node.standalone_port, is_standalone=True)

@@ -17,7 +17,7 @@ from raftkv.server.server import build_table
 from tests.compat.differential.cases import case_of
 from tests.compat.differential.generator import STEPS_COUNT, Generator
 from tests.compat.differential.runner import Runner
-from tests.compat.differential.servers import FACES, DrivenServer, Face, redis_with
+from tests.compat.differential.servers import MODES, DrivenServer, Mode, redis_with
 from tests.compat.differential.shrinking import shrunk
 
 _PROGRESS_SECONDS = 10
@@ -30,22 +30,22 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--count", type=int, default=1000, help="number of seeds")
     parser.add_argument(
-        "--face", choices=sorted(FACES), default="cluster", help="the mode to run both servers in"
+        "--mode", choices=sorted(MODES), default="cluster", help="the mode to run both servers in"
     )
     parser.add_argument("--case", type=Path, help="a file with a case, instead of seeds")
     parser.add_argument("--keep-going", action="store_true", help="don't stop at the first difference")
     arguments = parser.parse_args()
-    face = FACES[arguments.face]
-    with tempfile.TemporaryDirectory() as directory, redis_with(face, Path(directory)) as redis:
-        runner = Runner(ours=DrivenServer(face), theirs=redis)
+    mode = MODES[arguments.mode]
+    with tempfile.TemporaryDirectory() as directory, redis_with(mode, Path(directory)) as redis:
+        runner = Runner(ours=DrivenServer(mode), theirs=redis)
         if arguments.case is not None:
             mismatch = runner.run(case_of(arguments.case.read_text()))
             _say(mismatch.report() if mismatch else "no difference")
             return int(mismatch is not None)
-        return _run_seeds(runner, face, arguments)
+        return _run_seeds(runner, mode, arguments)
 
 
-def _run_seeds(runner: Runner, face: Face, arguments: argparse.Namespace) -> int:
+def _run_seeds(runner: Runner, mode: Mode, arguments: argparse.Namespace) -> int:
     table = build_table()
     begin = last_progress = time.monotonic()
     failures = 0
@@ -54,7 +54,7 @@ def _run_seeds(runner: Runner, face: Face, arguments: argparse.Namespace) -> int
         if mismatch is not None:
             failures += 1
             _say(shrunk(runner, mismatch).report())
-            _say(f"python -m tests.compat.differential --face {face.name} --seed {seed} --count 1")
+            _say(f"python -m tests.compat.differential --mode {mode.name} --seed {seed} --count 1")
             if not arguments.keep_going:
                 break
         if time.monotonic() - last_progress > _PROGRESS_SECONDS:

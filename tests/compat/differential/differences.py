@@ -27,7 +27,7 @@ class Difference:
     explains: Callable[[Exchange], bool]
     #: The text of a case in which this is the only difference.
     example: str
-    #: True if the standalone face does not have this difference.
+    #: True if the standalone mode does not have this difference.
     is_cluster_only: bool = False
 
 

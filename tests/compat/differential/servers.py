@@ -75,7 +75,7 @@ class Server(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Face:
+class Mode:
     """A raftkv client port, and the options that make redis-server behave the same way."""
 
     name: str
@@ -96,9 +96,9 @@ def _followers_port(cluster: Cluster) -> int:
     return cluster.followers()[0].standalone_port
 
 
-CLUSTER = Face("cluster", ("--cluster-enabled", "yes"), Node.connect, True, _leaders_port)
-STANDALONE = Face("standalone", (), Node.connect_standalone, False, _followers_port)
-FACES = {face.name: face for face in (CLUSTER, STANDALONE)}
+CLUSTER = Mode("cluster", ("--cluster-enabled", "yes"), Node.connect, True, _leaders_port)
+STANDALONE = Mode("standalone", (), Node.connect_standalone, False, _followers_port)
+MODES = {mode.name: mode for mode in (CLUSTER, STANDALONE)}
 
 
 class SocketLink:
@@ -158,11 +158,11 @@ class SocketServer:
 
 
 @contextlib.contextmanager
-def redis_with(face: Face, directory: Path) -> Iterator[SocketServer]:
-    """Run a redis-server that behaves like the face."""
-    options = ("--cluster-port", str(free_ports(1)[0])) if face.has_slots else ()
-    with running_redis(directory, *face.redis_options, *options) as port:
-        if face.has_slots:
+def redis_with(mode: Mode, directory: Path) -> Iterator[SocketServer]:
+    """Run a redis-server that behaves like the mode."""
+    options = ("--cluster-port", str(free_ports(1)[0])) if mode.has_slots else ()
+    with running_redis(directory, *mode.redis_options, *options) as port:
+        if mode.has_slots:
             with Wire(port) as wire:
                 assert wire.call("CLUSTER", "ADDSLOTSRANGE", 0, 16383) == b"OK"
                 wait_until(
@@ -178,8 +178,8 @@ _STEER_MS = 10
 class DrivenServer:
     """A driven node of raftkv, new for each case. Its clock only advances while a client waits."""
 
-    def __init__(self, face: Face) -> None:
-        self._face = face
+    def __init__(self, mode: Mode) -> None:
+        self._mode = mode
         self._node = single_node()
 
     def begin(self) -> None:
@@ -188,15 +188,15 @@ class DrivenServer:
         node.cluster.run(_STEER_MS)
 
     def connect(self) -> Link:
-        return DrivenLink(self._node, self._face)
+        return DrivenLink(self._node, self._mode)
 
 
 class DrivenLink:
     """A connection to a driven node."""
 
-    def __init__(self, node: Node, face: Face) -> None:
+    def __init__(self, node: Node, mode: Mode) -> None:
         self._node = node
-        self._client = face.connect(node)
+        self._client = mode.connect(node)
         self._reader = ReplyReader()
 
     def send(self, data: bytes, expected: Expected) -> None:

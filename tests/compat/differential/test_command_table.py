@@ -15,7 +15,7 @@ from raftkv.server.core.unsupported import REFUSED_COMMANDS, REFUSED_OPTIONS
 from raftkv.server.server import build_table
 from tests.compat.differential.cases import Step
 from tests.compat.differential.replies import Reply
-from tests.compat.differential.servers import DrivenServer, Face, Link, SocketServer
+from tests.compat.differential.servers import DrivenServer, Link, Mode, SocketServer
 from tests.compat.differential.servers import ask as ask_bytes
 from tests.compat.differential.table_differences import (
     LATER_VERSIONS,
@@ -77,9 +77,9 @@ def plain(reply: Reply) -> object:
 
 
 @pytest.fixture
-def links(face: Face, redis: SocketServer) -> Iterator[tuple[Link, Link]]:
+def links(mode: Mode, redis: SocketServer) -> Iterator[tuple[Link, Link]]:
     """Connections to both servers with RESP3, in which sets and maps have types of their own."""
-    ours, theirs = DrivenServer(face).connect(), redis.connect()
+    ours, theirs = DrivenServer(mode).connect(), redis.connect()
     for link in (ours, theirs):
         ask(link, "HELLO", "3")
     yield ours, theirs

@@ -11,24 +11,24 @@ from raftkv.server.server import build_table
 from tests.compat.differential.cases import case_of
 from tests.compat.differential.generator import STEPS_COUNT, Generator
 from tests.compat.differential.runner import Runner
-from tests.compat.differential.servers import Face
+from tests.compat.differential.servers import Mode
 from tests.compat.differential.shrinking import shrunk
 
 pytestmark = pytest.mark.needs_tool("redis-server")
 
 TABLE = build_table()
-#: Number of cases per test, and of tests per face. All take about twenty seconds.
+#: Number of cases per test, and of tests per mode. All take about twenty seconds.
 _SEEDS_PER_TEST = 20
 _TESTS_COUNT = 10
 
 
 @pytest.mark.parametrize("first_seed", range(1, _TESTS_COUNT * _SEEDS_PER_TEST, _SEEDS_PER_TEST))
-def test_any_sequence_matches_redis(runner: Runner, face: Face, first_seed: int) -> None:
+def test_any_sequence_matches_redis(runner: Runner, mode: Mode, first_seed: int) -> None:
     """All commands with any arguments, RESP2 and RESP3, pipelines, inline requests, garbage."""
     for seed in range(first_seed, first_seed + _SEEDS_PER_TEST):
         mismatch = runner.run(Generator(TABLE, seed).case(STEPS_COUNT))
         if mismatch is not None:
-            again = f"python -m tests.compat.differential --face {face.name} --seed {seed} --count 1"
+            again = f"python -m tests.compat.differential --mode {mode.name} --seed {seed} --count 1"
             pytest.fail(f"{shrunk(runner, mismatch).report()}\n\n{again}", pytrace=False)
     assert runner.requests_count > 50 * _SEEDS_PER_TEST, "the cases contain too few requests"
 
