@@ -17,7 +17,7 @@ def propose(node: Node, *requests: str | list[bytes]) -> Client:
 
 
 def lose(cluster: Cluster, *entries: str) -> None:
-    """Have node 1 run writes in entries that reach no other node. Then another node leads."""
+    """Have node 1 run writes in entries that reach no other node, then elect another leader."""
     cluster.isolate(1)
     for request in entries:
         propose(cluster[1], request).socket.abort()

@@ -1,4 +1,4 @@
-"""The core is a replicated Redis by itself."""
+"""The core server works as a replicated Redis without any optional feature."""
 
 from __future__ import annotations
 

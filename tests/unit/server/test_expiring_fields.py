@@ -1,4 +1,4 @@
-"""The expiry of hash fields on whole nodes."""
+"""Hash field expiration on complete nodes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.unit.server.lost_entries import LARGE_HASH, assert_equal_rows, lose
 
 
 def remove_nothing(monkeypatch: pytest.MonkeyPatch, node: Node) -> None:
-    """Have a node leave due fields where they are, as if many others were due first."""
+    """Keep a node from removing expired fields, as if many others had expired first."""
     monkeypatch.setattr(node.executor, "run_cleanup", lambda _count: None)
 
 
@@ -85,7 +85,7 @@ def test_a_hash_is_invalidated_when_a_field_expires_behind_an_expired_one(
 def test_a_hash_whose_fields_are_all_expired_does_not_pass_its_expiry_on(
     monkeypatch: pytest.MonkeyPatch, write: str
 ) -> None:
-    """Clients have seen it empty. So their write creates a new key, as in Redis."""
+    """Clients have seen the hash as empty, so their write creates a new key, as in Redis."""
     node = single_node()
     remove_nothing(monkeypatch, node)
     node.ask("HSETEX h PX 10 FIELDS 1 a 1", "EXPIRE h 5")

@@ -67,7 +67,7 @@ def test_a_message_from_a_peer_reaches_subscribers(tmp_path: Path) -> None:
 
 
 def test_a_new_user_is_copied_to_the_data_directory_within_a_second(tmp_path: Path) -> None:
-    """A node with a corrupt state checks logins against this copy."""
+    """A node with corrupt state authenticates clients against this copy."""
 
     async def run() -> None:
         async with running_node(tmp_path) as node:

@@ -1,4 +1,4 @@
-"""Which replicas cluster clients are told of. A client forgets the addresses of all others."""
+"""Which replicas are advertised to cluster clients. Clients discard the addresses of unlisted replicas."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ def test_damaged_log_of_a_single_node_is_restored() -> None:
     ],
 )
 def test_all_that_was_durable_once_counts(failure: StorageFailure | DataDirRefused) -> None:
-    """Damaged and missing data."""
+    """Corrupt and missing data."""
     assert advice_on(failure, OF_THREE)
 
 

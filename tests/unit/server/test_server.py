@@ -1,4 +1,4 @@
-"""The interface of a node for LOCAL commands."""
+"""The node interface that LOCAL commands use."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.driven.cluster import info, three_nodes
 
 
 def test_the_leader_knows_what_its_followers_have() -> None:
-    """redis ROLE, WAIT: the leader uses its match indexes. Other nodes don't know them."""
+    """redis ROLE, WAIT: these use the match indexes, which only the leader has."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
     cluster.run(20)
@@ -65,7 +65,7 @@ def test_the_digest_is_the_same_on_all_nodes() -> None:
 
 
 def test_a_follower_takes_over_when_it_is_told_to() -> None:
-    """redis CLUSTER FAILOVER: sent to the node that should lead."""
+    """redis CLUSTER FAILOVER: sent to the node that should become the leader."""
     cluster = three_nodes()
     assert cluster[3].ask("CLUSTER FAILOVER") == [b"OK"]
     cluster.run(300)

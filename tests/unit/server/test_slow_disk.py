@@ -1,4 +1,4 @@
-"""Rows that are only on a slow disk are loaded on threads, and commands wait for them instead of the loop."""
+"""On a slow disk, uncached rows are loaded on threads, so that commands wait without blocking the loop."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LARGE_LIST = "RPUSH l" + "".join(f" item{number}" for number in range(2000))
 
 
 def make_cold(node: Node) -> list[bytes]:
-    """Evict a node's rows. Return a list that gets each row for which the loop waits from now on."""
+    """Evict a node's rows. Return a list that collects each row whose read blocks the loop from now on."""
     waited: list[bytes] = []
     node.evict()
     node.rows.on_wait = waited.append
@@ -25,7 +25,7 @@ def make_cold(node: Node) -> list[bytes]:
 
 
 def send_and_hold(node: Node, *requests: str) -> Client:
-    """Send requests that need cold rows. The threads read these, but the loop does not hear of it yet."""
+    """Send requests that need cold rows. The threads read the rows, but their completions are held back."""
     node.evict()
     node.loop.loads.is_held = True
     client = node.connect_standalone()
@@ -65,7 +65,7 @@ def release(client: Client) -> list[Any]:
     ],
 )
 def test_no_node_waits_for_the_rows_of_a_command(requests: str, reply: object) -> None:
-    """One follower forwards the command, and both need the old pages to apply its splices."""
+    """One follower forwards the command, and both need the old pages to apply its deltas."""
     cluster = three_nodes()
     collections = [
         each for each in (LARGE_HASH, LARGE_SORTED_SET, LARGE_LIST) if each.split()[1] in requests.split()
@@ -141,7 +141,7 @@ def test_threads_are_used_only_while_reads_are_slow(read_ms: float, is_slow: boo
 
 
 def test_threads_are_hardly_used_if_only_a_few_reads_are_slow() -> None:
-    """The way through a thread would take longer than the average read."""
+    """The thread handoff would take longer than the average read."""
     node = single_node()
     client = node.connect_standalone()
     client.ask(*[f"SET key{number} 1" for number in range(400)])
@@ -293,7 +293,7 @@ def test_clients_may_leave_during_a_load() -> None:
 
 @pytest.mark.parametrize("cause", ["prefetch", "snapshot"])
 def test_a_replaced_cache_is_freed_without_the_garbage_collector(cause: str) -> None:
-    """A node runs no full collections. Rehearsals of large GETs leaked their values until it was killed."""
+    """A node runs no full collections. Dry runs of large GETs leaked their values until it was killed."""
     node = single_node()
     node.ask([b"SET", b"a", bytes(100_000)], "GET a")
     if cause == "prefetch":

@@ -1,4 +1,4 @@
-"""A process that was blocked (by a large entry, SIGSTOP, or a busy machine) and continues."""
+"""A process that resumes after a pause caused by a large entry, SIGSTOP, or an overloaded machine."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_follower_that_always_stands_still_campaigns_all_the_same() -> None:
 
 
 def test_a_leader_with_long_iterations_sends_heartbeats_in_each_of_them() -> None:
-    """It skipped every other tick, so turns of half an election timeout cost it its role."""
+    """It skipped every other tick, so iterations of half an election timeout caused an election."""
     cluster = three_nodes()
     for _ in range(6):
         for node_id in (1, 2, 3):
@@ -48,7 +48,7 @@ def test_a_leader_with_long_iterations_sends_heartbeats_in_each_of_them() -> Non
 
 
 def test_a_leader_waits_some_long_iterations_for_the_answers_of_its_peers() -> None:
-    """Its event loop got to their sockets only after those of 3000 clients, several turns later."""
+    """Its event loop got to their sockets only after those of 3000 clients, several iterations later."""
     leader, roles = three_nodes()[1], []
     for _ in range(10):
         leader.group.ticker.on_input()
@@ -59,7 +59,7 @@ def test_a_leader_waits_some_long_iterations_for_the_answers_of_its_peers() -> N
 
 
 def test_a_leader_gives_its_followers_time_to_answer_after_a_long_iteration() -> None:
-    """It sent them nothing meanwhile. It stepped down if no answer came before its next tick."""
+    """It sent nothing during the iteration, yet stepped down if no response arrived by its next tick."""
     cluster = three_nodes()
     cluster.is_held = True
     cluster[1].clock.advance(4000)

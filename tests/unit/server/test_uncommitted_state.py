@@ -1,4 +1,4 @@
-"""The rules by which the leader runs commands on its newest state, and the log carries their rows."""
+"""The leader runs commands on its uncommitted state, and replicates the resulting rows through the log."""
 
 from __future__ import annotations
 
@@ -386,7 +386,7 @@ ENDLESS = [b"EVAL", b"while ARGV[1] do end return 1", b"0", b"forever"]
 
 
 def count_script_runs(cluster: Cluster) -> list[object]:
-    """Return a list that gets an item whenever the leader begins a script."""
+    """Return a list that gets an item whenever the leader starts a script."""
     assert cluster[1].ask(ENDLESS[:-1]) == [1]
     runs: list[object] = []
     cluster[1].server.scripts.engine.add_listener(runs.append)

@@ -1,4 +1,4 @@
-"""Requests that must be answered by messages alone. No time passes in these tests, so no tick helps."""
+"""Requests that must complete through messages alone. Time is frozen in these tests, so no tick runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""RAFT BACKUP: the log, the lag, and refused requests. The integration tests make real backups."""
+"""RAFT BACKUP: the log, the lag, and rejected requests. The integration tests make real backups."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> Non
 
 
 def test_a_follower_catches_up_before_its_backup_begins() -> None:
-    """If the leader answered the tool late, a restarted follower's backup lacked earlier writes."""
+    """If the leader answered the tool late, a restarted follower's backup missed earlier writes."""
     cluster = three_nodes()
     cluster.cut.add((1, 2))
     assert cluster[1].ask("SET a 1") == [b"OK"]
@@ -77,7 +77,7 @@ def payloads_after(node: Node, index: int) -> list[Payload]:
 
 
 def test_the_log_has_only_committed_entries() -> None:
-    """The entry of a leader that is cut off may be replaced, so it must never reach an archive."""
+    """An isolated leader's entry may be overwritten, so it must never reach an archive."""
     cluster = three_nodes()
     leader = cluster[1]
     index = leader.group.core.last_applied

@@ -16,7 +16,7 @@ UNDER_WAY = "ERR Background save already in progress"
 
 
 def flushes_of(node: Node) -> int:
-    """Complete the requested flushes. Return how many there have been."""
+    """Complete the requested flushes, and return the total flush count."""
     node.flush()
     node.cluster.settle()
     return node.engine.flushes.status().count

@@ -1,4 +1,4 @@
-"""RAFT: requests and when they are answered. `tests.unit.engine.membership.test_changes` tests the rest."""
+"""RAFT subcommands and the timing of their replies. See also `tests.unit.engine.membership.test_changes`."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_a_node_is_invited_at_the_given_peer_port(words: str) -> None:
     ],
 )
 def test_what_is_not_understood_begins_nothing(line: str, error: Error) -> None:
-    """The errors are Redis's where it has some."""
+    """The errors match Redis where it has an equivalent."""
     node = single_node()
     before = node.server.status()
     assert str(node.ask(f"RAFT {line}")[0]) == error.text

@@ -173,7 +173,7 @@ def test_raft_section_has_redisrafts_names() -> None:
 
 
 def test_raft_section_tells_who_is_no_voter() -> None:
-    """`raftkv status` shows the roles. Only the leader knows how far the others are."""
+    """`raftkv status` shows the roles. Only the leader tracks replication progress."""
     cluster = with_learners()
     leader = cluster[1]
     leader.copies.transfers[4] = TransferStatus(3, 4)
@@ -229,7 +229,7 @@ def test_wait_refuses_in_rediss_words(line: str, error: Error) -> None:
 
 
 def test_wait_at_a_follower_is_refused() -> None:
-    """redis WAIT: a replica does not know how far the others are."""
+    """redis WAIT: a replica does not track the progress of other replicas."""
     (refused,) = node_of_three(2).ask("WAIT 0 0")
     assert str(refused).startswith("ERR WAIT cannot be used with replica instances.")
 

@@ -1,4 +1,4 @@
-"""Commands that Redis has and raftkv refuses, with a reason; MODULE."""
+"""Commands that Redis has and raftkv rejects, with a reason; MODULE."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the waits of `async` handlers end: by their result, a timeout, CLIENT UNBLOCK, or in a transaction."""
+"""How a blocked `async` handler completes: with a result, on timeout, by CLIENT UNBLOCK, or in MULTI."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_client_unblock_ends_a_wait(option: str, reply: bytes) -> None:
 
 
 def test_waitaof_on_the_standalone_port_of_a_follower_counts_a_majority() -> None:
-    """That port presents every node as a master. Only the leader knows of more replicas."""
+    """That port presents every node as a master, but only the leader can confirm more than a quorum."""
     client = three_nodes()[2].connect_standalone()
     assert client.ask("SET a 1", "WAITAOF 1 2 0") == [b"OK", [1, 1]]
     client.connection.session.note_write(1 << 40)
@@ -77,7 +77,7 @@ def test_a_flush_is_awaited_without_a_deadline(line: str) -> None:
 
 
 def test_save_has_only_started_if_its_client_does_not_wait() -> None:
-    """`echo SAVE | nc -N` got OK at once."""
+    """`echo SAVE | nc -N` got OK immediately."""
     client = single_node().connect()
     client.send("SAVE")
     client.end()
@@ -115,7 +115,7 @@ def test_a_change_that_has_begun_has_an_unknown_outcome_at_its_timeout() -> None
 
 
 def test_a_change_does_not_begin_when_its_wait_is_ended() -> None:
-    """It could begin by now, but its client is told that nothing was done."""
+    """The change could start by now, but its client's reply says that it had no effect."""
     cluster = three_nodes()
     cluster[1].connect().send("RAFT REMOVE 3")
     client = cluster[1].connect()

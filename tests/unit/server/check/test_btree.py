@@ -1,4 +1,4 @@
-"""`raftkv check` finds damaged collections."""
+"""`raftkv check` finds corrupt collections."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.unit.server.core.executor.large_collections import filled
     ],
 )
 def test_each_kind_of_damage_is_found(tmp_path: Path, fault: str) -> None:
-    """The pages of the deleted hash are not cleared yet, which is no damage."""
+    """The pages of the deleted hash are not freed yet, which is not corruption."""
     replica = filled(2000)
     replica.write(b"DEL", b"h")
     rows = dict(replica.all_rows())

@@ -77,7 +77,7 @@ def serve(node: Node, peers: Sequence[Peer]) -> int:
 
 
 def fill_with_unread_replies(node: Node) -> list[Client]:
-    """Return clients that do not read, and whose replies leave no room for another large one."""
+    """Return clients that do not read, and whose replies leave no memory for another large reply."""
     clients = [node.connect_standalone() for _ in range(6)]
     for client in clients:
         client.socket.is_stuck = True
@@ -231,7 +231,7 @@ def test_long_reads_wait_for_their_time_slice_however_much_is_written() -> None:
 
 @pytest.mark.slow
 def test_requests_that_are_queued_behind_long_reads_leave_memory_for_those() -> None:
-    """They used up the budget, so the long reads that had begun could never end."""
+    """They used up the budget, so the long reads that had started could never end."""
     node = small_node()
     node.ask([b"RPUSH", b"list", *[bytes(1000)] * 700])
     gets: list[Request] = [[b"MGET", *[b"%0100d" % number for number in range(1500)]]]
@@ -398,7 +398,7 @@ def test_a_request_that_cannot_fit_is_answered_with_an_error_after_it_is_sent() 
 
 
 def test_a_connection_is_closed_if_the_reply_of_its_write_cannot_be_kept() -> None:
-    """An error would say that nothing was done. Replies that the budget has granted are safe."""
+    """An error would imply that the write had no effect. Replies with reserved memory are safe."""
     node = small_node()
     readers = fill_with_unread_replies(node)
     writer = node.connect_standalone()
@@ -410,7 +410,7 @@ def test_a_connection_is_closed_if_the_reply_of_its_write_cannot_be_kept() -> No
 
 
 def test_an_earlier_grant_does_not_hide_a_reply_that_exceeds_the_budget() -> None:
-    """The node closed the waiting client instead, again and again, although it held nothing."""
+    """The node closed the waiting client instead, repeatedly, although it held nothing."""
     node = small_node()
     workers = [node.connect_standalone() for _ in range(12)]
     for worker in workers:
@@ -494,7 +494,7 @@ def test_maxmemory_clients_closes_the_largest_client_and_no_evict_clients_last()
     assert protected.is_closed
 
 
-# -- everything at once -------------------------------------------------------------------------
+# -- all of the above ---------------------------------------------------------------------------
 
 
 @pytest.mark.slow

@@ -81,7 +81,7 @@ def test_a_command_needs_an_arity_and_a_name_in_lower_case() -> None:
 
 
 def test_flags_are_known_to_clients() -> None:
-    """redis COMMAND: the flags. The tree uses no others."""
+    """redis COMMAND: raftkv uses only the flags that Redis defines."""
     known = (
         "write readonly denyoom admin noscript pubsub blocking loading stale fast no_auth"
         " may_replicate skip_monitor skip_slowlog asking"

@@ -1,4 +1,4 @@
-"""Delays of the tick, and rates."""
+"""Event loop lag and rate statistics."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ SECOND = 1000 * MS
 
 
 def tick(lag: LoopLag, *, due_ns: int, late_ns: int) -> None:
-    """A tick that comes late."""
+    """Record a late tick."""
     lag.due_ns = due_ns
     assert lag.on_tick(due_ns + late_ns) == max(0, late_ns)
 
@@ -32,7 +32,7 @@ def test_lateness_is_worst_since_the_start_and_of_late() -> None:
 
 
 def test_the_work_of_a_tick_makes_the_next_one_no_later() -> None:
-    """Contract of LoopLag: it is asked for once the work is done."""
+    """Contract of LoopLag: the next tick is scheduled after the work is done."""
     lag = LoopLag()
     lag.due_ns = 510 * MS
     assert lag.on_tick(510 * MS) == 0

@@ -1,4 +1,4 @@
-"""What strangers can cost a node on its HTTP port. The port runs in this process, as before a node starts."""
+"""Resource limits for unauthenticated HTTP clients. The port runs in-process, as it does before startup."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def serving() -> AsyncIterator[int]:
 
 
 async def statuses(port: int, *pieces: bytes, leaves_early: bool = False) -> list[int]:
-    """Send the pieces, each in a turn of its own. Return the statuses up to the end of the connection."""
+    """Send one chunk per loop iteration. Return the status codes received until the connection closes."""
     loop, data = asyncio.get_running_loop(), b""
     with socket.create_connection((LOOPBACK, port)) as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -52,7 +52,7 @@ async def statuses(port: int, *pieces: bytes, leaves_early: bool = False) -> lis
 
 @pytest.mark.slow
 def test_all_connections_share_the_time_of_an_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without any time, a turn of the event loop has one step, which parses at most 4 KB of chunks."""
+    """With a zero time budget, each loop iteration runs one step, which parses at most 4 KB of chunks."""
     monkeypatch.setattr("raftkv.server.http.connections._TIME_SLICE_NS", 0)
     data = CHUNKED + b"1\r\nx\r\n" * 10_000 + b"0\r\n\r\n" + LAST
 

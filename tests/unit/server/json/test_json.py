@@ -42,7 +42,7 @@ MODULE = bytes.fromhex("07 81 45e25238df912c")
 
 
 class _Hurried(Replica):
-    """Its timer advances by a millisecond at each look."""
+    """A replica whose timer advances by a millisecond each time it is read."""
 
     @property
     def now_ns(self) -> int:

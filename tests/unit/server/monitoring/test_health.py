@@ -1,4 +1,4 @@
-"""The verdict on a group, made from the replies of real servers to RAFT INFO JSON."""
+"""Group health assessment, based on the RAFT INFO JSON replies of real servers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def gist(status: GroupStatus) -> tuple[str, str, int, list[str]]:
 
 @pytest.fixture(scope="module")
 def healthy() -> list[NodeReport]:
-    """The reports of the nodes 1 to 3. Node 1 leads."""
+    """The reports of nodes 1 to 3, with node 1 as the leader."""
     return reports_of(three_nodes())
 
 
@@ -88,7 +88,7 @@ def test_a_voter_that_answers_but_is_cut_off_is_not_spare() -> None:
 
 
 def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_report() -> None:
-    """The command line is refused like any client. Other nodes ask at the peer port."""
+    """The CLI is rejected like any other client, whereas nodes query the peer port."""
     cluster = three_nodes(clients_max=1)
     assert assess_group(reports_of(cluster), {}).health == "ok", "the connection that asks does not count"
     cluster = three_nodes(clients_max=1)
@@ -148,7 +148,7 @@ def test_a_silent_leader_does_not_serve(healthy: list[NodeReport]) -> None:
 
 
 def test_the_leader_names_faults_that_the_nodes_do_not_report(healthy: list[NodeReport]) -> None:
-    """A damaged node has no users, so it can't check a login."""
+    """A corrupt node has no users, so it cannot authenticate clients."""
     leader = with_member(healthy[0], 2, is_inconsistent=True, clock_error_ms=-5000)
     leader = with_member(leader, 3, is_corrupt=True, snapshot_percent=37)
     status = assess_group([leader, healthy[1]], {assess_group(healthy, {}).nodes[2].address: "loading"})
@@ -217,7 +217,7 @@ def test_failure_tolerance_requires_each_majority_and_an_intact_voter(
     corrupt: tuple[int, ...],
     tolerance: int | None,
 ) -> None:
-    """Of five members, those in no quorum are learners. None stands for a group that does not serve."""
+    """Of the five members, those in no quorum are learners. None means that the group is unavailable."""
     leader, follower, _ = healthy
     suffrages = dict.fromkeys(quorums[-1], "outgoing") | dict.fromkeys(quorums[0], "voter")
     members = [

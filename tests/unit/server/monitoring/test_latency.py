@@ -16,7 +16,7 @@ NOW_S = 1_700_000_002
 
 
 def noted(*occurrences: tuple[str, int, int]) -> Node:
-    """Return a node on which these events took so many milliseconds, so many seconds ago.
+    """Return a node with these latency events, each given as (name, milliseconds, seconds ago).
 
     The threshold is 10 ms.
     """

@@ -1,4 +1,4 @@
-"""The format of log lines, and the levels of modules."""
+"""The log line format and per-module log levels."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def messages(stream: io.StringIO) -> list[str]:
 def test_each_line_for_the_journal_has_its_priority(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, stream: io.StringIO, is_redirected: bool
 ) -> None:
-    """sd-daemon(3). The journal stores each line of a traceback by itself."""
+    """sd-daemon(3). The journal stores each line of a traceback separately."""
     found = os.fstat(2)
     monkeypatch.setenv("JOURNAL_STREAM", f"{found.st_dev}:{found.st_ino + is_redirected}")
     request.getfixturevalue("settings")

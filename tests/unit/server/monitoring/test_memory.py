@@ -57,7 +57,7 @@ def test_stats_are_the_process_s_and_the_cache_s() -> None:
 
 
 def test_stats_of_an_empty_node_divide_by_nothing() -> None:
-    """Right after the start, all counters are zero."""
+    """Right after startup, all counters are zero."""
     process = replace(PROCESS, memory_bytes=1 << 20, cache_bytes=0)
     stats = memory_stats(process, pending_bytes=0, keys_count=0)
     assert isinstance(stats, dict)

@@ -1,4 +1,4 @@
-"""The page of /metrics, read back with the parser of Prometheus's own client library."""
+"""The /metrics endpoint, parsed with the official Prometheus client library."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Payloads for RESTORE: those of real Redis servers, and made-up ones."""
+"""RESTORE payloads, both recorded from real Redis servers and synthetic."""
 
 from __future__ import annotations
 

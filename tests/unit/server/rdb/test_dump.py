@@ -1,4 +1,4 @@
-"""RESTORE with recorded, damaged and hostile payloads."""
+"""RESTORE with recorded, corrupt and hostile payloads."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_stream_whose_stored_length_is_too_high_is_restored() -> None:
 
 @pytest.mark.slow
 def test_a_damaged_compressed_string_is_refused_or_has_its_stated_size() -> None:
-    """C code decodes these bytes, so a missing check would end the process."""
+    """C code decodes these bytes, so a missing check would crash the process."""
     random = Random(0)
     text = bytes(random.choices(b"aaab", k=300))
     compressed = lzf.compress(text)

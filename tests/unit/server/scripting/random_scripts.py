@@ -1,4 +1,4 @@
-"""Draws scripts that mix commands on collections with all that could meet an open collection."""
+"""Generates random scripts that mix collection commands with others that can access an open collection."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _OTHERS: Final = """DEL key key; EXISTS key; TYPE key; RENAME key key; COPY key 
     SORT_RO {c}numbers BY nosort GET {c}hash*->0; RPUSH {c}numbers _0|_1|_2; SORT key ALPHA STORE {c}other;
     XADD {c}stream [MAXLEN 0|5|300] id name value; XADD {c}stream id a b; XTRIM {c}stream MAXLEN count;
     XLEN {c}stream; XRANGE {c}stream - +; XREAD STREAMS {c}stream 0; DEL {c}stream"""
-#: Their replies depend on chance, or on where the pages are cut.
+#: Commands whose replies are random or depend on page boundaries.
 _LEFT_OUT: Final = (b"SPOP", b"HRANDFIELD", b"SRANDMEMBER", b"ZRANDMEMBER")
 #: Commands whose order of elements is not defined, with the items per element.
 _UNORDERED: Final = dict.fromkeys(b"HKEYS HVALS SMEMBERS SUNION SINTER SDIFF SSCAN KEYS SCAN".split(), 1)
@@ -45,7 +45,7 @@ class RandomScripts:
         self._last_id = 0
 
     def draw(self, count: int) -> list[list[bytes]]:
-        """Return about `count` calls. Most are of one family, so they meet the same keys."""
+        """Return about `count` calls. Most are from one family, so they access the same keys."""
         random = self._random
         usual = random.choice(self._families)
         others_share = random.choice((0.02, 0.3))

@@ -1,4 +1,4 @@
-"""Lua libraries on whole nodes."""
+"""Lua libraries on complete nodes."""
 
 from __future__ import annotations
 

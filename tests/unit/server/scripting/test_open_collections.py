@@ -1,4 +1,4 @@
-"""Nobody can tell that a script keeps its collections open."""
+"""Keeping collections open during a script has no observable effect."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_random_scripts_have_the_same_replies_and_data(
 @pytest.mark.sampled
 @pytest.mark.parametrize("events", ["", "KEA"])
 def test_other_clients_see_the_same(monkeypatch: pytest.MonkeyPatch, events: str) -> None:
-    """They watch, track, monitor, block and subscribe. The script's user lacks some rights."""
+    """The clients watch, track, monitor, block and subscribe. The script's user has limited permissions."""
 
     def observe() -> list[object]:
         random = Random(1)

@@ -1,4 +1,4 @@
-"""Commands from `command_modules`, on whole nodes."""
+"""Commands from `command_modules`, on complete nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ UNKNOWN = "ERR unknown command 'DRAW', with args beginning with: 'a' "
 
 
 def cluster_with(*node_ids: int) -> Cluster:
-    """Return three nodes that node 1 leads. Only the given ones have the module."""
+    """Return three nodes with node 1 as the leader. Only the given nodes have the module."""
     cluster = Cluster()
     for node_id in node_ids:
         cluster[node_id].set(command_modules=MODULE)

@@ -1,4 +1,4 @@
-"""Scripts on whole nodes: they run once, at the leader, and only their rows are replicated."""
+"""Scripts on complete nodes: they run once, at the leader, and only their rows are replicated."""
 
 from __future__ import annotations
 

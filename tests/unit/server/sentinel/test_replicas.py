@@ -42,7 +42,7 @@ def flags_by_port(node: Node) -> dict[int, str]:
 
 
 def subscribe(cluster: Cluster, node_id: int) -> Client:
-    """Return a subscriber to all events after those of the cluster's start."""
+    """Return a client that is subscribed to all events after cluster startup."""
     cluster.run_seconds(1)
     subscriber = cluster[node_id].connect_sentinel()
     subscriber.ask("PSUBSCRIBE *")
@@ -97,7 +97,7 @@ def test_a_client_with_tls_is_told_only_ports_with_tls(cluster: Cluster) -> None
 
 
 def test_a_former_leader_reports_as_a_replica_and_forwards_writes(cluster: Cluster) -> None:
-    """Valkey GLIDE keeps the master that it has found at its start."""
+    """Valkey GLIDE keeps the master that it discovered at startup."""
     client = cluster[1].connect_standalone()
     assert client.ask("INCR count") == [1]
     cluster.elect(2)
@@ -128,7 +128,7 @@ def test_a_leader_that_is_cut_off_stops_reporting_as_the_master(cluster: Cluster
 
 
 def test_followers_report_as_masters_if_the_leader_has_no_standalone_port(cluster: Cluster) -> None:
-    """Their Sentinel ports name them then, and clients check the role of the named node."""
+    """Each Sentinel port then returns its own node as the master, and clients verify that node's role."""
     cluster[1].set(standalone_port=0, sentinel_port=0)
     cluster.restart(1)
     cluster.elect(1)

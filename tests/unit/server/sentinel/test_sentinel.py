@@ -33,7 +33,7 @@ def texts(client: Client, *requests: str | list[bytes]) -> list[str]:
     return [reply.decode() if isinstance(reply, bytes) else str(reply) for reply in client.ask(*requests)]
 
 
-# -- who is named ---------------------------------------------------------------------------
+# -- master discovery -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
@@ -125,7 +125,7 @@ def test_a_question_waits_for_the_successor_of_a_dead_leader(cluster: Cluster) -
 def test_a_node_that_is_cut_off_sends_its_clients_to_the_next_sentinel(
     cluster: Cluster, node_id: int
 ) -> None:
-    """Their connections are closed once. Then each question gets the reply that makes its clients go on.
+    """Connections are closed once. Each later query gets a reply that sends the client elsewhere.
 
     Later clients do not wait again. Celery asks about ten times before it works.
     """
@@ -153,7 +153,7 @@ def test_a_node_that_is_cut_off_sends_its_clients_to_the_next_sentinel(
 
 
 def test_a_question_is_refused_if_only_the_connection_to_the_leader_is_missing(cluster: Cluster) -> None:
-    """The node still hears its leader, so the question has a deadline of its own."""
+    """The node still receives heartbeats, so the query needs its own deadline."""
     node = cluster[3]
     node.set(leader_wait_ms=300)
     cluster.cut.add((3, 1))
@@ -217,7 +217,7 @@ def test_the_channels_of_sentinel_and_of_applications_are_separate(cluster: Clus
     assert listener.replies() == []
 
 
-# -- strangers and logins -------------------------------------------------------------------
+# -- authentication -------------------------------------------------------------------------
 
 
 def test_no_command_of_the_port_reaches_the_data(cluster: Cluster) -> None:
@@ -331,7 +331,7 @@ def test_pause_and_monitor_concern_only_the_data_ports(cluster: Cluster) -> None
     assert monitor.replies() == []
 
 
-# -- what clients send first ----------------------------------------------------------------
+# -- client handshakes ----------------------------------------------------------------------
 
 
 def test_hello_and_info_say_that_this_is_a_sentinel(cluster: Cluster) -> None:

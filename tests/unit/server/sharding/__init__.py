@@ -1,1 +1,1 @@
-"""Tests of shards, with whole nodes on virtual time."""
+"""Tests of shards, with complete nodes on virtual time."""

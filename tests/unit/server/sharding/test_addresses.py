@@ -1,4 +1,4 @@
-"""The shards find each other again after all nodes of one have got new addresses."""
+"""Shards rediscover each other after all nodes of one shard change their addresses."""
 
 from __future__ import annotations
 

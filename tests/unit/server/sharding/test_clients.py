@@ -1,4 +1,4 @@
-"""WATCH, caches, blocked clients, scans and scripts, while slots leave and come back."""
+"""WATCH, caches, blocked clients, scans and scripts while slots migrate away and back."""
 
 from __future__ import annotations
 

@@ -247,14 +247,14 @@ def test_links_that_stand_are_shown_each_way() -> None:
 
 @pytest.mark.parametrize("options", [[], ["FORCE"]])
 def test_failover_asks_the_leader_to_transfer_leadership(options: list[str]) -> None:
-    """thesis §3.10, redis CLUSTER FAILOVER. With FORCE, the node also campaigns if the leader is silent."""
+    """thesis §3.10, redis CLUSTER FAILOVER. With FORCE, the node campaigns even if the leader is down."""
     node = node_of_three(2, leader_id=1)
     assert ask(open_session(node), "CLUSTER", "FAILOVER", *options) is OK
     node.cluster.run_until(lambda: node.group.is_leader)
 
 
 def test_takeover_is_refused_with_the_reason() -> None:
-    """No node leads without the votes of a majority (Raft §5.2)."""
+    """A node cannot become leader without the votes of a majority (Raft §5.2)."""
     node = node_of_three(2, leader_id=1)
     refused = ask(open_session(node), "CLUSTER", "FAILOVER", "takeover")
     assert isinstance(refused, Error)
@@ -312,7 +312,7 @@ def test_meet_and_forget_begin_a_change() -> None:
 
 
 def test_failover_without_a_leader_needs_force() -> None:
-    """There is no leader to ask. With FORCE, the node asks the voters at once."""
+    """There is no leader to transfer leadership. With FORCE, the node requests votes immediately."""
     node = node_without_leader()
     session = open_session(node)
     assert ask(session, "CLUSTER", "FAILOVER") == Error(

@@ -110,7 +110,7 @@ def test_a_move_disturbs_no_client_of_another_database(monkeypatch: pytest.Monke
     ask_in(shards, 2, "MSET " + " ".join(f"{number} 1" for number in range(2000)), "FLUSHDB")
     gate.let_pass()
     assert shards.end_move(1) == ""
-    assert all(transfer.chunk.end for transfer in gate.passed), "the copy has begun again"
+    assert all(transfer.chunk.end for transfer in gate.passed), "the copy restarted"
     assert watcher.ask("MULTI", "RPUSH t a", "EXEC")[-1] == [1]
     assert popper.replies() == [[b"t", b"a"]]
 

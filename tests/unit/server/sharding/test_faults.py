@@ -1,4 +1,4 @@
-"""Moves under writes of every type, across snapshots and restarts, and with a shard that has no majority."""
+"""Slot migrations under writes of every type, across snapshots and restarts, and during quorum loss."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def writes_of(tag: str, iteration: int) -> list[str]:
         f"XREADGROUP GROUP group1 reader{iteration} STREAMS @stream >",
         f"XACK @stream group1 {max(0, iteration - 2)}-1",
         "JSON.SET @json $ [] NX",
-        f'JSON.ARRAPPEND @json $ {{"turn":{iteration}}}',
+        f'JSON.ARRAPPEND @json $ {{"step":{iteration}}}',
         "COPY @set @doomed REPLACE",
         "RENAME @doomed @renamed" if iteration % 2 else "DEL @doomed",
         f"ONCE @once{iteration} 60000 INCR @counter",
@@ -87,7 +87,7 @@ def test_values_of_every_type_that_change_during_a_move_equal_twins_that_stay(
 
 
 def lead_after_a_snapshot(shards: Shards, cluster: Cluster) -> None:
-    """Node 3 has been cut off."""
+    """Make the isolated node 3 the leader after it catches up from a snapshot."""
     cluster[1].rows.flush()
     cluster[1].engine.retention.drop_all()
     cluster.cut.clear()

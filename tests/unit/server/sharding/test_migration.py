@@ -1,4 +1,4 @@
-"""What the tools of Redis and Valkey see of shards: CLUSTER SETSLOT, MIGRATESLOTS, NODES and their like."""
+"""Shards as Redis and Valkey tools see them: CLUSTER SETSLOT, MIGRATESLOTS, NODES and related commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rules by which slots move between shards."""
+"""The safety rules of slot migration."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LARGE_HASH = "HSET {t}h" + "".join(f" field{number} old" for number in range(100
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A piece has about four short keys."""
+    """A chunk has about four short keys."""
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 350)
 
 
@@ -38,7 +38,7 @@ def values_at(shards: Shards, number: int) -> Any:
 
 
 def moving(*, chunks_count: int = 0, nodes_count: int = 1, **settings: Any) -> tuple[Shards, Gate]:
-    """Return two shards. The slot of `KEYS` is on its way to the second, which has so many pieces."""
+    """Return two shards that are migrating the slot of `KEYS`, after `chunks_count` chunks have arrived."""
     shards = Shards(nodes_count=nodes_count, **settings)
     shards.ask(1, set_all("old"))
     gate = Gate(shards, 1)
@@ -48,7 +48,7 @@ def moving(*, chunks_count: int = 0, nodes_count: int = 1, **settings: Any) -> t
 
 
 def released(*, nodes_count: int = 1) -> tuple[Shards, Gate]:
-    """Like `moving`, but only the last piece is missing."""
+    """Like `moving`, but only the last chunk is missing."""
     shards, gate = moving(nodes_count=nodes_count)
     gate.let_pass(holds_last=True)
     assert not shards.owns(1, "t")
@@ -171,7 +171,7 @@ def test_the_target_reads_nothing_before_the_last_piece_is_stored() -> None:
 
 
 def after_its_wait(request: str) -> str:
-    """Return the reply to a read that reaches a follower of the source before that knows of the move."""
+    """Return the reply to a read that reaches a source follower before it has applied the migration."""
     shards, gate = moving(nodes_count=3)
     client = shards[1][3].connect()
     client.ask("READONLY")
@@ -276,7 +276,7 @@ def test_the_end_of_an_earlier_move_does_not_end_this_one() -> None:
 
 
 def test_an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch() -> None:
-    """With the lower epoch of the first move, shard 1 would take the pieces of the second again."""
+    """With the lower epoch of the first migration, shard 1 would take the chunks of the second again."""
     shards = Shards(nodes_count=1)
     gate = Gate(shards, 1)
     shards.start_move("t", 1, 2)
@@ -353,7 +353,7 @@ def test_a_released_move_needs_no_later_entry() -> None:
     submit(shards, 2, Drop(outgoing(shards)))
     source = shards.leader(1)
     source.core._state.log._cache_bytes_max = 0
-    for _ in range(15):  # the log is trimmed before each piece
+    for _ in range(15):  # the log is trimmed before each chunk
         shards.ask(1, "SET other 1")
         source.connect().send("RAFT COMPACT")
         source.flush()

@@ -1,4 +1,4 @@
-"""What the metrics and the overview say about shards, through moves and failures."""
+"""Shard metrics and the cluster overview during slot migrations and failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Outdated and replaced shards stop, and sound ones never do."""
+"""Stale and replaced shards stop, and healthy shards never do."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_a_source_that_has_forgotten_its_open_move_stops() -> None:
     shards.start_move("t", 1, 2)
     gate.let_pass(2)
     shards[1][1].is_stopped = True
-    shards[2].restart(1)  # it forgets the source's report
+    shards[2].restart(1)  # discards the source's report
     revert(shards, 1, volumes)
     assert stops(shards) == ["stale", None]
     assert losses(shards) == []
@@ -237,7 +237,7 @@ def test_a_second_shard_1_stops() -> None:
     assert shards.ask(1, "GET other", "ACL USERS") == [b"kept", [b"app", b"default"]]
 
 
-# -- shards that must not -----------------------------------------------------------------------
+# -- shards that must keep running --------------------------------------------------------------
 
 
 def test_a_lagging_follower_stops_nothing() -> None:
@@ -256,7 +256,7 @@ def test_a_lagging_follower_stops_nothing() -> None:
 
 
 def test_no_earlier_table_stops_a_shard() -> None:
-    """The old shard 2 has begun a move, so it has a higher epoch than its successor."""
+    """The old shard 2 has started a migration, so it has a higher epoch than its successor."""
     shards = filled(3)
     tables = set()
 

@@ -27,7 +27,7 @@ def messages(client: Client) -> list[Any]:
 
 
 def hold_messages(sender: Node, cluster_id: bytes) -> list[Published]:
-    """Let no messages pass from a node to a shard. Return a list that gets the different held requests."""
+    """Block messages from a node to a shard. Return a list that collects the distinct held requests."""
     held: list[Published] = []
 
     def holds(request: Request) -> bool:

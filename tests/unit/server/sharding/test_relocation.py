@@ -1,4 +1,4 @@
-"""A cluster with renamed collections becomes shard 1. No move may separate a key from its pages."""
+"""A cluster with renamed collections becomes shard 1. No migration may separate a key from its pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The removal of a shard loses no slot, and every node forgets the shard."""
+"""Removing a shard loses no slot, and removes the shard from every node's map."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_the_list_takes_no_shard_beyond_the_limit(
 
 
 def test_a_shard_is_not_removed_while_it_has_or_can_get_slots() -> None:
-    """Shard 2 has not heard of the removal, and sends a slot to the shard."""
+    """Shard 2 has not received the removal yet, and migrates a slot to the shard."""
     shards = Shards(3, nodes_count=1)
     shards.ask(1, "SET t 1")
     shards.move("t", 1, 2)

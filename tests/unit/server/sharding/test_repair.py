@@ -1,4 +1,4 @@
-"""The rules by which restored shards serve again."""
+"""How `shard repair` returns restored shards to service."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def test_a_move_of_which_one_slot_was_passed_on_does_not_begin_again() -> None:
     shards.ask(1, f"RAFT SHARD MOVE 2 {SLOT} {SLOT + 1}")
     gate.let_pass(holds_last=True)
     held = shards.leader(1).shard_links.held_chunk()
-    shards.replay(held)  # the source does not hear the answer
+    shards.replay(held)  # the response does not reach the source
     shards.move("t", 2, 3)
     restore(shards, 2, backup)
     take_steps(shards)
@@ -142,7 +142,7 @@ def test_a_move_of_which_one_slot_was_passed_on_does_not_begin_again() -> None:
 
 
 def test_the_old_group_can_not_give_a_slot() -> None:
-    """Its last piece has passed the receiver's check, and waits behind the fence."""
+    """Its last chunk has passed the receiver's check, and waits behind the fence."""
     shards = filled()
     backup = back_up(shards, 1)
     gate = Gate(shards, 1)
@@ -317,7 +317,7 @@ def test_an_empty_shard_1_serves_nothing_before_its_repair() -> None:
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_a_shard_whose_nodes_were_all_wiped_serves_no_slot_until_the_repair(number: int) -> None:
-    """Its nodes form a new group by themselves, at the old addresses."""
+    """Its nodes automatically bootstrap a new group at the old addresses."""
     shards = filled()
     shards.move("t", 1, 2)
     restore(shards, number, None, keeps_addresses=True)

@@ -48,7 +48,7 @@ def ask(shards: Shards, where: Node | Client, *requests: str | list[bytes]) -> l
 
 
 def hold(cluster: Cluster, *kinds: type) -> None:
-    """Keep these requests of a shard from leaving it."""
+    """Block a shard's outgoing requests of these kinds."""
     for node in cluster.nodes.values():
         node.shard_links.holds = lambda request: isinstance(request, kinds)
 
@@ -69,7 +69,7 @@ def copy_of(node: Node) -> SharedCopy:
 
 
 def deliver(shards: Shards, number: int, *copies: SharedCopy) -> None:
-    """Have a shard's leader submit copies at once, as if they had been under way."""
+    """Have a shard's leader submit copies together, as if they had been in flight."""
     for copy in copies:
         writer = shards.leader(number).server.shards._writer
         writer.submit_command([STORE_COPY, msgpack.encode(copy)], 0, lambda _reply: None)

@@ -1,4 +1,4 @@
-"""What clients and operators see of a sharded cluster: the map, redirects, moves, and refusals."""
+"""A sharded cluster as clients and operators see it: the slot map, redirects, migrations and errors."""
 
 from __future__ import annotations
 
@@ -248,7 +248,7 @@ def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
     shards = Shards(nodes_count=1, with_sentinel=True)
     shards.move("t", 1, 2)
     first_shard = "127.0.0.1:7101" if setting else ""
-    shards[2][1].admission.is_initial_member = False  # the newcomer gets this node's settings
+    shards[2][1].admission.is_initial_member = False  # the joining node gets this node's settings
     shards[2][1].set(shard=setting, first_shard=first_shard)
     shards[2].tell_addresses()
     shards[2].add_joining_node(7202)
@@ -268,7 +268,7 @@ def test_a_node_that_joins_belongs_to_the_shard_of_its_group(
 
 
 def test_another_shard_stores_nothing_for_a_standalone_client() -> None:
-    """A node that joins may forward such a write before it knows its shard. No client could read it later."""
+    """A joining node may forward such a write before it has its shard number. No client could read it."""
     shards = Shards(nodes_count=1)
     leader = shards.leader(2)
     session = Session(0, leader.connect().connection.session.node, db=1, is_standalone=True)

@@ -1,4 +1,4 @@
-"""Imports and moves exclude each other, and a shard imports and exports only its own slots."""
+"""Imports and slot migrations are mutually exclusive, and a shard imports and exports only its own slots."""
 
 from __future__ import annotations
 

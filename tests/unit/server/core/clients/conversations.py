@@ -1,4 +1,4 @@
-"""Sets up and talks to clients of the driven server."""
+"""Helpers that set up clients of a driven node and send their requests."""
 
 from __future__ import annotations
 

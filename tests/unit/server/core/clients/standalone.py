@@ -1,4 +1,4 @@
-"""Talks to the standalone port of a driven node."""
+"""Sends requests to the standalone port of a driven node."""
 
 from __future__ import annotations
 

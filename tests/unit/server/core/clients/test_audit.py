@@ -1,4 +1,4 @@
-"""Failed logins and administrative commands are logged, without secrets and at a limited rate."""
+"""Authentication failures and administrative commands are logged, redacted and rate-limited."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_changes_in_a_transaction_are_logged_once(node: Node, caplog: pytest.Log
 
 
 def test_reads_and_refused_commands_are_not_logged(node: Node, caplog: pytest.LogCaptureFixture) -> None:
-    """A refused command may have a password in any place."""
+    """A rejected command may have a password in any place."""
     node.ask("INFO", "CONFIG GET *", "SLOWLOG GET", "RAFT INFO", "ACL LOG", "ACL LOG 1", "CLIENT LIST")
     node.ask("CONFIG SET requirepas s3cret", "ACL SETUSER ann s3cret", "REPLICAOF h 1")
     session, args = node.connect().connection.session, b"RAFT BACKUP READ id file 0 1".split()

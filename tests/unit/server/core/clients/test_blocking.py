@@ -1,4 +1,4 @@
-"""Blocking pops, on whole nodes."""
+"""Blocking pops, on complete nodes."""
 
 from __future__ import annotations
 

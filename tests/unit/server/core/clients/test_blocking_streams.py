@@ -1,4 +1,4 @@
-"""XREAD and XREADGROUP with BLOCK, on whole nodes."""
+"""XREAD and XREADGROUP with BLOCK, on complete nodes."""
 
 from __future__ import annotations
 

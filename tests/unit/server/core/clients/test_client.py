@@ -97,7 +97,7 @@ def test_keys_of_several_slots_are_refused_everywhere(node_id: int) -> None:
 
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_other_databases_are_refused_everywhere(node_id: int) -> None:
-    """redis 7.2 in cluster mode. Refused commands have no effect."""
+    """redis 7.2 in cluster mode. Rejected commands have no effect."""
     cluster = three_nodes()
     move = b"-ERR MOVE is not allowed in cluster mode\r\n"
     swapdb = b"-ERR SWAPDB is not allowed in cluster mode\r\n"
@@ -144,7 +144,7 @@ def test_a_leader_without_a_lease_asks_a_majority_first() -> None:
 
 
 def test_a_deposed_leader_forwards_its_lost_writes_in_order() -> None:
-    """The empty batch of the entry between them once cancelled the first write, which then ran last."""
+    """The empty batch of the entry between them once canceled the first write, which then ran last."""
     cluster = three_nodes()
     client = cluster[1].connect()
     cluster.isolate(1)
@@ -161,7 +161,7 @@ def test_a_deposed_leader_forwards_its_lost_writes_in_order() -> None:
 
 
 def test_a_deposed_leader_reads_nothing_stale() -> None:
-    """A node that is not certain to lead refuses reads."""
+    """A node that cannot confirm its leadership rejects reads."""
     cluster = three_nodes()
     cluster[1].ask("SET a old")
     cluster.isolate(1)
@@ -245,7 +245,7 @@ def test_a_read_waits_for_what_is_committed_and_not_yet_applied() -> None:
     for value in range(5):
         talk(leader, f"SET a {value}")
     leader.set(slice_ms=1)
-    leader.clock.step_ns = 1_100_000  # a turn applies one entry
+    leader.clock.step_ns = 1_100_000  # an iteration applies one entry
     while leader.core.commit_index < leader.core.last_index:
         assert leader.writer.finish() or cluster.iterate()
     assert leader.core.commit_index > leader.core.last_applied + 1
@@ -284,7 +284,7 @@ def test_a_read_behind_what_can_not_be_applied_is_refused_in_time() -> None:
     assert client.owes_nothing
 
 
-# -- no leader, no majority ------------------------------------------------------------------------
+# -- no leader, no quorum ------------------------------------------------------------------------
 
 
 def test_without_a_leader_everything_waits_and_is_then_refused() -> None:
@@ -312,7 +312,7 @@ def test_what_waits_for_a_leader_goes_on_when_there_is_one() -> None:
 
 
 def test_a_leader_that_has_not_applied_its_first_entry_serves_nothing() -> None:
-    """Raft §8: until then it does not know what is committed."""
+    """Raft §8: until then, its commit index may be stale."""
     cluster = three_nodes()
     leader = cluster[1]
     leader.disk.is_slow = True
@@ -337,7 +337,7 @@ def test_a_leader_that_has_not_applied_its_first_entry_serves_nothing() -> None:
 
 
 def test_a_write_without_a_majority_is_unknown_at_its_deadline_and_not_before() -> None:
-    """docs/use/guarantees.md, UNKNOWN. A read after the write is refused as not done."""
+    """docs/use/guarantees.md, UNKNOWN. A read after the write is rejected as not done."""
     cluster = three_nodes(request_timeout_ms=300)
     cluster.cut |= {(1, 2), (1, 3)}
     client = talk(cluster[1], "SET a 1", "GET a", "PING", "SET a 2")
@@ -470,7 +470,7 @@ def test_wait_ends_when_leadership_does() -> None:
 
 
 def test_who_waits_and_goes_is_forgotten() -> None:
-    """A client that has closed its sending direction does not wait for replicas."""
+    """A half-closed client does not wait for replicas."""
     cluster = three_nodes()
     cluster.cut |= {(1, 3)}
     client = talk(cluster[1], "SET a 1", "WAIT 2 0")
@@ -484,7 +484,7 @@ def test_who_waits_and_goes_is_forgotten() -> None:
 
 
 def test_a_single_node_serves_alone() -> None:
-    """A cluster of one has its majority."""
+    """A single node is its own quorum."""
     node = single_node()
     node.clock.advance(10_000)
     assert node.ask("SET a 1", "GET a") == [b"OK", b"1"]
@@ -581,7 +581,7 @@ def test_keys_are_not_looked_up_again_in_each_slice(monkeypatch: pytest.MonkeyPa
 
 
 def test_reads_between_local_commands_do_not_wait_for_an_iteration_each() -> None:
-    """Beside a long read, which gets a slice in each turn, such a pipeline took five seconds."""
+    """Alongside a long read, which gets a time slice per iteration, such a pipeline took five seconds."""
     cluster = three_nodes()
     client = cluster[1].connect()
     client.send(*["GET a", "PING", "DBSIZE"] * 100)

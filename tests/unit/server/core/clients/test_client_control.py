@@ -123,7 +123,7 @@ def test_replies_are_left_out_as_the_client_asks() -> None:
 
 
 def test_a_write_behind_a_read_that_waited_is_paused() -> None:
-    """redis CLIENT PAUSE also holds requests that were waiting when it began."""
+    """redis CLIENT PAUSE also holds requests that were waiting when it started."""
     cluster = three_nodes(request_timeout_ms=10_000, leader_wait_ms=10_000)
     follower = cluster[2]
     cluster.cut |= {(2, 1), (2, 3)}

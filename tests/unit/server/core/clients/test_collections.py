@@ -1,4 +1,4 @@
-"""Collections through the connections of a cluster."""
+"""Collection commands sent over client connections to a cluster."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ def test_a_read_reflects_the_own_write_before_it_whatever_stands_between(between
 
 @pytest.mark.parametrize("write", ["GETDEL a", "GETSET a 2", "GETEX a PXAT 1"])
 def test_a_read_reflects_the_write_before_it_that_returned_a_value(write: str) -> None:
-    """An earlier read had found that the state could be read at once."""
+    """An earlier read had found that the state could be read immediately."""
     node = single_node()
     client = node.connect()
     node.ask("SET a 1")
@@ -55,7 +55,7 @@ def test_a_read_reflects_the_write_before_it_that_returned_a_value(write: str) -
 
 
 def test_hello_changes_the_protocol_only_of_what_comes_after_it() -> None:
-    """redis HELLO: earlier replies keep their protocol, also if they are computed in slices."""
+    """redis HELLO: earlier replies keep their protocol, even if they are computed in slices."""
     node = single_node()
     client = node.connect()
     client.send("SET a 1", "GET b", "HELLO 3", "GET b", "SET a 2", "HELLO 2", "GET b")
@@ -225,7 +225,7 @@ def test_replies_for_who_has_gone_go_nowhere() -> None:
     node.cluster.settle()
     assert client.take() == b""
     assert list(node.clients.sessions()) == []
-    assert node.ask("GET a") == [None], "the write had not begun"
+    assert node.ask("GET a") == [None], "the write had not started"
 
 
 # -- information about connections ---------------------------------------------------------------
@@ -275,7 +275,7 @@ def test_info_counts_commands_bytes_and_errors() -> None:
 
 
 def test_a_session_ends_with_its_connection() -> None:
-    """RAFT BACKUP: after the client has left, another backup can begin."""
+    """RAFT BACKUP: after the client has left, another backup can start."""
     node = single_node()
     client = node.connect()
     assert not client.connection.session.is_closing

@@ -12,7 +12,7 @@ from tests.unit.engine.group.test_time_slices import SLOW, at_any_node, step_unt
 
 
 def send_and_reset(client: Client, *requests: str) -> None:
-    client.socket.reset()  # the node notices it in its next turn, before it proposes anything
+    client.socket.reset()  # the node notices it in its next iteration, before it proposes anything
     client.send(*requests)
 
 

@@ -1,4 +1,4 @@
-"""No client, and no crowd of clients, takes a node's time or memory from the others."""
+"""No client or group of clients can starve the others of CPU time or memory."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ def test_long_writes_with_reads_in_between_share_an_entry() -> None:
 
 
 def test_a_read_does_not_wait_for_keys_that_expire_after_it_began() -> None:
-    """Each attempt met the next due key, so MGET waited until all of them had expired."""
+    """Each attempt hit another expired key, so MGET waited until all of its keys had expired."""
     cluster = three_nodes()
     leader = cluster[1]
     leader.ask("SET {t}a 1 PX 2", "SET {t}b 1 PX 4")
@@ -296,7 +296,7 @@ def test_a_read_behind_a_write_waits_if_it_exceeds_uncommitted_bytes_max() -> No
 
 
 def test_info_and_client_list_do_not_visit_every_waiting_request() -> None:
-    """With millions of them, INFO cost a leader its role."""
+    """With millions of waiting requests, INFO caused a leader election."""
     node = single_node()
     client = node.connect()
     client.send("WAIT 9 0", "PING")
@@ -318,7 +318,7 @@ def test_requests_behind_quit_count_until_the_connection_is_closed() -> None:
 
 @pytest.mark.slow
 def test_pipelines_wait_while_the_node_has_many_unanswered_requests() -> None:
-    """150 pipelines queued two million writes. Refusing them at their deadline cost the leader its role."""
+    """150 pipelines queued two million writes. Rejecting them at their deadline caused an election."""
     cluster = three_nodes(uncommitted_bytes_max=1 << 20)
     cluster.is_held = True
     clients = [cluster[1].connect() for _ in range(3)]
@@ -416,7 +416,7 @@ def test_mixed_reads_of_many_clients_are_all_answered_when_the_slices_end_betwee
 
 @pytest.mark.parametrize("requests", [["LRANGE l 0 0"], ["LRANGE l 0 0", "PING"] * 20])
 def test_a_read_is_answered_while_other_clients_fill_each_slice(requests: list[str]) -> None:
-    """Their newer reads must not overtake it again and again, whether they are pipelined or not."""
+    """Their newer reads must not overtake it repeatedly, whether they are pipelined or not."""
     node = single_node()
     node.ask("SET k v", "RPUSH l a")
     others = [node.connect() for _ in range(60)]

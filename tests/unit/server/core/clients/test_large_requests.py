@@ -1,4 +1,4 @@
-"""Reads and local commands may be as large as their memory allows, and get the same answers as from Redis."""
+"""Reads and local commands are limited in size only by memory, and get the same replies as in Redis."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def client() -> Client:
     return client
 
 
-#: The start of a request, words that it repeats, how often, its end, and the reply.
+#: Each case: request prefix, repeated arguments, repeat count, suffix, and expected reply.
 REPEATED: list[tuple[str, str, int, str, Any]] = [
     ("EXISTS", "k", 70_000, "", 70_000),
     ("CONFIG GET", "timeout", 50_000, "", [b"timeout", b"0"]),
@@ -148,7 +148,7 @@ def test_a_large_value_of_a_setting_takes_little_memory(name: str) -> None:
 
 @pytest.mark.parametrize("awaits_tick", [False, True])
 def test_clients_that_are_not_read_from_do_not_hold_up_long_reads(awaits_tick: bool) -> None:
-    """They may have left: the node does not see the end of their input behind the waiting requests."""
+    """They may have disconnected, because the node cannot see EOF behind their unread requests."""
 
     def endless() -> Generator[None, None, None]:
         while True:

@@ -1,4 +1,4 @@
-"""The listener, idle and surplus clients, and the limit of open files."""
+"""The listener, idle timeouts, maxclients, and the open file limit."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ def sparing_client(node: Node) -> Client:
     ],
 )
 def test_reads_of_who_said_no_touch_are_no_use(requests: tuple[str, ...]) -> None:
-    """redis CLIENT NO-TOUCH: single and similar reads, executed at once or after an own write."""
+    """redis CLIENT NO-TOUCH: single and bulk reads, run immediately or after the client's own write."""
     node = single_node()
     client = sparing_client(node)
     client.send(*requests)
@@ -114,7 +114,7 @@ def test_no_touch_holds_at_a_follower() -> None:
 
 
 def test_who_must_authenticate_is_asked_whatever_it_said() -> None:
-    """redis RESET ends both, and AUTH does not restore NO-TOUCH."""
+    """redis RESET clears both authentication and NO-TOUCH, and AUTH does not restore NO-TOUCH."""
     node = single_node(requirepass="secret")
     client = node.connect()
     client.send(
@@ -236,7 +236,7 @@ def test_a_password_set_later_is_asked_of_new_clients_only() -> None:
     ],
 )
 def test_who_has_not_authenticated_may_not_announce_much(data: bytes, complaint: bytes) -> None:
-    """redis processMultibulkBuffer, also if the bytes arrive one by one."""
+    """redis processMultibulkBuffer, even if the bytes arrive one by one."""
     node = guarded_node()
     for pieces in ([b"PING\r\n" + data], [bytes([byte]) for byte in b"PING\r\n" + data]):
         client = node.connect()
@@ -247,7 +247,7 @@ def test_who_has_not_authenticated_may_not_announce_much(data: bytes, complaint:
 
 
 def test_the_limits_of_strangers_end_with_authentication() -> None:
-    """redis authRequired: a large request may be pipelined behind AUTH, and arrive in any pieces."""
+    """redis authRequired: a large request may be pipelined behind AUTH, and arrive in any chunks."""
     node = guarded_node()
     large = [b"MSET", *(b"{a}%d" % number for number in range(40))]
     long = [b"SET", b"a", b"0" * 20000]

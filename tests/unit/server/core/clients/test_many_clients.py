@@ -34,7 +34,7 @@ def nodes() -> list[Node]:
 
 
 def count_lines(node: Node, command: str) -> int:
-    """Return the lines of Python that a command runs. The least of three tries has no periodic work."""
+    """Return how many Python lines a command executes: the minimum of three runs, to omit periodic work."""
     client = node.connect()
     counts: list[int] = []
 

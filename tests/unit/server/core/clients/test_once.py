@@ -173,7 +173,7 @@ def test_cluster_port_needs_all_keys_in_one_slot() -> None:
     ],
 )
 def test_user_needs_the_rights_for_the_record_and_for_the_command(forbidden: str) -> None:
-    """Allowed requests come first, because a user remembers what was allowed."""
+    """Allowed requests come first, because permission checks are cached per user."""
     node = single_node()
     talk(node, "ACL SETUSER app on nopass ~my:* +once +incr +eval +sort +multi +exec")
     asks = "EVAL return(redis.acl_check_cmd('once','my:a',60,'get','my:n')) 0"

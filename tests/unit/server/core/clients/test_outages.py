@@ -1,4 +1,4 @@
-"""What clients see during long work, a change of the leader, and the loss of the majority."""
+"""What clients see during long-running commands, leader changes, and quorum loss."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def replication_of(client: Client) -> set[bytes]:
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "busy_ids"), [(3, [1]), (3, [2, 3]), (3, [1, 2, 3]), (5, [3, 4, 5])])
 def test_clients_wait_for_busy_nodes(count: int, busy_ids: list[int]) -> None:
-    """Among five nodes, the leader tells the idle follower that it waits."""
+    """With five nodes, the leader notifies the idle follower that it is waiting for busy nodes."""
     cluster = Cluster(count)
     term = cluster.elect(1).core.current_term
     idle = [node for node in cluster.nodes.values() if node.node_id not in busy_ids]
@@ -63,7 +63,7 @@ def test_clients_wait_for_busy_nodes(count: int, busy_ids: list[int]) -> None:
 
 @pytest.mark.slow
 def test_a_request_waits_for_twice_busy_ms_max_at_most() -> None:
-    """The leader's rare heartbeats keep it in its role, but the write never reaches it."""
+    """Occasional heartbeats keep the leader in place, but the write never reaches it."""
     cluster = three_nodes(busy_ms_max=6000)
     client = cluster[2].connect_like_http()
     for seconds in range(12):
@@ -173,7 +173,7 @@ def test_a_script_can_return_the_text_of_any_error() -> None:
 
 @pytest.mark.slow
 def test_a_node_without_a_majority_closes_its_standalone_connections() -> None:
-    """Clients of Sentinel then ask for the master again."""
+    """Sentinel clients then look up the master again."""
     cluster = three_nodes()
     idle, blocked, subscriber = (cluster[1].connect_standalone() for _ in range(3))
     others = [cluster[1].connect(), cluster[1].connect_like_http()]
@@ -187,7 +187,7 @@ def test_a_node_without_a_majority_closes_its_standalone_connections() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_a_node_without_a_majority_is_loading(node_id: int) -> None:
-    """A connection that got -LOADING never runs a command on data. The others go on when the node serves."""
+    """A connection that got -LOADING never runs a data command. Others resume when the node recovers."""
     cluster = three_nodes()
     lose_majority(cluster)
     refused, polling = cluster[node_id].connect_standalone(), cluster[node_id].connect_standalone()
@@ -270,7 +270,7 @@ def test_an_outage_inside_a_transaction_closes_the_connection_too() -> None:
 
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_the_lost_writes_of_a_client_that_has_left_do_not_reach_the_next_leader(node_id: int) -> None:
-    """It has repeated them there. Another client's requests in the same batch go on."""
+    """The client retried them at the new leader. Another client's requests in the same batch still run."""
     cluster = Cluster(5)
     cluster.elect(1)
     leaving, staying = cluster[node_id].connect_standalone(), cluster[node_id].connect_standalone()

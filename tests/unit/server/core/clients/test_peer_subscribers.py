@@ -128,7 +128,7 @@ def test_numpat_is_exact_although_reports_were_lost() -> None:
     subscriber.send("PUNSUBSCRIBE d* e*", "PSUBSCRIBE c* f*")
     cluster.iterate()
     cluster.published = []
-    assert in_script(cluster[1], "PUBSUB NUMPAT") == 5, "the reports are outdated"
+    assert in_script(cluster[1], "PUBSUB NUMPAT") == 5, "the reports are stale"
     assert cluster[1].connect_standalone().ask("PUBSUB NUMPAT") == [4]
 
 

@@ -108,7 +108,7 @@ def test_an_isolated_follower_does_not_answer_from_an_earlier_check(cluster: Clu
 
 
 def test_a_failed_check_is_not_shared(cluster: Cluster, checks: list[Read]) -> None:
-    """The write resets the client's timer, which would otherwise refuse the second read."""
+    """The write resets the client's timer, which would otherwise reject the second read."""
     client = cluster[2].connect_like_http()
     cluster.settle()
     checks.clear()

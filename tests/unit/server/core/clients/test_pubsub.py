@@ -23,7 +23,7 @@ def subscriber(node: Node, *requests: str) -> Client:
 
 
 def without_leader() -> Cluster:
-    """Return nodes that have lost their leader. Before they had one, they would not know the users."""
+    """Return a cluster that lost its leader. A cluster that never had one would not have the ACL users."""
     cluster = three_nodes()
     for node_id in cluster.nodes:
         cluster.isolate(node_id)

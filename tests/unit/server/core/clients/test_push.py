@@ -1,4 +1,4 @@
-"""Client-side caching and MONITOR, on whole nodes."""
+"""Client-side caching and MONITOR, on complete nodes."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_change_during_a_long_read_is_reported_behind_its_reply(write: str, pu
     node = single_node()
     node.ask([b"RPUSH", b"a", *[b"x" * 100] * 16_000])
     client = tracker(node)
-    node.set(slice_ms=-1)  # one step per turn
+    node.set(slice_ms=-1)  # one step per iteration
     client.send("LRANGE a 0 -1", "PING")
     node.cluster.iterate()
     node.connect().send(write)
@@ -93,7 +93,7 @@ def test_an_expired_key_is_invalidated_before_its_row_is_removed(monkeypatch: py
     node = single_node()
     client = tracker(node)
     client.ask("SET a 1 PX 50", "GET a")
-    monkeypatch.setattr(Keyspace, "expired_keys", lambda *_: {})  # as if many other keys were due first
+    monkeypatch.setattr(Keyspace, "expired_keys", lambda *_: {})  # as if many other keys had expired first
     node.cluster.run(50)
     assert client.ask("SET b 1", "GET a") == [A, OK, None]
 
@@ -171,7 +171,7 @@ def test_a_client_that_does_not_read_is_cut_off(command: str) -> None:
 
 @pytest.mark.parametrize("ending", ["nothing", "QUIT", "end of input", "close"])
 def test_short_writes_to_a_client_that_does_not_read_are_coalesced(ending: str) -> None:
-    """uvloop needs 800 bytes for each queued write. So such clients took gigabytes within all limits."""
+    """uvloop needs 800 bytes per queued write, so such clients used gigabytes without exceeding a limit."""
     node = single_node()
     client, writer = tracker(node, "ON BCAST"), node.connect()
     client.socket.is_stuck = client.socket.keeps_closing = True
@@ -225,7 +225,7 @@ def test_noloop_does_not_hide_an_expiry(write: str, monkeypatch: pytest.MonkeyPa
     node = single_node()
     client = tracker(node, "ON NOLOOP")
     client.ask("SET a 1 PX 50", "GET a")
-    monkeypatch.setattr(Keyspace, "expired_keys", lambda *_: {})  # as if many other keys were due first
+    monkeypatch.setattr(Keyspace, "expired_keys", lambda *_: {})  # as if many other keys had expired first
     node.cluster.run(50)
     assert client.ask(write)[0] == A
 

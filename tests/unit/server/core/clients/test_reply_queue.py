@@ -46,7 +46,7 @@ def test_a_run_is_filled_in_one_piece_or_in_several(session: Session) -> None:
 
 
 def test_an_empty_run_changes_nothing(session: Session) -> None:
-    """It must not hide the run that really begins at this sequence number."""
+    """It must not hide the run that really starts at this sequence number."""
     pipeline = ReplyQueue(session, lambda _: None)
     first = pipeline.reserve(2)
     pipeline.fill(first + 1, [])
@@ -75,7 +75,7 @@ def test_a_sequence_number_gets_one_reply(session: Session) -> None:
 def test_whatever_order_replies_come_in_they_leave_in_order(
     session: Session, sizes: list[int], random: Random, data: st.DataObject
 ) -> None:
-    """Random orders of replies."""
+    """The replies are resolved in random order."""
     pipeline = ReplyQueue(session, lambda _: None)
     runs = [(pipeline.reserve(size), size) for size in sizes]
     random.shuffle(runs)

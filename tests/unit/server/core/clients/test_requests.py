@@ -55,7 +55,7 @@ def test_other_requests_are_looked_at_one_by_one(requests: list[list[bytes]]) ->
     st.lists(st.lists(st.sampled_from((0, 1, 255, 256, 65535, 65536)), min_size=1, max_size=40), max_size=40)
 )
 def test_requests_take_no_more_in_a_message_than_was_counted(lengths: list[list[int]]) -> None:
-    """Otherwise an allowed command could make a message that other nodes refuse."""
+    """Otherwise an allowed command could make a message that other nodes reject."""
     requests = [[bytes(length) for length in args] for args in lengths]
     message_bytes = len(encode_batch(ForwardedBatch([SubBatch(15, requests)])))
     without_commands_bytes = len(encode_batch(ForwardedBatch([SubBatch(15, [])])))
@@ -64,6 +64,6 @@ def test_requests_take_no_more_in_a_message_than_was_counted(lengths: list[list[
 
 @pytest.mark.parametrize("count", [15, 16, 65535, 65536])
 def test_many_short_arguments_are_counted(count: int) -> None:
-    """One DEL of a million keys was allowed, but made a message that every node refused."""
+    """One DEL of a million keys was allowed, but made a message that every node rejected."""
     request = [b""] * count
     assert len(encode_batch(ForwardedBatch([SubBatch(0, [request])]))) <= size_of([request]) + 8

@@ -103,7 +103,7 @@ def test_wait_tells_of_the_majority_at_least(node_id: int) -> None:
 
 @pytest.mark.parametrize(("node_id", "count"), [(1, 2), (2, 1)])
 def test_wait_does_not_block_for_more_replicas_than_a_follower_can_confirm(node_id: int, count: int) -> None:
-    """Only the leader knows more than that a majority has the write."""
+    """A follower can only confirm that a quorum has the write."""
     cluster = three_nodes()
     client = cluster[node_id].connect_standalone()
     client.send("SET a 1", "WAIT 2 0", "PING")
@@ -124,7 +124,7 @@ def test_wait_ends_when_the_node_stops_leading() -> None:
 
 
 def test_reads_at_a_follower_whose_questions_are_lost_are_refused_in_time() -> None:
-    """The follower hears its leader, but never receives a read index."""
+    """The follower receives heartbeats, but never a read index."""
     cluster = three_nodes(leader_wait_ms=300, request_timeout_ms=400)
     client = cluster[2].connect_like_http()
     cluster.cut.add((2, 1))
@@ -138,7 +138,7 @@ def test_reads_at_a_follower_whose_questions_are_lost_are_refused_in_time() -> N
 
 
 def test_a_lost_forward_is_sent_again_and_done_once() -> None:
-    """The first messages are lost. Of their repetitions, only one is executed."""
+    """The first messages are lost, and only one of the retries is executed."""
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     cluster.cut.add((2, 1))
@@ -154,7 +154,7 @@ def test_a_lost_forward_is_sent_again_and_done_once() -> None:
 
 
 def test_copies_of_a_forward_are_not_done_again() -> None:
-    """The repetition was not necessary."""
+    """The retry was unnecessary."""
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     for node in cluster.nodes.values():
@@ -260,10 +260,10 @@ def test_a_follower_takes_no_more_than_the_limit() -> None:
 
 
 def test_large_writes_of_all_nodes_clients_make_no_entry_that_is_too_large() -> None:
-    """Each write is within command_bytes_max, but every node refused an entry with three of them."""
+    """Each write is within command_bytes_max, but every node rejected an entry with three of them."""
     cluster = three_nodes(command_bytes_max=1 << 20)
     clients = [cluster[node_id].connect_standalone() for node_id in (1, 2, 3) * 2]
-    cluster.is_held = True  # so that all of it reaches the leader in one turn
+    cluster.is_held = True  # so that all of it reaches the leader in one iteration
     for client in clients:
         client.send([b"SET", b"a", bytes(1_000_000)])
         cluster.settle()
@@ -291,7 +291,7 @@ def lag_behind(cluster: Cluster) -> Client:
 
 
 def test_a_follower_forwards_writes_after_a_restart() -> None:
-    """It numbers its batches from the start again. The leader must not take them for duplicates."""
+    """Its batch numbers start over, and the leader must not treat the batches as duplicates."""
     cluster = three_nodes()
     assert talk(cluster[2], "INCR a") == [1]
     follower = cluster.restart(2)
@@ -313,7 +313,7 @@ def test_a_follower_passes_writes_on_again_after_a_snapshot() -> None:
 
 
 def test_a_follower_that_waits_for_a_snapshot_refuses_writes() -> None:
-    """It forwarded them. They were done, but answered -UNKNOWN after request_timeout_ms."""
+    """It used to forward them, so they were executed but got -UNKNOWN after request_timeout_ms."""
     cluster = three_nodes(log_cache_bytes_max=0, leader_wait_ms=1000)
     lag_behind(cluster)
     cluster[3].copies.is_slow = True
@@ -330,7 +330,7 @@ def test_a_follower_that_waits_for_a_snapshot_refuses_writes() -> None:
 
 
 def test_a_write_that_was_answered_unknown_is_not_sent_again() -> None:
-    """The follower learned of it from a snapshot, and sent it five times a second, forever."""
+    """The follower received the write in a snapshot, and kept resending it five times per second."""
     cluster = three_nodes(log_cache_bytes_max=0, request_timeout_ms=300)  # so short that the term stays
     client = cluster[2].connect_like_http()
     cluster.cut |= {(1, 2), (3, 2)}
@@ -363,7 +363,7 @@ def test_a_write_waits_behind_large_ones_for_longer_than_the_timeout() -> None:
         cluster.run(600)
     assert client.take() == b""
     cluster.run(1000)
-    assert client.take().startswith(UNKNOWN), "nothing moves any more"
+    assert client.take().startswith(UNKNOWN), "there is no more progress"
 
 
 @pytest.mark.slow
@@ -386,7 +386,7 @@ def test_a_large_write_gets_the_time_that_its_transfer_takes() -> None:
 
 
 def test_a_write_that_waited_for_an_election_also_waits_until_the_node_has_caught_up() -> None:
-    """It was answered -LOADING a moment before it could have been forwarded."""
+    """The write got -LOADING just before it could have been forwarded."""
     cluster = three_nodes(leader_wait_ms=300)
     client = cluster[3].connect_standalone()
     cluster.cut.add((3, 1))

@@ -1,4 +1,4 @@
-"""MULTI, EXEC and WATCH, on whole nodes."""
+"""MULTI, EXEC and WATCH, on complete nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Users and their rights, on whole nodes."""
+"""Users and their permissions, on complete nodes."""
 
 from __future__ import annotations
 
@@ -225,7 +225,7 @@ def test_a_monitor_sees_no_passwords_and_can_lose_its_right() -> None:
 
 
 def test_a_crash_does_not_bring_back_a_revoked_password() -> None:
-    """Changed users are flushed within a second, because a restarted node begins with its flushed state."""
+    """Changed users are flushed within a second, because a restarted node starts with its flushed state."""
     cluster, admin = with_app()
     follower = cluster[2]
     cluster.run_seconds(1)
@@ -264,7 +264,7 @@ def test_lost_channels_and_deleted_users_close_connections() -> None:
 
 
 def test_clients_that_cannot_be_checked_in_time_are_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With 60 MB of subscriptions, a change of their user cost the leader its role."""
+    """With 60 MB of subscriptions, changing their user caused a leader election."""
     monkeypatch.setattr(access, "_CHECKS_NS_MAX", -1)
     cluster, admin = with_app()
     subscriber, reader, idle = clients = [app_at(cluster[2]) for _ in range(3)]
@@ -298,7 +298,7 @@ def test_a_lagging_node_serves_nothing_with_revoked_rights(change: str) -> None:
     "login", ["AUTH app secret", "GET a, AUTH app secret", "MULTI, HELLO 2 AUTH app secret, EXEC"]
 )
 def test_an_old_password_is_of_no_use_after_a_lagging_follower_has_caught_up(login: str) -> None:
-    """The follower hears its leader all the time, as it does while it waits for a snapshot."""
+    """The follower keeps receiving heartbeats, as it does while it waits for a snapshot."""
     cluster = three_nodes(leader_wait_ms=50, request_timeout_ms=100)
     cluster[1].ask(APP)
     cluster.run(200)
@@ -316,7 +316,7 @@ def test_an_old_password_is_of_no_use_after_a_lagging_follower_has_caught_up(log
 
 @pytest.mark.parametrize("is_early", [True, False])
 def test_a_login_is_in_doubt_until_the_node_has_applied_what_was_committed_then(is_early: bool) -> None:
-    """The follower counts as current before that, once it has what was committed when it found its leader."""
+    """The follower counts as current earlier, when it reaches the commit index of its first contact."""
     cluster, admin = with_app()
     cluster.run(100)
     follower = cluster[2]
@@ -441,7 +441,7 @@ def test_broadcasts_name_only_keys_that_the_user_may_read() -> None:
 
 
 def test_one_broadcast_compiles_the_patterns_of_few_users(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With 2000 users whose clients used BCAST, one SET took a second and cost the leader its role."""
+    """With 2000 users whose clients used BCAST, one SET took a second and caused a leader election."""
     monkeypatch.setattr(tracking, "_BROADCAST_BYTES_MAX", 100_000)
     node = single_node()
     clients = [node.connect() for _ in range(3)]
@@ -534,7 +534,7 @@ def test_a_short_pattern_is_not_cheap_for_a_long_key() -> None:
 def test_a_query_that_waits_during_a_change_of_rights_does_not_allow_store(
     query: str, rule: str, target: str
 ) -> None:
-    """The rights of the query were cached under the command's name, and then also applied with STORE."""
+    """The permissions of the query were cached under the command's name, and then also applied with STORE."""
     cluster, admin = with_app()
     admin.ask("GEOADD a 0 0 1")
     client = app_at(cluster[2])

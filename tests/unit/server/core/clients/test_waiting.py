@@ -86,7 +86,7 @@ def test_a_client_that_left_is_forgotten() -> None:
 
 
 def test_a_leader_that_steps_down_answers_those_who_wait_for_replicas() -> None:
-    """Only the leader knows what the replicas have."""
+    """Only the leader tracks replication progress."""
     cluster = three_nodes()
     cluster.cut |= {(1, 3)}
     client = cluster[1].connect()

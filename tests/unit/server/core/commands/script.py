@@ -1,4 +1,4 @@
-"""Runs commands that are written as lines, all at the same time of the clock."""
+"""Runs commands given as text lines, with the clock frozen."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fast checks of a user's rights decide as the general one does."""
+"""The fast-path permission checks agree with the general check."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def user_with_many_selectors() -> User:
 
 
 def test_exact_names_count_as_work() -> None:
-    """Each selector compared a million keys, and the leader lost its role."""
+    """Each selector compared a million keys, which caused a leader election."""
     user, spec = user_with_many_selectors(), TABLE.resolve([b"mget", b"a"])
     assert user.denial(spec, [b"mget", *[b"name:31"] * 16_384]) is None
     assert user.denial(spec, [b"mget", *[b"name:31"] * 100_000]) == Denial("key", b"name:31", 1)

@@ -1,4 +1,4 @@
-"""A node's memory, the sizes that follow from it, and the cluster's one limit for values."""
+"""The `memory` setting, the limits derived from it, and the cluster-wide value size limit."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_values_grow_with_the_memory(memory_mb: int, value_mb: int) -> None:
 
 @pytest.mark.parametrize("memory_mb", [256, 777, 2048, 10_240, 1 << 20])
 def test_the_largest_write_fits_into_all_buffers(memory_mb: int) -> None:
-    """So a write whose reply is too long is undone, instead of getting an error after its commit."""
+    """This ensures that a write with an oversized reply is rolled back instead of failing after commit."""
     config = ServerConfig(memory=memory_mb * MB, bulk_bytes_max=512 * MB)
     assert config.bulk_bytes_max <= config.command_bytes_max <= config.reply_bytes_max
     assert config.reply_bytes_max <= config.in_flight_bytes_max // 3
@@ -123,7 +123,7 @@ def test_a_smaller_node_lowers_a_chosen_limit_only_while_it_is_there() -> None:
 
 
 def test_the_limit_stays_low_while_the_small_node_is_away() -> None:
-    """The others restart meanwhile."""
+    """The other nodes restart in the meantime."""
     cluster = three_nodes()
     resize(cluster, 3, GB)
     cluster.isolate(3)
@@ -134,7 +134,7 @@ def test_the_limit_stays_low_while_the_small_node_is_away() -> None:
 
 
 def test_the_smallest_node_of_any_shard_decides() -> None:
-    """A move takes values to any shard."""
+    """A slot migration can move values to any shard."""
     shards = Shards()
     shards[2][3].set(memory=GB)
     shards.run(2000)

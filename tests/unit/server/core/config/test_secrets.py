@@ -1,4 +1,4 @@
-"""Secrets and certificates are exchanged all together, or not at all."""
+"""Secrets and certificates are reloaded atomically."""
 
 from __future__ import annotations
 

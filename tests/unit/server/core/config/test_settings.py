@@ -1,4 +1,4 @@
-"""Settings from all sources: accepted values, refused values, and error messages."""
+"""Settings from all sources: accepted values, rejected values, and error messages."""
 
 from __future__ import annotations
 
@@ -444,7 +444,7 @@ def test_size_takes_redis_units(number: int, unit: str) -> None:
 
 
 def test_toml_fault_names_the_file_and_the_line() -> None:
-    """Nobody wants to search for it."""
+    """The operator should not have to search for a syntax error."""
     with pytest.raises(ConfigError, match=r"^node\.toml: invalid TOML: .*line 2"):
         read_toml(b"port = 1\nport = = 2\n", name="node.toml")
     with pytest.raises(ConfigError, match=r"^node\.toml: invalid TOML: "):

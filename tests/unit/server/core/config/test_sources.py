@@ -6,7 +6,7 @@ from raftkv.server.core.config.sources import SETTINGS, foreign_variables, kuber
 
 
 def test_the_variables_of_kubernetes_services_are_recognized() -> None:
-    """A real setting is never ignored, not even with a value that begins with tcp://."""
+    """A real setting is never ignored, not even with a value that starts with tcp://."""
     injected = {
         f"{service}_{name}": text
         for service in ("RAFTKV", "RAFTKV_CLIENT", "RAFTKV_PEER")

@@ -50,7 +50,7 @@ def test_protected_mode_takes_certificates_for_a_password_if_every_port_needs_th
 
 
 def test_rewrite_writes_no_password() -> None:
-    """One from the environment or from requirepass_file stays out of the configuration file."""
+    """A password from the environment or requirepass_file is not written to the configuration file."""
     settings = ServerSettings(ServerConfig(requirepass="from elsewhere"))
     assert settings.rewritten(b"", name="node.toml") == b""
     assert "from elsewhere" not in map(settings.shown, SHOWN_NAMES)

@@ -25,7 +25,7 @@ def pages_count(replica: Replica) -> int:
 
 
 def clear_all(replica: Replica) -> int:
-    """Apply the entries that a leader proposes by itself. Return their number."""
+    """Apply the leader's background cleanup entries, and return their count."""
     count = 0
     while replica.executor.needs_cleanup(time_ms := replica.executor.log_time_ms):
         replica.apply(time_ms=time_ms)

@@ -1,4 +1,4 @@
-"""Measures the memory of requests, and checks that refused ones change nothing."""
+"""Measures the memory of requests, and checks that rejected ones change nothing."""
 
 from __future__ import annotations
 

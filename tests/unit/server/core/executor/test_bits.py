@@ -1,4 +1,4 @@
-"""Bitmaps, HyperLogLogs and strings in chunks in the state machine: rows, views and limits."""
+"""Bitmaps, HyperLogLogs and chunked strings in the state machine: rows, views and limits."""
 
 from __future__ import annotations
 

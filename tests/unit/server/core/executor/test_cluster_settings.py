@@ -1,4 +1,4 @@
-"""Settings of the whole cluster: CONFIG SET through the log, and RAFT CONFIG."""
+"""Cluster-wide settings: replicated CONFIG SET, and RAFT CONFIG."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def timeouts(cluster: Cluster) -> list[int]:
 
 
 def test_one_config_set_at_a_follower_reaches_all_nodes() -> None:
-    """The settings of one node among its arguments change only there."""
+    """Node-local settings in the same command change only on that node."""
     cluster = three_nodes()
     assert cluster[2].ask("CONFIG SET timeout 70 disk-stall-ms 900 hz 20") == [b"OK"]
     assert cluster[3].ask("CONFIG GET timeout") == [[b"timeout", b"70"]]
@@ -52,7 +52,7 @@ def test_a_stored_value_wins_over_the_file_until_it_is_reset(caplog: pytest.LogC
     cluster.run_seconds(1)
     cluster[3].flush()
     caplog.clear()
-    assert cluster.restart(3).clients.context.config.idle_timeout_s == 70  # before it hears from a leader
+    assert cluster.restart(3).clients.context.config.idle_timeout_s == 70  # before any leader contact
     assert "cluster setting timeout is '70', which overrides '50' in this node's" in caplog.text
     cluster.run(300)
     assert cluster[3].ask("RAFT CONFIG RESET timeout") == [b"OK"]
@@ -74,7 +74,7 @@ def test_a_snapshot_brings_the_settings() -> None:
 
 
 def test_without_a_majority_only_one_node_can_be_changed() -> None:
-    """Not even the settings of the node change, if those of the cluster in the same request can't."""
+    """If the cluster-wide settings in a request cannot change, its node-local settings do not either."""
     cluster = three_nodes(request_timeout_ms=200)
     cluster.isolate(1)
     client = cluster[1].connect()

@@ -69,7 +69,7 @@ def test_random_commands_have_the_same_effect_on_all_replicas(
 
 @pytest.mark.slow
 def test_a_zadd_to_a_large_set_takes_at_most_500_bytes_of_log() -> None:
-    """With whole pages and nodes instead of splices, it took 3,000."""
+    """With whole pages and nodes instead of deltas, it took 3,000."""
     random, replica = Random(1), Replica()
 
     def pair() -> list[bytes]:
@@ -258,7 +258,7 @@ def test_a_stream_that_is_trimmed_by_copying_keeps_its_groups(line: str) -> None
     expected = [run(replica, read) for read in reads[:3]] + [kept]
     assert not isinstance(run(replica, line), Error)
     assert [run(replica, read) for read in reads] == expected[: len(reads)]
-    assert isinstance(run(replica, "XADD x 20000 f v"), Error), "the last id is forgotten"
+    assert isinstance(run(replica, "XADD x 20000 f v"), Error), "the last id was lost"
     assert clear_all(replica) > 0
     check_rows(replica)
 
@@ -273,7 +273,7 @@ def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) ->
 
 @pytest.mark.slow
 def test_a_scan_sees_what_stays_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Other members come and go, so pages are cut and joined between two calls."""
+    """Other members are added and removed, so pages are split and merged between calls."""
     use_tiny_pages(monkeypatch)
     replica, others = filled(200), [b"other %d" % number for number in range(600)]
     seen: list[bytes] = []

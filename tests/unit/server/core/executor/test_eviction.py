@@ -95,7 +95,7 @@ def test_a_pipeline_is_refused_from_the_command_that_finds_the_limit_exceeded() 
 
 
 def test_exec_is_refused_where_multi_cannot_know() -> None:
-    """A follower may lag, and the first write of a pipeline may make room."""
+    """A follower may lag, and the first write of a pipeline may free memory."""
     cluster = three_nodes(maxmemory=1)
     cluster[1].ask("SET a 1")
     *queued, refusal = cluster[2].connect_standalone().ask("MULTI", "DEL a", "SET b 1", "EXEC")
@@ -127,7 +127,7 @@ def test_a_long_reply_of_once_is_kept_and_repeated() -> None:
 
 @pytest.mark.slow
 def test_candidates_that_the_pool_had_no_room_for_are_not_forgotten() -> None:
-    """They share a hash tag, so a round of scans meets them all at once."""
+    """They share a hash tag, so one scan round finds all of them."""
     replica = Replica(maxmemory=1_700_000, maxmemory_policy="volatile-lru")
     replica.apply(*sets(range(9000)), *sets(range(6000), b"EX", b"60", prefix=b"{cache}"))
     assert replica.write(b"SET", b"large", bytes(600_000)) is OK

@@ -1,4 +1,4 @@
-"""The state machine: makes entries of commands, and applies entries (`raftkv.server.core.executor`)."""
+"""The state machine, which turns commands into entries and applies them (`raftkv.server.core.executor`)."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def test_refused_commit_can_be_made_again() -> None:
     assert store.rows == before
     assert store.applied.index == 1
     assert replica.read(b"MGET", b"k", b"old") == [None, b"1"]
-    assert replica.propose([b"INCR", b"k"]) == [2], "the newest state keeps the rows until they are stored"
+    assert replica.propose([b"INCR", b"k"]) == [2], "the overlay keeps the rows until they are stored"
     store.is_stalled = False
     replica.commit()
     assert store.applied.index == 3
@@ -182,7 +182,7 @@ def change_a_lot(keyspace: Keyspace) -> None:
 def flush_and_change(keyspace: Keyspace) -> None:
     """Delete all keys, then create some."""
     keyspace.flush_all()
-    assert keyspace.find(b"timed") is None, "what is remembered as missing has to come back too"
+    assert keyspace.find(b"timed") is None, "a key cached as missing must be restored too"
     keyspace.set_string(b"kept", b"after")
     keyspace.set_string(b"new", b"after", 99999)
 
@@ -190,7 +190,7 @@ def flush_and_change(keyspace: Keyspace) -> None:
 def flush_one_and_change(keyspace: Keyspace) -> None:
     """Delete all keys of one database, and read it afterwards."""
     keyspace.flush_db()
-    assert keyspace.find(b"timed") is None, "what is remembered as missing has to come back too"
+    assert keyspace.find(b"timed") is None, "a key cached as missing must be restored too"
     keyspace.set_string(b"kept", b"after")
 
 
@@ -221,7 +221,7 @@ def broken_table(change: Callable[[Keyspace], None], fault: Callable[[], None]) 
 
 
 def raise_fault() -> None:
-    """Raise the exception of a bug."""
+    """Raise an exception that simulates a bug."""
     raise KeyError("a bug in a handler")
 
 
@@ -454,7 +454,7 @@ def test_expired_keys_are_removed_from_the_newest_state() -> None:
 
 
 def test_no_client_can_send_the_internal_command() -> None:
-    """Contract: only the table of the machine contains it."""
+    """Contract: only the state machine's command table contains it."""
     assert build_table().lookup(transaction()[0]) is None
 
 
@@ -493,7 +493,7 @@ def test_digest_tells_where_a_row_key_ends() -> None:
 
 
 def test_digest_shows_the_moment_it_was_asked_for() -> None:
-    """Contract: a long read takes its view at once, and runs later."""
+    """Contract: a long read takes its view immediately, and runs later."""
     replica = Replica()
     for number in range(600):
         replica.apply([b"SET", b"%d" % number, b"v"])
@@ -515,7 +515,7 @@ def test_many_keys_are_read_as_one_by_one() -> None:
     keys = [b"l", b"k", b"x", b"l"]
     assert replica.executor.read_keys(get, keys, db=0, clock_ms=99) == [b"w", b"v", None, b"w"]
     assert replica.executor.read_keys(get, keys, db=1, clock_ms=99) == [None] * 4
-    assert replica.executor.read_keys(get, keys, db=0, clock_ms=100) is None, "k is due by the clock"
+    assert replica.executor.read_keys(get, keys, db=0, clock_ms=100) is None, "k expired by the clock"
     assert replica.executor.lookups.count == 8
 
 

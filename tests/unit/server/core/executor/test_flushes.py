@@ -1,4 +1,4 @@
-"""A flush begins a log entry, so that a restore to the entry before it loses no other write."""
+"""A flush starts a log entry, so that a restore to the entry before it loses no other write."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.driven.cluster import three_nodes
 
 
 def flushed_writes_count(writer_id: int, flusher_id: int, flush: list[str]) -> int:
-    """Send a write and a flush at once. Return the number of keys that no entry has, because of the flush."""
+    """Send a write and a flush together. Return the number of keys that the flush kept out of the log."""
     cluster = three_nodes()
     cluster.run(500)
     core = cluster[1].group.core

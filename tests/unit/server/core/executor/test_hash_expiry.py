@@ -1,4 +1,4 @@
-"""The expiry of hash fields on the state machine, with a fake clock."""
+"""Hash field expiration in the state machine, with a fake clock."""
 
 from __future__ import annotations
 

@@ -62,6 +62,6 @@ def test_a_read_ends_when_its_reply_is_too_long(replica: Replica) -> None:
 
 
 def test_gets_of_large_values_are_not_run_together(replica: Replica) -> None:
-    """The GETs of all connections were loaded at once, and then dropped because their replies were long."""
+    """The GETs of all connections were loaded together, and then dropped because their replies were large."""
     get = replica.commands.resolve([b"GET", b"0"])
     assert replica.executor.read_keys(get, KEYS, db=0, clock_ms=0) is None

@@ -1,4 +1,4 @@
-"""Long values have rows of their own. Only commands that need them touch these, and none is lost or left."""
+"""Large values are stored in separate rows, which are accessed only when needed and never lost or leaked."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def large_rows(replica: Replica) -> dict[bytes, bytes]:
 
 
 class Model:
-    """Draws valid writes, and keeps their results as plain Python values."""
+    """Generates valid random writes, and tracks their results as plain Python values."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
@@ -260,7 +260,7 @@ def test_no_row_is_ever_orphaned_or_missing(seed: int, monkeypatch: pytest.Monke
 
 
 class RecordingRows(MemoryRows):
-    """Notes the length of each row that is read by its key."""
+    """Records the length of each row that is read by key."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -273,7 +273,7 @@ class RecordingRows(MemoryRows):
 
 
 def restarted_after(request: str) -> tuple[Replica, RecordingRows]:
-    """Return a replica with an empty cache, and its rows, which are those that `request` has made."""
+    """Run `request`, and return a restarted replica with an empty cache, along with its rows."""
     first = Replica()
     first.write(*words(request))
     rows = RecordingRows()

@@ -106,7 +106,7 @@ def test_work_beyond_command_bytes_max_is_undone_in_bounded_memory(wrap: Wrapper
 @pytest.mark.sampled
 @everywhere
 def test_a_command_beyond_the_limit_frees_its_memory_without_the_garbage_collector(wrap: Wrapper) -> None:
-    """A node collects rarely, so a client that repeated such a command used up its memory."""
+    """A node rarely collects garbage, so a client that repeated such a command exhausted its memory."""
     replica = stocked(command_bytes_max=4 * MB, cache_bytes_max=1)
 
     def repeat() -> None:
@@ -170,8 +170,8 @@ def test_a_row_that_a_script_changes_many_times_counts_once() -> None:
 
 
 def test_flushed_keys_count_because_they_stay_in_memory() -> None:
-    text = b"""for turn = 1, 50 do
-        for i = 1, 300 do redis.call('set', turn .. ARGV[1] .. i, '') end
+    text = b"""for pass = 1, 50 do
+        for i = 1, 300 do redis.call('set', pass .. ARGV[1] .. i, '') end
         redis.call('flushall')
     end"""
     assert Replica(command_bytes_max=MB).write(*script(text, bytes(1000))) is TOO_LARGE
@@ -205,7 +205,7 @@ def test_the_number_of_keys_has_no_limit_of_its_own() -> None:
 
 
 def slowed(replica: Replica, step_ms: int) -> Replica:
-    """Let `step_ms` pass whenever the machine looks at its timer."""
+    """Advance time by `step_ms` whenever the state machine reads its timer."""
     timer = count(0, step_ms * 1_000_000)
     replica.executor = Executor(
         replica.store,
@@ -303,7 +303,7 @@ def first_entry_count(replica: Replica, commands: list[list[bytes]]) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["JSON.SET j%d $[0] 2", "COPY 0 new%d", "GET %d"])
 def test_an_entry_ends_when_its_whole_rows_and_replies_are_large(line: str) -> None:
-    """The splice of a JSON.SET is tiny, but its row is in memory until it is stored."""
+    """The delta of a JSON.SET is tiny, but its row is in memory until it is stored."""
     replica = Replica()
     replica.apply(*[[b"SET", b"%d" % number, bytes(FULL_ENTRY_BYTES // 4)] for number in range(9)])
     document = b'[1,"%b"]' % (b"x" * (FULL_ENTRY_BYTES // 4))

@@ -193,7 +193,7 @@ def test_a_message_waits_for_queued_events_until_they_are_late(
     monkeypatch: pytest.MonkeyPatch, is_script: bool
 ) -> None:
     """Behind 24,000 events for a subscriber with 16,000 patterns, a PUBLISH took more than 15 s."""
-    monkeypatch.setattr(pubsub, "_ROUND_COST", 2)  # few events per turn
+    monkeypatch.setattr(pubsub, "_ROUND_COST", 2)  # few events per iteration
     client = subscribed(node := single_node())
     node.executor.on_events([[b"key", b"set"]] * 1000)
     if is_script:

@@ -1,4 +1,4 @@
-"""Changing encoded pages has the same effect as decoding them."""
+"""Patching an encoded page gives the same result as decoding, modifying and re-encoding it."""
 
 from __future__ import annotations
 

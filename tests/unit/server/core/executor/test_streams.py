@@ -83,7 +83,7 @@ def test_idle_times_go_by_the_log_in_writes_and_by_the_clock_in_reads() -> None:
 
 
 def test_the_lag_is_unknown_while_a_deleted_entry_lies_ahead() -> None:
-    """Redis 7.2.11. Its figures differ from those of 7.0, with which the differential test also runs."""
+    """Redis 7.2.11. Its numbers differ from those of 7.0, with which the differential test also runs."""
     replica, read, found = filled(5), "XREADGROUP GROUP g c COUNT 1 STREAMS s >", []
     for line in ("XLEN s", read, "XDEL s 1-2", read, "XTRIM s MAXLEN 2", read, read):
         run(replica, line)

@@ -1,4 +1,4 @@
-"""Slow writes in the log and in SLOWLOG, and the times of writes in INFO."""
+"""Slow writes in the log and in SLOWLOG, and write latencies in INFO."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ class Twins:
         self.single = Replica(cache_bytes_max=1)
 
     def run(self, commands: list[list[bytes]], time_ms: int) -> None:
-        """Make an entry of the writes, and then run the reads. Without commands, remove what is due."""
+        """Apply the writes as one entry, then run the reads. Without commands, run background cleanup."""
         leader, follower = self.leader, self.follower
         reads = [args for args in commands if _is_read(leader, args)]
         writes = [args for args in commands if args not in reads]

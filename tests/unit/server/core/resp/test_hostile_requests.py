@@ -1,4 +1,4 @@
-"""Damaged requests and random bytes: the split into chunks has no influence, and they use little memory."""
+"""Malformed requests and random bytes parse the same for any chunking, and use little memory."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def read(kind: type[RequestParser], chunks: list[bytes]) -> Outcome:
 def test_damaged_requests_are_read_alike_however_they_are_cut(
     kind: type[RequestParser], data: bytes, source: random.Random
 ) -> None:
-    """redis processInputBuffer. The chunks are the whole text, single bytes, or random pieces."""
+    """redis processInputBuffer. The input arrives whole, byte by byte, or in random chunks."""
     whole = read(kind, [data])
     assert not whole[1] or whole[1].startswith("ERR Protocol error: ")
     assert read(kind, [data[place : place + 1] for place in range(len(data))]) == whole
@@ -106,7 +106,7 @@ def test_what_is_announced_takes_no_memory(header: bytes, before: bytes) -> None
 
 
 def test_an_argument_that_comes_byte_by_byte_is_put_together_once() -> None:
-    """An argument of a megabyte in pieces of 100 bytes is joined once, not at each piece (quadratic)."""
+    """An argument of a megabyte in chunks of 100 bytes is joined once, not at each chunk (quadratic)."""
     parser = RequestParser(limits=LIMITS)
     data = request_bytes((b"SET", b"key", bytes(1 << 20)))
     parser.feed(data[:40])

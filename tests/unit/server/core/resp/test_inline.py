@@ -47,6 +47,6 @@ def test_what_is_quoted_byte_by_byte_comes_back(args: list[bytes]) -> None:
 
 @given(st.text(alphabet="ab '\"\\x4\t").map(str.encode))
 def test_no_line_is_too_odd(line: bytes) -> None:
-    """Any line is refused or split. Each quote is looked at only once."""
+    """Any line is rejected or split. Each quote is looked at only once."""
     args = split_inline(line)
     assert args is None or all(isinstance(arg, bytes) for arg in args)

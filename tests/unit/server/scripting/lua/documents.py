@@ -7,7 +7,7 @@ from random import Random
 
 import msgspec
 
-#: Describes what the function ARGV[1] makes of ARGV[2], with all that a script can find out about it.
+#: Describes the result of calling the function ARGV[1] on ARGV[2], in all the detail a script can see.
 DESCRIBE = b"""local function describe(value)
   if type(value) == 'number' then return value ~= value and 'nan' or ('%.17g'):format(value) end
   if type(value) == 'userdata' then return value == cjson.null and 'null' or 'a Python object' end
@@ -62,7 +62,7 @@ def _draw(random: Random, is_json: bool, depth: int) -> bytes:
 
 
 def documents(count: int) -> Iterator[list[bytes]]:
-    """Yield arguments for `DESCRIBE`. Some documents are cut, or have more behind their end."""
+    """Yield arguments for `DESCRIBE`. Some documents are truncated or have trailing data."""
     random = Random(0)
     for number in range(count):
         data = _draw(random, number % 2 == 0, 0)

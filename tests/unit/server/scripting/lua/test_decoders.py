@@ -40,7 +40,7 @@ def test_the_depth_that_a_script_sets_applies_to_long_texts(engine: LuaEngine) -
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [b"cjson.decode", b"cmsgpack.unpack"])
 def test_the_densest_input_ends_at_the_memory_limit(engine: LuaEngine, name: bytes) -> None:
-    """A lack of memory within lupa would crash the process. It also has to work from a coroutine."""
+    """Running out of memory inside lupa would crash the process. The limit must also work in a coroutine."""
     if name == b"cjson.decode":
         data = b"[%b]" % b",".join([b"[" * 30 + b"]" * 30] * (decoders.JSON_BYTES_MAX // 62))
     else:

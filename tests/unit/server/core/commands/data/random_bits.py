@@ -1,4 +1,4 @@
-"""Draws commands on bitmaps and HyperLogLogs, mixed with other commands on the same strings."""
+"""Generates random bitmap and HyperLogLog commands, mixed with other commands on the same strings."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ HYPERLOGLOGS = (
 
 
 def draw(random: Random, templates: tuple[str, ...]) -> list[bytes]:
-    """Return a request. Its offsets are near the ends of pieces and chunks."""
+    """Return a random request with offsets near the internal boundaries of a large string."""
     choice, between = random.choice, random.randint
 
     def edge() -> int:

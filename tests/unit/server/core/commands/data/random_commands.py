@@ -1,4 +1,4 @@
-"""Draws commands on hashes, lists, sets and sorted sets, for tests that compare servers or replicas."""
+"""Generates random hash, list, set and sorted set commands, for tests that compare servers or replicas."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Draws commands on streams."""
+"""Generates random stream commands."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _RARE: Final = """XTRIM key MAXLEN [=] count [LIMIT count]; XTRIM key MINID [=] 
 
 
 class RandomStreamCommands(RandomCommands):
-    """Commands whose ids are mostly among the newest `size`."""
+    """Commands whose ids are mostly among the latest `size`."""
 
     def __init__(self, random: Random, size: int) -> None:
         super().__init__(random, "list", size)

@@ -1,4 +1,4 @@
-"""Commands with a cursor never fail for size. They return early, and later calls return the rest."""
+"""Cursor commands never fail because of the reply size. They return early, and later calls continue."""
 
 from __future__ import annotations
 

@@ -177,7 +177,7 @@ def test_swapdb(args: list[bytes], reply: Reply) -> None:
 
 
 def test_commands_behind_a_swap_see_the_other_database() -> None:
-    """redis SWAPDB: takes effect at once, also for later commands in the same entry."""
+    """redis SWAPDB: takes effect immediately, also for later commands in the same entry."""
     replica = two_databases()
     commands = [b"SWAPDB", b"1", b"0"], [b"INCR", b"k"], [b"SWAPDB", b"0", b"2"], [b"INCR", b"k"]
     assert replica.apply(*commands) == [OK, 2, OK, 1]
@@ -192,7 +192,7 @@ def test_what_a_cluster_refuses_is_said_in_the_table() -> None:
     def refusal(*args: bytes) -> Error | None:
         spec = table.resolve(list(args))
         assert spec.cluster_refusal is not None
-        assert not spec.has_one_key, "a connection that sees one key asks nothing more"
+        assert not spec.has_one_key, "single-key commands skip this check"
         try:
             return spec.cluster_refusal(list(args))
         except CommandError as refused:

@@ -59,7 +59,7 @@ def test_renamenx_does_nothing_where_there_is_a_key() -> None:
 
 
 def test_rename_of_no_key_is_an_error() -> None:
-    """redis RENAME, RENAMENX: also if the new name exists."""
+    """redis RENAME, RENAMENX: even if the new name exists."""
     lines = ("SET b 1", "RENAME a b", "RENAME a a", "RENAMENX a b", "GET b")
     assert replies(*lines) == [OK, NO_SUCH_KEY, NO_SUCH_KEY, NO_SUCH_KEY, b"1"]
 
