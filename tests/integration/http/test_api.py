@@ -35,7 +35,7 @@ def call(nodes: Cluster) -> Any:
     return partial(fetch, nodes.followers()[0].http_port)
 
 
-def test_keys_and_values_are_any_bytes(nodes: Cluster, call: Any) -> None:
+def test_keys_and_values_are_binary_safe(nodes: Cluster, call: Any) -> None:
     key, value = b"a/b c+%2F\n\xff?", bytes(range(256)) * 4096
     path = f"/v1/keys/{quote(key)}"
     assert call("GET", path).status == 404

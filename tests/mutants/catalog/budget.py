@@ -36,7 +36,7 @@ MUTANTS = (
     Mutant(
         "requests_grow_through_the_small_part",
         edited(MemoryBudget._book, "else 2 * SMALL_BYTES_MAX", "else SMALL_BYTES_MAX"),
-        killed_by=f"{_TESTS}::test_requests_that_outgrow_a_small_grant_do_not_make_room_for_further_ones",
+        killed_by=f"{_TESTS}::test_requests_that_outgrow_a_small_reservation_do_not_admit_further_ones",
     ),
     Mutant(
         "client_that_keeps_sending_stays_the_oldest",
@@ -66,6 +66,6 @@ MUTANTS = (
     Mutant(
         "anonymous_clients_use_the_budget",
         edited(Connection.measure, "not session.is_authenticated or session.sentinel is not None", "False"),
-        killed_by=f"{_TESTS}::test_clients_without_a_login_cannot_take_the_budget",
+        killed_by=f"{_TESTS}::test_unauthenticated_clients_cannot_exhaust_the_budget",
     ),
 )

@@ -116,7 +116,7 @@ MUTANTS = (
     Mutant(
         "buffered_request_shares_an_earlier_check",
         edited(Client._run_backlog, "self.is_confirmed = False", "pass"),
-        killed_by=f"{_PIPELINES}::test_a_request_does_not_share_a_check_that_began_before_it_arrived",
+        killed_by=f"{_PIPELINES}::test_a_request_does_not_share_a_check_that_started_before_it_arrived",
     ),
     Mutant(
         "failed_check_is_shared",

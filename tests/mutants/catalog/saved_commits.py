@@ -44,7 +44,7 @@ MUTANTS = (
     Mutant(
         "early_pop_follows_a_long_command",
         edited(Proposer._propose_unblocked, "self._iteration_ns >= FULL_ENTRY_NS", "False"),
-        killed_by=f"{_TESTS}::test_nothing_is_popped_for_a_client_that_has_left_during_a_long_push",
+        killed_by=f"{_TESTS}::test_nothing_is_popped_for_a_disconnected_client_during_a_long_push",
     ),
     Mutant(
         "commit_index_passes_the_leaders_disk",
@@ -54,7 +54,7 @@ MUTANTS = (
     Mutant(
         "lease_read_misses_committed_entries",
         edited(Group._read_under_lease, "self.is_caught_up", "True"),
-        killed_by=f"{_CLIENT}::test_a_read_waits_for_what_is_committed_and_not_yet_applied",
+        killed_by=f"{_CLIENT}::test_a_read_waits_until_committed_entries_are_applied",
     ),
     Mutant(
         "unlogged_write_needs_no_lease",
@@ -74,7 +74,7 @@ MUTANTS = (
     Mutant(
         "delta_counts_as_no_change",
         edited(Executor.maybe_discard_entry, " or changes.deltas", ""),
-        killed_by=f"{_TESTS}::test_a_change_that_is_logged_only_as_a_splice_gets_its_entry",
+        killed_by=f"{_TESTS}::test_a_change_that_is_logged_only_as_a_delta_gets_its_entry",
     ),
     Mutant(
         "exec_is_retried_at_the_same_version",

@@ -24,7 +24,7 @@ MUTANTS = (
     Mutant(
         "migration_begins_during_the_relocation",
         returning(migration, "read_relocation", None),
-        killed_by=f"{_TESTS}::test_no_move_begins_before_the_end",
+        killed_by=f"{_TESTS}::test_no_migration_starts_before_the_end",
     ),
     Mutant(
         "rename_behind_the_scan_is_missed",

@@ -34,7 +34,7 @@ MUTANTS = (
     _mutant(
         "restored_shard_adopts_its_old_table",
         edited(NodeShards._adopt_table, "None if self.is_restored else table", "table"),
-        "test_a_copy_does_not_know_the_original_before_its_repair",
+        "test_a_copy_does_not_list_the_original_before_its_repair",
     ),
     _mutant(
         "only_the_first_backup_counts",
@@ -44,7 +44,7 @@ MUTANTS = (
     _mutant(
         "source_wins_at_an_equal_epoch",
         edited(newest_claims, "claim.rank", "(claim.epoch, not claim.has_arrived)"),
-        "test_a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target",
+        "test_a_backup_from_the_middle_of_a_migration_does_not_take_the_slot_from_the_target",
     ),
     _mutant(
         "fence_keeps_an_incomplete_copy",
@@ -54,15 +54,15 @@ MUTANTS = (
     _mutant(
         "released_migration_counts_as_arrived",
         edited(repair.new_claims, "claim.epoch - 1", "claim.epoch"),
-        "test_a_released_move_to_a_restored_shard_begins_again",
+        "test_a_released_migration_to_a_restored_shard_restarts",
     ),
     _mutant(
         "arrived_migration_begins_again",
         edited(repair._open_moves, "and had_arrived", "and False"),
-        "test_a_move_of_which_one_slot_was_passed_on_does_not_begin_again",
+        "test_a_migration_of_which_one_slot_was_passed_on_does_not_restart",
     ),
-    _mutant("chunk_of_a_replaced_group_is_accepted", _RELAYS_ALL, "test_the_old_group_can_not_give_a_slot"),
-    _mutant("receipt_of_a_replaced_group_is_accepted", _RELAYS_ALL, "test_the_old_group_can_not_take_a_slot"),
+    _mutant("chunk_of_a_replaced_group_is_accepted", _RELAYS_ALL, "test_the_old_group_cannot_give_a_slot"),
+    _mutant("receipt_of_a_replaced_group_is_accepted", _RELAYS_ALL, "test_the_old_group_cannot_take_a_slot"),
     _mutant(
         "copy_from_a_replaced_group_is_kept",
         edited(migration.with_list, "table.incoming is not None", "False"),
@@ -86,7 +86,7 @@ MUTANTS = (
     _mutant(
         "stale_plan_is_accepted",
         edited(repair.settle, "step.cluster_ids != _ids_in(table.shard_list)", "False"),
-        "test_a_plan_from_before_another_restore_is_refused",
+        "test_a_plan_from_before_another_restore_is_rejected",
     ),
     _mutant(
         "fence_ignores_the_restored_flag",

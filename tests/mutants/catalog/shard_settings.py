@@ -31,12 +31,12 @@ MUTANTS = (
     _mutant(
         "copy_omits_deletions",
         edited(shared.replace_shared_rows, "before.keys() | ", ""),
-        "test_a_shard_that_was_cut_off_is_named_and_catches_up",
+        "test_an_isolated_shard_is_named_and_catches_up",
     ),
     _mutant(
         "reply_hides_lagging_shards",
         edited(Task.run_local, "lag or outcome", "outcome"),
-        "test_a_shard_that_was_cut_off_is_named_and_catches_up",
+        "test_an_isolated_shard_is_named_and_catches_up",
     ),
     _mutant(
         "older_copy_replaces_a_newer_one",
@@ -51,12 +51,12 @@ MUTANTS = (
     _mutant(
         "copy_of_another_cluster_is_accepted",
         edited(shared.apply_copy, "!= copy.version.cluster_id", "is None"),
-        "test_a_copy_of_another_shard_1_is_refused",
+        "test_a_copy_of_another_shard_1_is_rejected",
     ),
     _mutant(
         "change_with_an_old_password_is_accepted",
         returning(SettingsSync, "_row_of", None),
-        "test_a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password",
+        "test_a_lagging_shard_forwards_no_change_from_a_client_with_an_old_password",
     ),
     _mutant(
         "change_ignores_revoked_permissions",
@@ -65,12 +65,12 @@ MUTANTS = (
             "on_change",
             lambda real, sync, change, answer: real(sync, replace(change, context=0), answer),
         ),
-        "test_a_change_behind_the_revocation_of_its_rights_is_refused",
+        "test_a_change_behind_the_revocation_of_its_permissions_is_rejected",
     ),
     _mutant(
         "change_from_a_removed_shard_is_accepted",
         edited(SettingsSync.on_change, "table.shard_list.removed", "()"),
-        "test_a_removed_shard_passes_no_change",
+        "test_a_removed_shard_forwards_no_change",
     ),
     _mutant(
         "refused_change_is_not_retried",
@@ -80,7 +80,7 @@ MUTANTS = (
     _mutant(
         "lagging_shard_accepts_slots",
         returning(receiver, "includes", True),
-        "test_a_shard_that_lags_gets_no_slots",
+        "test_a_lagging_shard_gets_no_slots",
     ),
     _mutant(
         "new_shard_serves_without_users",
@@ -90,7 +90,7 @@ MUTANTS = (
     _mutant(
         "login_outlasts_the_first_copy",
         edited(Clients.adopt_users, " or connection.client.predates_users", ""),
-        "test_a_login_before_the_first_copy_does_not_count_afterwards",
+        "test_authentication_before_the_first_copy_does_not_count_afterwards",
     ),
     _mutant(
         "lagging_follower_sends_the_first_copy",
@@ -99,7 +99,7 @@ MUTANTS = (
             "on_copy_request",
             lambda real, sync, request, answer: real(sync, replace(request, shard=1), answer),
         ),
-        "test_a_follower_that_lags_gives_a_new_shard_no_copy",
+        "test_a_lagging_follower_gives_a_new_shard_no_copy",
     ),
     _mutant(
         "acl_version_is_reused_after_a_restore",

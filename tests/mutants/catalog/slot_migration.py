@@ -108,7 +108,7 @@ MUTANTS = (
     _mutant(
         "last_chunk_is_confirmed_before_it_is_stored",
         wrapped(Receiver, "on_transfer", _confirm_before_storing),
-        "test_a_lost_last_piece_is_sent_again",
+        "test_a_lost_last_chunk_is_sent_again",
     ),
     _mutant(
         "source_serves_after_the_release",
@@ -133,17 +133,17 @@ MUTANTS = (
     _mutant(
         "script_ignores_ownership",
         returning(ScriptRunner, "_refusal", None),
-        "test_a_script_can_not_write_to_a_released_slot",
+        "test_a_script_cannot_write_to_a_released_slot",
     ),
     _mutant(
         "script_sorts_by_keys_of_other_slots",
         edited(checks.shard_refusal, "spec.cluster_refusal is not None", "False"),
-        "test_a_script_can_not_sort_by_the_keys_of_other_slots",
+        "test_a_script_cannot_sort_by_the_keys_of_other_slots",
     ),
     _mutant(
         "script_renames_across_slots",
         edited(checks.shard_refusal, "len(slots) > 1", "False"),
-        "test_a_script_can_not_rename_across_slots",
+        "test_a_script_cannot_rename_across_slots",
     ),
     _mutant(
         "guard_ignores_that_its_key_has_left",
@@ -155,7 +155,7 @@ MUTANTS = (
         edited(
             Executor.read_refusal, "self.keyspace.ownership", "(self._uncommitted or self.keyspace).ownership"
         ),
-        "test_the_target_reads_nothing_before_the_last_piece_is_stored",
+        "test_the_target_reads_nothing_before_the_last_chunk_is_stored",
     ),
     _mutant("read_ignores_ownership", _NO_READ_CHECK, "test_a_read_checks_the_owner_after_its_wait"),
     _mutant(
@@ -177,27 +177,27 @@ MUTANTS = (
     _mutant(
         "released_migration_is_canceled",
         edited(migration.cancel, "if table.outgoing.is_released", "if False"),
-        "test_a_released_move_can_not_be_cancelled",
+        "test_a_released_migration_cannot_be_canceled",
     ),
     _mutant(
         "finished_migration_accepts_chunks",
         returning(migration, "is_done", False),
-        "test_the_pieces_of_a_finished_move_are_ignored",
+        "test_the_chunks_of_a_finished_migration_are_ignored",
     ),
     _mutant(
         "finish_forgets_the_epoch",
         edited(migration.finish, "with_claim(move,", "with_claim(replace(move, epoch=0),"),
-        "test_the_pieces_of_a_finished_move_are_ignored",
+        "test_the_chunks_of_a_finished_migration_are_ignored",
     ),
     _mutant(
         "start_does_not_store_the_epoch",
         edited(migration.start, "table.with_claim(move, table.shard)", "table"),
-        "test_a_move_after_a_cancelled_one_has_a_higher_epoch",
+        "test_a_migration_after_a_canceled_one_has_a_higher_epoch",
     ),
     _mutant(
         "finish_ends_any_migration",
         edited(migration.finish, "table.outgoing.move == move", "True"),
-        "test_the_end_of_an_earlier_move_does_not_end_this_one",
+        "test_the_end_of_an_earlier_migration_does_not_end_this_one",
     ),
     _mutant(
         "slot_returns_during_its_outgoing_migration",
@@ -206,17 +206,17 @@ MUTANTS = (
             "_is_busy",
             lambda real, keyspace, table, move: real(keyspace, replace(table, outgoing=None), move),
         ),
-        "test_an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch",
+        "test_an_empty_slot_that_returns_before_its_migration_is_finished_keeps_its_epoch",
     ),
     _mutant(
         "chunk_is_accepted_at_any_position",
         edited(migration.apply_chunk, "chunk.start != position", "False"),
-        "test_a_repeated_piece_does_not_bring_old_rows_back",
+        "test_a_repeated_chunk_does_not_bring_old_rows_back",
     ),
     _mutant(
         "lagging_node_makes_a_chunk",
         edited(chunks.make_chunk, "> stored.index:", "< 0:"),
-        "test_a_node_that_lags_behind_the_position_makes_no_piece",
+        "test_a_lagging_node_behind_the_position_makes_no_chunk",
     ),
     _mutant(
         "chunks_omit_deletions",
@@ -226,7 +226,7 @@ MUTANTS = (
     _mutant(
         "copy_ends_with_the_scan",
         replaced(chunks, "is_complete", lambda position, *_: position.cursor == chunks.SCANNED),
-        "test_all_changes_arrive_before_the_target_serves",
+        "test_all_changes_arrive_before_the_target_serves_the_slot",
     ),
     _mutant(
         "entry_of_the_release_is_not_copied",
@@ -236,7 +236,7 @@ MUTANTS = (
     _mutant(
         "copy_follows_the_log_past_the_release",
         replaced(chunks, "_last_index", lambda stored, _outgoing: stored.index),
-        "test_a_released_move_needs_no_later_entry",
+        "test_a_released_migration_needs_no_later_entry",
     ),
     _mutant(
         "chunks_omit_deltas",
@@ -246,7 +246,7 @@ MUTANTS = (
     _mutant(
         "trimmed_entries_are_skipped",
         edited(chunks.make_chunk, "return Chunk(move, start, None)", "index = stored.index"),
-        "test_the_copy_begins_again_if_the_log_was_trimmed",
+        "test_the_copy_restarts_if_the_log_was_trimmed",
     ),
     _mutant(
         "flush_at_the_source_is_not_copied",
@@ -256,7 +256,7 @@ MUTANTS = (
     _mutant(
         "flush_at_the_target_keeps_the_position",
         edited(migration.flush_shard, "table.incoming is not None", "False"),
-        "test_flushall_at_the_target_makes_the_copy_begin_again",
+        "test_flushall_at_the_target_makes_the_copy_restart",
     ),
     _mutant(
         "flush_deletes_released_slots",
@@ -266,7 +266,7 @@ MUTANTS = (
     _mutant(
         "copy_begins_on_leftover_rows",
         returning(migration, "has_rows", False),
-        "test_a_copy_does_not_begin_on_the_rows_of_an_earlier_one",
+        "test_a_copy_does_not_start_on_the_rows_of_an_earlier_one",
     ),
     _mutant(
         "released_rows_are_purged",

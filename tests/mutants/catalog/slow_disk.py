@@ -84,7 +84,7 @@ MUTANTS = (
             replaced(Prefetcher, "_open_scratch", lambda self: self._executor._open_uncommitted()),
             returning(Keyspace, "rollback", None),
         ),
-        killed_by=f"{_TESTS}::test_a_rehearsal_changes_nothing",
+        killed_by=f"{_TESTS}::test_a_dry_run_changes_nothing",
         failure=r"AssertionError: assert .* == \[1\]",
     ),
 )

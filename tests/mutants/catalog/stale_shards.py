@@ -30,22 +30,22 @@ MUTANTS = (
             "stop_if_stale",
             lambda real, keyspace, table, step: real(keyspace, table, replace(step, id_suffix=b"")),
         ),
-        "test_a_source_from_before_a_move_stops_and_keeps_its_keys",
+        "test_a_source_from_before_a_migration_stops_and_keeps_its_keys",
     ),
     _mutant(
         "only_epochs_are_compared",
         edited(proofs._first_stale_slot, "is_later or is_rival", "theirs.epoch > ours.epoch"),
-        "test_a_source_from_the_middle_of_a_move_stops",
+        "test_a_source_from_the_middle_of_a_migration_stops",
     ),
     _mutant(
         "incoming_migration_is_no_proof",
         edited(proofs.find_proof, "peer.incoming", "None"),
-        "test_a_source_that_has_forgotten_its_open_move_stops",
+        "test_a_source_that_lost_its_open_migration_stops",
     ),
     _mutant(
         "forgotten_arrival_is_no_proof",
         edited(proofs._first_stale_slot, "theirs.owner == own.shard", "False"),
-        "test_a_target_from_before_a_move_stops",
+        "test_a_target_from_before_a_migration_stops",
     ),
     _mutant(
         "request_carries_no_slot_table",
@@ -107,6 +107,6 @@ MUTANTS = (
     _mutant(
         "leaderless_first_shard_counts_as_lost",
         edited(ReportExchange._ask, "missed_polls_count", "failures_count"),
-        "test_a_new_cluster_at_one_address_of_a_living_shard_1_goes_on",
+        "test_a_new_cluster_at_one_address_of_a_live_shard_1_keeps_running",
     ),
 )

@@ -225,7 +225,7 @@ MUTANTS = (
         _ignore_the_time_of_entries,
         "test_a_long_script_is_answered_before_the_next_one_runs",
     ),
-    _mutant("progress_does_not_extend_deadlines", _forget_the_progress, "test_a_long_queue_is_no_fault"),
+    _mutant("progress_does_not_extend_deadlines", _forget_the_progress, "test_a_long_queue_is_not_a_fault"),
     _mutant(
         "get_sees_uncommitted_writes",
         _forget_the_indexes_of_records,
@@ -322,7 +322,11 @@ MUTANTS = (
         _publish_events_immediately,
         "test_a_lost_write_causes_no_event",
     ),
-    _mutant("users_are_loaded_before_the_commit", _load_users_immediately, "test_a_lost_user_never_logs_in"),
+    _mutant(
+        "users_are_loaded_before_the_commit",
+        _load_users_immediately,
+        "test_a_lost_user_can_never_authenticate",
+    ),
     Mutant(
         "delta_is_based_on_a_row_of_the_same_entry",
         _delta_onto_the_previous_version,

@@ -105,7 +105,7 @@ MUTANTS = [
         edited(Group._install, "self.writes.on_snapshot(snapshot)", "pass"),
         killed_by=(
             "unit/server/core/clients/test_standalone.py"
-            "::test_a_follower_passes_writes_on_again_after_a_snapshot"
+            "::test_a_follower_forwards_writes_again_after_a_snapshot"
         ),
     ),
     Mutant(

@@ -114,7 +114,7 @@ MUTANTS = (
     Mutant(
         "only_the_oldest_write_is_given_up",
         replaced(ForwardOutbox, "cancel_in_flight", _give_up_the_oldest),
-        killed_by=f"{_OUTAGES}::test_a_write_behind_one_that_is_given_up_is_not_done",
+        killed_by=f"{_OUTAGES}::test_a_write_behind_a_timed_out_write_is_not_executed",
         failure=r"AssertionError: assert \[None, b'1'\] == ",
     ),
 )

@@ -20,7 +20,7 @@ OF_THREE = ServerConfig(
 CORRUPTION = LogCorrupted(7, "row is missing")
 
 
-def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
+def test_corrupt_log_of_a_member_is_replaced_by_a_new_node() -> None:
     """The directory itself may be a mount point."""
     advice = advice_on(CORRUPTION, OF_THREE)
     assert "`raftkv check /data/2`" in advice
@@ -28,7 +28,7 @@ def test_damaged_log_of_a_member_is_replaced_by_a_new_node() -> None:
     assert "restart the node" in advice
 
 
-def test_damaged_log_of_a_single_node_is_restored() -> None:
+def test_corrupt_log_of_a_single_node_is_restored() -> None:
     """No other node has its data."""
     assert "`raftkv restore URL --data-dir /data/1`" in advice_on(
         CORRUPTION, ServerConfig(data_dir="/data/1")
@@ -43,7 +43,7 @@ def test_damaged_log_of_a_single_node_is_restored() -> None:
         DataDirRefused(Path("/data/2"), "IDENTITY file is corrupt", is_data_loss=True),
     ],
 )
-def test_all_that_was_durable_once_counts(failure: StorageFailure | DataDirRefused) -> None:
+def test_any_loss_of_durable_data_gets_recovery_advice(failure: StorageFailure | DataDirRefused) -> None:
     """Corrupt and missing data."""
     assert advice_on(failure, OF_THREE)
 
@@ -55,6 +55,8 @@ def test_all_that_was_durable_once_counts(failure: StorageFailure | DataDirRefus
         DataDirRefused(Path("/data/2"), "in use by process 5"),
     ],
 )
-def test_what_passes_costs_no_directory(failure: StorageFailure | DataDirRefused) -> None:
+def test_other_failures_get_no_advice_to_discard_the_directory(
+    failure: StorageFailure | DataDirRefused,
+) -> None:
     """Intact data must not be moved away."""
     assert advice_on(failure, OF_THREE) == ""

@@ -71,7 +71,7 @@ def test_a_client_whose_pop_has_found_nothing_is_not_overtaken() -> None:
     assert (first.ask(), second.ask()) == ([[b"q", b"b"]], [])
 
 
-def test_nothing_is_popped_for_a_client_that_has_left_during_a_long_push() -> None:
+def test_nothing_is_popped_for_a_disconnected_client_during_a_long_push() -> None:
     node = single_node()
     worker = waiting(node, "BLPOP q 0")
     push = script("redis.call('rpush', 'q', 'a')")
@@ -114,7 +114,7 @@ def test_writes_without_changes_need_no_entry() -> None:
     assert_same_rows(cluster)
 
 
-def test_a_change_that_is_logged_only_as_a_splice_gets_its_entry() -> None:
+def test_a_change_that_is_logged_only_as_a_delta_gets_its_entry() -> None:
     node = single_node()
     node.ask("SET k " + "v" * 8000)
     assert count_entries(node, "SETRANGE k 5 x") == ([8000], 1)

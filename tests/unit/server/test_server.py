@@ -8,7 +8,7 @@ from raftkv.server.core.status import master_of
 from tests.support.driven.cluster import info, three_nodes
 
 
-def test_the_leader_knows_what_its_followers_have() -> None:
+def test_the_leader_tracks_follower_progress() -> None:
     """redis ROLE, WAIT: these use the match indexes, which only the leader has."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
@@ -64,7 +64,7 @@ def test_the_digest_is_the_same_on_all_nodes() -> None:
     assert digests[0][1] == cluster[1].core.last_applied
 
 
-def test_a_follower_takes_over_when_it_is_told_to() -> None:
+def test_a_follower_takes_over_on_cluster_failover() -> None:
     """redis CLUSTER FAILOVER: sent to the node that should become the leader."""
     cluster = three_nodes()
     assert cluster[3].ask("CLUSTER FAILOVER") == [b"OK"]
@@ -73,7 +73,7 @@ def test_a_follower_takes_over_when_it_is_told_to() -> None:
     assert cluster[1].ask("ROLE")[0][0] == b"slave"
 
 
-def test_calls_are_counted_alike_and_mixed() -> None:
+def test_calls_are_counted_in_uniform_and_mixed_pipelines() -> None:
     """redis INFO commandstats: pipelines of one command, mixed pipelines, and held commands."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1", "SET b 1")
@@ -95,7 +95,7 @@ def test_calls_are_counted_alike_and_mixed() -> None:
     assert info(cluster, 1, "stats")["total_commands_processed"] == "9"
 
 
-def test_hits_and_misses_are_those_of_reads() -> None:
+def test_hits_and_misses_count_only_reads() -> None:
     """redis INFO stats: lookupKeyRead. Writes don't count."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1", "DEL nosuch", "INCR n", "SET e 1 PX 5")
@@ -107,7 +107,7 @@ def test_hits_and_misses_are_those_of_reads() -> None:
     assert (stats["keyspace_hits"], stats["keyspace_misses"]) == ("4", "3")
 
 
-def test_resetstat_lets_counters_begin_at_nothing() -> None:
+def test_resetstat_zeroes_the_counters() -> None:
     """redis CONFIG RESETSTAT: affects only this node."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1", "GET a", "GET b", "NOSUCH")

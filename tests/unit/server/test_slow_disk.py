@@ -251,14 +251,14 @@ def test_a_write_does_not_overtake_one_that_waits(node_id: int) -> None:
     assert release(client) == [b"OK", 2]
 
 
-def test_a_rehearsal_changes_nothing() -> None:
+def test_a_dry_run_changes_nothing() -> None:
     node = single_node()
     node.ask(LARGE_HASH)
     make_cold(node)
     assert node.ask("HINCRBY h count 1") == [1]
 
 
-def test_writes_that_wait_at_a_deposed_leader_are_done_once_and_in_order() -> None:
+def test_writes_that_wait_at_a_deposed_leader_are_executed_once_and_in_order() -> None:
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
     own = send_and_hold(cluster[1], "APPEND a 2", "APPEND a 3")

@@ -6,7 +6,7 @@ from raftkv.raft.types import FOLLOWER, LEADER, PRE_CANDIDATE
 from tests.support.driven.cluster import three_nodes
 
 
-def test_a_follower_that_stood_still_reads_its_leaders_heartbeats_before_it_campaigns() -> None:
+def test_a_paused_follower_reads_pending_heartbeats_before_it_campaigns() -> None:
     """A large entry must not delay heartbeats for longer than the election timeout."""
     cluster = three_nodes()
     follower = cluster[2]
@@ -23,7 +23,7 @@ def test_a_follower_that_stood_still_reads_its_leaders_heartbeats_before_it_camp
     assert cluster.leader is cluster[1]
 
 
-def test_a_follower_that_always_stands_still_campaigns_all_the_same() -> None:
+def test_a_repeatedly_paused_follower_still_campaigns() -> None:
     """Late ticks are ignored every other time at most. Otherwise a slow machine would have no leader."""
     cluster = three_nodes()
     cluster.isolate(1)
@@ -47,7 +47,7 @@ def test_a_leader_with_long_iterations_sends_heartbeats_in_each_of_them() -> Non
     assert cluster.leader is cluster[1]
 
 
-def test_a_leader_waits_some_long_iterations_for_the_answers_of_its_peers() -> None:
+def test_a_leader_waits_several_long_iterations_for_peer_responses() -> None:
     """Its event loop got to their sockets only after those of 3000 clients, several iterations later."""
     leader, roles = three_nodes()[1], []
     for _ in range(10):
@@ -58,7 +58,7 @@ def test_a_leader_waits_some_long_iterations_for_the_answers_of_its_peers() -> N
     assert roles == [LEADER] * 9 + [FOLLOWER]
 
 
-def test_a_leader_gives_its_followers_time_to_answer_after_a_long_iteration() -> None:
+def test_a_leader_gives_its_followers_time_to_respond_after_a_long_iteration() -> None:
     """It sent nothing during the iteration, yet stepped down if no response arrived by its next tick."""
     cluster = three_nodes()
     cluster.is_held = True

@@ -83,7 +83,7 @@ def test_a_long_script_is_answered_before_the_next_one_runs() -> None:
     assert answered == [0, 1, 1]
 
 
-def test_a_long_queue_is_no_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_queue_is_not_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     cut_entries(monkeypatch)
     monkeypatch.setattr(proposer, "_ENTRIES_IN_FLIGHT_MAX", 1)
     cluster = three_nodes(request_timeout_ms=300)
@@ -265,7 +265,7 @@ def test_a_lost_write_causes_no_event() -> None:
     assert subscriber.replies() == [[b"message", b"__keyspace@0__:a", b"rpush"]]
 
 
-def test_a_lost_user_never_logs_in() -> None:
+def test_a_lost_user_can_never_authenticate() -> None:
     cluster = three_nodes()
     cluster.isolate(1)
     propose(cluster[1], "ACL SETUSER ann on nopass")
@@ -395,7 +395,7 @@ def count_script_runs(cluster: Cluster) -> list[object]:
 
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("ending", ["stays", "leaves", "its node restarts"])
-def test_queued_calls_of_an_endless_script_are_refused(node_id: int, ending: str) -> None:
+def test_queued_calls_of_an_endless_script_are_rejected(node_id: int, ending: str) -> None:
     """They held all other writes until the last one had used up its time."""
     cluster = three_nodes(script_ms_max=20)
     runs = count_script_runs(cluster)
@@ -444,7 +444,7 @@ def test_several_endless_scripts_do_not_let_each_other_run_again(texts_count: in
     assert len(runs) == runs_count
 
 
-def test_an_endless_library_does_not_refuse_the_script_before_it() -> None:
+def test_an_endless_library_does_not_reject_the_script_before_it() -> None:
     endless = [b"FUNCTION", b"LOAD", b"#!lua name=endless\nwhile true do end"]
     good = "EVAL return(1) 0"
     node = single_node(script_ms_max=20)
@@ -458,14 +458,14 @@ def test_an_endless_library_does_not_refuse_the_script_before_it() -> None:
     assert "was not run" in str(refusal)
 
 
-def test_a_script_that_has_timed_out_runs_again_at_once_if_nothing_is_queued() -> None:
+def test_a_script_that_has_timed_out_runs_again_immediately_if_nothing_is_queued() -> None:
     cluster = three_nodes(script_ms_max=20)
     assert "script-ms-max" in str(cluster[1].ask(ENDLESS)[0])
     assert cluster[1].ask(ENDLESS[:-1]) == [1]
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
-def test_the_writes_of_a_client_that_has_left_are_done_behind_slow_scripts(node_id: int) -> None:
+def test_the_writes_of_a_disconnected_client_are_done_behind_slow_scripts(node_id: int) -> None:
     cluster = three_nodes(request_timeout_ms=1000)
 
     def take_long(_name: object) -> None:

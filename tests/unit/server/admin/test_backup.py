@@ -21,7 +21,7 @@ from tests.support.driven.cluster import (
 )
 
 
-def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> None:
+def test_a_leaderless_node_rejects_a_backup_unless_stale_data_is_allowed() -> None:
     """The node could have been removed long ago. Daily backups of it would then all be the same."""
     replies = node_without_leader().ask("RAFT BACKUP BEGIN", "RAFT BACKUP BEGIN stale")
     assert list(map(str, replies)) == [
@@ -30,7 +30,7 @@ def test_a_node_without_a_leader_gives_no_backup_unless_it_may_be_stale() -> Non
     ]
 
 
-def test_a_follower_catches_up_before_its_backup_begins() -> None:
+def test_a_follower_catches_up_before_its_backup_starts() -> None:
     """If the leader answered the tool late, a restarted follower's backup missed earlier writes."""
     cluster = three_nodes()
     cluster.cut.add((1, 2))
@@ -61,7 +61,7 @@ def test_a_follower_catches_up_before_its_backup_begins() -> None:
         ),
     ],
 )
-def test_what_it_does_not_understand_is_refused(words: tuple[str, ...], error: Error) -> None:
+def test_invalid_requests_are_rejected(words: tuple[str, ...], error: Error) -> None:
     """Every size has a maximum."""
     assert str(single_node().ask(f"RAFT BACKUP {' '.join(words)}")[0]) == error.text
 
@@ -125,7 +125,7 @@ def test_the_lag_is_the_age_of_the_latest_restore_point() -> None:
     assert (status().backup_lag_ms, status().notes) == (0, [])
 
 
-def test_an_archive_that_was_given_up_is_forgotten() -> None:
+def test_an_abandoned_archive_is_no_longer_tracked() -> None:
     node = single_node()
     ask(node, "HOLD", "name", 1, 0)
     node.clock.advance(1000 * REPORT_SECONDS + 1)

@@ -103,7 +103,7 @@ def test_last_key_is_counted_from_the_first_or_from_the_end() -> None:
     assert set_ == {b"lastkey": 0, b"keystep": 1, b"limit": 0}
 
 
-def test_two_keys_that_are_used_in_two_ways_are_told_apart() -> None:
+def test_source_and_destination_keys_have_separate_key_specs() -> None:
     """redis COMMAND, "Key specifications": the source is read, and the destination overwritten."""
     reply = ask(open_session(), "COMMAND", "INFO", "copy")
     assert isinstance(reply, list)
@@ -131,7 +131,7 @@ def test_docs_explain_arguments_and_leave_out_what_is_unknown() -> None:
     }
 
 
-def test_docs_say_what_is_deprecated_and_what_changed() -> None:
+def test_docs_include_deprecations_and_history() -> None:
     """redis 7.2 COMMAND DOCS: doc_flags, deprecated_since, replaced_by, history."""
     docs = ask(open_session(), "COMMAND", "DOCS", "setnx", "set")
     assert isinstance(docs, dict)
@@ -181,12 +181,12 @@ def test_docs_nest_blocks_and_subcommands() -> None:
         ("get a b", Error("ERR Invalid number of arguments specified for command")),
     ],
 )
-def test_getkeys_answers_the_keys_of_a_request(request_line: str, reply: object) -> None:
+def test_getkeys_returns_the_keys_of_a_request(request_line: str, reply: object) -> None:
     """redis COMMAND GETKEYS."""
     assert ask(open_session(), "COMMAND", "GETKEYS", *request_line.split()) == reply
 
 
-def test_getkeysandflags_tells_what_is_done_to_the_keys() -> None:
+def test_getkeysandflags_returns_the_access_flags_of_each_key() -> None:
     """redis COMMAND GETKEYSANDFLAGS: the errors are those of GETKEYS."""
     session = open_session()
     assert ask(session, "COMMAND", "GETKEYSANDFLAGS", "mset", "a", "b", "c", "d") == [
@@ -207,7 +207,7 @@ def test_getkeysandflags_tells_what_is_done_to_the_keys() -> None:
     assert refused == Error("ERR Invalid command specified")
 
 
-def test_a_long_pattern_is_refused() -> None:
+def test_a_long_pattern_is_rejected() -> None:
     """Every loop has a limit."""
     assert ask(open_session(), "COMMAND", "LIST", "FILTERBY", "PATTERN", "*a" * 2049) == Error(
         "ERR pattern is longer than 4096 bytes"

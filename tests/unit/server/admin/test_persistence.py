@@ -22,7 +22,7 @@ def flushes_of(node: Node) -> int:
     return node.engine.flushes.status().count
 
 
-def test_bgsave_only_begins() -> None:
+def test_bgsave_replies_before_the_flush_completes() -> None:
     """redis BGSAVE."""
     node = single_node()
     session = open_session(node)
@@ -34,7 +34,7 @@ def test_bgsave_only_begins() -> None:
     assert flushes_of(node) == 3
 
 
-def test_a_flush_under_way_refuses_others_or_lets_them_wait() -> None:
+def test_a_save_during_a_flush_is_rejected_or_scheduled() -> None:
     """redis SAVE, BGSAVE, BGREWRITEAOF while another save is in progress."""
     node = single_node()
     node.ask("BGSAVE")
@@ -68,14 +68,14 @@ def test_lastsave_is_when_the_last_flush_ended() -> None:
 @pytest.mark.parametrize(
     "line", ["SHUTDOWN x", "SHUTDOWN SAVE NOSAVE", "SHUTDOWN ABORT NOW", "BGSAVE x", "BGSAVE SCHEDULE x"]
 )
-def test_mistakes_are_refused_in_rediss_words(line: str) -> None:
+def test_invalid_arguments_get_redis_errors(line: str) -> None:
     """The errors of redis 7.0.15."""
     node = single_node()
     assert str(node.ask(line)[0]) == SYNTAX_ERROR.text
     assert not node.was_told_to_stop
 
 
-def test_an_end_can_not_be_called_off() -> None:
+def test_a_shutdown_cannot_be_aborted() -> None:
     """redis SHUTDOWN ABORT: a node that transfers its leadership can't cancel the shutdown."""
     node = single_node()
     assert str(node.ask("SHUTDOWN ABORT")[0]) == "ERR No shutdown in progress."

@@ -68,7 +68,7 @@ def test_a_node_is_invited_at_the_given_peer_port(words: str) -> None:
         ("COMPACT KEEP -1", Error("ERR value is out of range, must be positive")),
     ],
 )
-def test_what_is_not_understood_begins_nothing(line: str, error: Error) -> None:
+def test_an_invalid_request_starts_no_change(line: str, error: Error) -> None:
     """The errors match Redis where it has an equivalent."""
     node = single_node()
     before = node.server.status()
@@ -93,7 +93,7 @@ def test_only_a_flush_waits_without_a_limit(line: str, limit_ms: int, prefixes: 
     assert list(map(error_prefix, client.replies())) == prefixes
 
 
-def test_a_change_is_refused_without_a_leader() -> None:
+def test_a_change_is_rejected_without_a_leader() -> None:
     """There is no address to redirect the client to."""
     assert error_prefix(node_without_leader().ask("RAFT REMOVE 3")[0]) == "CLUSTERDOWN"
 

@@ -53,7 +53,7 @@ def test_all_sections_are_shown(sections: list[str]) -> None:
     assert titles(info(single_node(), *sections)) == ALL_SECTIONS
 
 
-def test_statistics_of_commands_are_shown_on_request() -> None:
+def test_command_statistics_are_shown_on_request() -> None:
     """redis INFO: these sections are not part of the default."""
     usual = [title for title in ALL_SECTIONS if title not in ("Commandstats", "Latencystats")]
     assert titles(info(single_node())) == titles(info(single_node(), "default")) == usual
@@ -85,7 +85,7 @@ def test_server_section_names_the_process() -> None:
     assert (server["os"].split()[0], server["config_file"]) == (os.uname().sysname, "")
 
 
-def test_sizes_are_written_for_people_too() -> None:
+def test_sizes_are_also_shown_in_human_readable_form() -> None:
     """redis bytesToHuman."""
     node = single_node()
     node.ask(f"SET a {'x' * 5000}")
@@ -172,7 +172,7 @@ def test_raft_section_has_redisrafts_names() -> None:
     assert fields(node_without_leader(), "raft")["raft_leader_id"] == "-1"
 
 
-def test_raft_section_tells_who_is_no_voter() -> None:
+def test_raft_section_identifies_non_voters() -> None:
     """`raftkv status` shows the roles. Only the leader tracks replication progress."""
     cluster = with_learners()
     leader = cluster[1]
@@ -207,7 +207,7 @@ def test_role_of_a_leader_and_of_a_follower() -> None:
     assert ask(alone, "ROLE") == [b"slave", b"127.0.0.1", 7003, b"connect", 1]
 
 
-def test_wait_answers_at_once_when_enough_replicas_have_it() -> None:
+def test_wait_returns_immediately_if_enough_replicas_have_the_write() -> None:
     """redis WAIT: returns how many replicas have the last write of this connection."""
     client = node_of_three().connect()
     client.ask("SET a 1")
@@ -223,18 +223,18 @@ def test_wait_answers_at_once_when_enough_replicas_have_it() -> None:
         (f"0 {(1 << 63) - 1}", Error("ERR timeout is out of range")),
     ],
 )
-def test_wait_refuses_in_rediss_words(line: str, error: Error) -> None:
+def test_wait_returns_redis_errors(line: str, error: Error) -> None:
     """redis WAIT."""
     assert str(single_node().ask(f"WAIT {line}")[0]) == error.text
 
 
-def test_wait_at_a_follower_is_refused() -> None:
+def test_wait_at_a_follower_is_rejected() -> None:
     """redis WAIT: a replica does not track the progress of other replicas."""
     (refused,) = node_of_three(2).ask("WAIT 0 0")
     assert str(refused).startswith("ERR WAIT cannot be used with replica instances.")
 
 
-def test_rates_and_lateness_are_shown() -> None:
+def test_rates_and_loop_lag_are_shown() -> None:
     """redis INFO stats. The loop_lag fields are specific to raftkv."""
     node = single_node()
     node.server.observer.statistics.rates.per_second = Totals(
@@ -270,7 +270,7 @@ def test_saves_are_shown() -> None:
         assert line in text.splitlines()
 
 
-def test_time_of_commands_is_that_of_the_measured_ones() -> None:
+def test_command_time_is_extrapolated_from_samples() -> None:
     """redis INFO commandstats, latencystats: the time of all calls is estimated from the measured ones."""
     node = single_node()
     node.ask("LPUSH list a")
@@ -299,19 +299,19 @@ def test_time_of_commands_is_that_of_the_measured_ones() -> None:
         ("1 0 -1", Error("ERR timeout is negative")),
     ],
 )
-def test_waitaof_refuses_in_rediss_words(line: str, error: Error) -> None:
+def test_waitaof_returns_redis_errors(line: str, error: Error) -> None:
     """redis 7.2 WAITAOF."""
     assert str(single_node().ask(f"WAITAOF {line}")[0]) == error.text
 
 
-def test_waitaof_at_a_follower_is_refused_after_its_arguments() -> None:
+def test_waitaof_at_a_follower_is_rejected_after_argument_validation() -> None:
     """redis 7.2 WAITAOF."""
     malformed, refused = node_of_three(2).ask("WAITAOF a 0 0", "WAITAOF 0 0 0")
     assert str(malformed) == NOT_AN_INTEGER.text
     assert str(refused).startswith("ERR WAITAOF cannot be used with replica instances.")
 
 
-def test_lolwut_draws_the_same_for_the_same_words() -> None:
+def test_lolwut_is_deterministic() -> None:
     """redis LOLWUT: the output contains the version."""
     drawn = ask(open_session(), "LOLWUT", "VERSION", "5")
     assert isinstance(drawn, Verbatim)

@@ -40,7 +40,9 @@ from tests.support.driven.sessions import ask, open_session
         ("CLUSTER SET-CONFIG-EPOCH 1", "ERR CLUSTER SET-CONFIG-EPOCH is not supported: ", "terms"),
     ],
 )
-def test_what_raft_does_by_itself_is_refused_with_advice(line: str, start: str, advice: str) -> None:
+def test_commands_that_raft_makes_unnecessary_are_rejected_with_a_hint(
+    line: str, start: str, advice: str
+) -> None:
     """The error gives the reason and an alternative."""
     refused = ask(open_session(), *line.split())
     assert isinstance(refused, Error)
@@ -51,7 +53,7 @@ def test_what_raft_does_by_itself_is_refused_with_advice(line: str, start: str, 
 @pytest.mark.parametrize(
     ("line", "name"), [("REPLICAOF x", "replicaof"), ("CLUSTER ADDSLOTS", "cluster|addslots")]
 )
-def test_arity_is_still_looked_at(line: str, name: str) -> None:
+def test_arity_is_still_checked(line: str, name: str) -> None:
     """redis checks the arity first."""
     assert ask(open_session(), *line.split()) == Error(f"ERR wrong number of arguments for '{name}' command")
 

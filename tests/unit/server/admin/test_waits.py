@@ -56,7 +56,7 @@ def test_client_unblock_ends_a_wait(option: str, reply: bytes) -> None:
     assert client.take() == reply + b"+PONG\r\n"
 
 
-def test_waitaof_on_the_standalone_port_of_a_follower_counts_a_majority() -> None:
+def test_waitaof_on_the_standalone_port_of_a_follower_counts_a_quorum() -> None:
     """That port presents every node as a master, but only the leader can confirm more than a quorum."""
     client = three_nodes()[2].connect_standalone()
     assert client.ask("SET a 1", "WAITAOF 1 2 0") == [b"OK", [1, 1]]
@@ -95,7 +95,7 @@ def test_shutdown_stops_the_node_and_is_never_answered(options: str) -> None:
     assert client.replies() == []
 
 
-def test_the_outcome_of_a_change_is_answered() -> None:
+def test_a_membership_change_replies_with_its_outcome() -> None:
     """The reply is an id or an index if the client can't know it."""
     cluster = three_nodes()
     status = cluster[1].server.status()
@@ -106,7 +106,7 @@ def test_the_outcome_of_a_change_is_answered() -> None:
     assert _reply(cluster[2].connect(), forget) == b"OK"
 
 
-def test_a_change_that_has_begun_has_an_unknown_outcome_at_its_timeout() -> None:
+def test_a_change_that_has_started_has_an_unknown_outcome_at_its_timeout() -> None:
     cluster = three_nodes(request_timeout_ms=100)
     cluster.isolate(1)
     assert str(_reply(cluster[1].connect(), "RAFT REMOVE 3")).startswith(
@@ -114,7 +114,7 @@ def test_a_change_that_has_begun_has_an_unknown_outcome_at_its_timeout() -> None
     )
 
 
-def test_a_change_does_not_begin_when_its_wait_is_ended() -> None:
+def test_an_unblocked_change_never_starts() -> None:
     """The change could start by now, but its client's reply says that it had no effect."""
     cluster = three_nodes()
     cluster[1].connect().send("RAFT REMOVE 3")

@@ -27,7 +27,7 @@ from tests.unit.server.core.executor.large_collections import filled
         "pages and nodes",
     ],
 )
-def test_each_kind_of_damage_is_found(tmp_path: Path, fault: str) -> None:
+def test_each_kind_of_corruption_is_found(tmp_path: Path, fault: str) -> None:
     """The pages of the deleted hash are not freed yet, which is not corruption."""
     replica = filled(2000)
     replica.write(b"DEL", b"h")

@@ -112,7 +112,7 @@ def test_a_burst_beyond_the_budget_is_served_within_it(name: str, node_id: int) 
     assert not any(peer.client.is_closed for peer in peers)
 
 
-def test_pipelines_that_are_sent_before_any_reply_is_read_take_turns() -> None:
+def test_pipelines_sent_before_any_reply_is_read_are_served_one_at_a_time() -> None:
     node = small_node()
     peers = [Peer(node, [[b"ECHO", bytes(8 * KB)]] * 80, reads_early=False) for _ in range(8)]
     assert serve(node, peers) <= BUDGET_BYTES
@@ -245,7 +245,7 @@ def test_requests_that_are_queued_behind_long_reads_leave_memory_for_those() -> 
     assert node.cluster._elapsed_ms < 5000
 
 
-def test_requests_that_outgrow_a_small_grant_do_not_make_room_for_further_ones() -> None:
+def test_requests_that_outgrow_a_small_reservation_do_not_admit_further_ones() -> None:
     """Each takes three times its size after parsing. Together they filled the budget, and failed."""
     node = small_node()
     fill_with_unread_replies(node)
@@ -409,7 +409,7 @@ def test_a_connection_is_closed_if_the_reply_of_its_write_cannot_be_kept() -> No
     assert node.ask("GET n") == [b"5"]
 
 
-def test_an_earlier_grant_does_not_hide_a_reply_that_exceeds_the_budget() -> None:
+def test_an_earlier_reservation_does_not_hide_a_reply_that_exceeds_the_budget() -> None:
     """The node closed the waiting client instead, repeatedly, although it held nothing."""
     node = small_node()
     workers = [node.connect_standalone() for _ in range(12)]
@@ -432,7 +432,7 @@ def test_a_blocked_client_is_not_charged_for_its_finished_requests() -> None:
     assert client.held_bytes < KB
 
 
-def test_a_client_whose_login_is_pending_is_not_read_ahead() -> None:
+def test_a_client_whose_authentication_is_pending_is_not_read_ahead() -> None:
     cluster = three_nodes()
     cluster[1].ask("ACL SETUSER app on >secret +@all ~*", "CONFIG SET requirepass other")
     cluster.run(200)
@@ -472,7 +472,7 @@ def test_a_node_takes_only_as_many_connections_as_fit_into_its_memory() -> None:
 
 
 @pytest.mark.parametrize("port", ["data", "sentinel"])
-def test_clients_without_a_login_cannot_take_the_budget(port: str) -> None:
+def test_unauthenticated_clients_cannot_exhaust_the_budget(port: str) -> None:
     node = single_node(in_flight_bytes_max=BUDGET_BYTES, requirepass="secret", with_sentinel=True)
     strangers = [node.connect() if port == "data" else node.connect_sentinel() for _ in range(40)]
     for stranger in strangers:

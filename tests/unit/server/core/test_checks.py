@@ -40,7 +40,7 @@ def test_a_full_disk_is_reported_before_maxmemory(commands: list[list[bytes]]) -
 
 
 @in_every_form
-def test_an_import_refuses_the_writes_behind_it_in_its_own_batch(commands: list[list[bytes]]) -> None:
+def test_an_import_rejects_the_writes_behind_it_in_its_own_batch(commands: list[list[bytes]]) -> None:
     replies = Replica().apply(BEGIN_IMPORT, *commands, END_IMPORT, SET)
     assert replies == [OK, *[IMPORTING] * len(commands), OK, OK]
 

@@ -35,7 +35,7 @@ def refusal(*args: bytes) -> str:
     return refused.value.reply.text
 
 
-def test_a_command_is_found_in_any_spelling() -> None:
+def test_command_lookup_is_case_insensitive() -> None:
     """redis: command names are case-insensitive."""
     for name in (b"get", b"GET", b"gEt"):
         for _ in range(2):
@@ -45,7 +45,7 @@ def test_a_command_is_found_in_any_spelling() -> None:
     assert TABLE.lookup(b"gett") is None
 
 
-def test_known_is_a_command_that_no_second_word_changes() -> None:
+def test_known_excludes_container_commands() -> None:
     """Contract of `known`: returns commands for spellings that were seen before, except containers."""
     table = build_table()
     assert table.known(b"get") is table.lookup(b"get")
@@ -91,7 +91,7 @@ def test_flags_are_known_to_clients() -> None:
     assert {flag for each in specs for flag in each.flags} <= set(known.split(" "))
 
 
-def test_unknown_command_is_refused_in_rediss_words() -> None:
+def test_unknown_command_gets_the_redis_error() -> None:
     """redis 7.2 processCommand."""
     assert refusal(b"foo") == "ERR unknown command 'foo', with args beginning with: "
     assert refusal(b"foo", b"a", b"b c") == "ERR unknown command 'foo', with args beginning with: 'a' 'b c' "
@@ -100,7 +100,7 @@ def test_unknown_command_is_refused_in_rediss_words() -> None:
     assert long == f"ERR unknown command '{'n' * 128}', with args beginning with: '{'x' * 100}' '{'y' * 25}' "
 
 
-def test_unknown_subcommand_is_refused_in_rediss_words() -> None:
+def test_unknown_subcommand_gets_the_redis_error() -> None:
     """redis 7.2. After this error for CLIENT MAINT_NOTIFICATIONS, redis-py 8 continues."""
     expected = "ERR unknown subcommand 'MAINT_NOTIFICATIONS'. Try CLIENT HELP."
     assert refusal(b"client", b"MAINT_NOTIFICATIONS", b"ON") == expected
@@ -119,7 +119,7 @@ def test_unknown_subcommand_is_refused_in_rediss_words() -> None:
         ([b"reset", b"x"], "reset"),
     ],
 )
-def test_wrong_arity_is_refused_in_rediss_words(args: list[bytes], name: str) -> None:
+def test_wrong_arity_gets_the_redis_error(args: list[bytes], name: str) -> None:
     """redis 7.2 rejectCommand."""
     assert refusal(*args) == f"ERR wrong number of arguments for '{name}' command"
 
@@ -172,7 +172,7 @@ def test_every_key_spec_fits_its_arity() -> None:
         )
 
 
-def test_every_spec_is_explained() -> None:
+def test_every_spec_is_documented() -> None:
     """redis-cli shows COMMAND DOCS."""
     specs = [each for spec in TABLE for each in (spec, *spec.subcommands.values())]
     assert list(read_docs()) == sorted(each.name.decode() for each in specs)
@@ -182,7 +182,7 @@ def test_every_spec_is_explained() -> None:
         assert each.acl_categories, each.name
 
 
-def test_long_work_runs_in_pieces() -> None:
+def test_long_work_runs_in_slices() -> None:
     """Work on many rows runs in slices."""
     done: list[int] = []
 

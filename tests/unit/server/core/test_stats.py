@@ -14,7 +14,7 @@ def tick(lag: LoopLag, *, due_ns: int, late_ns: int) -> None:
     assert lag.on_tick(due_ns + late_ns) == max(0, late_ns)
 
 
-def test_lateness_is_worst_since_the_start_and_of_late() -> None:
+def test_maximum_lag_is_tracked_since_startup_and_recently() -> None:
     """Contract of LoopLag: "recent" is the last whole interval of ten seconds and the running one."""
     lag = LoopLag()
     tick(lag, due_ns=0, late_ns=0)
@@ -31,14 +31,14 @@ def test_lateness_is_worst_since_the_start_and_of_late() -> None:
     assert (lag.worst_ns, lag.recent_worst_ns) == (2 * MS, 2 * MS)
 
 
-def test_the_work_of_a_tick_makes_the_next_one_no_later() -> None:
+def test_the_duration_of_a_tick_does_not_count_as_lag() -> None:
     """Contract of LoopLag: the next tick is scheduled after the work is done."""
     lag = LoopLag()
     lag.due_ns = 510 * MS
     assert lag.on_tick(510 * MS) == 0
 
 
-def test_rates_are_those_between_two_samples() -> None:
+def test_rates_are_computed_between_two_samples() -> None:
     """redis instantaneous_ops_per_sec."""
     rates = Rates()
     rates.sample(SECOND, Totals(commands_count=1000, input_bytes=2000, output_bytes=10))

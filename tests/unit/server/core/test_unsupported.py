@@ -24,5 +24,5 @@ def test_the_error_gives_the_reason() -> None:
         assert start in str(reply)
 
 
-def test_clients_that_ask_for_a_refused_command_do_not_find_it() -> None:
+def test_clients_that_ask_for_a_rejected_command_do_not_find_it() -> None:
     assert single_node().ask("COMMAND INFO ft.search vadd") == [[None, None]]

@@ -69,7 +69,7 @@ def test_all_connections_share_the_time_of_an_iteration(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("step", [1, 2, 3, 1000])
-def test_pipelined_requests_are_answered_however_they_are_cut(step: int) -> None:
+def test_pipelined_requests_are_answered_however_they_are_split(step: int) -> None:
     data = (
         b"\r\n\r\n"
         + GET
@@ -89,7 +89,7 @@ def test_pipelined_requests_are_answered_however_they_are_cut(step: int) -> None
 @pytest.mark.parametrize(
     ("data", "status"), [(GET + LINE * 5, 431), (b"\r\n" * 16_384, 431), (GET + b"Expect: \xff\r\n\r\n", 417)]
 )
-def test_header_is_refused(data: bytes, status: int) -> None:
+def test_header_is_rejected(data: bytes, status: int) -> None:
     async def ask() -> list[int]:
         async with serving() as port:
             return await statuses(port, data, leaves_early=True)

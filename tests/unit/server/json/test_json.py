@@ -179,7 +179,7 @@ def test_random_paths_cause_no_internal_error() -> None:
 
 
 @pytest.mark.slow
-def test_the_libraries_for_paths_are_not_loaded_at_the_start() -> None:
+def test_the_path_libraries_are_not_loaded_at_startup() -> None:
     code = "import sys, raftkv.cli.main, raftkv.server.server as s; s.build_table(); print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout.split()
     assert b"raftkv.server.json.commands" in modules
@@ -246,7 +246,7 @@ def test_parsing_along_a_path_gives_the_same_replies_and_rows_as_whole_parsing(
         assert outcomes[0] == outcomes[1] == outcomes[2], (document, args)
 
 
-def test_values_beside_and_below_a_path_are_not_parsed() -> None:
+def test_siblings_and_descendants_of_a_path_are_not_parsed() -> None:
     long = b'"%b"' % (b"x" * 2000)
     root = json_path.decode_along(b'{"a":[1],"b":[[2],[[3],%b]]}' % long, [parse_path(b"$.b[-1]")])
     assert root == {"a": Unparsed(b"[1]"), "b": [Unparsed(b"[2]"), [Unparsed(b"[3]"), Unparsed(long)]]}
@@ -270,7 +270,7 @@ def test_numbers_and_the_order_of_members_are_kept() -> None:
 
 
 @pytest.mark.parametrize("text", [b"", b"{", b"NaN", b"1e999", b"9" * 400, b'"\xff"', b'"\\ud800"', b"1 2"])
-def test_invalid_json_is_refused(text: bytes) -> None:
+def test_invalid_json_is_rejected(text: bytes) -> None:
     replica = Replica()
     reply = replica.write(b"JSON.SET", b"k", b"$", text)
     assert isinstance(reply, Error)
@@ -432,7 +432,7 @@ def test_a_small_change_of_a_long_document_makes_a_small_entry() -> None:
     assert follower.all_rows() == leader.all_rows()
 
 
-def test_the_check_finds_a_damaged_document() -> None:
+def test_the_check_finds_a_corrupt_document() -> None:
     stored = holding(b"[1]").all_rows()[0][1][layout.VALUE_OFFSET :]
     assert fault_of(stored, lambda _: None) == ""
     assert fault_of(stored[:-1], lambda _: None).startswith("corrupt JSON document")
@@ -455,7 +455,7 @@ def test_a_document_has_at_most_127_levels() -> None:
 
 
 @pytest.mark.slow
-def test_writes_that_would_need_too_much_memory_are_refused_beforehand() -> None:
+def test_writes_that_would_need_too_much_memory_are_rejected_beforehand() -> None:
     replica = holding(b"[%b]" % b",".join([b"[]"] * 10_000))
     long = b'"%b"' % (b"x" * 10_000_000)
     assert replica.write(b"JSON.SET", b"k", b"$", b"[%b0]" % (b"[]," * 1_000_000)) == TOO_LARGE
@@ -466,7 +466,7 @@ def test_writes_that_would_need_too_much_memory_are_refused_beforehand() -> None
 
 
 @pytest.mark.slow
-def test_replies_that_would_be_too_long_are_refused() -> None:
+def test_replies_that_would_be_too_long_are_rejected() -> None:
     replica = holding(b'[[[["%b"]]]]' % (b"x" * 1_000_000))
     path = b"$" + b"[0,0,0,0,0,0,0,0,0,0]" * 4
     assert replica.read(b"JSON.GET", b"k", path) == REPLY_TOO_LONG
@@ -541,7 +541,7 @@ def test_restore_reads_the_cbor_of_redis_8_8() -> None:
         assert replica.read(b"JSON.GET", b"k") == text.encode()
 
 
-def test_restore_refuses_damaged_documents() -> None:
+def test_restore_rejects_corrupt_documents() -> None:
     replica = holding(b"1")
     for cbor in ("", "0101", "9bffffffffffffffff", "a10101", "61ff", "81" * 5000, "c24101", "d8454101", "f7"):
         assert restore_cbor(replica, bytes.fromhex(cbor)) == BAD_FORMAT, cbor

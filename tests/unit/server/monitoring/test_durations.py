@@ -62,7 +62,7 @@ def test_a_read_at_a_follower_includes_the_wait_for_the_leader() -> None:
     assert count_and_ms(cluster[2].server.observer.statistics.durations.read) == (2, 40)
 
 
-def test_each_read_counts_once_also_if_its_run_is_cut() -> None:
+def test_each_read_counts_once_even_if_its_run_is_cut() -> None:
     node = single_node()
     client = node.connect()
     client.ask([b"SET", b"long", bytes(200_000)])

@@ -77,7 +77,7 @@ def test_a_cluster_is_not_healthy_while_an_import_makes_it_read_only() -> None:
     assert {b"raftkv_health 0", b"raftkv_failure_tolerance 1", b"raftkv_importing 1"} <= set(lines)
 
 
-def test_a_voter_that_answers_but_is_cut_off_is_not_spare() -> None:
+def test_a_running_but_partitioned_voter_adds_no_failure_tolerance() -> None:
     cluster = three_nodes()
     cluster.isolate(3)
     cluster.run(1500)
@@ -87,7 +87,7 @@ def test_a_voter_that_answers_but_is_cut_off_is_not_spare() -> None:
     assert assess_group(reports_of(cluster), {}).summary == "Unavailable: no quorum, 1/3 voters up"
 
 
-def test_a_leader_at_maxclients_gets_the_same_verdict_with_and_without_its_report() -> None:
+def test_a_leader_at_maxclients_has_the_same_health_with_and_without_its_report() -> None:
     """The CLI is rejected like any other client, whereas nodes query the peer port."""
     cluster = three_nodes(clients_max=1)
     assert assess_group(reports_of(cluster), {}).health == "ok", "the connection that asks does not count"
@@ -141,7 +141,7 @@ def test_the_reason_for_an_outage_does_not_depend_on_the_node_that_was_asked(
         )
 
 
-def test_a_silent_leader_does_not_serve(healthy: list[NodeReport]) -> None:
+def test_a_group_with_an_unresponsive_leader_is_unavailable(healthy: list[NodeReport]) -> None:
     summary = "Unavailable: leader (node 1) is unreachable, 2/3 voters up"
     assert assess_group(healthy[1:], {}).summary == summary
     assert assess_group([*healthy[1:], replace(healthy[0], cluster_id="ff")], {}).summary == summary
@@ -236,7 +236,7 @@ def test_failure_tolerance_requires_each_majority_and_an_intact_voter(
     assert status.summary.endswith("can tolerate 2 failures") == (tolerance == 2)
 
 
-def test_a_list_that_lacks_a_voter_is_a_warning() -> None:
+def test_a_list_that_omits_a_voter_is_a_warning() -> None:
     cluster = three_nodes()
     cluster.tell_addresses()
     cluster.restart(2, members=cluster[2].settings.config.members[:2])

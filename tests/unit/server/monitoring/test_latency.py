@@ -34,7 +34,7 @@ def text(node: Node, *words: str) -> str:
     return reply.text.decode()
 
 
-def test_only_what_reaches_the_threshold_is_noted() -> None:
+def test_only_events_that_reach_the_threshold_are_recorded() -> None:
     """redis latency-monitor-threshold: 0 turns monitoring off."""
     node = noted(("fsync", 9, 5), ("command", 10, 5))
     assert list(node.server.observer.statistics.latency.events) == ["command"]
@@ -60,7 +60,7 @@ def test_samples_are_bounded_and_the_maximum_outlives_them() -> None:
     assert event.max_ms == 999
 
 
-def test_reset_forgets_what_is_named_or_all() -> None:
+def test_reset_clears_the_named_events_or_all() -> None:
     """redis LATENCY RESET: returns the number of deleted events."""
     session = open_session(noted(("fsync", 50, 9), ("command", 20, 5), ("event-loop", 20, 5)))
     assert ask(session, "LATENCY", "RESET", "fsync", "fsync", "nosuch") == 1
@@ -92,7 +92,7 @@ def test_graph_draws_columns_with_their_ages() -> None:
     assert ask(open_session(node), "LATENCY", "GRAPH", "x") == Error("ERR No samples available for event 'x'")
 
 
-def test_the_doctor_says_what_was_seen_and_what_to_do() -> None:
+def test_doctor_reports_events_and_advice() -> None:
     """redis LATENCY DOCTOR."""
     report = text(noted(("fsync", 50, 9), ("fsync", 30, 5)), "DOCTOR")
     assert (
@@ -106,7 +106,7 @@ def test_the_doctor_says_what_was_seen_and_what_to_do() -> None:
     assert "CONFIG SET latency-monitor-threshold" in text(off, "DOCTOR")
 
 
-def test_histogram_cumulates_what_was_measured() -> None:
+def test_histogram_is_cumulative() -> None:
     """redis LATENCY HISTOGRAM: of all or the named commands, and of all subcommands of a container."""
     node = single_node()
     for name, durations_us in ((b"get", (0.5, 1.5, 1.6, 40.0)), (b"client|id", (3.0,)), (b"set", ())):
@@ -137,7 +137,7 @@ def test_histogram_cumulates_each_command_once(monkeypatch: pytest.MonkeyPatch) 
     assert cumulated == [timing]
 
 
-def test_percentiles_are_right_to_an_eighth() -> None:
+def test_percentiles_are_accurate_to_an_eighth() -> None:
     """Contract of Timing: the result is never below the measured value, and at most an eighth above it."""
     timing = Timing()
     assert timing.percentile_ns(50) == 0

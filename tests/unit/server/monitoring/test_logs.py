@@ -90,7 +90,7 @@ def test_a_line_has_time_with_offset_level_node_module_and_event(monkeypatch: py
     }
 
 
-def test_clients_can_not_forge_lines(
+def test_clients_cannot_forge_lines(
     settings: ServerSettings,
     stream: io.StringIO,
     caplog: pytest.LogCaptureFixture,
@@ -136,6 +136,6 @@ def test_levels_of_modules_replace_the_former_ones(settings: ServerSettings, str
     ],
     ids=lambda text: text[:20],
 )
-def test_wrong_levels_are_refused(text: str) -> None:
+def test_wrong_levels_are_rejected(text: str) -> None:
     with pytest.raises(SettingRefused, match="must be a list of module=level pairs"):
         ServerSettings(ServerConfig()).set("log-levels", text)

@@ -37,7 +37,7 @@ def diagnosis(**changes: int) -> str:
     return diagnose(replace(PROCESS, **changes), pending_bytes=0, budget_bytes=1 << 30)
 
 
-def test_stats_are_the_process_s_and_the_cache_s() -> None:
+def test_stats_cover_the_process_and_the_cache() -> None:
     """redis MEMORY STATS: a map, by Redis's names."""
     stats = memory_stats(PROCESS, pending_bytes=100, keys_count=2)
     assert stats == {
@@ -56,7 +56,7 @@ def test_stats_are_the_process_s_and_the_cache_s() -> None:
     assert single_node().ask("MEMORY STATS")[0][::2] == list(stats)
 
 
-def test_stats_of_an_empty_node_divide_by_nothing() -> None:
+def test_stats_of_an_empty_node_do_not_divide_by_zero() -> None:
     """Right after startup, all counters are zero."""
     process = replace(PROCESS, memory_bytes=1 << 20, cache_bytes=0)
     stats = memory_stats(process, pending_bytes=0, keys_count=0)
@@ -64,7 +64,7 @@ def test_stats_of_an_empty_node_divide_by_nothing() -> None:
     assert (stats[b"keys.bytes-per-key"], stats[b"dataset.percentage"]) == (0, 0.0)
 
 
-def test_the_doctor_has_something_to_say_when_something_is_wrong() -> None:
+def test_doctor_reports_memory_problems() -> None:
     """redis MEMORY DOCTOR."""
     assert ask(open_session(), "MEMORY", "DOCTOR").text.endswith(b".\n")
     gigabyte = 1 << 30
@@ -78,7 +78,7 @@ def test_the_doctor_has_something_to_say_when_something_is_wrong() -> None:
     )
 
 
-def test_purge_asks_for_garbage_to_be_collected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_purge_requests_a_garbage_collection(monkeypatch: pytest.MonkeyPatch) -> None:
     """redis MEMORY PURGE, MALLOC-STATS."""
     node, collected = single_node(), list[int]()
     monkeypatch.setattr(gc, "collect", collected.append)
@@ -88,7 +88,7 @@ def test_purge_asks_for_garbage_to_be_collected(monkeypatch: pytest.MonkeyPatch)
     assert reply == Verbatim(b"Stats not supported for the current allocator")
 
 
-def test_the_container_has_them_all() -> None:
+def test_help_lists_all_memory_subcommands() -> None:
     """redis MEMORY HELP."""
     help_lines = ask(open_session(single_node()), "MEMORY", "HELP")
     assert isinstance(help_lines, list)

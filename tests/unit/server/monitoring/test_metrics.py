@@ -9,7 +9,7 @@ from tests.support.driven.cluster import single_node, three_nodes
 from tests.support.driven.metrics import parsed, scraped
 
 
-def test_the_page_counts_what_clients_did() -> None:
+def test_metrics_count_client_activity() -> None:
     node = single_node()
     node.ask("SET a 1", "SET b 2 EX 100", "LPOP a", "PING", "GET a", "AUTH nobody wrong", "NOSUCH")
     page = scraped(node)

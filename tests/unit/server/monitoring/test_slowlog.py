@@ -28,7 +28,7 @@ def slow_node(count: int) -> Node:
     return node
 
 
-def test_the_newest_come_first_and_ten_of_them() -> None:
+def test_get_returns_the_ten_latest_entries_by_default() -> None:
     """redis SLOWLOG GET: number, time, microseconds, arguments, address and name of the client."""
     session = open_session(slow_node(12))
     newest = [11, 1011, 20_000, [b"KEYS", b"11*"], b"a:1", b"c"]
@@ -43,7 +43,7 @@ def test_the_newest_come_first_and_ten_of_them() -> None:
     assert ask(session, "SLOWLOG", "GET", "0") == []
 
 
-def test_reset_forgets_all_but_the_numbers_go_on() -> None:
+def test_reset_clears_the_entries_but_not_the_id_counter() -> None:
     """redis SLOWLOG LEN, RESET."""
     node = slow_node(3)
     session = open_session(node)
@@ -66,12 +66,12 @@ def test_reset_forgets_all_but_the_numbers_go_on() -> None:
         ("LEN x", Error("ERR wrong number of arguments for 'slowlog|len' command")),
     ],
 )
-def test_mistakes_are_refused_in_rediss_words(line: str, error: Error) -> None:
+def test_invalid_arguments_get_redis_errors(line: str, error: Error) -> None:
     """The errors of redis 7.0.15."""
     assert ask(open_session(), "SLOWLOG", *line.split()) == error
 
 
-def test_long_requests_are_cut() -> None:
+def test_long_requests_are_truncated() -> None:
     """redis slowlogCreateEntry: 32 arguments of 128 bytes."""
     node = single_node()
     node.server.observer.statistics.slowlog.note([b"a"] * 32, time_s=0, duration_us=0)
@@ -86,7 +86,7 @@ def test_long_requests_are_cut() -> None:
     ]
 
 
-def test_the_oldest_make_room() -> None:
+def test_the_oldest_entries_are_dropped() -> None:
     """redis slowlog-max-len, which can change at run time."""
     slowlog = slow_node(128 + 2).server.observer.statistics.slowlog
     assert [entry.number for entry in slowlog.newest(-1)] == list(range(129, 1, -1))

@@ -59,7 +59,7 @@ def test_the_padded_back_lengths_of_older_servers_are_read(length: int, followin
 
 
 @pytest.mark.parametrize(("length", "back_length"), [(122, "00ff"), (16_377, "00fffe"), (16_378, "")])
-def test_other_back_lengths_are_refused(length: int, back_length: str) -> None:
+def test_other_back_lengths_are_rejected(length: int, back_length: str) -> None:
     with pytest.raises(CommandError):
         list(RdbBytes(listpack_of(long_item(length, back_length), 1)).listpack())
 

@@ -34,7 +34,9 @@ def test_every_encoding_of_redis_6_and_7_is_restored() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds())
-def test_a_damaged_payload_is_refused_or_gives_valid_rows(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_a_corrupt_payload_is_rejected_or_gives_valid_rows(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     if seed % 2 == 0:
         use_tiny_pages(monkeypatch)
     random, replica, uncached = Random(seed), Replica(), Replica(cache_bytes_max=1)
@@ -81,7 +83,7 @@ def test_a_stream_whose_stored_length_is_too_high_is_restored() -> None:
 
 
 @pytest.mark.slow
-def test_a_damaged_compressed_string_is_refused_or_has_its_stated_size() -> None:
+def test_a_corrupt_compressed_string_is_rejected_or_has_its_stated_size() -> None:
     """C code decodes these bytes, so a missing check would crash the process."""
     random = Random(0)
     text = bytes(random.choices(b"aaab", k=300))
@@ -100,7 +102,7 @@ def test_a_damaged_compressed_string_is_refused_or_has_its_stated_size() -> None
     assert 10_000 < refused_count < 20_000
 
 
-def test_hostile_payloads_are_refused() -> None:
+def test_hostile_payloads_are_rejected() -> None:
     replica = Replica(command_bytes_max=1 << 20)
     for body, complaint in (
         (b"\0" + bomb(1, 1 << 31), "string exceeds"),
@@ -134,7 +136,7 @@ def test_hostile_payloads_are_refused() -> None:
         (29, 15, "type 29 of RDB version 15"),
     ],
 )
-def test_a_payload_is_judged_by_its_type(code: int, version: int, content: str) -> None:
+def test_a_payload_is_checked_by_its_type(code: int, version: int, content: str) -> None:
     """The same number means different types in Redis and Valkey."""
     replica = Replica()
     assert replica.write(b"RESTORE", b"k", b"0", sealed(b"%c\0" % code, version)) == Error(

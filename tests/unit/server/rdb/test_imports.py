@@ -131,13 +131,13 @@ def test_an_import_needs_an_empty_cluster() -> None:
         assert write(replica, "RAFT IMPORT BEGIN id dump.rdb") == HAS_DATA
 
 
-def test_only_the_same_import_can_begin_again() -> None:
+def test_only_the_same_import_can_repeat_begin() -> None:
     replica = importing()
     assert write(replica, "RAFT IMPORT BEGIN id dump.rdb") == OK
     assert "another import" in str(write(replica, "RAFT IMPORT BEGIN other dump.rdb"))
 
 
-def test_an_import_whose_beginning_is_undone_refuses_no_writes() -> None:
+def test_an_import_whose_beginning_is_undone_rejects_no_writes() -> None:
     replica = Replica(command_bytes_max=100_000)
     too_long = [b"ONCE", bytes(60_000), b"60", *words("RAFT IMPORT BEGIN id dump.rdb")]
     assert "nothing was done" in str(write(replica, too_long))
@@ -156,7 +156,7 @@ def test_a_reset_deletes_what_was_imported() -> None:
     assert read(replica, "GET b") == b"1"
 
 
-def test_followers_and_restarted_nodes_know_of_the_import() -> None:
+def test_the_import_state_reaches_followers_and_survives_restarts() -> None:
     leader = Replica()
     follower = Replica()
     for request in (words("RAFT IMPORT BEGIN id dump.rdb"), batch("", "1", "SET a 1 PXAT 100")):
@@ -167,7 +167,7 @@ def test_followers_and_restarted_nodes_know_of_the_import() -> None:
     assert write(restarted, "DEL a") == IMPORTING
 
 
-def test_imported_commands_need_the_rights_of_the_user() -> None:
+def test_imported_commands_need_the_permissions_of_the_user() -> None:
     client = three_nodes()[2].connect_standalone()
     client.ask("ACL SETUSER mover on nopass +@all ~own:*")
     client.ask("ACL SETUSER application on nopass +@write +@keyspace ~*")

@@ -25,7 +25,7 @@ COUNTER = load(
 )
 
 
-def test_libraries_survive_flushall_a_restart_and_a_change_of_the_leader() -> None:
+def test_libraries_survive_flushall_a_restart_and_a_leader_change() -> None:
     cluster = three_nodes()
     assert cluster[3].ask(COUNTER) == [b"lib"]
     assert cluster[1].ask("FLUSHALL", "SCRIPT FLUSH", "FCALL incr 0") == [b"OK", b"OK", 1]

@@ -41,7 +41,7 @@ def texts(replies: list[Any]) -> list[Any]:
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
-def test_replicas_need_no_module_even_for_chance_and_time(node_id: int) -> None:
+def test_replicas_need_no_module_even_for_nondeterministic_commands(node_id: int) -> None:
     cluster = cluster_with(1, 2)
     client = cluster[node_id].connect_standalone()
     (first, _), *_, (stored, (second, popped)) = client.ask("DRAW a", "MULTI", "GET a", "DRAW a", "EXEC")
@@ -78,7 +78,7 @@ def test_reads_need_no_entry_and_pipelined_writes_share_one() -> None:
     assert cluster[1].core.last_index == before + 1
 
 
-def test_a_read_can_not_suppress_the_wait_for_an_expiry() -> None:
+def test_a_read_cannot_suppress_the_wait_for_an_expiry() -> None:
     node = single_node(command_modules=MODULE)
     node.ask("SET a 1 PX 5")
     node.clock.advance(6)
@@ -92,7 +92,7 @@ def test_declared_keys_decide_redirects_and_slots() -> None:
     assert (done, refused[:9]) == (0, "CROSSSLOT")
 
 
-def test_command_describes_them() -> None:
+def test_command_info_describes_module_commands() -> None:
     keys, (info,), docs = single_node(command_modules=MODULE).ask(
         "COMMAND GETKEYS TOTAL a b c", "COMMAND INFO peek", "COMMAND DOCS draw"
     )
@@ -151,7 +151,7 @@ def test_the_time_limit_ends_a_loop_of_calls() -> None:
     ]
 
 
-def test_the_rights_of_the_caller_apply_and_replicas_agree_on_rules() -> None:
+def test_the_permissions_of_the_caller_apply_and_replicas_agree_on_rules() -> None:
     cluster = cluster_with(1, 2)
     client = cluster[2].connect_standalone()
     assert client.ask("ACL SETUSER ann on nopass ~a* +relay +get", "AUTH ann x") == [b"OK", b"OK"]
@@ -184,7 +184,7 @@ def test_the_rights_of_the_caller_apply_and_replicas_agree_on_rules() -> None:
         ("def", "SyntaxError"),
     ],
 )
-def test_a_bad_module_is_refused(tmp_path: Path, source: str, reason: str) -> None:
+def test_a_bad_module_is_rejected(tmp_path: Path, source: str, reason: str) -> None:
     path = tmp_path / "bad.py"
     path.write_text(f"from raftkv.server.scripting.python import *\n{source}\n")
     with pytest.raises(ConfigError, match=f"^command_modules: .*bad.py.*{reason}"):

@@ -73,7 +73,7 @@ def test_scripts_can_call_no_internal_or_administrative_command(call: str) -> No
     assert "not allowed from script" in str(single_node().ask(script(f"return redis.call({call})"))[0])
 
 
-def test_stored_scripts_survive_flushall_and_a_change_of_the_leader() -> None:
+def test_stored_scripts_survive_flushall_and_a_leader_change() -> None:
     cluster = three_nodes()
     sha = cluster[3].ask("SCRIPT LOAD return(7)")[0].decode()
     leader = cluster.elect(2)
@@ -91,7 +91,7 @@ def test_script_that_is_evicted_within_an_entry_is_missing_for_the_rest_of_it() 
     assert_same_rows(cluster)
 
 
-def test_ring_of_used_scripts_makes_room_and_keeps_loaded_ones() -> None:
+def test_the_ring_evicts_eval_scripts_and_keeps_loaded_ones() -> None:
     node = single_node()
     client = node.connect_standalone()
     texts = [f"return {number}" for number in range(EVICTABLE_SCRIPTS_MAX + 2)]

@@ -82,7 +82,7 @@ def test_the_master_and_its_replicas_name_each_others_standalone_ports(cluster: 
     assert (fields["master_port"], fields["master_link_status"]) == ("6001", "up")
 
 
-def test_a_client_with_tls_is_told_only_ports_with_tls(cluster: Cluster) -> None:
+def test_a_tls_client_gets_only_tls_ports(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         for node_id in (1, 2):
             ports = node.links.client_ports
@@ -121,7 +121,7 @@ def test_during_an_election_no_node_is_a_master_and_writes_wait(cluster: Cluster
     assert masters(cluster) == [cluster[2].group.leader_id]
 
 
-def test_a_leader_that_is_cut_off_stops_reporting_as_the_master(cluster: Cluster) -> None:
+def test_an_isolated_leader_stops_reporting_as_the_master(cluster: Cluster) -> None:
     cluster.isolate(1)
     cluster.run(3 * cluster[1].settings.config.election_timeout_ms)
     assert masters(cluster) in ([2], [3])
@@ -195,7 +195,7 @@ def test_a_removed_member_is_published_as_down(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_without_a_majority_offers_no_replica(cluster: Cluster) -> None:
+def test_a_node_without_quorum_offers_no_replica(cluster: Cluster) -> None:
     cluster.isolate(2)
     cluster.run_until(lambda: cluster[2].server.reports_loading)
     assert flags_by_port(cluster[2]) == {6002: DOWN, 6003: DOWN}

@@ -111,7 +111,7 @@ def test_other_sentinels_and_the_quorum_follow_the_connections(cluster: Cluster)
 # -- without a leader -----------------------------------------------------------------------
 
 
-def test_a_question_waits_for_the_successor_of_a_dead_leader(cluster: Cluster) -> None:
+def test_a_query_waits_for_the_successor_of_a_dead_leader(cluster: Cluster) -> None:
     cluster[1].is_stopped = True
     client = cluster[2].connect_sentinel()
     assert client.ask("PING", ADDRESS, "PING") == [b"PONG"]
@@ -122,9 +122,7 @@ def test_a_question_waits_for_the_successor_of_a_dead_leader(cluster: Cluster) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 3])
-def test_a_node_that_is_cut_off_sends_its_clients_to_the_next_sentinel(
-    cluster: Cluster, node_id: int
-) -> None:
+def test_an_isolated_node_sends_its_clients_to_the_next_sentinel(cluster: Cluster, node_id: int) -> None:
     """Connections are closed once. Each later query gets a reply that sends the client elsewhere.
 
     Later clients do not wait again. Celery asks about ten times before it works.
@@ -152,7 +150,7 @@ def test_a_node_that_is_cut_off_sends_its_clients_to_the_next_sentinel(
     assert later.ask(ADDRESS) == [address_of(node.group.leader_id)]
 
 
-def test_a_question_is_refused_if_only_the_connection_to_the_leader_is_missing(cluster: Cluster) -> None:
+def test_a_query_is_rejected_if_only_the_connection_to_the_leader_is_missing(cluster: Cluster) -> None:
     """The node still receives heartbeats, so the query needs its own deadline."""
     node = cluster[3]
     node.set(leader_wait_ms=300)
@@ -168,7 +166,7 @@ def test_a_question_is_refused_if_only_the_connection_to_the_leader_is_missing(c
 # -- events ---------------------------------------------------------------------------------
 
 
-def test_each_change_of_the_leader_is_published_once(cluster: Cluster) -> None:
+def test_each_leader_change_is_published_once(cluster: Cluster) -> None:
     """redis Sentinel, "Pub/Sub messages"."""
     by_name = cluster[1].connect_sentinel()
     by_pattern = cluster[3].connect_sentinel()
@@ -192,7 +190,7 @@ def test_each_change_of_the_leader_is_published_once(cluster: Cluster) -> None:
     assert cluster[3].server.sentinels[26003].subscriptions.size_bytes == 0
 
 
-def test_a_restarted_node_publishes_the_first_leader_that_it_learns(cluster: Cluster) -> None:
+def test_a_restarted_node_publishes_the_first_leader_that_it_discovers(cluster: Cluster) -> None:
     """Its subscribers may have missed a change."""
     client = cluster.restart(3).connect_sentinel()
     assert client.ask("SUBSCRIBE +switch-master") == [[b"subscribe", b"+switch-master", 1]]
@@ -255,7 +253,7 @@ def test_tracking_reveals_neither_keys_nor_clients_of_the_data_ports(cluster: Cl
     assert stranger.is_closed
 
 
-def test_a_stranger_cannot_exempt_itself_from_eviction(cluster: Cluster) -> None:
+def test_an_unauthenticated_client_cannot_exempt_itself_from_eviction(cluster: Cluster) -> None:
     stranger = cluster[1].connect_sentinel()
     assert stranger.ask("CLIENT NO-EVICT ON") == [b"OK"]
     assert b" flags=N " in stranger.ask("CLIENT INFO")[0]
@@ -274,12 +272,12 @@ def test_no_arguments_make_a_command_fail_internally(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("word", ["failover", "monitor", "remove", "reset", "set", "config", "flushconfig"])
-def test_subcommands_that_change_something_are_refused(cluster: Cluster, word: str) -> None:
+def test_subcommands_that_change_something_are_rejected(cluster: Cluster, word: str) -> None:
     (refusal,) = texts(cluster[1].connect_sentinel(), f"SENTINEL {word} mymaster")
     assert refusal.startswith(f"ERR SENTINEL {word.upper()} is not supported: ")
 
 
-def test_requests_stay_small_even_after_a_login(cluster: Cluster) -> None:
+def test_requests_stay_small_even_after_authentication(cluster: Cluster) -> None:
     for request in ([b"PING", b"x" * 20_000], [b"INFO"] * 11):
         client = cluster[1].connect_sentinel()
         assert texts(client, "AUTH default any") == ["OK"]
@@ -307,7 +305,7 @@ def test_by_default_any_password_is_accepted_but_not_needed() -> None:
     assert client.ask("AUTH secret", ADDRESS) == [b"OK", address_of(1)]
 
 
-def test_with_sentinel_auth_any_user_may_log_in_until_it_is_deleted() -> None:
+def test_with_sentinel_auth_any_user_may_authenticate_until_it_is_deleted() -> None:
     cluster = three_nodes(with_sentinel=True, requirepass="secret", sentinel_auth=True)
     admin = cluster[1].connect()
     assert admin.ask("AUTH secret", "ACL SETUSER finder on >word") == [b"OK", b"OK"]
@@ -366,7 +364,7 @@ def test_the_handshake_of_a_caching_client_is_accepted(cluster: Cluster) -> None
     assert client.ask("CLIENT TRACKING OFF", "CLIENT GETREDIR") == [b"OK", -1]
 
 
-def test_the_data_ports_refuse_sentinel_and_name_its_port(cluster: Cluster) -> None:
+def test_the_data_ports_reject_sentinel_and_name_its_port(cluster: Cluster) -> None:
     start = "ERR SENTINEL is not supported on this port: "
     for client in (cluster[2].connect(), cluster[2].connect_standalone()):
         assert texts(client, ADDRESS) == [start + "use this node's Sentinel port 26002"]

@@ -30,7 +30,7 @@ def test_a_watch_is_broken_after_its_key_has_changed_in_another_shard() -> None:
     assert late.ask("WATCH t", "MULTI", "INCR t", "EXEC")[-1] == [2]
 
 
-def test_a_move_breaks_no_watch_of_another_slot_in_either_shard() -> None:
+def test_a_migration_breaks_no_watch_of_another_slot_in_either_shard() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "SET t 1", "SET a 1", "SET b 1")
     shards.move("b", 1, 2)
@@ -42,7 +42,9 @@ def test_a_move_breaks_no_watch_of_another_slot_in_either_shard() -> None:
     assert [client.ask("MULTI", f"INCR {key}", "EXEC")[-1] for key, client in clients.items()] == [[2], [2]]
 
 
-def test_a_large_move_empties_only_the_caches_of_clients_with_bcast(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_migration_empties_only_the_caches_of_clients_with_bcast(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(watch, "_MOVED_BYTES_MAX", 1)
     shards = Shards(nodes_count=1)
     shards.ask(1, "SET t 1")
@@ -55,7 +57,7 @@ def test_a_large_move_empties_only_the_caches_of_clients_with_bcast(monkeypatch:
     assert broadcast.replies() == [[b"invalidate", None]]
 
 
-def test_a_follower_broadcasts_the_keys_that_it_releases_and_purges_at_once() -> None:
+def test_a_follower_broadcasts_the_keys_that_it_releases_and_purges_together() -> None:
     shards = Shards()
     shards.ask(1, "SET t 1")
     caching = shards[1][3].connect()
@@ -147,7 +149,7 @@ def test_a_blocked_client_follows_its_slot_there_and_back(
     assert "b'a'" in repr(reply)
 
 
-def test_clients_of_a_follower_that_has_missed_a_move_and_its_return() -> None:
+def test_clients_of_a_follower_that_has_missed_a_migration_and_its_return() -> None:
     shards = Shards()
     reader, caching = shards[1][3].connect(), shards[1][3].connect()
     reader.ask("READONLY", "XREAD BLOCK 0 STREAMS t $")
@@ -246,7 +248,7 @@ def test_clusterscan_finds_each_key_once_while_slots_move_under_it() -> None:
     assert (cursor, sorted(found)) == (b"0", sorted(key.encode() for key in keys))
 
 
-def test_clusterscan_of_one_slot_leads_to_its_shard() -> None:
+def test_clusterscan_of_one_slot_is_routed_to_its_shard() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "SET t 1", "SET other 1")
     shards.move("t", 1, 2)

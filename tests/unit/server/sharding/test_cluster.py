@@ -42,7 +42,7 @@ def text(reply: Reply) -> str:
     return reply.text.decode()
 
 
-def test_names_are_40_hex_digits_of_their_own() -> None:
+def test_node_names_are_40_hex_digits_and_unique() -> None:
     """redis cluster spec: node ids. redis-cli --cluster check requires this format."""
     assert all(re.fullmatch(rb"[0-9a-f]{40}", name) for name in NAMES.values())
     assert len(set(NAMES.values())) == 3
@@ -140,13 +140,13 @@ def test_without_a_leader_the_last_one_stays_master_but_the_state_is_fail() -> N
     assert "cluster_raft_leader:\r\n" in info
 
 
-def test_before_there_ever_was_a_leader_the_first_node_stands_for_it() -> None:
+def test_the_first_node_is_shown_as_master_before_the_first_election() -> None:
     """The slot map is complete and the same on every node."""
     node = Cluster(3)[3]
     assert ask_node(node, "SLOTS") == ask_node(node_of_three(3, leader_id=1), "SLOTS")
 
 
-def test_info_tells_the_state_and_how_raft_is() -> None:
+def test_info_shows_the_cluster_state_and_raft_status() -> None:
     """redis CLUSTER INFO, and the fields that monitors read."""
     assert text(ask_node(node_of_three(1), "INFO")).split("\r\n") == [
         "cluster_state:ok",
@@ -174,7 +174,7 @@ def test_info_tells_the_state_and_how_raft_is() -> None:
     ]
 
 
-def test_roles_have_three_names_outside() -> None:
+def test_roles_map_to_three_public_names() -> None:
     """INFO raft: leader, follower or candidate."""
     names = [role_name(role) for role in (LEADER, FOLLOWER, CANDIDATE, PRE_CANDIDATE)]
     assert names == ["leader", "follower", "candidate", "candidate"]
@@ -221,7 +221,7 @@ def test_slots_and_keys_are_found() -> None:
         ("FORGET nosuch", Error("ERR Unknown node nosuch")),
     ],
 )
-def test_refusals_have_rediss_words(line: str, error: Error) -> None:
+def test_errors_match_redis(line: str, error: Error) -> None:
     """redis cluster.c: the errors of a real server."""
     assert str(node_of_three(1).ask(f"CLUSTER {line}")[0]) == error.text
 
@@ -233,7 +233,7 @@ def test_replicas_of_the_master_are_described() -> None:
     assert ask_node(node_of_three(1), "COUNT-FAILURE-REPORTS", N3) == 0
 
 
-def test_links_that_stand_are_shown_each_way() -> None:
+def test_established_links_are_shown_in_both_directions() -> None:
     """redis 7 CLUSTER LINKS."""
     node = node_of_three(1)
     node.cluster.isolate(2)
@@ -253,7 +253,7 @@ def test_failover_asks_the_leader_to_transfer_leadership(options: list[str]) -> 
     node.cluster.run_until(lambda: node.group.is_leader)
 
 
-def test_takeover_is_refused_with_the_reason() -> None:
+def test_takeover_is_rejected_with_the_reason() -> None:
     """A node cannot become leader without the votes of a majority (Raft §5.2)."""
     node = node_of_three(2, leader_id=1)
     refused = ask(open_session(node), "CLUSTER", "FAILOVER", "takeover")
@@ -263,7 +263,7 @@ def test_takeover_is_refused_with_the_reason() -> None:
     assert node.group.leader_id == 1
 
 
-def test_who_cannot_lead_is_told_why() -> None:
+def test_failover_to_an_ineligible_node_gives_the_reason() -> None:
     """A learner, and a node whose disk does not respond."""
     cluster = with_learners()
     assert "only voters can become leader" in error_text(ask_node(cluster[4], "FAILOVER"))
@@ -299,7 +299,7 @@ def test_a_former_leader_that_was_removed_is_master_of_nothing() -> None:
     assert master_of(status).node_id == 2
 
 
-def test_meet_and_forget_begin_a_change() -> None:
+def test_meet_and_forget_start_a_change() -> None:
     """redis CLUSTER MEET, FORGET: the reply comes when the change is complete."""
     cluster = three_nodes()
     cluster.tell_addresses()
@@ -353,7 +353,7 @@ def test_keys_in_a_slot_are_found_and_counted() -> None:
     assert ask(session, "CLUSTER", "COUNTKEYSINSLOT", "1") == 0
 
 
-def test_long_looks_at_a_slot_come_in_slices_of_what_there_was() -> None:
+def test_long_slot_scans_run_in_slices_on_a_snapshot() -> None:
     """All keys with the same hash tag share a slot, so a slot can have any number of keys."""
     node = single_node()
     args = [b"CLUSTER", b"", b"%d" % slot_of(b"t")]

@@ -97,7 +97,7 @@ def test_keys_of_other_databases_are_evicted_in_any_slot() -> None:
     assert ask_in(shards, 1, "DBSIZE") == [4]
 
 
-def test_a_move_disturbs_no_client_of_another_database(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_migration_disturbs_no_client_of_another_database(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1)
     shards.ask(1, "MSET {t}a 1 {t}b 1 {t}c 1")

@@ -62,7 +62,7 @@ def reads_of(tag: str) -> list[str]:
     return [read.replace("@", f"{{{tag}}}") for read in reads]
 
 
-def test_values_of_every_type_that_change_during_a_move_equal_twins_that_stay(
+def test_values_of_every_type_that_change_during_a_migration_equal_twins_that_stay(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 12_000)
@@ -107,7 +107,7 @@ def restart_all(_shards: Shards, cluster: Cluster) -> None:
 @pytest.mark.parametrize("is_released", [False, True], ids=["copy", "release"])
 @pytest.mark.parametrize("number", [1, 2], ids=["source", "target"])
 @pytest.mark.parametrize("fault", [lead_after_a_snapshot, restart_all])
-def test_a_move_goes_on_from_the_stored_rows(
+def test_a_migration_continues_from_the_stored_rows(
     fault: Callable[[Shards, Cluster], None], number: int, is_released: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 350)
@@ -133,7 +133,7 @@ def write_elsewhere(shards: Shards, megabytes: int) -> None:
         shards.ask(1, [b"SET", b"other", bytes(1 << 20)])
 
 
-def test_a_move_keeps_up_with_heavy_writes_to_other_slots() -> None:
+def test_a_migration_keeps_up_with_heavy_writes_to_other_slots() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "SET t 1")
     gate = Gate(shards, 1)
@@ -163,7 +163,7 @@ def test_slots_are_not_released_while_the_copy_is_far_behind_in_the_log(
     assert sum(each.is_released for each in gate.passed) == 1
 
 
-def test_a_growing_log_ends_the_pause_between_two_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_growing_log_ends_the_pause_between_two_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1, move_share_percent=1)
     shards.ask(1, *(f"SET {key} 1" for key in KEYS))
@@ -178,7 +178,7 @@ def test_a_growing_log_ends_the_pause_between_two_pieces(monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-def test_a_source_with_a_full_disk_does_not_keep_other_moves_from_its_target(
+def test_a_source_with_a_full_disk_does_not_keep_other_migrations_from_its_target(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(receiver, "_IDLE_NS_MAX", 500_000_000)
@@ -219,7 +219,7 @@ def test_a_full_cache_takes_slots_if_it_can_evict_keys_for_them(
     assert shards.ask(2 if is_taken else 1, "EXISTS " + " ".join(KEYS)) == [len(KEYS)]
 
 
-def test_a_target_evicts_nothing_for_a_collection_that_it_has_no_room_for(
+def test_a_target_evicts_nothing_for_a_collection_that_cannot_fit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The row of its key is short and arrives first, but counts with all its pages."""
@@ -237,7 +237,7 @@ def test_a_target_evicts_nothing_for_a_collection_that_it_has_no_room_for(
     assert "its data would exceed maxmemory" in shards.end_move(1)
 
 
-def test_large_values_beyond_maxmemory_are_refused_before_they_are_sent() -> None:
+def test_large_values_beyond_maxmemory_are_rejected_before_they_are_sent() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, *(f"SET {{t}}{number} {'x' * 300_000}" for number in range(5)))
     shards[2][1].set(maxmemory=50_000)
@@ -255,7 +255,7 @@ def test_a_collection_that_just_fits_below_maxmemory_is_taken(monkeypatch: pytes
 
 
 @pytest.mark.slow
-def test_a_shard_without_a_majority_takes_down_only_its_slots_and_those_released_to_it() -> None:
+def test_a_shard_without_quorum_takes_down_only_its_slots_and_those_released_to_it() -> None:
     shards = Shards(3, leader_wait_ms=300)
     shards.move("own", 1, 2)
     shards.ask(2, "SET own 1")

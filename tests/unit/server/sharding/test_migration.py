@@ -23,7 +23,7 @@ def migrations(shards: Shards, number: int, *fields: bytes) -> list[list[Any]]:
     return [[item[item.index(field) + 1] for field in fields] for item in items]
 
 
-def test_migrating_replies_when_the_move_has_ended_although_the_leader_changes() -> None:
+def test_migrating_replies_when_the_migration_has_ended_although_the_leader_changes() -> None:
     shards = Shards()
     shards.ask(1, "SET t 1")
     source = name_of(shards, 1)
@@ -45,7 +45,7 @@ def test_migrating_replies_when_the_move_has_ended_although_the_leader_changes()
     assert shards.ask(2, "GET t", f"CLUSTER SETSLOT {SLOT} STABLE") == [b"1", b"OK"]
 
 
-def test_migrating_gives_the_reason_of_a_cancelled_move() -> None:
+def test_migrating_gives_the_reason_of_a_canceled_migration() -> None:
     shards = Shards(nodes_count=1)
     shards[2][1].clock.wall_offset_ms += 5000
     (reply,) = shards.ask(1, f"CLUSTER SETSLOT {SLOT} MIGRATING {name_of(shards, 2)}")
@@ -53,7 +53,7 @@ def test_migrating_gives_the_reason_of_a_cancelled_move() -> None:
     assert migrations(shards, 1, b"state") == [[b"failed"]]
 
 
-def test_valkeys_migration_can_be_watched_and_cancelled() -> None:
+def test_valkeys_migration_can_be_watched_and_canceled() -> None:
     shards = Shards(nodes_count=1)
     source = name_of(shards, 1)
     target = name_of(shards, 2)
@@ -75,7 +75,7 @@ def test_valkeys_migration_can_be_watched_and_cancelled() -> None:
     assert migrations(shards, 1, b"state") == [[b"success"], [b"cancelled"]]
 
 
-def test_wrong_requests_of_tools_are_refused_with_the_reason() -> None:
+def test_wrong_requests_of_tools_are_rejected_with_the_reason() -> None:
     shards = Shards(nodes_count=1, request_timeout_ms=1000)
     own = name_of(shards, 1)
     other = name_of(shards, 2)

@@ -96,7 +96,7 @@ def test_a_lost_release_does_not_count() -> None:
     assert_arrives(shards, b"old")
 
 
-def test_a_lost_last_piece_is_sent_again() -> None:
+def test_a_lost_last_chunk_is_sent_again() -> None:
     shards, gate = released(nodes_count=3)
     shards[2].isolate(1)
     gate.let_pass()
@@ -138,17 +138,17 @@ def test_once_behind_the_release_leaves_no_record() -> None:
     assert behind_a_release("ONCE {t}once 60000 DEL {t}0") == [MOVED_TO_2]
 
 
-def test_a_script_can_not_write_to_a_released_slot() -> None:
+def test_a_script_cannot_write_to_a_released_slot() -> None:
     assert "non local key" in str(behind_a_release("EVAL return(redis.call('APPEND','{t}0','x')) 0")[0])
 
 
-def test_a_script_can_not_sort_by_the_keys_of_other_slots() -> None:
+def test_a_script_cannot_sort_by_the_keys_of_other_slots() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "RPUSH list 0")
     assert "Cluster mode" in str(shards.ask(1, "EVAL return(redis.call('SORT','list','GET','{t}*')) 0")[0])
 
 
-def test_a_script_can_not_rename_across_slots() -> None:
+def test_a_script_cannot_rename_across_slots() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, LARGE_HASH)
     assert "CROSSSLOT" in str(shards.ask(1, "EVAL return(redis.call('RENAME','{t}h','other')) 0")[0])
@@ -163,7 +163,7 @@ def test_the_guard_of_a_key_that_has_left_fails() -> None:
     assert transaction.refusal(newest) is NULL_ARRAY
 
 
-def test_the_target_reads_nothing_before_the_last_piece_is_stored() -> None:
+def test_the_target_reads_nothing_before_the_last_chunk_is_stored() -> None:
     shards, gate = released()
     shards[2][1].disk.is_slow = True
     gate.let_pass()
@@ -239,13 +239,13 @@ def test_a_new_leader_reads_only_after_it_has_applied_the_release() -> None:
 # -- old and repeated messages ----------------------------------------------------------------------
 
 
-def test_a_released_move_can_not_be_cancelled() -> None:
+def test_a_released_migration_cannot_be_canceled() -> None:
     shards, _ = released()
     assert "cannot cancel the migration" in str(shards.ask(1, "RAFT SHARD CANCEL")[0])
     assert_arrives(shards, b"old")
 
 
-def test_the_pieces_of_a_finished_move_are_ignored() -> None:
+def test_the_chunks_of_a_finished_migration_are_ignored() -> None:
     shards, gate = moving(chunks_count=100)
     shards.move("t", 2, 1)
     shards.run(100)
@@ -253,7 +253,7 @@ def test_the_pieces_of_a_finished_move_are_ignored() -> None:
     assert not shards.owns(2, "t")
 
 
-def test_a_move_after_a_cancelled_one_has_a_higher_epoch() -> None:
+def test_a_migration_after_a_canceled_one_has_a_higher_epoch() -> None:
     shards, _ = moving(chunks_count=2)
     first = outgoing(shards)
     shards.ask(1, "RAFT SHARD CANCEL")
@@ -262,7 +262,7 @@ def test_a_move_after_a_cancelled_one_has_a_higher_epoch() -> None:
     assert_arrives(shards, b"old")
 
 
-def test_the_end_of_an_earlier_move_does_not_end_this_one() -> None:
+def test_the_end_of_an_earlier_migration_does_not_end_this_one() -> None:
     shards, gate = moving(chunks_count=100)
     earlier = gate.passed[0].chunk.move
     shards.move("t", 2, 1)
@@ -275,7 +275,7 @@ def test_the_end_of_an_earlier_move_does_not_end_this_one() -> None:
     assert_arrives(shards, b"old")
 
 
-def test_an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch() -> None:
+def test_an_empty_slot_that_returns_before_its_migration_is_finished_keeps_its_epoch() -> None:
     """With the lower epoch of the first migration, shard 1 would take the chunks of the second again."""
     shards = Shards(nodes_count=1)
     gate = Gate(shards, 1)
@@ -297,7 +297,7 @@ def test_an_empty_slot_that_returns_before_its_move_is_finished_keeps_its_epoch(
     assert shards.table(1).epoch_of(last.move.slots) == back
 
 
-def test_a_repeated_piece_does_not_bring_old_rows_back() -> None:
+def test_a_repeated_chunk_does_not_bring_old_rows_back() -> None:
     shards, gate = moving(chunks_count=2)
     shards.ask(1, set_all("new"))
     gate.let_pass(holds_last=True)
@@ -305,7 +305,7 @@ def test_a_repeated_piece_does_not_bring_old_rows_back() -> None:
     assert_arrives(shards, b"new")
 
 
-def test_a_node_that_lags_behind_the_position_makes_no_piece() -> None:
+def test_a_lagging_node_behind_the_position_makes_no_chunk() -> None:
     shards, gate = moving(nodes_count=3)
     shards.run(200)
     lagging = shards[1][3]
@@ -326,7 +326,7 @@ def test_deletions_follow_the_copied_rows() -> None:
     assert_arrives(shards, None)
 
 
-def test_all_changes_arrive_before_the_target_serves() -> None:
+def test_all_changes_arrive_before_the_target_serves_the_slot() -> None:
     shards, _ = moving(chunks_count=4)
     shards.ask(1, set_all("new"))
     submit(shards, 1, Release(outgoing(shards)))
@@ -345,7 +345,7 @@ def test_writes_in_the_entry_of_the_release_arrive() -> None:
     assert_arrives(shards, b"new")
 
 
-def test_a_released_move_needs_no_later_entry() -> None:
+def test_a_released_migration_needs_no_later_entry() -> None:
     shards, gate = moving(chunks_count=4)
     shards.ask(1, set_all("new"))
     submit(shards, 1, Release(outgoing(shards)))
@@ -371,7 +371,7 @@ def test_edits_of_large_rows_follow_the_copied_rows() -> None:
     assert shards.ask(2, "GET {t}long") == [b"a" * 2000 + b"b"]
 
 
-def test_the_copy_begins_again_if_the_log_was_trimmed() -> None:
+def test_the_copy_restarts_if_the_log_was_trimmed() -> None:
     shards, _ = moving(chunks_count=2)
     shards.leader(1).core._state.log._cache_bytes_max = 0
     shards.ask(1, set_all("new"), "SET other 1")
@@ -389,7 +389,7 @@ def test_flushall_at_the_source_reaches_the_copy() -> None:
     assert_arrives(shards, None)
 
 
-def test_flushall_at_the_target_makes_the_copy_begin_again() -> None:
+def test_flushall_at_the_target_makes_the_copy_restart() -> None:
     shards, _ = moving(chunks_count=2)
     assert shards.ask(2, "FLUSHALL") == [b"OK"]
     assert_arrives(shards, b"old")
@@ -401,7 +401,7 @@ def test_flushall_spares_released_slots() -> None:
     assert_arrives(shards, b"old")
 
 
-def test_a_copy_does_not_begin_on_the_rows_of_an_earlier_one() -> None:
+def test_a_copy_does_not_start_on_the_rows_of_an_earlier_one() -> None:
     shards, gate = moving(chunks_count=2)
     shards.ask(1, "DEL " + " ".join(KEYS))
     with pytest.MonkeyPatch.context() as patch:

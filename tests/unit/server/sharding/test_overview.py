@@ -36,7 +36,7 @@ def test_each_series_has_the_label_once_a_cluster_is_a_shard() -> None:
 
 
 @pytest.mark.slow
-def test_metrics_follow_moves() -> None:
+def test_metrics_follow_migrations() -> None:
     shards = Shards()
     leader = shards[1][1]
     follower = shards[1][2]
@@ -76,7 +76,7 @@ def test_metrics_follow_moves() -> None:
 
 
 @pytest.mark.slow
-def test_a_shard_is_degraded_without_a_voter_and_down_without_a_majority() -> None:
+def test_a_shard_is_degraded_without_a_voter_and_down_without_quorum() -> None:
     shards = Shards()
     watcher = shards[1][2]
     shards.run(1500)

@@ -104,7 +104,7 @@ def with_duplicate() -> Shards:
 # -- shards that must stop ----------------------------------------------------------------------
 
 
-def test_a_source_from_before_a_move_stops_and_keeps_its_keys() -> None:
+def test_a_source_from_before_a_migration_stops_and_keeps_its_keys() -> None:
     shards = filled()
     volumes = copy_volumes(shards, 1)
     shards.move("t", 1, 2)
@@ -124,7 +124,7 @@ def test_a_source_from_before_a_move_stops_and_keeps_its_keys() -> None:
     assert stops(shards) == ["replaced", None]
 
 
-def test_a_source_from_the_middle_of_a_move_stops() -> None:
+def test_a_source_from_the_middle_of_a_migration_stops() -> None:
     """Both shards have the same epoch."""
     shards = filled()
     gate = Gate(shards, 1)
@@ -137,7 +137,7 @@ def test_a_source_from_the_middle_of_a_move_stops() -> None:
     assert_repair_gives_slot_to(shards, 2)
 
 
-def test_a_source_that_has_forgotten_its_open_move_stops() -> None:
+def test_a_source_that_lost_its_open_migration_stops() -> None:
     shards = filled()
     volumes = copy_volumes(shards, 1)
     gate = Gate(shards, 1)
@@ -151,7 +151,7 @@ def test_a_source_that_has_forgotten_its_open_move_stops() -> None:
     assert_repair_gives_slot_to(shards, 1)
 
 
-def test_a_target_from_before_a_move_stops() -> None:
+def test_a_target_from_before_a_migration_stops() -> None:
     """No shard serves the slot, and only a repair can change that."""
     shards = filled()
     volumes = copy_volumes(shards, 2)
@@ -304,7 +304,7 @@ def test_a_shard_1_that_has_stayed_alone_for_a_day_is_established() -> None:
     assert stops(shards) == [None, None]
 
 
-def test_a_new_cluster_at_one_address_of_a_living_shard_1_goes_on() -> None:
+def test_a_new_cluster_at_one_address_of_a_live_shard_1_keeps_running() -> None:
     """That shard 1 has no leader, so the other shard tries all its addresses."""
     shards = Shards()
     shards[1][1].is_stopped = shards[1][2].is_stopped = True
@@ -318,7 +318,7 @@ def test_a_new_cluster_at_one_address_of_a_living_shard_1_goes_on() -> None:
 
 
 @pytest.mark.slow
-def test_all_nodes_of_a_stopped_shard_tell_their_clients_and_work_again_after_the_repair() -> None:
+def test_all_nodes_of_a_stopped_shard_notify_their_clients_and_recover_after_the_repair() -> None:
     shards = Shards()
     volumes = copy_volumes(shards, 1)
     shards.move("t", 1, 2)

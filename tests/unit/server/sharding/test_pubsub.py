@@ -51,7 +51,7 @@ def test_messages_of_any_node_reach_every_node_once_and_in_order() -> None:
         assert [messages(each) for each in clients] == [[b"%d" % n for n in range(20)]] * len(clients)
 
 
-def test_messages_need_no_leader_and_a_dead_node_costs_the_others_nothing() -> None:
+def test_messages_need_no_leader_and_a_dead_node_does_not_affect_the_others() -> None:
     shards = Shards()
     client = subscriber(shards[2][3])
     sender = shards[1][2].connect()
@@ -102,7 +102,7 @@ def test_shard_channel_behind_a_write_gets_its_usual_error() -> None:
         assert (count, str(behind)) == (0, str(alone))
 
 
-def test_a_slow_shard_gets_the_newest_messages_that_fit_and_delays_nobody(
+def test_a_slow_shard_gets_the_latest_messages_that_fit_and_delays_nobody(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(publisher, "_QUEUE_BYTES_MAX", 3500)
@@ -141,7 +141,7 @@ def test_queued_messages_share_a_request_and_requests_wait_for_memory(
     assert [messages(each) for each in clients] == [[b"1", b"2"], [b"0", b"1", b"2"]]
 
 
-def test_a_request_that_was_given_up_does_not_follow_a_later_one() -> None:
+def test_an_abandoned_request_does_not_follow_a_later_one() -> None:
     shards = Shards(nodes_count=1)
     client = subscriber(shards[2][1])
     held = hold_messages(shards[1][1], shards.table(2).cluster_id)
@@ -162,7 +162,7 @@ def test_a_request_that_was_given_up_does_not_follow_a_later_one() -> None:
     assert messages(client) == [b"restarted"]
 
 
-def test_notifications_stay_in_their_shard_and_a_move_emits_none() -> None:
+def test_notifications_stay_in_their_shard_and_a_migration_emits_none() -> None:
     shards = Shards(nodes_count=1, notify_keyspace_events="EAn")
     source, target = (subscriber(shards[number][1], "PSUBSCRIBE *") for number in (1, 2))
     shards.ask(1, "SET t 1")

@@ -108,7 +108,7 @@ def test_the_pages_follow_a_key_that_leaves_first() -> None:
     twins.assert_moves("t", "old")
 
 
-def test_no_move_begins_before_the_end() -> None:
+def test_no_migration_starts_before_the_end() -> None:
     twins = Twins("hash")
     twins.write(MANY_KEYS)
     twins.shards.init()
@@ -191,7 +191,7 @@ def findings_in(twins: Twins, path: Path, changes: dict[bytes, bytes | None]) ->
     return "\n".join(finding.text for finding in findings.all())
 
 
-def test_check_accepts_a_relocation_under_way_and_finds_forgotten_strays(tmp_path: Path) -> None:
+def test_check_accepts_a_relocation_in_progress_and_finds_forgotten_strays(tmp_path: Path) -> None:
     twins = Twins("hash", "list")
     assert findings_in(twins, tmp_path / "before", {}) == ""
     twins.run_into_the_copy()
@@ -206,7 +206,7 @@ def test_a_cluster_does_not_become_a_shard_during_an_import() -> None:
     assert shards.ask(1, "RAFT SHARD INIT") == [migration.INIT_IN_IMPORT.text]
 
 
-def test_only_shard_1_can_begin_with_keys() -> None:
+def test_only_shard_1_can_start_with_keys() -> None:
     cluster = Cluster(1)
     cluster.elect(1)
     cluster[1].ask("SET a 1")

@@ -31,7 +31,7 @@ def assert_waits(shards: Shards, number: int, reason: str) -> None:
     assert state_at(shards, 1)["leaving"] == {str(number): reason}
 
 
-def test_a_removed_shard_says_so_and_the_others_forget_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_removed_shard_reports_its_removal_and_the_others_drop_it(caplog: pytest.LogCaptureFixture) -> None:
     shards = Shards(3, nodes_count=1)
     shards.ask(1, "PUBLISH channel 1")
     remove(shards, 3)
@@ -92,7 +92,7 @@ def test_a_node_that_starts_alone_does_not_name_a_removed_shard() -> None:
         (2, "RAFT SHARD REMOVE 2", "ERR this is shard 2; only shard 1 can change the shard list"),
     ],
 )
-def test_an_impossible_removal_is_refused(number: int, request_text: str, reason: str) -> None:
+def test_an_impossible_removal_is_rejected(number: int, request_text: str, reason: str) -> None:
     assert Shards(nodes_count=1).ask(number, request_text) == [reason]
 
 

@@ -58,7 +58,7 @@ def test_a_restored_shard_never_serves_a_slot_that_it_has_given_away() -> None:
     shards.assert_clean()
 
 
-def test_a_copy_does_not_know_the_original_before_its_repair() -> None:
+def test_a_copy_does_not_list_the_original_before_its_repair() -> None:
     shards = filled()
     restore(shards, 2, back_up(shards, 2))
     assert b"7101" not in repr(shards.ask(2, "CLUSTER SLOTS", "CLUSTER NODES", "GET {t}0")).encode()
@@ -79,7 +79,7 @@ def test_the_newer_of_two_backups_gets_a_slot_that_moved_between_them() -> None:
     shards.assert_clean()
 
 
-def test_a_backup_from_the_middle_of_a_move_does_not_take_the_slot_from_the_target() -> None:
+def test_a_backup_from_the_middle_of_a_migration_does_not_take_the_slot_from_the_target() -> None:
     """Both backups name the same epoch."""
     shards = filled()
     gate = Gate(shards, 1)
@@ -112,7 +112,7 @@ def test_a_slot_that_arrived_after_the_backup_comes_back_without_its_incomplete_
     shards.assert_clean()
 
 
-def test_a_released_move_to_a_restored_shard_begins_again() -> None:
+def test_a_released_migration_to_a_restored_shard_restarts() -> None:
     shards = filled()
     backup = back_up(shards, 2)
     gate = Gate(shards, 1)
@@ -125,7 +125,7 @@ def test_a_released_move_to_a_restored_shard_begins_again() -> None:
     shards.assert_clean()
 
 
-def test_a_move_of_which_one_slot_was_passed_on_does_not_begin_again() -> None:
+def test_a_migration_of_which_one_slot_was_passed_on_does_not_restart() -> None:
     shards = filled(3)
     backup = back_up(shards, 2)
     gate = Gate(shards, 1)
@@ -141,7 +141,7 @@ def test_a_move_of_which_one_slot_was_passed_on_does_not_begin_again() -> None:
     assert shards.leader(2).server.keyspace.ownership.ranges == ((SLOT + 1, SLOT + 2),)  # type: ignore[union-attr]
 
 
-def test_the_old_group_can_not_give_a_slot() -> None:
+def test_the_old_group_cannot_give_a_slot() -> None:
     """Its last chunk has passed the receiver's check, and waits behind the fence."""
     shards = filled()
     backup = back_up(shards, 1)
@@ -156,7 +156,7 @@ def test_the_old_group_can_not_give_a_slot() -> None:
     assert owners(shards) == [1]
 
 
-def test_the_old_group_can_not_take_a_slot() -> None:
+def test_the_old_group_cannot_take_a_slot() -> None:
     shards = filled()
     backup = back_up(shards, 2)
     gate = Gate(shards, 1)
@@ -213,7 +213,7 @@ def test_a_backup_from_before_an_earlier_restore_takes_no_slot() -> None:
     assert values_at(shards, 2) == {b"old"}
 
 
-def test_a_plan_from_before_another_restore_is_refused() -> None:
+def test_a_plan_from_before_another_restore_is_rejected() -> None:
     shards = filled()
     backup = back_up(shards, 2)
     restore(shards, 1, back_up(shards, 1))
@@ -269,7 +269,7 @@ def test_a_repair_needs_every_shard_that_any_list_has() -> None:
         repair.next_steps(surveys_of(shards)[:2])
 
 
-def test_a_copy_is_not_repaired_into_a_cluster_whose_own_shard_answers() -> None:
+def test_a_copy_is_not_repaired_into_a_cluster_whose_own_shard_is_up() -> None:
     shards = filled()
     original = restore(shards, 2, back_up(shards, 2))
     original[1].is_stopped = False
@@ -289,7 +289,7 @@ def test_a_copy_is_not_repaired_into_a_cluster_whose_own_shard_answers() -> None
         '{"type":"Fence","shard_list":[9,[[1,"",[]]]],"is_restored":true}',
     ],
 )
-def test_an_invalid_step_is_refused(text: str) -> None:
+def test_an_invalid_step_is_rejected(text: str) -> None:
     assert Shards(1, nodes_count=1).ask(1, f"RAFT SHARD REPAIR {text}")[0].startswith("ERR invalid step")
 
 
@@ -327,7 +327,7 @@ def test_a_shard_whose_nodes_were_all_wiped_serves_no_slot_until_the_repair(numb
     assert shards.ask(number, f"GET {key}", f"SET {key} 1") == [None, b"OK"]
 
 
-def test_an_empty_shard_1_that_the_others_ask_for_refuses_init() -> None:
+def test_an_empty_shard_1_that_other_shards_expect_rejects_init() -> None:
     shards = filled()
     shards.move("t", 1, 2)
     restore(shards, 1, None, keeps_addresses=True)

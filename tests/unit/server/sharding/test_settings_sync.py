@@ -103,7 +103,7 @@ def test_every_node_takes_a_change_and_all_shards_have_it_at_the_reply() -> None
     shards.assert_clean()
 
 
-def test_a_tool_may_send_the_same_change_to_all_nodes_at_once() -> None:
+def test_a_tool_may_send_the_same_change_to_all_nodes_simultaneously() -> None:
     shards = Shards()
     clients = [node.connect() for node in nodes_of(shards) for _ in range(2)]
     shards.settle()
@@ -169,7 +169,7 @@ def test_maxmemory_applies_to_each_shard() -> None:
 
 
 @pytest.mark.slow
-def test_without_shard_1_nothing_changes_and_the_others_serve() -> None:
+def test_without_shard_1_nothing_changes_and_other_shards_stay_available() -> None:
     shards = Shards(**QUICK)
     shards.move("t", 1, 2)
     shards.ask(1, "ACL SETUSER writer on >secret +@all ~*")
@@ -184,7 +184,7 @@ def test_without_shard_1_nothing_changes_and_the_others_serve() -> None:
     assert shards.ask(2, "ACL DELUSER writer") == [1]
 
 
-def test_a_change_whose_answer_is_lost_has_an_unknown_outcome() -> None:
+def test_a_change_whose_response_is_lost_has_an_unknown_outcome() -> None:
     shards = Shards(nodes_count=1, **QUICK)
     shards[1][1].disk.is_slow = True
     client = shards[2][1].connect()
@@ -265,7 +265,7 @@ def test_the_reply_waits_for_a_shard_that_elects_a_leader() -> None:
     assert all(b"reader" in shards[2][node_id].server.users.by_name for node_id in (2, 3))
 
 
-def test_a_shard_that_was_cut_off_is_named_and_catches_up() -> None:
+def test_an_isolated_shard_is_named_and_catches_up() -> None:
     shards = Shards(3, nodes_count=1, **QUICK)
     shards.ask(1, "ACL SETUSER old on", "CONFIG SET maxmemory 1gb")
     shards[3][1].shard_links.is_cut = True
@@ -285,7 +285,7 @@ def test_a_late_copy_does_not_replace_a_newer_one() -> None:
     assert shards.ask(2, "ACL USERS") == [[b"default"]]
 
 
-def test_a_copy_of_another_shard_1_is_refused() -> None:
+def test_a_copy_of_another_shard_1_is_rejected() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "ACL SETUSER reader on")
     hold(shards[2], CopyRequest)
@@ -308,7 +308,7 @@ def test_a_copy_of_a_restored_shard_1_replaces_one_with_a_higher_number() -> Non
     assert (node.server.users.by_name, node.settings.config.maxmemory) == ({}, 0)
 
 
-def test_a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password() -> None:
+def test_a_lagging_shard_forwards_no_change_from_a_client_with_an_old_password() -> None:
     shards = Shards(nodes_count=1, **QUICK)
     hold(shards[2], CopyRequest)
     shards.ask(1, "CONFIG SET requirepass secret")
@@ -316,7 +316,7 @@ def test_a_shard_that_lags_passes_no_change_of_a_client_with_an_old_password() -
     assert shards.ask(1, "AUTH secret") == [b"OK"]
 
 
-def test_a_change_behind_the_revocation_of_its_rights_is_refused() -> None:
+def test_a_change_behind_the_revocation_of_its_permissions_is_rejected() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "ACL SETUSER admin on nopass +@all")
     admin = shards[2][1].connect()
@@ -329,7 +329,7 @@ def test_a_change_behind_the_revocation_of_its_rights_is_refused() -> None:
     assert replies_of(shards, admin) == ["TRYAGAIN user permissions have changed, nothing was done"]
 
 
-def test_a_removed_shard_passes_no_change() -> None:
+def test_a_removed_shard_forwards_no_change() -> None:
     shards = Shards(nodes_count=1, **QUICK)
     shards.ask(1, "RAFT SHARD REMOVE 2")
     shards.run_until(lambda: shards.table(2).is_removed)
@@ -351,7 +351,7 @@ def test_a_change_is_repeated_while_shard_1_takes_no_writes() -> None:
     assert replies_of(shards, client) == [b"OK"]
 
 
-def test_a_shard_that_lags_gets_no_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lagging_shard_gets_no_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(migrator, "_STALL_NS_MAX", 1_000_000_000)
     shards = Shards(nodes_count=1, **QUICK)
     hold(shards[2], CopyRequest)
@@ -401,7 +401,7 @@ def test_an_empty_node_of_an_old_shard_says_that_it_is_catching_up() -> None:
     ]
 
 
-def test_a_login_before_the_first_copy_does_not_count_afterwards() -> None:
+def test_authentication_before_the_first_copy_does_not_count_afterwards() -> None:
     shards, new = locked_and_new()
     early = new.connect()
     assert ask(shards, early, "PING") == [b"PONG"]
@@ -411,7 +411,7 @@ def test_a_login_before_the_first_copy_does_not_count_afterwards() -> None:
     assert ask(shards, new, "ACL WHOAMI", "AUTH secret") == [NO_LOGIN, b"OK"]
 
 
-def test_a_follower_that_lags_gives_a_new_shard_no_copy() -> None:
+def test_a_lagging_follower_gives_a_new_shard_no_copy() -> None:
     shards = Shards(1)
     shards[1].isolate(3)
     shards.ask(1, "CONFIG SET requirepass secret")

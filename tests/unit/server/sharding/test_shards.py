@@ -161,7 +161,7 @@ def upgrade(shards: Shards) -> None:
         (upgrade, "its cluster version is 2, not 1"),
     ],
 )
-def test_a_move_to_an_unfit_shard_is_cancelled_with_the_reason(
+def test_a_migration_to_an_unfit_shard_is_canceled_with_the_reason(
     spoil: Callable[[Shards], None], reason: str
 ) -> None:
     shards = Shards(nodes_count=1)
@@ -179,7 +179,7 @@ def test_a_wrong_clock_can_be_ignored() -> None:
     assert shards.end_move(1) == ""
 
 
-def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_migration_pauses_for_four_times_as_long_as_its_chunk_took(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1)
     shards = Shards(nodes_count=1, move_share_percent=20)
     shards.ask(1, "MSET {t}a 1 {t}b 1 {t}c 1")
@@ -204,7 +204,7 @@ def test_a_move_pauses_for_four_times_as_long_as_its_piece_took(monkeypatch: pyt
         ("\x00shard step", "unknown command"),
     ],
 )
-def test_a_shard_refuses_what_it_would_get_wrong(request_text: str, reason: str) -> None:
+def test_a_shard_rejects_unsupported_commands(request_text: str, reason: str) -> None:
     assert reason in Shards(nodes_count=1).ask(1, request_text)[0]
 
 
@@ -215,7 +215,7 @@ def test_a_script_without_keys_can_select_another_database_only_in_shard_1() -> 
     assert "not allowed in cluster mode" in shards.ask(2, script)[0]
 
 
-def test_the_standalone_port_refuses_database_0_after_init() -> None:
+def test_the_standalone_port_rejects_database_0_after_init() -> None:
     node = single_node()
     client = node.connect_standalone()
     client.send("RAFT SHARD INIT")
@@ -279,7 +279,7 @@ def test_another_shard_stores_nothing_for_a_standalone_client() -> None:
     assert replies == [ONLY_FIRST_SHARD]
 
 
-def test_an_initial_member_refuses_the_directory_of_another_shard() -> None:
+def test_an_initial_member_rejects_the_directory_of_another_shard() -> None:
     shards = Shards(nodes_count=1)
     node = shards.leader(2)
     node.set(shard=3)

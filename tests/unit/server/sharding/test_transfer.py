@@ -9,7 +9,7 @@ from tests.support.driven.cluster import single_node
 from tests.support.driven.shards import Gate, Shards
 
 
-def test_no_import_begins_during_a_move() -> None:
+def test_no_import_starts_during_a_migration() -> None:
     shards = Shards(nodes_count=1)
     shards.ask(1, "SET {t}key 1")
     gate = Gate(shards, 1)
@@ -52,7 +52,7 @@ def test_a_shard_imports_only_commands_within_its_own_slots() -> None:
     assert replies == [b"OK", "ERR key belongs to another shard", b"OK", cross_slot, b"OK"]
 
 
-def test_only_a_sharded_cluster_requires_a_right_to_list_its_shards() -> None:
+def test_only_a_sharded_cluster_requires_a_permission_to_list_its_shards() -> None:
     """Backups, imports and exports ask for the shards first."""
     node = single_node()
     client = node.connect()

@@ -29,7 +29,7 @@ def client_at(node: Node, address: str) -> Client:
     return client
 
 
-def test_failed_logins_are_logged_every_five_seconds_per_host(
+def test_authentication_failures_are_logged_every_five_seconds_per_host(
     node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.set(requirepass="right")
@@ -80,7 +80,7 @@ def test_changes_in_a_transaction_are_logged_once(node: Node, caplog: pytest.Log
     ]
 
 
-def test_reads_and_refused_commands_are_not_logged(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+def test_reads_and_rejected_commands_are_not_logged(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     """A rejected command may have a password in any place."""
     node.ask("INFO", "CONFIG GET *", "SLOWLOG GET", "RAFT INFO", "ACL LOG", "ACL LOG 1", "CLIENT LIST")
     node.ask("CONFIG SET requirepas s3cret", "ACL SETUSER ann s3cret", "REPLICAOF h 1")

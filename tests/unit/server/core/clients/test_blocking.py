@@ -86,7 +86,7 @@ def test_blocked_clients_cost_an_idle_node_no_calls() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_is_cut_off_does_not_report_an_empty_queue() -> None:
+def test_an_isolated_node_does_not_report_an_empty_queue() -> None:
     cluster = three_nodes()
     client = blocked(cluster[2], "BLPOP q 0.1")
     cluster.isolate(2)
@@ -95,7 +95,7 @@ def test_a_node_that_is_cut_off_does_not_report_an_empty_queue() -> None:
 
 
 @pytest.mark.parametrize("leave", [Client.end, lambda client: client.connection.kill()])
-def test_nothing_is_popped_for_a_client_that_has_left(leave) -> None:
+def test_nothing_is_popped_for_a_disconnected_client(leave) -> None:
     node = single_node()
     leave(blocked(node))
     node.ask("RPUSH q a")
@@ -117,7 +117,7 @@ def test_a_pop_that_was_stuck_in_the_network_takes_nothing() -> None:
     assert cluster[1].ask("LLEN q") == [1]
 
 
-def test_a_pop_under_way_decides_before_the_timeout() -> None:
+def test_a_pop_in_flight_takes_precedence_over_the_timeout() -> None:
     node = single_node()
     node.ask("RPUSH q a")
     node.disk.is_slow = True
@@ -127,7 +127,7 @@ def test_a_pop_under_way_decides_before_the_timeout() -> None:
     assert client.ask() == [[b"q", b"a"]]
 
 
-def test_after_a_change_of_the_leader_only_cluster_clients_are_redirected() -> None:
+def test_after_a_leader_change_only_cluster_clients_are_redirected() -> None:
     cluster = three_nodes()
     stays, leaves = blocked(cluster[1]), cluster[1].connect()
     leaves.ask("BLPOP q 0")
@@ -136,7 +136,7 @@ def test_after_a_change_of_the_leader_only_cluster_clients_are_redirected() -> N
     assert (stays.replies(), leaves.take()[:6]) == ([[b"q", b"a"]], b"-MOVED")
 
 
-def test_a_client_that_was_woken_for_a_leader_that_is_gone_is_told_to_try_again(
+def test_a_client_woken_for_a_former_leader_gets_tryagain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """If the leader changed again during the client's pop, the reply wrongly named CLIENT UNBLOCK."""
@@ -149,7 +149,7 @@ def test_a_client_that_was_woken_for_a_leader_that_is_gone_is_told_to_try_again(
     assert client.take() == b"-TRYAGAIN leader changed, nothing was done\r\n"
 
 
-def test_a_refused_pop_is_tried_again_after_a_pause() -> None:
+def test_a_rejected_pop_is_tried_again_after_a_pause() -> None:
     cluster = three_nodes()
     cluster[1].ask("RPUSH q a")
     cluster[3].is_stopped = True
@@ -181,7 +181,7 @@ def test_a_node_limits_the_keys_of_all_its_clients(name: bytes) -> None:
     assert node.connect_standalone().ask(request) == accepted
 
 
-def test_a_blocked_client_is_read_from_so_that_its_end_is_noticed() -> None:
+def test_a_blocked_client_is_still_read_to_detect_a_disconnect() -> None:
     client = blocked(single_node())
     client.send([b"ECHO", bytes(2 << 20)])
     assert not client.connection.is_reading_paused

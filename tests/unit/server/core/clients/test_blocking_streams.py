@@ -48,7 +48,7 @@ def test_a_wait_holds_the_pipeline_until_its_timeout_but_not_a_transaction(reque
 @pytest.mark.parametrize(
     "write", ["DEL s", "FLUSHALL", "XGROUP DESTROY s g", "SWAPDB 0 1", "PEXPIRE s 5", "SET s 1"]
 )
-def test_a_consumer_learns_that_its_group_is_gone_and_a_reader_keeps_waiting(write: str) -> None:
+def test_deleting_a_group_fails_its_consumer_but_a_reader_keeps_waiting(write: str) -> None:
     node = single_node()
     node.ask(CREATE)
     reader, consumer = blocked(node, READ), blocked(node, READ_IN_GROUP)
@@ -83,7 +83,7 @@ def test_many_groups_get_a_burst_of_entries(node_id: int, case: str) -> None:
 
 
 @pytest.mark.parametrize("block", [b"BLOCK 0", b""])
-def test_a_consumer_that_has_closed_its_sending_side_gets_a_long_delivery(block: bytes) -> None:
+def test_a_half_closed_consumer_gets_a_large_delivery(block: bytes) -> None:
     node = single_node()
     node.ask(CREATE, *["XADD s * f v"] * 200)
     consumer = node.connect_standalone()

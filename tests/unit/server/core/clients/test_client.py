@@ -31,7 +31,7 @@ UNKNOWN = b"-UNKNOWN timed out waiting for the result of the write; it may or ma
         (b"*3\r\n$3\r\nSET\r\n$1\r\na", b""),
     ],
 )
-def test_replies_do_not_depend_on_how_requests_are_cut(size: int, end: bytes, last_reply: bytes) -> None:
+def test_replies_do_not_depend_on_how_requests_are_split(size: int, end: bytes, last_reply: bytes) -> None:
     """The pipeline mixes reads, writes, local commands and invalid ones."""
     lines = [
         *("GET a", "GET a", "SET a 1", "GET a", "INCR a", "STRLEN a", "PING", "GET a", "MGET a b", "NOSUCH"),
@@ -72,7 +72,7 @@ def test_each_pipelined_subcommand_is_checked_for_its_own_name_arity_and_key() -
 # -- redirections and refusals -------------------------------------------------------------------
 
 
-def test_a_follower_sends_keys_to_the_leader() -> None:
+def test_a_follower_redirects_key_commands_to_the_leader() -> None:
     """redis cluster specification, MOVED: the slot, and the address of its master."""
     cluster = three_nodes()
     assert talk(cluster[2], "SET a 1", "GET a", "DEL a{b} c{b}").take() == (
@@ -82,7 +82,7 @@ def test_a_follower_sends_keys_to_the_leader() -> None:
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
-def test_keys_of_several_slots_are_refused_everywhere(node_id: int) -> None:
+def test_keys_of_several_slots_are_rejected_everywhere(node_id: int) -> None:
     """redis cluster specification, CROSSSLOT. Keys with the same tag share a slot."""
     cluster = three_nodes()
     cross_slot = b"-CROSSSLOT Keys in request don't hash to the same slot\r\n"
@@ -96,7 +96,7 @@ def test_keys_of_several_slots_are_refused_everywhere(node_id: int) -> None:
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
-def test_other_databases_are_refused_everywhere(node_id: int) -> None:
+def test_other_databases_are_rejected_everywhere(node_id: int) -> None:
     """redis 7.2 in cluster mode. Rejected commands have no effect."""
     cluster = three_nodes()
     move = b"-ERR MOVE is not allowed in cluster mode\r\n"
@@ -110,7 +110,7 @@ def test_other_databases_are_refused_everywhere(node_id: int) -> None:
     assert talk(cluster[1], *lines).take() == b"+OK\r\n" + move + b":1\r\n" + cross_slot + b"$1\r\n1\r\n"
 
 
-def test_a_leader_refuses_what_it_does_not_know_and_nothing_else() -> None:
+def test_a_leader_rejects_only_the_invalid_commands_of_a_pipeline() -> None:
     """redis processCommand: errors for unknown commands and wrong arities come in order, at every node."""
     cluster = three_nodes()
     assert talk(cluster[1], "SET a 1", "SET a", "GET a").take() == (
@@ -130,7 +130,7 @@ def test_a_leader_reads_under_its_lease_without_a_message() -> None:
     assert not cluster.network
 
 
-def test_a_leader_without_a_lease_asks_a_majority_first() -> None:
+def test_a_leader_without_a_lease_confirms_its_quorum_first() -> None:
     """Thesis §6.4, ReadIndex"""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
@@ -175,7 +175,7 @@ def test_a_deposed_leader_reads_nothing_stale() -> None:
     assert client.take() in (CLUSTER_DOWN, NOT_CONFIRMED)
 
 
-def test_a_follower_reads_for_who_said_readonly() -> None:
+def test_a_follower_serves_reads_after_readonly() -> None:
     """redis READONLY: the read returns everything that was acknowledged before."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
@@ -183,7 +183,7 @@ def test_a_follower_reads_for_who_said_readonly() -> None:
     assert client.take() == MOVED_TO_1 + b"+OK\r\n$1\r\n1\r\n+OK\r\n" + MOVED_TO_1
 
 
-def test_a_follower_answers_what_names_no_key() -> None:
+def test_a_follower_serves_keyless_reads() -> None:
     """Any node answers DBSIZE, KEYS and SCAN, with linearizable results."""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
@@ -192,7 +192,7 @@ def test_a_follower_answers_what_names_no_key() -> None:
     )
 
 
-def test_a_follower_asks_again_when_the_answer_was_lost() -> None:
+def test_a_follower_retries_a_read_index_request_after_a_lost_response() -> None:
     """`Reads.ask`"""
     cluster = three_nodes()
     cluster[1].ask("SET a 1")
@@ -205,7 +205,7 @@ def test_a_follower_asks_again_when_the_answer_was_lost() -> None:
     assert client.take() == b"$1\r\n1\r\n"
 
 
-def test_a_read_at_a_follower_that_is_cut_off_is_refused_in_time() -> None:
+def test_a_read_at_an_isolated_follower_is_rejected_in_time() -> None:
     """request_timeout_ms, or leader_wait_ms if no leader is known."""
     cluster = three_nodes()
     cluster.isolate(2)
@@ -217,7 +217,7 @@ def test_a_read_at_a_follower_that_is_cut_off_is_refused_in_time() -> None:
     )
 
 
-def test_a_read_that_is_refused_again_and_again_is_given_up() -> None:
+def test_a_repeatedly_rejected_read_times_out() -> None:
     """request_timeout_ms limits the whole wait, not each attempt."""
     cluster = three_nodes(request_timeout_ms=100, leader_wait_ms=100)
     leader = cluster[1]
@@ -237,7 +237,7 @@ def test_a_read_that_is_refused_again_and_again_is_given_up() -> None:
     assert (other.take(), client.take()) == (NOT_CONFIRMED, NOT_CONFIRMED)
 
 
-def test_a_read_waits_for_what_is_committed_and_not_yet_applied() -> None:
+def test_a_read_waits_until_committed_entries_are_applied() -> None:
     """Even with a lease: a follower may already have returned the new value."""
     cluster = three_nodes(batch_wait_ms=0.0)
     leader = cluster[1]
@@ -252,7 +252,7 @@ def test_a_read_waits_for_what_is_committed_and_not_yet_applied() -> None:
     assert leader.ask("GET a") == [b"4"]
 
 
-def test_a_read_behind_an_own_write_reflects_what_others_committed_meanwhile() -> None:
+def test_a_read_after_its_own_write_sees_concurrent_commits() -> None:
     """`Router._queue_reads`: a follower may already have returned these values."""
     cluster = three_nodes(batch_wait_ms=0.0)
     leader = cluster[1]
@@ -268,7 +268,7 @@ def test_a_read_behind_an_own_write_reflects_what_others_committed_meanwhile() -
     assert client.take() == b"+OK\r\n$1\r\n1\r\n$1\r\n1\r\n"
 
 
-def test_a_read_behind_what_can_not_be_applied_is_refused_in_time() -> None:
+def test_a_read_times_out_if_entries_cannot_be_applied() -> None:
     """request_timeout_ms also holds if the leader's own disk causes the delay."""
     cluster = three_nodes(batch_wait_ms=0.0, request_timeout_ms=300)
     leader = cluster[1]
@@ -287,7 +287,7 @@ def test_a_read_behind_what_can_not_be_applied_is_refused_in_time() -> None:
 # -- no leader, no quorum ------------------------------------------------------------------------
 
 
-def test_without_a_leader_everything_waits_and_is_then_refused() -> None:
+def test_without_a_leader_everything_waits_and_is_then_rejected() -> None:
     """leader_wait_ms, then -CLUSTERDOWN. Commands that need no leader are still answered in order."""
     cluster = Cluster(3)
     cluster.isolate(1)
@@ -300,7 +300,7 @@ def test_without_a_leader_everything_waits_and_is_then_refused() -> None:
     assert client.owes_nothing
 
 
-def test_what_waits_for_a_leader_goes_on_when_there_is_one() -> None:
+def test_waiting_requests_resume_once_a_leader_is_elected() -> None:
     """The requests keep their order."""
     cluster = Cluster(3, leader_wait_ms=5000)
     clients = [talk(node, "SET a 1", "INCR a", "PING", "GET a") for node in cluster.nodes.values()]
@@ -336,7 +336,7 @@ def test_a_leader_that_has_not_applied_its_first_entry_serves_nothing() -> None:
     assert client.take() == b"+OK\r\n$1\r\n1\r\n"
 
 
-def test_a_write_without_a_majority_is_unknown_at_its_deadline_and_not_before() -> None:
+def test_a_write_without_quorum_is_unknown_at_its_deadline_and_not_before() -> None:
     """docs/use/guarantees.md, UNKNOWN. A read after the write is rejected as not done."""
     cluster = three_nodes(request_timeout_ms=300)
     cluster.cut |= {(1, 2), (1, 3)}
@@ -354,7 +354,7 @@ def test_a_write_without_a_majority_is_unknown_at_its_deadline_and_not_before() 
     assert client.owes_nothing
 
 
-def test_a_change_of_leader_by_itself_settles_nothing() -> None:
+def test_a_leader_change_alone_does_not_resolve_a_pending_write() -> None:
     """The new leader may have the entry and commit it, so the reply has to wait."""
     cluster = three_nodes()
     cluster.cut |= {(2, 1), (3, 1)}
@@ -369,7 +369,7 @@ def test_a_change_of_leader_by_itself_settles_nothing() -> None:
     assert client.take() == b"+OK\r\n$1\r\n1\r\n"
 
 
-def test_a_write_that_lost_its_place_is_forwarded_to_the_new_leader() -> None:
+def test_an_overwritten_write_is_forwarded_to_the_new_leader() -> None:
     """Another entry was committed at its index, so the write was not done yet. The read stays behind it."""
     cluster = three_nodes()
     cluster.isolate(1)
@@ -387,7 +387,7 @@ def test_a_write_that_lost_its_place_is_forwarded_to_the_new_leader() -> None:
     assert leader.ask("GET a") == [None]
 
 
-def test_what_was_gathered_and_never_proposed_is_refused_when_leadership_is_lost(
+def test_unproposed_writes_are_rejected_when_leadership_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """leader_wait_ms, if it is shorter than request_timeout_ms."""
@@ -402,7 +402,7 @@ def test_what_was_gathered_and_never_proposed_is_refused_when_leadership_is_lost
     assert gathered.take() == CLUSTER_DOWN * 2
 
 
-def test_what_was_gathered_goes_to_the_next_leader_when_there_is_one_soon(
+def test_unproposed_writes_go_to_a_promptly_elected_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The client does not notice the change."""
@@ -421,7 +421,7 @@ def test_what_was_gathered_goes_to_the_next_leader_when_there_is_one_soon(
     assert gathered.replies() == [1, b"1"]
 
 
-def test_leadership_that_is_being_transferred_holds_writes() -> None:
+def test_writes_are_held_during_a_leadership_transfer() -> None:
     """Raft thesis §3.10: the leader proposes nothing. It forwards them to its successor."""
     cluster = three_nodes()
     cluster.is_held = True
@@ -437,7 +437,7 @@ def test_leadership_that_is_being_transferred_holds_writes() -> None:
 # -- WAIT ---------------------------------------------------------------------------------------------
 
 
-def test_wait_counts_the_replicas_that_have_the_own_writes() -> None:
+def test_wait_counts_the_replicas_that_have_the_clients_writes() -> None:
     """redis WAIT: returns once enough replicas have them, or the number at the timeout."""
     cluster = three_nodes()
     cluster.cut |= {(1, 3)}
@@ -469,7 +469,7 @@ def test_wait_ends_when_leadership_does() -> None:
     )
 
 
-def test_who_waits_and_goes_is_forgotten() -> None:
+def test_a_waiting_client_is_removed_when_it_disconnects() -> None:
     """A half-closed client does not wait for replicas."""
     cluster = three_nodes()
     cluster.cut |= {(1, 3)}
@@ -483,7 +483,7 @@ def test_who_waits_and_goes_is_forgotten() -> None:
 # -- a single node ----------------------------------------------------------------------------------------
 
 
-def test_a_single_node_serves_alone() -> None:
+def test_a_single_node_serves_requests() -> None:
     """A single node is its own quorum."""
     node = single_node()
     node.clock.advance(10_000)

@@ -7,7 +7,7 @@ import pytest
 from tests.support.driven.cluster import single_node, three_nodes
 
 
-def test_a_killed_client_is_closed_at_once() -> None:
+def test_a_killed_client_is_closed_immediately() -> None:
     """redis CLIENT KILL: a client that kills itself still gets the reply."""
     node = single_node()
     killer, victim = node.connect(), node.connect()
@@ -21,7 +21,7 @@ def test_a_killed_client_is_closed_at_once() -> None:
     assert list(node.clients.sessions()) == []
 
 
-def test_a_pause_of_writes_lets_reads_pass() -> None:
+def test_pause_write_allows_reads() -> None:
     """redis CLIENT PAUSE WRITE: errors don't wait either. The order of a connection is kept."""
     node = single_node()
     pausing, other = node.connect(), node.connect()
@@ -36,7 +36,7 @@ def test_a_pause_of_writes_lets_reads_pass() -> None:
     assert other.take() == b"+OK\r\n$1\r\n1\r\n"
 
 
-def test_a_pause_of_all_lets_nothing_pass() -> None:
+def test_pause_all_blocks_every_command() -> None:
     """redis CLIENT PAUSE: also blocks PING, and everything pipelined after it."""
     node = single_node()
     pausing, other = node.connect(), node.connect()
@@ -65,7 +65,7 @@ def test_unpause_ends_a_pause_of_writes() -> None:
     assert other.take() == b"+OK\r\n"
 
 
-def test_of_two_pauses_the_longer_and_the_wider_hold() -> None:
+def test_overlapping_pauses_use_the_longer_duration_and_the_stricter_mode() -> None:
     """redis CLIENT PAUSE (pauseActions)"""
     node = single_node()
     pausing, other = node.connect(), node.connect()
@@ -95,7 +95,7 @@ def test_a_client_that_waits_is_unblocked() -> None:
     assert waiting.take() == b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n+PONG\r\n"
 
 
-def test_a_client_that_is_unblocked_by_another_ones_timeout_is_not_looked_at_again() -> None:
+def test_a_client_unblocked_during_a_tick_is_not_visited_again() -> None:
     """redis CLIENT UNBLOCK, run while a tick goes through the blocked clients."""
     node = single_node()
     first, second = node.connect(), node.connect()
@@ -106,7 +106,7 @@ def test_a_client_that_is_unblocked_by_another_ones_timeout_is_not_looked_at_aga
     assert second.take() == b":0\r\n"
 
 
-def test_replies_are_left_out_as_the_client_asks() -> None:
+def test_client_reply_suppresses_replies() -> None:
     """redis CLIENT REPLY, with pipelined reads and writes."""
     node = single_node()
     client = node.connect()

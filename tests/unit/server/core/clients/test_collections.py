@@ -17,7 +17,7 @@ from tests.unit.server.core.clients.conversations import MOVED_TO_1, talk
 NAMES = [b"name %d" % number for number in range(30_000)]
 
 
-def test_keys_behind_their_number_decide_the_slot() -> None:
+def test_keys_after_numkeys_determine_the_slot() -> None:
     cluster = three_nodes()
     assert talk(cluster[2], "ZUNION 1 a", "LMPOP 2 a {a}2 LEFT").take() == 2 * MOVED_TO_1
     for reply in cluster[1].ask("ZUNION 2 a b", "ZUNIONSTORE a 1 b", "SINTERCARD 2 a b", "LMPOP 2 a b LEFT"):
@@ -46,7 +46,7 @@ def test_all_nodes_clear_the_pages_of_an_expired_collection() -> None:
         assert found == [has_pages] * 3
 
 
-def test_long_reads_of_clients_that_may_have_left_make_way() -> None:
+def test_long_reads_of_half_closed_clients_yield_to_others() -> None:
     """A client that closes its connection looks like one that has only stopped sending."""
     node = single_node()
     node.ask("SET a 1")

@@ -36,7 +36,7 @@ def test_a_pipeline_takes_effect_in_its_order() -> None:
 
 
 @pytest.mark.parametrize("between", ["NOSUCH", "GET", "PING", "MSET a 1 b 2", "GET z"])
-def test_a_read_reflects_the_own_write_before_it_whatever_stands_between(between: str) -> None:
+def test_a_read_sees_its_own_earlier_write_across_other_commands(between: str) -> None:
     """`Router._queue_reads`: a read after a pending write of its connection runs directly after it."""
     node = single_node()
     replies = node.ask("GET a", "SET a 1", between, "GET a")
@@ -54,7 +54,7 @@ def test_a_read_reflects_the_write_before_it_that_returned_a_value(write: str) -
     assert client.replies() == [b"PONG", b"1", b"1", b"2" if write == "GETSET a 2" else None]
 
 
-def test_hello_changes_the_protocol_only_of_what_comes_after_it() -> None:
+def test_hello_changes_the_protocol_only_for_later_requests() -> None:
     """redis HELLO: earlier replies keep their protocol, even if they are computed in slices."""
     node = single_node()
     client = node.connect()
@@ -66,14 +66,14 @@ def test_hello_changes_the_protocol_only_of_what_comes_after_it() -> None:
     assert received.endswith(b"$-1\r\n")
 
 
-def test_hello_leaves_the_replies_before_it_as_they_were() -> None:
+def test_hello_does_not_reencode_earlier_replies() -> None:
     """redis HELLO: this includes replies that are known but not sent yet."""
     node = single_node()
     assert told(node, "GET b", "HELLO 3", "GET b", "HELLO 2", "GET b").split(b"%7")[0] == b"$-1\r\n"
     assert told(node, "GET b", "HELLO 3", "GET b").endswith(b"*0\r\n_\r\n")
 
 
-def test_hello_waits_for_a_read_that_was_placed_behind_what_is_committed() -> None:
+def test_hello_waits_for_a_read_queued_behind_committed_entries() -> None:
     """`Router._queue_reads`: the reply to such a read still has the old protocol."""
     cluster = three_nodes()
     leader = cluster[1]
@@ -97,7 +97,7 @@ def test_hello_waits_for_a_read_that_was_placed_behind_what_is_committed() -> No
 
 
 @pytest.mark.slow
-def test_reading_goes_on_once_owed_replies_have_left() -> None:
+def test_reading_resumes_once_pending_replies_are_sent() -> None:
     """docs/reference/limits.md: the node reads again once half of the requests are done."""
     node = single_node()
     client = node.connect()
@@ -126,7 +126,7 @@ def test_a_connection_is_closed_if_its_next_request_fails(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("is_sudden", [True, False])
-def test_a_write_whose_rows_can_not_be_stored_in_time_is_answered_unknown(is_sudden: bool) -> None:
+def test_a_write_whose_rows_cannot_be_stored_in_time_is_answered_unknown(is_sudden: bool) -> None:
     """The write is committed, but no reply is sent before its rows are stored."""
     node = single_node(request_timeout_ms=100)
     client = node.connect()
@@ -148,7 +148,7 @@ def test_a_write_whose_rows_can_not_be_stored_in_time_is_answered_unknown(is_sud
 
 
 @pytest.mark.parametrize("is_sudden", [True, False])
-def test_nothing_leaves_while_rows_can_not_be_stored(is_sudden: bool) -> None:
+def test_no_reply_is_sent_during_a_write_stall(is_sudden: bool) -> None:
     """During a write stall, no entry is applied and no read sees the pending rows."""
     node = single_node()
     writer, reader = node.connect(), node.connect()
@@ -178,7 +178,7 @@ def test_quit_is_answered_after_the_writes_before_it_and_ends_everything() -> No
 
 
 @pytest.mark.parametrize("before", ["PING", "SET a 1"])
-def test_quit_before_garbage_gets_no_complaint(before: str) -> None:
+def test_garbage_after_quit_causes_no_error(before: str) -> None:
     """redis QUIT: bytes after it are not parsed."""
     node = single_node()
     client = node.connect()
@@ -199,7 +199,7 @@ def test_garbage_is_answered_after_the_good_requests_before_it() -> None:
     assert client.socket.is_lost
 
 
-def test_who_ends_its_side_still_gets_its_replies() -> None:
+def test_a_half_closed_client_still_gets_its_replies() -> None:
     """`printf ... | nc` closes its sending direction before the replies arrive."""
     node = single_node()
     client = node.connect()
@@ -215,7 +215,7 @@ def test_who_ends_its_side_still_gets_its_replies() -> None:
     assert idle.socket.is_lost
 
 
-def test_replies_for_who_has_gone_go_nowhere() -> None:
+def test_replies_to_a_disconnected_client_are_discarded() -> None:
     """`ReplySink`: calls after the end of the connection have no effect."""
     node = single_node()
     client = node.connect()
@@ -231,7 +231,7 @@ def test_replies_for_who_has_gone_go_nowhere() -> None:
 # -- information about connections ---------------------------------------------------------------
 
 
-def test_client_list_tells_what_a_connection_did_and_what_waits() -> None:
+def test_client_list_shows_the_last_command_and_buffer_sizes() -> None:
     """redis CLIENT LIST: cmd, idle, qbuf and omem."""
     cluster = Cluster(3)
     node = cluster[1]
@@ -297,7 +297,7 @@ def test_a_session_ends_with_its_connection() -> None:
     ],
 )
 @pytest.mark.parametrize("wait_ms", [0, 20])
-def test_a_client_that_ends_its_side_is_served_until_it_would_block(
+def test_a_half_closed_client_is_served_until_it_would_block(
     requests: str, received: bytes, value: bytes | None, wait_ms: int
 ) -> None:
     """The results are those of Redis 7.2."""

@@ -33,7 +33,7 @@ def test_the_replies_of_a_finished_exec_no_longer_count() -> None:
     assert client.held_bytes == 0
 
 
-def test_short_unread_messages_count_towards_the_buffers_of_all() -> None:
+def test_small_unread_messages_count_towards_the_total_buffer_limit() -> None:
     """Nothing was counted until one client had 1 MB, so 10,000 clients could take 10 GB."""
     node = single_node(clients_bytes_max=1 << 20)
     clients = [node.connect() for _ in range(3)]
@@ -122,7 +122,7 @@ def test_a_range_in_a_pattern_is_not_expanded() -> None:
     assert compile_glob(b"[\x01-\xfe]").pattern == rb"[\x01-\xfe]"
 
 
-def test_only_so_many_reads_are_queued_between_writes() -> None:
+def test_reads_queued_between_writes_are_limited() -> None:
     """Otherwise all of them would run, whether the client takes their replies or not."""
     node = single_node()
     client = node.connect()
@@ -149,7 +149,7 @@ def test_long_writes_with_reads_in_between_share_an_entry() -> None:
     assert node.core.last_index == last_index + 1
 
 
-def test_a_read_does_not_wait_for_keys_that_expire_after_it_began() -> None:
+def test_a_read_does_not_wait_for_keys_that_expire_after_it_started() -> None:
     """Each attempt hit another expired key, so MGET waited until all of its keys had expired."""
     cluster = three_nodes()
     leader = cluster[1]
@@ -165,7 +165,7 @@ def test_a_read_does_not_wait_for_keys_that_expire_after_it_began() -> None:
     assert client.replies() == [[None, b"1"]]
 
 
-def test_reads_behind_a_blocking_command_are_not_refused_for_an_earlier_outage() -> None:
+def test_reads_behind_a_blocking_command_are_not_rejected_for_an_earlier_outage() -> None:
     cluster = three_nodes(request_timeout_ms=50, leader_wait_ms=50)
     cluster[1].core.distrust_clock_rate()
     cluster.is_held = True
@@ -349,7 +349,7 @@ def test_answered_writes_do_not_count_behind_those_of_a_deposed_leader() -> None
     assert client.replies() == [b"OK"] * 8
 
 
-def test_a_list_of_channels_that_does_not_fit_into_a_peers_queue_is_refused(
+def test_a_list_of_channels_that_does_not_fit_into_a_peers_queue_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The client got the list without that peer's channels."""

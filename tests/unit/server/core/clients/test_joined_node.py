@@ -126,13 +126,13 @@ def test_reset_default_user_is_exempt() -> None:
     assert ask(joined(reset_default_user=True)[2].connect(), "AUTH leaked", "CLIENT LIST") == ["", ""]
 
 
-def test_a_sentinel_port_that_needs_a_login_does_not_trust_it() -> None:
+def test_a_sentinel_port_that_needs_authentication_does_not_trust_it() -> None:
     client = joined(with_sentinel=True, sentinel_auth=True)[2].connect_sentinel()
     assert ask(client, "AUTH leaked", "PING", "SENTINEL MYID") == ["", "", "LOADING"]
 
 
 @pytest.mark.parametrize(("host", "error"), [("192.0.2.1", ""), ("192.0.2.2", "LOADING")])
-def test_only_its_own_machine_may_drain_the_node(host: str, error: str) -> None:
+def test_only_a_local_client_may_drain_the_node(host: str, error: str) -> None:
     client = joined()[2].connect()
     client.pretend_address(f"{host}:50000")
     client.connection.state.local_address = "192.0.2.1:7002"

@@ -100,7 +100,7 @@ def test_a_read_may_combine_sets_of_any_size() -> None:
 
 
 @pytest.mark.slow
-def test_a_read_of_many_sets_sees_them_as_they_were_when_it_began() -> None:
+def test_a_read_of_many_sets_sees_a_consistent_snapshot() -> None:
     replica = Replica()
     replica.write(b"SADD", b"s", *numbers(500))
     args = [b"SUNION", *numbers(5000), b"s"]

@@ -15,7 +15,7 @@ from raftkv.engine.transport.resolver import Resolver
 from tests.support.driven.cluster import Cluster, single_node, three_nodes
 
 
-def test_a_busy_address_is_named() -> None:
+def test_an_address_in_use_is_reported() -> None:
     """A node that can't listen reports the address before it does anything else."""
     taken = socket.create_server(("127.0.0.1", 0))
     port = taken.getsockname()[1]
@@ -47,7 +47,7 @@ def test_requests_are_served_through_a_real_socket() -> None:
         socket.create_connection(address)
 
 
-def test_closing_cuts_off_clients_that_have_not_taken_their_replies() -> None:
+def test_closing_disconnects_clients_with_unread_replies() -> None:
     node = single_node()
     stuck, reading = node.connect(), node.connect()
     stuck.socket.is_stuck = stuck.socket.keeps_closing = True
@@ -74,7 +74,7 @@ def test_client_ids_are_never_used_again() -> None:
     assert (first.take(), second.take()) == (b":1\r\n", b":2\r\n")
 
 
-def test_a_known_leader_that_is_another_node_is_told_of() -> None:
+def test_other_leader_is_set_only_at_a_follower_with_a_leader() -> None:
     """`ServerContext.other_leader` is None at the leader itself, and without a leader."""
     cluster = three_nodes()
     assert cluster[1].clients.context.other_leader() is None
@@ -87,7 +87,7 @@ def test_a_known_leader_that_is_another_node_is_told_of() -> None:
 # -- settings that change while the node runs ---------------------------------------------------------
 
 
-def test_a_shorter_request_timeout_holds_at_once() -> None:
+def test_a_shorter_request_timeout_applies_immediately() -> None:
     """CONFIG SET request-timeout-ms"""
     cluster = three_nodes()
     assert cluster[1].ask("CONFIG SET request-timeout-ms 100") == [b"OK"]
@@ -98,7 +98,7 @@ def test_a_shorter_request_timeout_holds_at_once() -> None:
     assert client.take().startswith(b"-UNKNOWN ")
 
 
-def test_a_shorter_wait_for_a_leader_holds_at_once() -> None:
+def test_a_shorter_leader_wait_applies_immediately() -> None:
     """CONFIG SET leader-wait-ms"""
     cluster = Cluster(3)
     node = cluster[1]
@@ -109,7 +109,7 @@ def test_a_shorter_wait_for_a_leader_holds_at_once() -> None:
     assert client.take().startswith(b"+OK\r\n-CLUSTERDOWN ")
 
 
-def test_another_gather_window_holds_at_once() -> None:
+def test_a_new_batch_window_applies_immediately() -> None:
     """CONFIG SET batch-wait-ms"""
     node = single_node(batch_wait_ms=1000.0)
     node.disk.is_slow = True
@@ -124,14 +124,14 @@ def test_another_gather_window_holds_at_once() -> None:
     assert node.core.last_index == first + 2
 
 
-def test_a_shorter_slice_holds_at_once() -> None:
+def test_a_shorter_slice_applies_immediately() -> None:
     """CONFIG SET slice-ms"""
     node = single_node()
     assert node.ask("CONFIG SET slice-ms 7") == [b"OK"]
     assert node.group._settings.config.slice_ms == 7
 
 
-def test_a_lower_query_buffer_limit_holds_for_open_connections() -> None:
+def test_a_lower_query_buffer_limit_applies_to_open_connections() -> None:
     """CONFIG SET client-query-buffer-limit"""
     node = single_node()
     client = node.connect()
@@ -142,7 +142,7 @@ def test_a_lower_query_buffer_limit_holds_for_open_connections() -> None:
     assert client.is_closed
 
 
-def test_a_lower_limit_of_arguments_holds_for_open_connections() -> None:
+def test_a_lower_bulk_length_limit_applies_to_open_connections() -> None:
     """CONFIG SET proto-max-bulk-len"""
     node = single_node()
     former = node.connect()
@@ -175,7 +175,7 @@ def test_idle_clients_are_closed() -> None:
     assert busy.take() == b"+PONG\r\n" * 4
 
 
-def test_a_client_that_takes_its_replies_is_not_idle() -> None:
+def test_a_client_that_reads_its_replies_is_not_idle() -> None:
     """redis timeout: sent replies count like received requests. A client that reads nothing is closed."""
     node = single_node(idle_timeout_s=2)
     node.ask([b"SET", b"a", bytes(1000)])
@@ -193,7 +193,7 @@ def test_a_client_that_takes_its_replies_is_not_idle() -> None:
     assert len(taking.replies()) == 100
 
 
-def test_a_closing_client_that_takes_nothing_is_cut_off() -> None:
+def test_a_closing_client_that_reads_nothing_is_disconnected() -> None:
     """redis timeout also applies after QUIT, after garbage, and after the end of the client's requests."""
     node = single_node(idle_timeout_s=2)
     client = node.connect()
@@ -205,7 +205,7 @@ def test_a_closing_client_that_takes_nothing_is_cut_off() -> None:
     assert client.socket.is_lost
 
 
-def test_one_client_too_many_is_told_so() -> None:
+def test_a_client_beyond_maxclients_gets_an_error() -> None:
     """redis maxclients: a lower limit closes no existing connection."""
     node = single_node(clients_max=2)
     first, _ = node.connect(), node.connect()
@@ -220,7 +220,7 @@ def test_one_client_too_many_is_told_so() -> None:
 
 
 @pytest.mark.parametrize(("setting_s", "expected"), [(0, [0]), (30, [1, 30, 10, 3]), (99999, [1, 32767])])
-def test_tcp_probes_silent_clients(setting_s: int, expected: list[int]) -> None:
+def test_tcp_keepalive_probes_idle_clients(setting_s: int, expected: list[int]) -> None:
     """redis tcp-keepalive: the first probe after this time, then three at intervals of a third of it."""
     node = single_node(tcp_keepalive_s=setting_s)
     bound = socket.create_server(("127.0.0.1", 0))
@@ -268,7 +268,7 @@ print(client_capacity(wanted), resource.getrlimit(resource.RLIMIT_NOFILE)[0], ba
     ],
 )
 @pytest.mark.needs_linux("macOS may refuse such limits")
-def test_clients_never_get_the_last_files(
+def test_clients_cannot_use_the_reserved_file_descriptors(
     limits: tuple[int, int], wanted: int, expected: tuple[int, int, int]
 ) -> None:
     """redis adjustOpenFilesLimit: if the system does not allow more files, fewer clients are accepted."""

@@ -43,7 +43,7 @@ def sparing_client(node: Node) -> Client:
         ("GET none", "EXISTS k", "TYPE k", "TTL k", "OBJECT ENCODING k"),
     ],
 )
-def test_reads_of_who_said_no_touch_are_no_use(requests: tuple[str, ...]) -> None:
+def test_no_touch_reads_do_not_reset_the_idle_time(requests: tuple[str, ...]) -> None:
     """redis CLIENT NO-TOUCH: single and bulk reads, run immediately or after the client's own write."""
     node = single_node()
     client = sparing_client(node)
@@ -53,7 +53,7 @@ def test_reads_of_who_said_no_touch_are_no_use(requests: tuple[str, ...]) -> Non
     assert idle_s(node) == 5
 
 
-def test_touch_is_a_use_all_the_same() -> None:
+def test_touch_resets_the_idle_time_despite_no_touch() -> None:
     """redis CLIENT NO-TOUCH: the TOUCH command still counts."""
     node = single_node()
     client = sparing_client(node)
@@ -76,7 +76,7 @@ def test_reads_count_again_afterwards(end: str) -> None:
     assert idle_s(node) == 0
 
 
-def test_no_touch_is_of_one_connection() -> None:
+def test_no_touch_applies_to_one_connection() -> None:
     """redis CLIENT NO-TOUCH does not affect other clients. CLIENT LIST shows the flag."""
     node = single_node()
     client = sparing_client(node)
@@ -99,7 +99,7 @@ def test_a_write_counts_whoever_sends_it() -> None:
     assert idle_s(node) == 0
 
 
-def test_no_touch_holds_at_a_follower() -> None:
+def test_no_touch_applies_at_a_follower() -> None:
     """This also applies to reads that wait for a read index."""
     cluster = three_nodes()
     cluster[1].ask("SET k 1")
@@ -113,7 +113,7 @@ def test_no_touch_holds_at_a_follower() -> None:
     assert idle_s(cluster[2]) == 5
 
 
-def test_who_must_authenticate_is_asked_whatever_it_said() -> None:
+def test_no_touch_does_not_bypass_authentication() -> None:
     """redis RESET clears both authentication and NO-TOUCH, and AUTH does not restore NO-TOUCH."""
     node = single_node(requirepass="secret")
     client = node.connect()
@@ -156,7 +156,7 @@ def test_nothing_but_the_handshake_is_done_before_authentication() -> None:
     assert client.is_closed
 
 
-def test_a_client_is_let_in_with_the_password() -> None:
+def test_the_correct_password_authenticates_a_client() -> None:
     """redis AUTH, HELLO AUTH. The rest of the pipeline is executed."""
     node = guarded_node()
     for words in ("AUTH secret", "AUTH default secret", "HELLO 2 AUTH default secret"):
@@ -171,7 +171,7 @@ def test_a_client_is_let_in_with_the_password() -> None:
         assert client.take() == b"$1\r\n1\r\n"
 
 
-def test_a_wrong_password_does_not_throw_out_who_is_in() -> None:
+def test_a_wrong_password_leaves_a_client_authenticated() -> None:
     """redis AUTH"""
     node = guarded_node()
     client = node.connect()
@@ -179,7 +179,7 @@ def test_a_wrong_password_does_not_throw_out_who_is_in() -> None:
     assert client.take() == b"+OK\r\n" + WRONG + b"+PONG\r\n"
 
 
-def test_reset_takes_authentication_away() -> None:
+def test_reset_deauthenticates_the_client() -> None:
     """redis RESET, also for the rest of the pipeline."""
     node = guarded_node()
     client = node.connect()
@@ -210,7 +210,7 @@ def test_garbage_behind_a_change_of_authentication_is_answered(
     assert client.is_closed
 
 
-def test_a_password_set_later_is_asked_of_new_clients_only() -> None:
+def test_a_password_set_later_is_required_only_of_new_clients() -> None:
     """redis CONFIG SET requirepass. Without a password, nobody has to authenticate."""
     node = single_node()
     former = node.connect()
@@ -235,7 +235,7 @@ def test_a_password_set_later_is_asked_of_new_clients_only() -> None:
         (b"*2\r\n$4\r\nECHO\r\n$999999999999\r\n", b"invalid bulk length"),
     ],
 )
-def test_who_has_not_authenticated_may_not_announce_much(data: bytes, complaint: bytes) -> None:
+def test_an_unauthenticated_client_cannot_declare_a_large_request(data: bytes, complaint: bytes) -> None:
     """redis processMultibulkBuffer, even if the bytes arrive one by one."""
     node = guarded_node()
     for pieces in ([b"PING\r\n" + data], [bytes([byte]) for byte in b"PING\r\n" + data]):
@@ -246,7 +246,7 @@ def test_who_has_not_authenticated_may_not_announce_much(data: bytes, complaint:
         assert client.is_closed
 
 
-def test_the_limits_of_strangers_end_with_authentication() -> None:
+def test_authentication_lifts_the_unauthenticated_limits() -> None:
     """redis authRequired: a large request may be pipelined behind AUTH, and arrive in any chunks."""
     node = guarded_node()
     large = [b"MSET", *(b"{a}%d" % number for number in range(40))]
@@ -261,7 +261,7 @@ def test_the_limits_of_strangers_end_with_authentication() -> None:
         assert client.take() == expected
 
 
-def test_the_limits_of_strangers_come_back_with_reset() -> None:
+def test_reset_restores_the_unauthenticated_limits() -> None:
     """redis RESET"""
     client = guarded_node().connect()
     client.send("AUTH secret", "RESET")
@@ -269,7 +269,7 @@ def test_the_limits_of_strangers_come_back_with_reset() -> None:
     assert client.take().endswith(b"-ERR Protocol error: unauthenticated multibulk length\r\n")
 
 
-def test_a_connection_that_is_gone_is_freed_without_a_search_for_cycles() -> None:
+def test_a_closed_connection_is_freed_without_the_cycle_collector() -> None:
     """`server.main._GC_THRESHOLDS`: old objects are never searched for cycles."""
     node = guarded_node()
     client = node.connect()
@@ -287,12 +287,12 @@ def test_a_connection_that_is_gone_is_freed_without_a_search_for_cycles() -> Non
 
 
 @pytest.mark.parametrize(("end", "reply"), [("DISCARD", b"OK"), ("RESET", b"RESET")])
-def test_a_transaction_can_be_left(end: str, reply: bytes) -> None:
+def test_a_transaction_can_be_discarded(end: str, reply: bytes) -> None:
     """redis DISCARD, RESET"""
     assert single_node().ask("MULTI", end, "SET a 1") == [b"OK", reply, b"OK"]
 
 
-def test_there_is_no_end_without_a_beginning() -> None:
+def test_exec_and_discard_require_multi() -> None:
     """redis EXEC, DISCARD"""
     replies = single_node().ask("EXEC", "DISCARD", "PING")
     assert list(map(str, replies[:2])) == ["ERR EXEC without MULTI", "ERR DISCARD without MULTI"]

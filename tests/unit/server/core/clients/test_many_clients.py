@@ -107,7 +107,7 @@ def test_tracked_items_are_counted_until_they_are_invalidated_or_their_client_st
         assert info_of(node, "tracking_total_items") == count
 
 
-def test_the_buffer_of_a_silent_client_is_reported_until_it_is_empty() -> None:
+def test_the_buffer_of_an_idle_client_is_reported_until_it_is_empty() -> None:
     node = single_node()
     client = node.connect_standalone()
     client.ask("BLPOP q 0")

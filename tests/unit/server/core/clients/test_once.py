@@ -98,7 +98,7 @@ def test_reply_is_repeated_in_the_protocol_of_the_request(
     ],
     ids=lambda text: text[:30].replace("\0", ""),
 )
-def test_refused_request_changes_nothing(request_text: str, error: str) -> None:
+def test_rejected_request_changes_nothing(request_text: str, error: str) -> None:
     node = single_node()
     talk(node, "ONCE used 60 INCR n", "SET text x", "RPUSH list x")
     refusal, *state = talk(node, request_text, "DBSIZE", "GET n", "GET text", "LLEN list")
@@ -172,7 +172,7 @@ def test_cluster_port_needs_all_keys_in_one_slot() -> None:
         "ONCE my:b 60 EVAL return(redis.call('del','my:n')) 0",
     ],
 )
-def test_user_needs_the_rights_for_the_record_and_for_the_command(forbidden: str) -> None:
+def test_user_needs_the_permissions_for_the_record_and_for_the_command(forbidden: str) -> None:
     """Allowed requests come first, because permission checks are cached per user."""
     node = single_node()
     talk(node, "ACL SETUSER app on nopass ~my:* +once +incr +eval +sort +multi +exec")

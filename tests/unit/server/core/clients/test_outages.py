@@ -78,7 +78,7 @@ def test_a_request_waits_for_twice_busy_ms_max_at_most() -> None:
 
 
 @pytest.mark.slow
-def test_a_pop_that_long_work_has_made_late_gets_more_time() -> None:
+def test_a_pop_delayed_by_a_busy_node_gets_more_time() -> None:
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     assert client.ask("BLPOP q 0") == []
@@ -115,7 +115,7 @@ def test_a_script_that_may_have_stopped_its_leader_does_not_reach_the_next(was_b
 @pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2, 3])
 @pytest.mark.parametrize("event", ["transfer", "short partition of the leader"])
-def test_a_change_of_the_leader_is_only_a_pause(node_id: int, event: str) -> None:
+def test_a_leader_change_is_only_a_pause(node_id: int, event: str) -> None:
     """The client sends all the time, with reads between its writes."""
     cluster = three_nodes()
     client = cluster[node_id].connect_standalone()
@@ -145,7 +145,7 @@ def test_an_unknown_outcome_closes_the_connection_after_the_earlier_replies() ->
     assert (client.take(), client.is_closed) == (b"", True)
 
 
-def test_a_write_behind_one_that_is_given_up_is_not_done() -> None:
+def test_a_write_behind_a_timed_out_write_is_not_executed() -> None:
     """The second write has a later deadline."""
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
@@ -172,7 +172,7 @@ def test_a_script_can_return_the_text_of_any_error() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_without_a_majority_closes_its_standalone_connections() -> None:
+def test_a_node_without_quorum_closes_its_standalone_connections() -> None:
     """Sentinel clients then look up the master again."""
     cluster = three_nodes()
     idle, blocked, subscriber = (cluster[1].connect_standalone() for _ in range(3))
@@ -186,7 +186,7 @@ def test_a_node_without_a_majority_closes_its_standalone_connections() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2])
-def test_a_node_without_a_majority_is_loading(node_id: int) -> None:
+def test_a_node_without_quorum_is_loading(node_id: int) -> None:
     """A connection that got -LOADING never runs a data command. Others resume when the node recovers."""
     cluster = three_nodes()
     lose_majority(cluster)
@@ -215,7 +215,7 @@ def test_a_follower_whose_requests_do_not_reach_the_leader_is_loading() -> None:
     assert client.take() == LOADING
 
 
-def test_a_node_passes_no_health_check_before_it_has_served() -> None:
+def test_a_node_fails_health_checks_until_it_first_becomes_available() -> None:
     cluster = Cluster(3)
     client = cluster[1].connect_standalone()
     assert b"loading:1" in replication_of(client)
@@ -231,7 +231,7 @@ def test_the_limit_of_scripts_depends_on_busy_ms_max() -> None:
     assert client.ask("CONFIG SET script-ms-max 80000 busy-ms-max 120000") == [b"OK"]
 
 
-def test_a_leader_does_not_pass_on_its_own_long_script_after_losing_its_role() -> None:
+def test_a_deposed_leader_does_not_forward_its_own_long_script() -> None:
     cluster = three_nodes()
     client = cluster[1].connect_like_http()
     cluster[1].server.scripts.engine.add_listener(lambda _name: cluster[1].clock.advance(600))
@@ -269,7 +269,7 @@ def test_an_outage_inside_a_transaction_closes_the_connection_too() -> None:
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
-def test_the_lost_writes_of_a_client_that_has_left_do_not_reach_the_next_leader(node_id: int) -> None:
+def test_the_lost_writes_of_a_disconnected_client_do_not_reach_the_next_leader(node_id: int) -> None:
     """The client retried them at the new leader. Another client's requests in the same batch still run."""
     cluster = Cluster(5)
     cluster.elect(1)

@@ -53,7 +53,7 @@ def test_counts_recover_from_lost_reports_and_receipts() -> None:
         assert [in_script(cluster[1], query)] == cluster[1].connect_standalone().ask(query)
 
 
-def test_a_restarted_node_learns_the_counts_and_its_old_subscribers_are_forgotten() -> None:
+def test_a_restarted_node_receives_the_counts_and_its_old_subscribers_are_dropped() -> None:
     cluster = three_nodes()
     for node_id in 2, 3:
         cluster[node_id].connect().ask(f"SUBSCRIBE c{node_id}")

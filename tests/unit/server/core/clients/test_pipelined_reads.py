@@ -82,7 +82,7 @@ def test_a_read_that_shares_a_check_sees_earlier_writes_and_is_tracked(
 
 
 @pytest.mark.parametrize("is_blocked", [False, True])
-def test_a_request_does_not_share_a_check_that_began_before_it_arrived(
+def test_a_request_does_not_share_a_check_that_started_before_it_arrived(
     cluster: Cluster, checks: list[Read], is_blocked: bool
 ) -> None:
     client = cluster[2].connect_standalone()
@@ -130,7 +130,7 @@ def test_a_blocking_read_gets_its_own_check_at_its_timeout(cluster: Cluster, che
     assert len(checks) == 1
 
 
-def test_other_clients_take_turns_with_a_pipeline(cluster: Cluster) -> None:
+def test_other_clients_are_interleaved_with_a_pipeline(cluster: Cluster) -> None:
     node = cluster[2]
     node.server.scripts.engine.add_listener(lambda _name: node.clock.advance(1))
     pipelining = node.connect_standalone()

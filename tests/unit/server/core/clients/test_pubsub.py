@@ -72,7 +72,7 @@ def test_cut_link_loses_messages_and_counts_them() -> None:
     assert b"pubsub_dropped_messages:1\r" in cluster[1].ask("INFO stats")[0]
 
 
-def test_silent_peer_delays_one_reply_and_counts_again_when_it_is_back() -> None:
+def test_unresponsive_peer_delays_one_reply_and_counts_again_when_it_is_back() -> None:
     cluster = three_nodes()
     subscriber(cluster[3])
     client = cluster[1].connect_standalone()
@@ -275,7 +275,7 @@ def test_closed_connection_leaves_nothing_behind() -> None:
 
 
 @pytest.mark.slow
-def test_requests_beyond_the_limits_are_refused() -> None:
+def test_requests_beyond_the_limits_are_rejected() -> None:
     node, names = single_node(), [b"%d" % number for number in range(16385)]
     replies = node.ask(
         [b"SUBSCRIBE", b"c", bytes(4097)],

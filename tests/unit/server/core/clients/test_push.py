@@ -159,7 +159,7 @@ def test_nothing_is_left_behind(ending: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["MONITOR", "CLIENT TRACKING ON BCAST"])
-def test_a_client_that_does_not_read_is_cut_off(command: str) -> None:
+def test_a_client_that_does_not_read_is_disconnected(command: str) -> None:
     node = single_node()
     client = node.connect()
     client.ask("HELLO 3", command)
@@ -342,7 +342,7 @@ def test_monitor_does_not_show_the_calls_of_an_entry_that_is_lost() -> None:
     assert script_lines(monitor) == []
 
 
-def test_monitor_cuts_long_calls_and_long_scripts() -> None:
+def test_monitor_truncates_long_calls_and_long_scripts() -> None:
     node = single_node()
     monitor = node.connect()
     monitor.ask("MONITOR")

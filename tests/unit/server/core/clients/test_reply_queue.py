@@ -34,7 +34,7 @@ def test_nothing_is_taken_before_the_first_reply_is_known(session: Session) -> N
     assert pipeline.buffered_bytes == 0
 
 
-def test_a_run_is_filled_in_one_piece_or_in_several(session: Session) -> None:
+def test_a_run_is_resolved_whole_or_in_parts(session: Session) -> None:
     """The replies of a batch arrive together, but one may be delayed."""
     pipeline = ReplyQueue(session, lambda _: None)
     first = pipeline.reserve(4)
@@ -72,7 +72,7 @@ def test_a_sequence_number_gets_one_reply(session: Session) -> None:
 
 @pytest.mark.slow
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=30), st.randoms(use_true_random=False), st.data())
-def test_whatever_order_replies_come_in_they_leave_in_order(
+def test_replies_are_sent_in_request_order(
     session: Session, sizes: list[int], random: Random, data: st.DataObject
 ) -> None:
     """The replies are resolved in random order."""
@@ -90,7 +90,7 @@ def test_whatever_order_replies_come_in_they_leave_in_order(
     assert pipeline.pending == 0
 
 
-def test_replies_are_sent_at_once_only_if_no_others_are_pending(session: Session) -> None:
+def test_replies_are_sent_immediately_only_if_no_others_are_pending(session: Session) -> None:
     replies = ReplyQueue(session, lambda _: None)
     assert replies.resolve(replies.reserve(2), [1, 2]) == b":1\r\n:2\r\n"
     first, second = replies.reserve(), replies.reserve(2)
@@ -99,7 +99,7 @@ def test_replies_are_sent_at_once_only_if_no_others_are_pending(session: Session
     assert (replies.pending, replies.take(), replies.reserve()) == (0, None, 5)
 
 
-def test_encoded_replies_are_sent_at_once_unless_others_come_first(session: Session) -> None:
+def test_encoded_replies_are_sent_immediately_unless_others_come_first(session: Session) -> None:
     """Contract of `resolve_encoded`: the bytes of several replies."""
     replies = ReplyQueue(session, lambda _: None)
     assert replies.resolve_encoded(replies.reserve(2), 2, b"+a\r\n+b\r\n") == b"+a\r\n+b\r\n"

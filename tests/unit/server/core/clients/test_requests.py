@@ -46,7 +46,7 @@ def test_requests_of_one_command_are_alike(requests: list[list[bytes]], name: by
         [[b"nonsense", b"k"]],
     ],
 )
-def test_other_requests_are_looked_at_one_by_one(requests: list[list[bytes]]) -> None:
+def test_mixed_requests_are_classified_individually(requests: list[list[bytes]]) -> None:
     """Different commands or spellings, several keys or none, a wrong arity, or an unknown name."""
     assert common_command(requests, TABLE.known) is None
 
@@ -54,7 +54,7 @@ def test_other_requests_are_looked_at_one_by_one(requests: list[list[bytes]]) ->
 @given(
     st.lists(st.lists(st.sampled_from((0, 1, 255, 256, 65535, 65536)), min_size=1, max_size=40), max_size=40)
 )
-def test_requests_take_no_more_in_a_message_than_was_counted(lengths: list[list[int]]) -> None:
+def test_the_size_estimate_bounds_the_encoded_requests(lengths: list[list[int]]) -> None:
     """Otherwise an allowed command could make a message that other nodes reject."""
     requests = [[bytes(length) for length in args] for args in lengths]
     message_bytes = len(encode_batch(ForwardedBatch([SubBatch(15, requests)])))

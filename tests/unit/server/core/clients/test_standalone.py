@@ -69,7 +69,7 @@ def test_there_are_sixteen_databases(node_id: int) -> None:
     ]
 
 
-def test_it_is_no_node_of_a_cluster() -> None:
+def test_cluster_mode_is_reported_as_disabled() -> None:
     """redis with cluster-enabled no"""
     cluster = three_nodes()
     for node in cluster.nodes.values():
@@ -89,7 +89,7 @@ def test_it_is_no_node_of_a_cluster() -> None:
 
 
 @pytest.mark.parametrize("node_id", [1, 2])
-def test_wait_tells_of_the_majority_at_least(node_id: int) -> None:
+def test_wait_reports_at_least_a_quorum(node_id: int) -> None:
     """redis WAIT: an acknowledged write is on the disks of two of three nodes."""
     cluster = three_nodes()
     client = cluster[node_id].connect_standalone()
@@ -111,7 +111,7 @@ def test_wait_does_not_block_for_more_replicas_than_a_follower_can_confirm(node_
     assert client.replies() == [b"OK", count, b"PONG"]
 
 
-def test_wait_ends_when_the_node_stops_leading() -> None:
+def test_wait_ends_when_the_node_loses_leadership() -> None:
     """Otherwise, a client that waits without a timeout would wait forever."""
     cluster = three_nodes()
     cluster.isolate(3)
@@ -123,7 +123,7 @@ def test_wait_ends_when_the_node_stops_leading() -> None:
     assert client.replies() == [1]
 
 
-def test_reads_at_a_follower_whose_questions_are_lost_are_refused_in_time() -> None:
+def test_follower_reads_time_out_if_read_index_requests_are_lost() -> None:
     """The follower receives heartbeats, but never a read index."""
     cluster = three_nodes(leader_wait_ms=300, request_timeout_ms=400)
     client = cluster[2].connect_like_http()
@@ -153,7 +153,7 @@ def test_a_lost_forward_is_sent_again_and_done_once() -> None:
     assert client.replies() == [3]
 
 
-def test_copies_of_a_forward_are_not_done_again() -> None:
+def test_duplicate_forwards_are_not_executed_again() -> None:
     """The retry was unnecessary."""
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
@@ -178,7 +178,7 @@ def lose_the_leader(cluster: Cluster, clients: list[Client]) -> None:
     cluster.run_until(lambda: cluster[2].group.is_serving or cluster[3].group.is_serving)
 
 
-def test_what_a_lost_leader_had_taken_is_done_once_by_the_next() -> None:
+def test_writes_accepted_by_a_failed_leader_run_once_at_the_next() -> None:
     """docs/use/guarantees.md: the clients only notice a pause."""
     cluster = three_nodes()
     clients = [cluster[node_id].connect_standalone() for node_id in (2, 3, 2, 3)]
@@ -190,7 +190,7 @@ def test_what_a_lost_leader_had_taken_is_done_once_by_the_next() -> None:
     assert [talk(node, "GET a") for node in cluster.nodes.values()] == [[b"4"]] * 3
 
 
-def test_what_the_lost_leader_committed_after_all_is_not_done_again() -> None:
+def test_writes_replicated_by_a_failed_leader_do_not_run_again() -> None:
     """The next leader has the entry. The node that forwarded it sees it before any entry of the new term."""
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
@@ -206,7 +206,7 @@ def test_what_the_lost_leader_committed_after_all_is_not_done_again() -> None:
     assert talk(cluster[3], "GET a") == [b"1"]
 
 
-def test_a_write_whose_outcome_nobody_can_tell_is_answered_in_time() -> None:
+def test_a_write_with_an_unknown_outcome_is_answered_at_its_timeout() -> None:
     """request_timeout_ms, then -UNKNOWN: the write was forwarded and may still be done."""
     cluster = three_nodes(request_timeout_ms=400)
     client = cluster[2].connect_like_http()
@@ -216,7 +216,7 @@ def test_a_write_whose_outcome_nobody_can_tell_is_answered_in_time() -> None:
     assert client.take().startswith(UNKNOWN)
 
 
-def test_what_was_answered_unknown_is_not_passed_on_again() -> None:
+def test_a_write_answered_unknown_is_not_forwarded_to_the_next_leader() -> None:
     """The client may have repeated it already."""
     cluster = three_nodes(request_timeout_ms=300)
     client = cluster[2].connect_like_http()
@@ -233,7 +233,7 @@ def test_what_was_answered_unknown_is_not_passed_on_again() -> None:
 
 
 @pytest.mark.slow
-def test_without_a_leader_writes_are_refused_in_time() -> None:
+def test_without_a_leader_writes_are_rejected_in_time() -> None:
     """leader_wait_ms, then -CLUSTERDOWN."""
     cluster = three_nodes()
     for node_id in cluster.nodes:
@@ -299,7 +299,7 @@ def test_a_follower_forwards_writes_after_a_restart() -> None:
     assert talk(follower, "INCR a") == [2]
 
 
-def test_a_follower_passes_writes_on_again_after_a_snapshot() -> None:
+def test_a_follower_forwards_writes_again_after_a_snapshot() -> None:
     """If no entry followed the snapshot, a write of an earlier term stayed pending forever."""
     cluster = three_nodes(log_cache_bytes_max=0)
     client = lag_behind(cluster)
@@ -312,7 +312,7 @@ def test_a_follower_passes_writes_on_again_after_a_snapshot() -> None:
     assert client.replies() == [2]
 
 
-def test_a_follower_that_waits_for_a_snapshot_refuses_writes() -> None:
+def test_a_follower_that_waits_for_a_snapshot_rejects_writes() -> None:
     """It used to forward them, so they were executed but got -UNKNOWN after request_timeout_ms."""
     cluster = three_nodes(log_cache_bytes_max=0, leader_wait_ms=1000)
     lag_behind(cluster)

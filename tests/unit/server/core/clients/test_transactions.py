@@ -35,14 +35,14 @@ def test_a_transaction_that_only_reads_needs_no_entry(node_id: int) -> None:
     assert cluster[1].core.last_index == before
 
 
-def test_reads_that_take_long_get_a_place_in_the_log() -> None:
+def test_long_read_only_transactions_go_through_the_log() -> None:
     client = three_nodes()[2].connect_standalone()
     client.ask("RPUSH a" + " item" * 5000)
     assert client.ask("MULTI", *["LRANGE a 0 -1"] * 20, "EXEC")[-1] == [[b"item"] * 5000] * 20
 
 
 @pytest.mark.parametrize("write", [[], ["INCR a"]])
-def test_a_transaction_ends_before_it_costs_the_leader_its_role(
+def test_a_transaction_is_aborted_before_it_causes_an_election(
     write: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """RocksDB skips deleted keys silently. 8000 RANDOMKEYs blocked a node for minutes."""
@@ -72,7 +72,7 @@ def test_select_applies_to_later_commands_and_to_the_session() -> None:
 
 
 @pytest.mark.parametrize("wrong", [["NOPE"], ["GET"], ["SAVE"], ["\0exec a b"]], ids=len)
-def test_a_refused_command_aborts_the_transaction(wrong: list[str]) -> None:
+def test_a_rejected_command_aborts_the_transaction(wrong: list[str]) -> None:
     *_, error, value = single_node().ask("MULTI", "SET a 1", *wrong, "EXEC", "GET a")
     assert (str(error)[:9], value) == ("EXECABORT", None)
 
@@ -111,7 +111,9 @@ def test_the_cluster_port_redirects_and_checks_slots() -> None:
 
 @pytest.mark.parametrize("steps_count", range(7))
 @pytest.mark.parametrize("body", ["INCR b", "EVAL return(redis.call('incr','b')) 0"])
-def test_a_followers_transaction_is_done_once_whenever_the_leader_dies(steps_count: int, body: str) -> None:
+def test_a_followers_transaction_is_executed_once_whenever_the_leader_dies(
+    steps_count: int, body: str
+) -> None:
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     client.send("MULTI", "INCR a", body, "EXEC")
@@ -146,7 +148,7 @@ MANY_KEYS = "MSET" + "".join(f" key{number} 1" for number in range(300))
     ],
     ids=lambda value: str(value)[-20:],
 )
-def test_what_breaks_a_watch(node_id: int, before: str, between: str, is_broken: bool) -> None:
+def test_which_writes_break_a_watch(node_id: int, before: str, between: str, is_broken: bool) -> None:
     cluster = three_nodes()
     client, other = cluster[node_id].connect_standalone(), cluster[3].connect_standalone()
     other.ask(*before.split(", "))
@@ -169,7 +171,7 @@ def test_of_two_simultaneous_execs_one_fails_in_the_log(body: str) -> None:
     assert sorted(client.take() for client in clients) == [b"*-1\r\n", b"*1\r\n:1\r\n"]
 
 
-def test_a_node_that_lags_catches_up_before_exec() -> None:
+def test_a_lagging_node_catches_up_before_exec() -> None:
     cluster = three_nodes()
     client = cluster[2].connect_standalone()
     client.ask("WATCH a", "MULTI", "INCR c")
@@ -182,7 +184,7 @@ def test_a_node_that_lags_catches_up_before_exec() -> None:
 
 
 @pytest.mark.parametrize(("change", "reply"), [("SET a 1", None), ("SET b 1", [1])])
-def test_a_watch_outlives_a_change_of_the_leader(change: str, reply: object) -> None:
+def test_a_watch_outlives_a_leader_change(change: str, reply: object) -> None:
     cluster = three_nodes()
     client = cluster[1].connect_standalone()
     client.ask("WATCH a")

@@ -40,7 +40,7 @@ def app_at(node: Node) -> Client:
     return client
 
 
-def test_a_user_can_log_in_everywhere_at_once() -> None:
+def test_a_new_user_can_immediately_authenticate_at_every_node() -> None:
     cluster, admin = with_app()
     client = cluster[2].connect()
     assert ask(client, "AUTH app no", "HELLO 2 AUTH app secret", "ACL WHOAMI")[::2] == ["WRONGPASS", b"app"]
@@ -67,7 +67,7 @@ def test_each_request_of_a_pipeline_is_checked(form: str, count: int) -> None:
 @pytest.mark.parametrize(
     ("other", "error"), [("FLUSHALL ASYNC", "NOPERM"), ("GET", "ERR"), ("GET a a", "ERR")]
 )
-def test_another_request_between_allowed_gets_is_checked_by_itself(other: str, error: str) -> None:
+def test_another_request_between_allowed_gets_is_checked_separately(other: str, error: str) -> None:
     node = single_node()
     node.ask("ACL SETUSER app on >secret ~[aA]* +get")
     assert ask(client := app_at(node), "GET a") == [None]
@@ -127,7 +127,7 @@ def test_exec_yields_to_the_tick_while_it_checks_again(monkeypatch: pytest.Monke
     assert ask(client) == [[1, "NOPERM"]]
 
 
-def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again(
+def test_a_waiting_transaction_is_rejected_if_there_is_no_time_to_check_it_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster, admin = with_app()
@@ -143,7 +143,7 @@ def test_a_waiting_transaction_is_refused_if_there_is_no_time_to_check_it_again(
     assert ask(admin, "GET a") == [None]
 
 
-def test_a_waiting_transaction_runs_if_its_user_has_lost_only_other_rights() -> None:
+def test_a_waiting_transaction_runs_if_its_user_has_lost_only_other_permissions() -> None:
     cluster, admin = with_app()
     client = app_at(cluster[2])
     ask(client, "WATCH a", "MULTI", "INCR a", "INCR a")
@@ -155,14 +155,14 @@ def test_a_waiting_transaction_runs_if_its_user_has_lost_only_other_rights() -> 
     assert ask(client) == [[1, 2]]
 
 
-def test_a_transaction_that_revokes_its_own_right_reports_what_it_has_done() -> None:
+def test_a_transaction_that_revokes_its_own_permission_reports_what_it_has_done() -> None:
     node = single_node()
     node.ask(APP)
     requests = ["SET a 1", "ACL SETUSER app -set", "CONFIG SET notify-keyspace-events K"]
     assert ask(app_at(node), "MULTI", *requests, "EXEC")[-1] == [b"OK"] * 3
 
 
-def test_requests_behind_a_transaction_get_the_rights_that_it_has_set() -> None:
+def test_requests_behind_a_transaction_get_the_permissions_that_it_has_set() -> None:
     node = single_node()
     node.ask(APP)
     client = app_at(node)
@@ -174,7 +174,7 @@ def test_requests_behind_a_transaction_get_the_rights_that_it_has_set() -> None:
 
 @pytest.mark.parametrize("node_id", [1, 2])
 @pytest.mark.parametrize("name", ["EVAL", "EVAL_RO"])
-def test_scripts_have_the_rights_of_their_client(node_id: int, name: str) -> None:
+def test_scripts_have_the_permissions_of_their_client(node_id: int, name: str) -> None:
     cluster, admin = with_app()
     client, get = app_at(cluster[node_id]), f"{name} return(redis.call('get',ARGV[1])) 0"
     ask(admin, "SELECT 3", "MSET a 1 b 2")
@@ -191,7 +191,7 @@ def test_scripts_have_the_rights_of_their_client(node_id: int, name: str) -> Non
 @pytest.mark.parametrize(
     ("wait", "push"), [("BLPOP a 0", "RPUSH a 1"), ("XREAD BLOCK 0 STREAMS a $", "XADD a * f v")]
 )
-def test_a_blocked_client_gets_nothing_after_losing_its_right(wait: str, push: str) -> None:
+def test_a_blocked_client_gets_nothing_after_losing_its_permission(wait: str, push: str) -> None:
     cluster, admin = with_app()
     client, other = app_at(cluster[2]), cluster[2].connect_standalone()
     assert ask(client, wait) == ask(other, wait) == []
@@ -215,7 +215,7 @@ def test_functions_and_sort_reach_no_other_keys() -> None:
     assert ask(client, "ACL SETUSER app %R~*", *sorts) == [b"OK", [], [], [], []]
 
 
-def test_a_monitor_sees_no_passwords_and_can_lose_its_right() -> None:
+def test_a_monitor_sees_no_passwords_and_can_lose_its_permission() -> None:
     cluster, admin = with_app()
     client = app_at(cluster[1])
     client.ask("MONITOR")
@@ -281,7 +281,7 @@ def test_clients_that_cannot_be_checked_in_time_are_disconnected(monkeypatch: py
 
 
 @pytest.mark.parametrize("change", ["DELUSER app", "SETUSER app resetkeys"])
-def test_a_lagging_node_serves_nothing_with_revoked_rights(change: str) -> None:
+def test_a_lagging_node_serves_nothing_with_revoked_permissions(change: str) -> None:
     cluster, admin = with_app()
     requests = ["SET a 2", "GET a", "EVAL redis.call('del','a') 0", "XREAD BLOCK 1 STREAMS a1 0"]
     clients = [app_at(cluster[2]) for _ in requests]
@@ -297,7 +297,7 @@ def test_a_lagging_node_serves_nothing_with_revoked_rights(change: str) -> None:
 @pytest.mark.parametrize(
     "login", ["AUTH app secret", "GET a, AUTH app secret", "MULTI, HELLO 2 AUTH app secret, EXEC"]
 )
-def test_an_old_password_is_of_no_use_after_a_lagging_follower_has_caught_up(login: str) -> None:
+def test_an_old_password_is_invalid_once_a_lagging_follower_catches_up(login: str) -> None:
     """The follower keeps receiving heartbeats, as it does while it waits for a snapshot."""
     cluster = three_nodes(leader_wait_ms=50, request_timeout_ms=100)
     cluster[1].ask(APP)
@@ -315,7 +315,7 @@ def test_an_old_password_is_of_no_use_after_a_lagging_follower_has_caught_up(log
 
 
 @pytest.mark.parametrize("is_early", [True, False])
-def test_a_login_is_in_doubt_until_the_node_has_applied_what_was_committed_then(is_early: bool) -> None:
+def test_authentication_is_provisional_until_earlier_commits_are_applied(is_early: bool) -> None:
     """The follower counts as current earlier, when it reaches the commit index of its first contact."""
     cluster, admin = with_app()
     cluster.run(100)
@@ -333,7 +333,7 @@ def test_a_login_is_in_doubt_until_the_node_has_applied_what_was_committed_then(
     assert client.is_closed is is_early
 
 
-def test_a_node_that_lacks_the_users_does_not_let_everybody_in() -> None:
+def test_a_node_without_the_users_does_not_accept_every_client() -> None:
     cluster = three_nodes()
     admin = cluster[1].connect_standalone()
     cluster.isolate(3)
@@ -405,7 +405,7 @@ def test_clients_of_a_deleted_user_do_not_become_a_new_one_of_that_name() -> Non
 
 
 @pytest.mark.parametrize("command", ["MONITOR", "SUBSCRIBE a"])
-def test_another_login_does_not_keep_what_the_first_user_may_hear(command: str) -> None:
+def test_switching_users_drops_the_pushes_of_the_previous_user(command: str) -> None:
     node = single_node()
     node.ask(APP, "ACL SETUSER guest on nopass")
     client = app_at(node)
@@ -415,7 +415,7 @@ def test_another_login_does_not_keep_what_the_first_user_may_hear(command: str) 
     assert client.is_closed
 
 
-def test_comparing_a_value_needs_the_right_to_read_it() -> None:
+def test_comparing_a_value_needs_permission_to_read_it() -> None:
     node = single_node()
     node.ask(f"{APP} %W~w")
     requests = ["SET w 1", "SET w 1 IFEQ 1", "SET w 1 IFNE 1", "DELEX w IFEQ 2", "DELEX w"]
@@ -454,7 +454,7 @@ def test_one_broadcast_compiles_the_patterns_of_few_users(monkeypatch: pytest.Mo
         assert (heard.count([b"a"]), heard.count(None)) == (named_count, 3 - named_count)
 
 
-def test_a_node_that_catches_up_broadcasts_nothing_to_strangers() -> None:
+def test_a_node_that_catches_up_broadcasts_nothing_to_unauthenticated_clients() -> None:
     cluster = three_nodes()
     cluster.isolate(3)
     ask(cluster[1].connect_standalone(), "MULTI", "ACL SETUSER default off", "SET hidden 1", "EXEC")
@@ -484,7 +484,7 @@ def test_denials_are_counted_and_logged() -> None:
         assert re.findall(rb"acl_access_denied_(\S+)", info) == counts.split()
 
 
-def test_a_new_client_of_a_lagging_follower_needs_a_password_at_once() -> None:
+def test_a_new_client_of_a_lagging_follower_needs_a_password_immediately() -> None:
     cluster, admin = with_app()
     cluster.run(200)
     old = cluster[2].connect_standalone()
@@ -499,7 +499,7 @@ def test_a_new_client_of_a_lagging_follower_needs_a_password_at_once() -> None:
 
 
 @pytest.mark.parametrize("name", ["cluster-secret", "cluster_secret", "MASTERAUTH", "tls-key-file-pass"])
-def test_the_slow_log_hides_secrets_of_refused_settings(name: str) -> None:
+def test_the_slow_log_hides_secrets_of_rejected_settings(name: str) -> None:
     node = single_node(slowlog_slower_than_us=0)
     assert "hidden" not in str(node.ask(f"CONFIG SET {name} hidden", "SLOWLOG GET"))
 
@@ -531,7 +531,7 @@ def test_a_short_pattern_is_not_cheap_for_a_long_key() -> None:
 
 @pytest.mark.parametrize("query", ["SORT a", "GEORADIUS a 0 0 1 km", "GEORADIUSBYMEMBER a 1 1 km"])
 @pytest.mark.parametrize(("rule", "target"), [("-keys", "b"), ("-@write", "a2")])
-def test_a_query_that_waits_during_a_change_of_rights_does_not_allow_store(
+def test_a_query_that_waits_during_a_permission_change_does_not_allow_store(
     query: str, rule: str, target: str
 ) -> None:
     """The permissions of the query were cached under the command's name, and then also applied with STORE."""
@@ -546,7 +546,7 @@ def test_a_query_that_waits_during_a_change_of_rights_does_not_allow_store(
     assert ask(app_at(cluster[2]), f"{query} STORE {target}") == ["NOPERM"]
 
 
-def test_the_log_of_denials_names_the_denied_command_as_the_last_one() -> None:
+def test_the_acl_log_shows_the_denied_command_as_the_last_command() -> None:
     node = single_node()
     node.ask("ACL SETUSER u on nopass")
     node.ask("AUTH u any", "GET a")

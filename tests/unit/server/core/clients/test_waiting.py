@@ -39,7 +39,7 @@ class Waits:
         self.blocking.on_tick(self.clock.ns)
 
 
-def test_clients_are_looked_at_when_their_replicas_have_come_up_to_them() -> None:
+def test_clients_are_checked_only_when_replicas_reach_their_index() -> None:
     """A thousand clients in WAIT used a whole core, because each was checked a hundred times per second."""
     waits = Waits()
     waits.tick()
@@ -57,7 +57,7 @@ def test_clients_are_looked_at_when_their_replicas_have_come_up_to_them() -> Non
     assert (waits.looks, waits.told) == ({1: 1, 2: 1, 3: 0}, {1: 2, 2: 2})
 
 
-def test_clients_hear_at_their_deadlines_how_many_replicas_there_are() -> None:
+def test_clients_get_the_replica_count_at_their_deadlines() -> None:
     """redis WAIT: a timeout of 0 means no limit."""
     waits = Waits()
     waits.add(1, 2, 6, timeout_ms=30)
@@ -74,7 +74,7 @@ def test_clients_hear_at_their_deadlines_how_many_replicas_there_are() -> None:
     assert waits.told[3] == 1
 
 
-def test_a_client_that_left_is_forgotten() -> None:
+def test_a_disconnected_client_is_removed() -> None:
     """No data about the client is kept."""
     waits = Waits()
     waits.add(1, 2, 6, timeout_ms=30)
@@ -85,7 +85,7 @@ def test_a_client_that_left_is_forgotten() -> None:
     assert not any(waits.blocking._needs.values())
 
 
-def test_a_leader_that_steps_down_answers_those_who_wait_for_replicas() -> None:
+def test_a_leader_that_steps_down_answers_clients_in_wait() -> None:
     """Only the leader tracks replication progress."""
     cluster = three_nodes()
     cluster.cut |= {(1, 3)}
@@ -97,7 +97,7 @@ def test_a_leader_that_steps_down_answers_those_who_wait_for_replicas() -> None:
     assert client.take().startswith(b"-")
 
 
-def test_a_client_that_ends_its_side_is_closed_without_a_reply() -> None:
+def test_a_half_closed_client_is_closed_without_a_reply() -> None:
     """Whether it closes its sending direction before or during the wait."""
     cluster = three_nodes()
     cluster.cut |= {(1, 3)}

@@ -37,7 +37,7 @@ NEIGHBOUR = next(
         ("SELECT 1, SET a 1, DEL a, FLUSHDB", [1]),
     ],
 )
-def test_a_missing_key_that_comes_and_goes_ahead_of_exec(
+def test_a_missing_key_is_created_and_deleted_just_before_exec(
     monkeypatch: pytest.MonkeyPatch, between: str, body: str, reply: object
 ) -> None:
     """EXEC succeeded although another client had held the watched lock, whose updates it then overwrote."""
@@ -61,7 +61,7 @@ def test_a_missing_key_that_comes_and_goes_ahead_of_exec(
 @pytest.mark.parametrize(
     "between", ["SET a 1 PX 1", "SET a 1 PX 1, DEL a", "SET a 1, SET b 1, SET b 2, SET b 3, DEL a"]
 )
-def test_a_missing_key_that_comes_and_goes_over_several_entries(
+def test_a_missing_key_is_created_and_deleted_over_several_entries(
     between: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The key may have expired, with or without its row."""

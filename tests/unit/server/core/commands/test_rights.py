@@ -23,7 +23,7 @@ def user_with(rules: list[bytes]) -> User:
 
 
 @pytest.mark.slow
-def test_names_match_together_as_they_do_alone() -> None:
+def test_bulk_matching_agrees_with_matching_each_name() -> None:
     random, parts = Random(0), [*b"a b * * * ? [^a] [ab] | \\".split(), b"\n"]
     for _ in range(300):
         globs = [b"".join(random.choices(parts, k=random.randrange(6))) for _ in "ab"]
@@ -36,7 +36,7 @@ def test_names_match_together_as_they_do_alone() -> None:
             assert patterns.match_all(names) == expected, (globs, names)
 
 
-def test_overlapping_patterns_are_no_exponential_work() -> None:
+def test_overlapping_patterns_do_not_take_exponential_time() -> None:
     assert not Patterns([b"a?*", b"?a*", b"*a"], 1 << 20).match_all([b"aa"] * 200 + [b"b"])
 
 

@@ -44,7 +44,7 @@ def test_default_is_the_lowest_limit_or_half_the_machine(
 
 
 @pytest.mark.parametrize(("memory_mb", "value_mb"), [(512, 16), (2048, 64), (4017, 125), (65536, 256)])
-def test_values_grow_with_the_memory(memory_mb: int, value_mb: int) -> None:
+def test_the_value_size_limit_grows_with_memory(memory_mb: int, value_mb: int) -> None:
     config = config_from({}, {}, {}, default_memory=memory_mb * MB)
     assert (config.bulk_bytes_max, config.command_bytes_max) == (value_mb * MB, value_mb * MB * 5 // 4)
 
@@ -58,7 +58,7 @@ def test_the_largest_write_fits_into_all_buffers(memory_mb: int) -> None:
     assert config.command_bytes_max < config.peer_queue_bytes_max
 
 
-def test_a_derived_size_is_refused_with_the_setting_to_use() -> None:
+def test_a_derived_size_is_rejected_with_the_setting_to_use() -> None:
     with pytest.raises(ConfigError, match="'cache_bytes_max' is derived from memory; set that instead"):
         config_from({"cache_bytes_max": "1gb"}, {}, {})
     with pytest.raises(ConfigError, match="derived from bulk_bytes_max"):
@@ -94,7 +94,7 @@ def test_config_set_changes_values_and_writes_and_old_values_stay_readable() -> 
     cluster.run_until(lambda: limits_mb(cluster) == {19})
 
 
-def test_a_limit_of_redis_that_was_set_outlasts_other_changes() -> None:
+def test_an_explicit_redis_limit_survives_other_changes() -> None:
     node = single_node()
     node.ask("CONFIG SET maxmemory-clients 0", "CONFIG SET proto-max-bulk-len 80mb")
     assert node.settings.config.clients_bytes_max == 0

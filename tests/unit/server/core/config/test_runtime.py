@@ -36,7 +36,7 @@ def test_config_get_shows_every_setting() -> None:
     assert list(shown) == sorted(shown)
 
 
-def test_config_set_changes_what_runs() -> None:
+def test_config_set_changes_the_running_configuration() -> None:
     """The listener is called after the new configuration is in place."""
     told: list[int] = []
     settings = ServerSettings(ServerConfig())
@@ -87,7 +87,7 @@ def test_config_set_takes_units_and_classes() -> None:
         ("client-output-buffer-limit", "normal 1 2 -3", "Error in hard, soft or soft_seconds setting in "),
     ],
 )
-def test_config_set_refuses_in_redis_words(name: str, value: str, text: str) -> None:
+def test_config_set_returns_redis_errors(name: str, value: str, text: str) -> None:
     """redis CONFIG SET: the error names the parameter, and nothing changes."""
     settings = ServerSettings(ServerConfig())
     settings.watchers.append(lambda _: pytest.fail("nothing changed"))
@@ -100,7 +100,7 @@ def test_config_set_refuses_in_redis_words(name: str, value: str, text: str) -> 
     assert settings.config == ServerConfig()
 
 
-def test_config_set_refuses_more_clients_than_the_system_has_files_for() -> None:
+def test_config_set_rejects_more_clients_than_the_system_has_files_for() -> None:
     """redis updateMaxclients: a lower number is always accepted."""
     settings = ServerSettings(ServerConfig(clients_max=20), client_capacity=lambda wanted: min(wanted, 30))
     settings.set("maxclients", "30")
@@ -126,7 +126,7 @@ def test_config_set_of_several_is_all_or_nothing() -> None:
     assert (settings.config.clients_max, settings.config.slice_ms) == (5, 4)
 
 
-def test_config_set_to_what_holds_is_accepted() -> None:
+def test_config_set_to_the_current_value_is_accepted() -> None:
     """Test suites and clients set save and appendonly, to be sure of their values."""
     settings = ServerSettings(ServerConfig())
     settings.watchers.append(lambda _: pytest.fail("nothing changed"))
@@ -134,7 +134,7 @@ def test_config_set_to_what_holds_is_accepted() -> None:
     settings.set("appendfsync", "ALWAYS")
 
 
-def test_names_are_looked_at_before_values() -> None:
+def test_names_are_checked_before_values() -> None:
     """redis CONFIG SET: an unknown name is reported first, at any position."""
     settings = ServerSettings(ServerConfig())
     for words, text in (
@@ -169,7 +169,7 @@ def rewritten(data: bytes, **settings: str) -> str:
     return runtime.rewritten(data, name="node1.toml").decode()
 
 
-def test_a_rewritten_file_says_what_holds_and_keeps_the_rest() -> None:
+def test_rewrite_stores_the_current_values_and_keeps_the_rest_of_the_file() -> None:
     """redis CONFIG REWRITE: changed lines keep their place, new ones are appended, comments are kept.
 
     Settings of the cluster, such as `timeout`, are not written.
@@ -203,7 +203,7 @@ def test_any_text_is_rewritten_exactly_and_nothing_is_left_of_the_old_one(
     assert config_from(read_toml(expected.encode(), name="x"), {}, {}).http_hosts == new
 
 
-def test_a_password_that_cannot_be_taken_is_not_shown() -> None:
+def test_an_invalid_password_is_not_shown() -> None:
     """For example a number without quotes. The error is written to a log."""
     with pytest.raises(ConfigError) as caught:
         config_from({"requirepass": 12345}, {}, {})

@@ -26,7 +26,7 @@ def running(ca: Authority) -> tuple[ServerSecrets, ServerSettings]:
 
 
 @pytest.mark.parametrize("wrong", ["node.crt", "node.key", "ca.crt", "cluster.secret", "password"])
-def test_one_wrong_file_keeps_all_as_they_are(
+def test_one_invalid_file_fails_the_whole_reload(
     tmp_path: Path, wrong: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     ca = Authority(tmp_path)
@@ -46,7 +46,7 @@ def test_one_wrong_file_keeps_all_as_they_are(
     assert secrets.certificates.peers.listener.certificate != before.peers.listener.certificate
 
 
-def test_an_expired_certificate_starts_a_node_but_replaces_none(tmp_path: Path) -> None:
+def test_an_expired_certificate_is_accepted_at_startup_but_not_on_reload(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     secrets, settings = running(ca)
     ca.issue(not_after=datetime(2020, 1, 1, tzinfo=UTC))
@@ -70,7 +70,7 @@ def test_an_expired_certificate_starts_a_node_but_replaces_none(tmp_path: Path) 
         ("ca.crt", (2019, 2020), True, "ca.crt: expired on 2020-01-01"),
     ],
 )
-def test_a_file_that_is_not_valid_now_replaces_none(
+def test_a_file_outside_its_validity_period_fails_the_reload(
     tmp_path: Path, name: str, years: tuple[int, int], has_other_ca: bool, reason: str
 ) -> None:
     """Another CA is no help if it has not signed the node's certificate."""
@@ -119,7 +119,7 @@ def test_config_set_loads_certificates_or_changes_nothing(tmp_path: Path) -> Non
     assert secrets.certificates.expiries.keys() == {new["tls_cert_file"], ca.path}
 
 
-def test_a_password_from_a_file_is_in_no_config_command(tmp_path: Path) -> None:
+def test_a_password_from_a_file_is_hidden_from_config_commands(tmp_path: Path) -> None:
     _, settings = running(Authority(tmp_path))
     shown = list(map(settings.shown, SHOWN_NAMES))
     assert "first password" not in f"{shown} {settings.rewritten(b'', name='')} {settings.config}"

@@ -169,7 +169,7 @@ def test_shown_value_is_read_back(setting: Setting) -> None:
     assert setting.kind.parse(setting.kind.show(value)) == value
 
 
-def test_unknown_key_names_its_source_and_the_nearest() -> None:
+def test_unknown_key_names_its_source_and_the_closest_match() -> None:
     """The error names the wrong key and the allowed ones."""
     assert refusal({"elecion_timeout_ms": 1}) == (
         "node.toml: unknown setting 'elecion_timeout_ms'; did you mean 'election_timeout_ms'?"
@@ -260,7 +260,7 @@ def test_members_as_text_may_name_peer_addresses() -> None:
     assert config.members[1].address == "[::1]:7002"
 
 
-def test_members_conflicts_are_refused() -> None:
+def test_members_conflicts_are_rejected() -> None:
     """Each member has its own id and addresses."""
     twice = refusal(flags={"members": "1=a:7001,1=b:7001"})
     assert twice == "members: duplicate member id 1"
@@ -275,7 +275,7 @@ def test_members_conflicts_are_refused() -> None:
     )
 
 
-def test_ports_conflicts_are_refused() -> None:
+def test_ports_conflicts_are_rejected() -> None:
     """Each listener of a node needs its own port."""
     assert refusal({"port": 7001, "peer_port": 7001}) == "peer_port: 7001 is already used as the client port"
     assert "peer_port: must be set" in refusal({"port": 60000})
@@ -326,7 +326,7 @@ OF_THREE: dict[str, str] = {"members": THREE.replace("127.0.0.1", "10.0.0.1"), "
         ({**OF_THREE, "protected_mode": "no"}, []),
     ],
 )
-def test_nodes_that_others_can_reach_need_a_password_and_a_secret(
+def test_externally_reachable_nodes_need_a_password_and_a_secret(
     flags: dict[str, str], missing: list[str]
 ) -> None:
     """The error only names what is missing."""
@@ -347,12 +347,14 @@ def test_nodes_that_others_can_reach_need_a_password_and_a_secret(
         ({"bind": "127.0.0.2"}, "127.0.0.2"),
     ],
 )
-def test_a_lone_node_without_a_secret_hears_peers_on_loopback(flags: dict[str, str], address: str) -> None:
+def test_a_single_node_without_a_secret_binds_its_peer_port_to_loopback(
+    flags: dict[str, str], address: str
+) -> None:
     """It serves clients on other addresses, like a single Redis."""
     assert config_from({}, {}, flags).peer_bind == address
 
 
-def test_the_password_can_not_be_taken_away_while_it_is_needed() -> None:
+def test_a_required_password_cannot_be_removed() -> None:
     """redis protected-mode."""
     settings = ServerSettings(ServerConfig(bind="10.0.0.1", requirepass="secret"))
     settings.set("requirepass", "other")
@@ -361,7 +363,7 @@ def test_the_password_can_not_be_taken_away_while_it_is_needed() -> None:
     assert settings.config.requirepass == "other"
 
 
-def test_a_password_is_not_in_what_is_logged_of_a_configuration() -> None:
+def test_a_logged_configuration_contains_no_password() -> None:
     """Logs must not contain secrets."""
     assert "xyz" not in repr(ServerConfig(requirepass="xyz"))
 
@@ -408,7 +410,7 @@ def test_members_without_ids_get_the_same_ids_in_any_order() -> None:
     assert "specify ids for all members or for none" in refusal({"members": ["1=a:1", "b:1"]})
 
 
-def test_limits_that_contradict_are_refused() -> None:
+def test_conflicting_limits_are_rejected() -> None:
     """With a `bulk_bytes_max` above 512 MB, an entry might be too large to be sent."""
     assert "from 1048576 to 536870912 bytes" in refusal({"bulk_bytes_max": "513mb"})
     assert "this node is too small" in refusal({"bulk_bytes_max": "64mb", "memory": "1gb"})
@@ -443,7 +445,7 @@ def test_size_takes_redis_units(number: int, unit: str) -> None:
     assert Size(1, 1 << 50).parse(f"{number}{unit}") == number * factor
 
 
-def test_toml_fault_names_the_file_and_the_line() -> None:
+def test_toml_error_names_the_file_and_the_line() -> None:
     """The operator should not have to search for a syntax error."""
     with pytest.raises(ConfigError, match=r"^node\.toml: invalid TOML: .*line 2"):
         read_toml(b"port = 1\nport = = 2\n", name="node.toml")

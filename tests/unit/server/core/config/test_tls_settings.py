@@ -40,7 +40,7 @@ def test_without_a_plain_port_the_other_ports_follow_from_tls_port_or_members() 
     "opening",
     [{"port": 7001}, {"standalone_port": 7002}, {"tls_auth_clients": "optional"}, {"http_port": 8001}],
 )
-def test_protected_mode_takes_certificates_for_a_password_if_every_port_needs_them(opening: Any) -> None:
+def test_protected_mode_needs_no_password_if_every_port_requires_mtls(opening: Any) -> None:
     closed: dict[str, Any] = {"bind": "10.0.0.1", "port": 0, "tls_port": 7301, **FILES}
     with pytest.raises(SettingRefused, match="set requirepass"):
         ServerSettings(ServerConfig(**closed)).set("tls-auth-clients", "no")

@@ -78,7 +78,7 @@ def test_a_long_read_does_not_see_later_writes(replica: Replica, line: bytes, ex
     assert read.run() == expected
 
 
-def test_refused_and_needless_writes_change_no_row(replica: Replica) -> None:
+def test_rejected_and_needless_writes_change_no_row(replica: Replica) -> None:
     before = replica.all_rows()
     assert run(replica, "SETBIT a 5 1") == 1
     assert run(replica, "BITFIELD a SET u8 0 255 GET u8 4294967295") == [255, 0]
@@ -88,7 +88,7 @@ def test_refused_and_needless_writes_change_no_row(replica: Replica) -> None:
 
 
 @pytest.mark.parametrize("chunk", [b"", b"x", b"x" * 4096], ids=len)
-def test_check_finds_a_damaged_chunk(replica: Replica, chunk: bytes) -> None:
+def test_check_finds_a_corrupt_chunk(replica: Replica, chunk: bytes) -> None:
     rows = dict(replica.all_rows())
     rows[max(row_key for row_key in rows if row_key[0] == ELEMENTS)] = chunk
     fault = TreeCheck(rows.get).check_value(key_row(0, b"a"), rows[key_row(0, b"a")])

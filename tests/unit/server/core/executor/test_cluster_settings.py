@@ -73,7 +73,7 @@ def test_a_snapshot_brings_the_settings() -> None:
     assert timeouts(cluster) == [70, 70, 70]
 
 
-def test_without_a_majority_only_one_node_can_be_changed() -> None:
+def test_without_quorum_only_one_node_can_be_changed() -> None:
     """If the cluster-wide settings in a request cannot change, its node-local settings do not either."""
     cluster = three_nodes(request_timeout_ms=200)
     cluster.isolate(1)
@@ -101,7 +101,7 @@ def test_a_local_value_gives_way_to_a_stored_one_that_it_contradicts() -> None:
     assert cluster[2].ask("CONFIG GET script-ms-max busy-ms-max")[0][1::2] == [b"0", b"9000"]
 
 
-def test_the_leader_refuses_changes_that_contradict_each_other() -> None:
+def test_the_leader_rejects_changes_that_contradict_each_other() -> None:
     """Each of the two is valid at the node that receives it."""
     cluster = three_nodes()
     first, second = cluster[2].connect(), cluster[3].connect()
@@ -148,7 +148,7 @@ def test_a_setting_of_a_newer_release_is_shown_and_can_be_reset() -> None:
     ]
 
 
-def test_a_value_that_keeps_all_clients_out_is_repaired_through_one_node() -> None:
+def test_a_value_that_locks_out_all_clients_can_be_fixed_through_one_node() -> None:
     cluster = three_nodes()
     users = [node.connect() for node in cluster.nodes.values()]
     users[0].ask("CONFIG SET maxclients 1")
@@ -182,7 +182,7 @@ def test_config_set_in_a_transaction_reaches_all_nodes() -> None:
     assert (replies[-1], timeouts(cluster)) == ([b"OK", 1], [70, 70, 70])
 
 
-def test_a_percentage_for_the_buffers_of_clients_refers_to_the_memory_of_the_node() -> None:
+def test_a_client_buffer_percentage_refers_to_node_memory() -> None:
     cluster = three_nodes()
     done, refused = cluster[1].ask("CONFIG SET maxmemory-clients 10%", "CONFIG SET maxmemory-clients 101%")
     assert done == b"OK"

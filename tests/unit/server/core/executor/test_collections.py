@@ -185,7 +185,7 @@ def test_a_queue_keeps_few_rows_and_becomes_small_again() -> None:
 @pytest.mark.parametrize(
     "line", ["HGETALL h", "LRANGE l 0 -1", "LPOS l x", "SINTER s s", "ZRANGE z 0 -1", "SSCAN s 0 COUNT 99999"]
 )
-def test_a_long_read_sees_the_collection_of_its_beginning(large: Callable[[], Replica], line: str) -> None:
+def test_a_long_read_sees_a_snapshot_of_the_collection(large: Callable[[], Replica], line: str) -> None:
     replica, args = large(), line.encode().split()
     expected = replica.read(*args)
     sliced = replica.executor.read(replica.commands.resolve(args), args, db=0, clock_ms=0)
@@ -225,7 +225,7 @@ def test_a_write_that_changes_too_many_pages_does_nothing(large: Callable[[], Re
         ("ZREMRANGEBYSCORE z 150 29899", "ZRANGE z 0 149 WITHSCORES"),
     ],
 )
-def test_a_backlog_is_trimmed_by_copying_what_stays(
+def test_a_backlog_is_trimmed_by_copying_the_remaining_elements(
     large: Callable[[], Replica], line: str, read: str | None
 ) -> None:
     """Removing these elements one by one would exceed the limit."""
@@ -263,7 +263,7 @@ def test_a_stream_that_is_trimmed_by_copying_keeps_its_groups(line: str) -> None
     check_rows(replica)
 
 
-def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) -> None:
+def test_commands_beyond_the_limits_are_rejected(large: Callable[[], Replica]) -> None:
     replica = large()
     assert "member exceeds 1 MB" in repr(replica.write(b"ZADD", b"z", b"1", bytes((1 << 20) + 1)))
     assert run(replica, "SRANDMEMBER s -1000000000") == REPLY_TOO_LONG
@@ -272,7 +272,7 @@ def test_commands_beyond_the_limits_are_refused(large: Callable[[], Replica]) ->
 
 
 @pytest.mark.slow
-def test_a_scan_sees_what_stays_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scan_returns_each_stable_member_exactly_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other members are added and removed, so pages are split and merged between calls."""
     use_tiny_pages(monkeypatch)
     replica, others = filled(200), [b"other %d" % number for number in range(600)]

@@ -77,7 +77,7 @@ def test_used_memory_is_the_sum_of_memory_usage() -> None:
 
 
 @pytest.mark.slow
-def test_a_deleted_collection_makes_room_before_its_pages_are_freed() -> None:
+def test_a_deleted_collection_stops_counting_before_its_pages_are_freed() -> None:
     replica = Replica(maxmemory=450_000, maxmemory_policy="allkeys-lru")
     replica.write(*large_set(b"large", 30_000))
     replica.apply(*[[*args[:2], bytes(970)] for args in sets(range(300))], time_ms=2)
@@ -88,13 +88,13 @@ def test_a_deleted_collection_makes_room_before_its_pages_are_freed() -> None:
 # -- -OOM; `tests/compat/test_maxmemory.py` compares more with Redis ----------------------------
 
 
-def test_a_pipeline_is_refused_from_the_command_that_finds_the_limit_exceeded() -> None:
+def test_a_pipeline_is_rejected_from_the_command_that_finds_the_limit_exceeded() -> None:
     replica = Replica(maxmemory=10 * KEY_BYTES)
     assert replica.apply(*sets(range(20))) == [OK] * 11 + [OUT_OF_MEMORY] * 9
     assert replica.apply([b"DEL", b"k0000"], *sets(range(20, 22))) == [1, OK, OUT_OF_MEMORY]
 
 
-def test_exec_is_refused_where_multi_cannot_know() -> None:
+def test_exec_gets_oom_if_queueing_could_not_detect_it() -> None:
     """A follower may lag, and the first write of a pipeline may free memory."""
     cluster = three_nodes(maxmemory=1)
     cluster[1].ask("SET a 1")
@@ -126,7 +126,7 @@ def test_a_long_reply_of_once_is_kept_and_repeated() -> None:
 
 
 @pytest.mark.slow
-def test_candidates_that_the_pool_had_no_room_for_are_not_forgotten() -> None:
+def test_candidates_that_overflow_the_pool_are_not_lost() -> None:
     """They share a hash tag, so one scan round finds all of them."""
     replica = Replica(maxmemory=1_700_000, maxmemory_policy="volatile-lru")
     replica.apply(*sets(range(9000)), *sets(range(6000), b"EX", b"60", prefix=b"{cache}"))
@@ -136,7 +136,7 @@ def test_candidates_that_the_pool_had_no_room_for_are_not_forgotten() -> None:
     assert size_at(replica) <= 1_700_000
 
 
-def test_a_retry_of_once_gets_its_reply_while_writes_are_refused() -> None:
+def test_a_retry_of_once_gets_its_reply_while_writes_are_rejected() -> None:
     client = single_node(maxmemory=1).connect_standalone()
     first, retry, other = client.ask("ONCE r 60 INCR a", "ONCE r 60 INCR a", "ONCE s 60 INCR a")
     assert (first, retry, str(other)) == (1, 1, OUT_OF_MEMORY.text)
@@ -201,7 +201,7 @@ def test_records_of_once_are_never_evicted(policy: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_lowered_limit_is_reached_in_bounded_steps_while_writes_go_on() -> None:
+def test_a_lowered_limit_is_reached_in_bounded_steps_while_writes_continue() -> None:
     replica = Replica()
     replica.apply(*sets(range(2000)))
     replica.settings.change_start(maxmemory=100 * KEY_BYTES, maxmemory_policy="allkeys-random")

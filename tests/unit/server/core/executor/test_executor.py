@@ -63,7 +63,7 @@ def test_batches_and_payloads_are_read_back_as_they_were_written(
 
 
 @given(st.binary(), PAYLOADS, st.integers(1, 100))
-def test_what_is_no_payload_is_a_corrupt_entry(garbage: bytes, payload: Payload, cut: int) -> None:
+def test_an_invalid_payload_is_a_corrupt_entry(garbage: bytes, payload: Payload, cut: int) -> None:
     """Contract: the only exception is CorruptEntry."""
     encoded = encode_payload(payload)
     for data in (encoded[:-cut], encoded + b"\0" + garbage):
@@ -133,7 +133,7 @@ def test_log_time_is_that_of_the_last_entry() -> None:
     assert replica.read(b"PTTL", b"k") == 600
 
 
-def test_refused_commit_can_be_made_again() -> None:
+def test_a_stalled_commit_can_be_retried() -> None:
     """A stalled write keeps its operations."""
     store = MemoryRows()
     replica = Replica(store, cache_bytes_max=0)
@@ -273,7 +273,7 @@ def test_command_that_fails_midway_leaves_nothing_behind(
 
 
 @pytest.mark.parametrize("failure", [MemoryError(), StorageFailure("reading", "the disk is gone")])
-def test_failure_of_the_node_is_no_reply(failure: BaseException) -> None:
+def test_a_node_failure_is_not_turned_into_a_reply(failure: BaseException) -> None:
     """Later replies could be wrong, so the node stops."""
 
     def fail() -> None:
@@ -380,7 +380,7 @@ def test_a_copy_onto_a_similar_large_value_logs_only_the_difference(write: tuple
     check_rows(replica)
 
 
-def test_a_follower_applies_several_splices_of_one_row_before_it_stores_them() -> None:
+def test_a_follower_applies_several_deltas_of_one_row_before_it_stores_them() -> None:
     leader, follower = Replica(), Replica()
     append = [b"APPEND", b"k", b"x"]
     many = [b"MSET", *names(600)]
@@ -438,7 +438,7 @@ def test_reads_change_no_rows() -> None:
     assert replica.all_rows() == before
 
 
-def test_expired_keys_are_removed_from_the_newest_state() -> None:
+def test_expired_keys_are_removed_from_the_uncommitted_state() -> None:
     replica = Replica()
     for name in (b"gone", b"saved", b"replaced"):
         replica.write(b"SET", name, b"v", b"PXAT", b"100", time_ms=50, db=2)
@@ -458,7 +458,7 @@ def test_no_client_can_send_the_internal_command() -> None:
     assert build_table().lookup(transaction()[0]) is None
 
 
-def test_digest_tells_rows_apart_and_nothing_else() -> None:
+def test_digest_depends_only_on_the_rows() -> None:
     """Contract: replicas with the same applied index have the same digest, for any caches and commits."""
     script = [
         [b"SET", b"a", b"1"],
@@ -482,7 +482,7 @@ def test_digest_tells_rows_apart_and_nothing_else() -> None:
     assert len({digest, plain.digest()[0], restarted.digest()[0]}) == 3  # type: ignore[index]  # as above
 
 
-def test_digest_tells_where_a_row_key_ends() -> None:
+def test_digest_covers_row_key_boundaries() -> None:
     """Contract: the digest contains the lengths."""
     digests = []
     for row_key, value in ((b"\x01ab", b"c"), (b"\x01a", b"bc")):
@@ -492,7 +492,7 @@ def test_digest_tells_where_a_row_key_ends() -> None:
     assert digests[0] != digests[1]
 
 
-def test_digest_shows_the_moment_it_was_asked_for() -> None:
+def test_digest_reflects_the_state_at_request_time() -> None:
     """Contract: a long read takes its view immediately, and runs later."""
     replica = Replica()
     for number in range(600):
@@ -506,7 +506,7 @@ def test_digest_shows_the_moment_it_was_asked_for() -> None:
     assert replica.digest() != expected
 
 
-def test_many_keys_are_read_as_one_by_one() -> None:
+def test_bulk_reads_match_individual_reads() -> None:
     """Contract of `read_keys`, also for keys that are not cached."""
     replica = Replica(cache_bytes_max=1)
     replica.write(b"SET", b"k", b"v", b"PXAT", b"100", time_ms=50)
@@ -544,9 +544,7 @@ def _written(
         max_size=6,
     )
 )
-def test_many_sets_at_once_do_what_they_do_one_by_one(
-    cache_bytes_max: int, commands: list[list[bytes]]
-) -> None:
+def test_bulk_sets_match_individual_sets(cache_bytes_max: int, commands: list[list[bytes]]) -> None:
     """Contract of `bulk_handler`: the same replies and rows, for any content of the cache."""
     apart = [[b"set" if place % 2 else b"SET", *args] for place, (_, *args) in enumerate(commands)]
     assert _written(commands, cache_bytes_max=cache_bytes_max) == _written(
@@ -554,7 +552,7 @@ def test_many_sets_at_once_do_what_they_do_one_by_one(
     )
 
 
-def test_what_fails_at_once_is_undone_and_carried_out_one_by_one() -> None:
+def test_a_failed_bulk_run_is_rolled_back_and_retried_individually() -> None:
     """Contract of `bulk_handler`: it may fail after some of the requests."""
 
     def on_many(keyspace: Keyspace, keys: Sequence[bytes]) -> list[Reply]:

@@ -246,7 +246,7 @@ def test_a_read_waits_for_the_log_only_if_a_field_is_expired_by_its_clock_alone(
 
 
 @pytest.mark.parametrize("read", ["HVALS h", "SORT_RO keys BY nosort GET *->7"])
-def test_a_long_read_sees_the_fields_of_its_beginning(monkeypatch: pytest.MonkeyPatch, read: str) -> None:
+def test_a_long_read_sees_a_snapshot_of_the_fields(monkeypatch: pytest.MonkeyPatch, read: str) -> None:
     monkeypatch.setattr(steps, "WORK_PER_STEP", 2000)
     replica = Replica()
     replica.apply(set_fields(b"h", range(300), 10), request("RPUSH", "keys", *["h"] * 300))
@@ -310,5 +310,5 @@ def test_restore_reads_each_format_and_skips_expired_fields(content: bytes, vers
     "content",
     [b"\x16\0", b"\x16\x02\x05\x01a\x011\x06\x01a\x012", b"\x16\x01\x81" + b"\xff" * 8 + b"\x01a\x011"],
 )
-def test_restore_refuses_no_fields_a_duplicate_and_a_time_out_of_range(content: bytes) -> None:
+def test_restore_rejects_no_fields_a_duplicate_and_a_time_out_of_range(content: bytes) -> None:
     assert Replica().write(b"RESTORE", b"h", b"0", sealed(content, 12)) == BAD_FORMAT

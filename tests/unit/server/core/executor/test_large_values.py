@@ -319,7 +319,7 @@ def test_commands_neither_read_nor_write_a_large_value_that_they_do_not_need(fir
 @pytest.mark.parametrize(
     ("first", "second"), [("SADD k LARGE", "SADD k a b c"), ("RPUSH k LARGE", "LINSERT k BEFORE LARGE a")]
 )
-def test_an_insertion_beside_a_long_element_does_not_write_it_again(first: str, second: str) -> None:
+def test_an_insertion_next_to_a_large_element_does_not_rewrite_it(first: str, second: str) -> None:
     replica, rows = restarted_after(first)
     replica.write(*words(second))
     assert 0 < rows.written_bytes < 1000
@@ -343,7 +343,7 @@ def test_large_values_count_towards_maxmemory_and_are_evicted(write: str) -> Non
 
 @pytest.mark.parametrize("write", ["SET k LARGE", 'JSON.SET k $ "LARGE"', "HSET k f LARGE", "RPUSH k LARGE"])
 @pytest.mark.parametrize("length", [0, INLINE_BYTES_MAX])
-def test_check_finds_a_large_row_that_is_missing_or_cut(write: str, length: int) -> None:
+def test_check_finds_a_missing_or_truncated_large_row(write: str, length: int) -> None:
     replica, rows = restarted_after(write)
     ((row_key, row),) = large_rows(replica).items()
     rows.write({row_key: row[:length] or None}, [], rows.applied)

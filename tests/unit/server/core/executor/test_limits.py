@@ -121,7 +121,7 @@ def test_a_command_beyond_the_limit_frees_its_memory_without_the_garbage_collect
 
 
 @pytest.mark.slow
-def test_a_refused_command_does_not_affect_the_others_of_its_entry() -> None:
+def test_a_rejected_command_does_not_affect_the_others_of_its_entry() -> None:
     replica = stocked(command_bytes_max=MB)
     most = [b"SET", b"most", bytes(MB - 400)]
     refused = transaction(INCR, [b"DEL", b"most"], [b"FLUSHALL"], most, [b"COPY", b"most", b"new"])
@@ -283,7 +283,7 @@ def test_the_gap_in_a_string_takes_no_memory(wrap: Wrapper, line: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["SRANDMEMBER s", "HRANDFIELD h", "ZRANDMEMBER z"])
-def test_an_impossible_number_of_random_elements_is_refused_at_once(name: str) -> None:
+def test_an_impossible_number_of_random_elements_is_rejected_immediately(name: str) -> None:
     reply: Reply = filled(1).write(*in_transaction(words(f"{name} -{1 << 60}")))
     assert reply == [1, REPLY_TOO_LONG, 2]
 

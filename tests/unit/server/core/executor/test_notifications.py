@@ -96,7 +96,7 @@ def test_the_setting_takes_effect_in_the_middle_of_an_entry() -> None:
 
 
 @pytest.mark.parametrize("rest", ["KA timeout x", "K? timeout 7", "Km", "KA nosuch 1", "KA timeout"])
-def test_a_refused_config_set_changes_nothing(rest: str) -> None:
+def test_a_rejected_config_set_changes_nothing(rest: str) -> None:
     error, flags, timeout = single_node().ask(f"{SET} {rest}", GET, "CONFIG GET timeout")
     assert (str(error)[:3], flags[1], timeout[1]) == ("ERR", b"", b"0")
 
@@ -212,7 +212,7 @@ def test_a_message_waits_for_queued_events_until_they_are_late(
     assert (len(texts), texts[-1]) == (1001, b"set")
 
 
-def test_messages_of_scripts_take_turns_with_late_events(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_messages_are_interleaved_with_late_events(monkeypatch: pytest.MonkeyPatch) -> None:
     """A script that published without pause kept all events back for 49 s."""
     client = subscribed(node := single_node())
     with monkeypatch.context() as patch:

@@ -22,7 +22,7 @@ MISLEADING = (b"", b"a", pack(b"a"), pack(b"a") + b"\xc3", b"\xc4", b"\xc5", byt
 
 
 @pytest.mark.parametrize("values", [[True], [1.5, -3.7e19], [b"a", b"name 1"], MISLEADING])
-def test_a_patched_page_equals_one_that_is_encoded_anew(values: list[Any]) -> None:
+def test_a_patched_page_equals_a_reencoded_one(values: list[Any]) -> None:
     random = Random(1)
     for _ in range(1000):
         held = [*random.sample(MISLEADING, random.randint(1, 3)), *names(random.choice((0, 2, 14)))]
@@ -67,7 +67,7 @@ def test_collections_grow_and_shrink_as_without_patches(
             check_rows(cached)
 
 
-def test_a_refused_command_undoes_the_pages_that_it_has_patched() -> None:
+def test_a_rejected_command_undoes_the_pages_that_it_has_patched() -> None:
     replica = Replica(filled(1000).store, command_bytes_max=50_000)
     before, words = replica.all_rows(), [word for name in names(200) for word in (name, b"new")]
     assert (

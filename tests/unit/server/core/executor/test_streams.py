@@ -47,7 +47,7 @@ def test_random_commands_have_the_same_effect_on_all_replicas(
     assert pages_count(leader) == 0
 
 
-def test_ids_rise_whatever_the_clock_says() -> None:
+def test_ids_increase_regardless_of_the_clock() -> None:
     replica, add = Replica(), b"XADD s MAXLEN 0 * f v".split()
     assert [replica.write(*add, time_ms=time_ms) for time_ms in (7, 3, 8)] == [b"7-0", b"7-1", b"8-0"]
     replica.write(b"XSETID", b"s", b"9-18446744073709551614")
@@ -67,11 +67,11 @@ def test_ids_rise_whatever_the_clock_says() -> None:
         (70_000, "MAXLEN ~ 247", 3),
     ],
 )
-def test_rough_trimming_removes_whole_blocks(value_bytes: int, options: str, count: int) -> None:
+def test_approximate_trimming_removes_whole_blocks(value_bytes: int, options: str, count: int) -> None:
     assert run(filled(250, bytes(value_bytes)), f"XTRIM s {options}") == count
 
 
-def test_idle_times_go_by_the_log_in_writes_and_by_the_clock_in_reads() -> None:
+def test_idle_times_go_by_the_authenticate_writes_and_by_the_clock_in_reads() -> None:
     replica, claim = filled(1), b"XCLAIM s g bob 50 1-0 JUSTID".split()
     run(replica, "XREADGROUP GROUP g ada STREAMS s >")
     assert replica.read(*b"XPENDING s g - + 1".split(), clock_ms=NOW_MS + 70) == [(b"1-0", b"ada", 70, 1)]
@@ -111,7 +111,7 @@ def test_a_full_reply_leaves_the_rest_to_the_next_request() -> None:
     ],
     ids=lambda text: text[:10],
 )
-def test_a_refused_command_changes_nothing(line: str, text: str) -> None:
+def test_a_rejected_command_changes_nothing(line: str, text: str) -> None:
     replica = filled(3)
     before = replica.all_rows()
     assert run(replica, line) == Error(f"ERR {text}")
@@ -162,7 +162,7 @@ def test_the_check_finds_a_pending_entry_without_a_consumer() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name_bytes", [1, 1024])
-def test_a_consumer_works_off_a_backlog_that_exceeds_the_limit_of_a_write(name_bytes: int) -> None:
+def test_a_consumer_drains_a_backlog_that_exceeds_the_write_limit(name_bytes: int) -> None:
     """Each pending entry stores the name of its consumer."""
     replica = Replica(filled(3000).store, command_bytes_max=500_000)
     count = 0

@@ -30,7 +30,7 @@ def last_entry(cluster: Cluster) -> str:
 @pytest.mark.parametrize(
     ("slow_ids", "phases"), [((1,), "fsync 60, quorum 60"), ((2, 3), "fsync 0, quorum 60")]
 )
-def test_the_line_tells_whose_disk_was_slow(
+def test_the_log_line_shows_which_disk_was_slow(
     caplog: pytest.LogCaptureFixture, slow_ids: tuple[int, ...], phases: str
 ) -> None:
     cluster = three_nodes(slow_request_ms=50)
@@ -45,7 +45,7 @@ def test_the_line_tells_whose_disk_was_slow(
     ]
 
 
-def test_the_line_tells_that_applying_was_slow(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_log_line_shows_a_slow_apply(caplog: pytest.LogCaptureFixture) -> None:
     node = single_node(slow_request_ms=50)
     node.rows.is_stalled = True
     assert node.ask("SET a 1") == []

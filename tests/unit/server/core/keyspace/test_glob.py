@@ -56,6 +56,6 @@ def test_stars_match_as_a_plain_regular_expression(pattern: bytes, text: bytes) 
     assert bool(compile_glob(pattern).fullmatch(text)) == bool(re.fullmatch(plain, text, re.DOTALL))
 
 
-def test_hostile_pattern_is_no_exponential_work() -> None:
+def test_hostile_pattern_does_not_take_exponential_time() -> None:
     """A matcher with unlimited backtracking would take years."""
     assert not compile_glob(b"*a" * 30 + b"b").fullmatch(b"a" * 5000)

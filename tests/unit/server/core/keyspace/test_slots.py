@@ -12,7 +12,7 @@ from raftkv.server.core.keyspace.slots import SLOT_COUNT, hash_tag_of, slot_of
 @pytest.mark.parametrize(
     ("key", "slot"), [(b"", 0), (b"a", 15495), (b"123456789", 0x31C3), (b"foo", 12182), (b"{foo}bar", 12182)]
 )
-def test_slot_is_the_specs(key: bytes, slot: int) -> None:
+def test_slot_matches_the_specification(key: bytes, slot: int) -> None:
     """0x31C3 is the example in the specification. The others are replies of redis-server."""
     assert slot_of(key) == slot
 
@@ -29,7 +29,7 @@ def test_slot_is_the_specs(key: bytes, slot: int) -> None:
         (b"plain", b"plain"),
     ],
 )
-def test_hash_tag_is_the_specs(key: bytes, tag: bytes) -> None:
+def test_hash_tag_matches_the_specification(key: bytes, tag: bytes) -> None:
     """Examples in the specification, "Hash tags"."""
     assert hash_tag_of(key) == tag
     assert slot_of(key) == slot_of(tag)

@@ -51,7 +51,7 @@ def read(kind: type[RequestParser], chunks: list[bytes]) -> Outcome:
 
 @settings(max_examples=examples(300))
 @given(kind=_KINDS, data=_DATA, source=st.randoms(use_true_random=False))
-def test_damaged_requests_are_read_alike_however_they_are_cut(
+def test_malformed_requests_parse_the_same_for_any_chunking(
     kind: type[RequestParser], data: bytes, source: random.Random
 ) -> None:
     """redis processInputBuffer. The input arrives whole, byte by byte, or in random chunks."""
@@ -70,7 +70,7 @@ def test_damaged_requests_are_read_alike_however_they_are_cut(
 @pytest.mark.slow
 @settings(max_examples=examples(30))
 @given(seed=st.integers(0))
-def test_long_noise_is_read_or_refused(seed: int) -> None:
+def test_long_noise_is_read_or_rejected(seed: int) -> None:
     """Large chunks go through the fast readers, which must not trust their content."""
     source = random.Random(seed)
     data = good(source, 2000) + noise(source) + good(source, 2000)
@@ -90,7 +90,7 @@ def test_long_noise_is_read_or_refused(seed: int) -> None:
     ],
 )
 @pytest.mark.parametrize("before", [b"", request_bytes((b"PING",)) * 50])
-def test_what_is_announced_takes_no_memory(header: bytes, before: bytes) -> None:
+def test_a_declared_length_takes_no_memory(header: bytes, before: bytes) -> None:
     """A hundred connections that each announce 512 MB must cost almost nothing."""
     parsers = [RequestParser(limits=LIMITS) for _ in range(100)]
     tracemalloc.start()
@@ -105,7 +105,7 @@ def test_what_is_announced_takes_no_memory(header: bytes, before: bytes) -> None
     assert peak_bytes <= held_bytes + 40 * len(before + header) + _SLACK_BYTES
 
 
-def test_an_argument_that_comes_byte_by_byte_is_put_together_once() -> None:
+def test_a_fragmented_argument_is_joined_once() -> None:
     """An argument of a megabyte in chunks of 100 bytes is joined once, not at each chunk (quadratic)."""
     parser = RequestParser(limits=LIMITS)
     data = request_bytes((b"SET", b"key", bytes(1 << 20)))

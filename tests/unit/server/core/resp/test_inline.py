@@ -39,14 +39,14 @@ def test_line_is_split_as_redis_does(line: bytes, args: list[bytes] | None) -> N
 
 
 @given(st.lists(st.binary(max_size=10)))
-def test_what_is_quoted_byte_by_byte_comes_back(args: list[bytes]) -> None:
+def test_quoted_bytes_round_trip(args: list[bytes]) -> None:
     """What redis sdscatrepr writes can be read back."""
     line = b" ".join(b'"' + b"".join(b"\\x%02x" % byte for byte in arg) + b'"' for arg in args)
     assert split_inline(line) == args
 
 
 @given(st.text(alphabet="ab '\"\\x4\t").map(str.encode))
-def test_no_line_is_too_odd(line: bytes) -> None:
+def test_any_line_is_split_or_rejected(line: bytes) -> None:
     """Any line is rejected or split. Each quote is looked at only once."""
     args = split_inline(line)
     assert args is None or all(isinstance(arg, bytes) for arg in args)

@@ -10,7 +10,7 @@ from raftkv.server.core.resp.integers import parse_integer
 
 
 @given(st.integers(-(1 << 63), (1 << 63) - 1))
-def test_every_64_bit_number_is_read_from_its_own_spelling(number: int) -> None:
+def test_every_64_bit_integer_round_trips(number: int) -> None:
     """redis string2ll"""
     assert parse_integer(b"%d" % number) == number
 
@@ -23,6 +23,6 @@ def test_every_64_bit_number_is_read_from_its_own_spelling(number: int) -> None:
         *(b"9223372036854775808", b"-9223372036854775809", b"9" * 5000),
     ],
 )
-def test_any_other_spelling_is_no_number(text: bytes) -> None:
+def test_noncanonical_integers_are_rejected(text: bytes) -> None:
     """redis string2ll accepts only the canonical spelling."""
     assert parse_integer(text) is None

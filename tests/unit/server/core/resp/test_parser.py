@@ -159,7 +159,7 @@ def test_a_long_pipeline_cut_within_a_request_is_read_whole() -> None:
 @pytest.mark.parametrize(
     "header", [b"*0\r\n", b"*-1\r\n", b"*-10\r\n", b"\r\n", b"\n", b"  \r\n"], ids=lambda header: repr(header)
 )
-def test_what_asks_for_nothing_is_ignored(header: bytes) -> None:
+def test_empty_requests_are_ignored(header: bytes) -> None:
     """redis processMultibulkBuffer, processInlineBuffer: empty requests."""
     ping = request(b"PING")
     for stream in (header + ping, ping + header + ping, ping + header):
@@ -169,7 +169,7 @@ def test_what_asks_for_nothing_is_ignored(header: bytes) -> None:
 
 
 @pytest.mark.parametrize("first", [b"POST / HTTP/1.1", b"post /", b"GET / HTTP/1.1\r\nHost: localhost"])
-def test_http_is_refused_before_the_commands_in_its_body(first: bytes) -> None:
+def test_http_is_rejected_before_the_commands_in_its_body(first: bytes) -> None:
     """redis securityWarningCommand: a web page can make a browser send HTTP to any port."""
     parser = RequestParser(limits=RequestLimits())
     parser.feed(first + b"\r\n\r\nFLUSHALL\r\n")
@@ -204,7 +204,7 @@ def test_http_is_refused_before_the_commands_in_its_body(first: bytes) -> None:
         (b"SET a 'b\r\n", "unbalanced quotes in request"),
     ],
 )
-def test_garbage_is_refused_in_rediss_words(garbage: bytes, complaint: str) -> None:
+def test_garbage_gets_the_redis_error(garbage: bytes, complaint: str) -> None:
     """redis networking.c, setProtocolError."""
     text = f"ERR Protocol error: {complaint}"
     good = request(b"SET", b"k", b"v")
@@ -225,7 +225,7 @@ def test_garbage_is_refused_in_rediss_words(garbage: bytes, complaint: str) -> N
         (b"x" * 201, "too big inline request"),
     ],
 )
-def test_a_line_without_an_end_is_refused(line: bytes, complaint: str) -> None:
+def test_a_line_without_an_end_is_rejected(line: bytes, complaint: str) -> None:
     """redis networking.c, PROTO_INLINE_MAX_SIZE."""
     text = f"ERR Protocol error: {complaint}"
     good = request(b"PING")
@@ -237,7 +237,7 @@ def test_a_line_without_an_end_is_refused(line: bytes, complaint: str) -> None:
 @pytest.mark.parametrize(
     "line", [b"~0\r\n", b"~1\r\n$1\r\na\r\n", b">1\r\n$1\r\na\r\n", b"+OK\r\n", b"$0\r\n\r\n"]
 )
-def test_what_does_not_begin_with_a_star_is_inline(line: bytes) -> None:
+def test_a_line_without_a_leading_asterisk_is_inline(line: bytes) -> None:
     """redis processInputBuffer."""
     words = [part.split() for part in line.split(b"\r\n") if part]
     assert parse([request(b"PING") + line]) == Outcome([[b"PING"], *words])
@@ -255,7 +255,7 @@ def test_nothing_is_read_after_garbage() -> None:
         assert parser.buffered_bytes == 0
 
 
-def test_a_count_hidden_behind_a_wrong_length_is_not_believed() -> None:
+def test_a_count_hidden_behind_a_wrong_length_is_not_trusted() -> None:
     """hiredis skips two bytes after an argument without checking them, and takes the rest for a header."""
     hidden = b"*1\r\n$1\r\nX\nY*4294967295\r\n"
     assert parse([request(b"PING") + hidden]) == Outcome(
@@ -264,7 +264,7 @@ def test_a_count_hidden_behind_a_wrong_length_is_not_believed() -> None:
 
 
 @pytest.mark.parametrize("header", [b"*1024\r\n", b"*2\r\n$3\r\nSET\r\n$1000000\r\n"])
-def test_an_announcement_allocates_nothing(header: bytes) -> None:
+def test_a_declared_length_allocates_nothing(header: bytes) -> None:
     """Memory is allocated for received bytes only, not for announced ones."""
     parser = RequestParser(limits=LIMITS)
     tracemalloc.start()
@@ -276,7 +276,7 @@ def test_an_announcement_allocates_nothing(header: bytes) -> None:
     assert parser.buffered_bytes <= len(header)
 
 
-def test_buffered_bytes_count_what_is_held() -> None:
+def test_buffered_bytes_count_incomplete_requests() -> None:
     """The connection is closed if this exceeds client-query-buffer-limit."""
     parser = RequestParser(limits=LIMITS)
     parser.feed(request(b"PING"))
@@ -306,7 +306,7 @@ _chunks = st.one_of(
 @given(st.lists(_chunks, max_size=12).map(b"".join), st.lists(st.integers(0, 300), max_size=5))
 @example(b"*1\r\n$1\r\nX\nY*1\r\n$1\r\nb\r\n", [])
 @example(b"*2\r\n$1\r\na\r\n", [])
-def test_any_bytes_in_any_pieces_are_read_as_the_obvious_parser_does(data: bytes, cuts: list[int]) -> None:
+def test_any_bytes_in_any_chunks_match_the_reference_parser(data: bytes, cuts: list[int]) -> None:
     bounds = [0, *sorted(cut for cut in cuts if cut < len(data)), len(data)]
     chunks = [data[first:end] for first, end in pairwise(bounds)]
     assert parse(chunks, UNBOUNDED_LINES) == ReferenceParser(data).run()
@@ -333,7 +333,7 @@ def test_any_bytes_in_any_pieces_are_read_as_the_obvious_parser_does(data: bytes
     ],
 )
 @pytest.mark.parametrize("missing_count", [-1, 0, 1])
-def test_many_arguments_are_read_as_the_obvious_parser_does(odd: bytes, missing_count: int) -> None:
+def test_many_arguments_match_the_reference_parser(odd: bytes, missing_count: int) -> None:
     """hiredis reads these arguments without the header of the request, and must stop at its end."""
     args = b"".join(b"$%d\r\n%d\r\n" % (len(str(number)), number) for number in range(200))
     data = b"*%d\r\n" % (401 + missing_count) + args + odd + args + request(b"PING") * 2
@@ -348,7 +348,7 @@ def test_a_map_behind_a_request_is_an_inline_request_as_any_line_is() -> None:
     assert parse([data], UNBOUNDED_LINES) == ReferenceParser(data).run()
 
 
-def test_a_stranger_is_held_to_its_limits_in_a_single_chunk_too() -> None:
+def test_unauthenticated_limits_also_apply_within_a_single_chunk() -> None:
     """redis processMultibulkBuffer: at most 10 arguments before authentication."""
     parser = GuardedParser(limits=RequestLimits())
     assert parser.read(request(*[b"MGET"] * 10)) == [[b"MGET"] * 10]
@@ -357,7 +357,7 @@ def test_a_stranger_is_held_to_its_limits_in_a_single_chunk_too() -> None:
 
 
 @pytest.mark.parametrize("rest", [b"$1\r\na\r\n" + request(b"PING"), request(b"PING"), b"PING\r\n"])
-def test_a_parser_goes_on_where_another_one_stands(rest: bytes) -> None:
+def test_a_parser_can_take_over_from_another_at_any_position(rest: bytes) -> None:
     """Contract of `take_over`: at any position, the new parser continues, or finds the same error."""
     data = request(b"AUTH", b"x") + b"*2\r\n$3\r\nGET\r\n" + rest
     for cut in range(len(data) + 1):

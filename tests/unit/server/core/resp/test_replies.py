@@ -75,7 +75,7 @@ def test_many_replies_are_each_encoded_alone() -> None:
     assert encode_many(replies, RESP3) == [encode(reply, RESP3) for reply in replies]
 
 
-def test_a_value_that_is_no_reply_is_a_bug() -> None:
+def test_encoding_an_invalid_reply_value_is_a_bug() -> None:
     """A handler that returns it has a bug, so this is an assertion."""
     with pytest.raises(AssertionError, match="object"):
         encode([object()], RESP2)
@@ -88,7 +88,7 @@ def test_a_line_break_never_gets_into_a_one_line_reply() -> None:
     assert encode(Error(f"ERR {printable(b'a' + bytes([13, 10]) + b'b')}"), RESP2) == b"-ERR a  b\r\n"
 
 
-def test_a_clients_bytes_come_back_in_an_error_as_they_came() -> None:
+def test_client_bytes_are_quoted_verbatim_in_an_error() -> None:
     """redis: the error quotes the argument, which can contain any bytes."""
     assert encode(Error(f"ERR '{printable(bytes([0xFF, 0xC3, 0xA9]))}'"), RESP2) == b"-ERR '\xff\xc3\xa9'\r\n"
     assert len(printable(b"x" * 500)) == 128
@@ -147,7 +147,7 @@ def test_double_has_the_shortest_digits(number: float, text: bytes) -> None:
         (unknown_outcome("no"), "UNKNOWN no"),
     ],
 )
-def test_errors_say_by_their_prefix_what_became_of_the_command(error: Error, text: str) -> None:
+def test_the_error_prefix_indicates_the_outcome(error: Error, text: str) -> None:
     """Only after UNKNOWN may the command have had an effect."""
     assert error.text == text
 
@@ -159,14 +159,14 @@ def test_errors_say_by_their_prefix_what_became_of_the_command(error: Error, tex
     ),
     st.sampled_from([2, 3]),
 )
-def test_a_run_of_replies_is_what_its_replies_are(replies: list[Reply], protocol: int) -> None:
+def test_a_run_encodes_like_its_individual_replies(replies: list[Reply], protocol: int) -> None:
     """Contract of `encode_run`: the result equals the single encodings, unless one reply is long."""
     expected = None if any(map(is_long, replies)) else b"".join(encode_many(replies, protocol))
     assert encode_run(replies, protocol) == expected
 
 
 @pytest.mark.slow
-def test_a_reply_of_many_large_values_is_refused() -> None:
+def test_a_reply_of_many_large_values_is_rejected() -> None:
     """A request of 2 KB could return the same value of 8 MB a hundred times."""
     values = [bytes(8 << 20)] * 17
     assert (

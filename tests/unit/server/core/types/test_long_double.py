@@ -66,13 +66,13 @@ def test_number_is_written_as_redis_writes_it(text: bytes, written: bytes) -> No
         *(b"1.8e-4951", b"0x1p-16446", b"1e" + b"9" * 5000, b"1" * TEXT_BYTES_END),
     ],
 )
-def test_what_is_no_number_or_out_of_range_is_none(text: bytes) -> None:
+def test_invalid_or_out_of_range_text_parses_to_none(text: bytes) -> None:
     """redis string2ld"""
     assert parse_long_double(text) is None
 
 
 @pytest.mark.parametrize("text", [b"inf", b"-INF", b"+Infinity"])
-def test_infinity_is_a_number_that_adds_up_to_nothing(text: bytes) -> None:
+def test_infinity_parses_but_has_no_valid_sum(text: bytes) -> None:
     """redis INCRBYFLOAT"""
     assert parse_long_double(text) is INFINITE
     assert add(INFINITE, ZERO) is add(ZERO, INFINITE) is add(INFINITE, INFINITE) is None
@@ -101,7 +101,7 @@ def test_extremes_are_read_and_written_in_full() -> None:
         (2**64 - 1, 2**64 - 1),
     ],
 )
-def test_the_nearest_number_is_taken_and_the_even_one_of_two(bits: int, rounded: int) -> None:
+def test_rounding_is_to_nearest_with_ties_to_even(bits: int, rounded: int) -> None:
     """IEEE 754: round to nearest, ties to even, with 64 bits."""
     assert exactly(number_of(b"%d" % bits)) == rounded
     assert exactly(number_of(b"-0x%x" % bits)) == -rounded

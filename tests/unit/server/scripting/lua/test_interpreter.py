@@ -110,7 +110,7 @@ def test_long_command_is_stopped_by_check_time() -> None:
         (0, 100, 60_010, "60000 ms (two thirds of busy-ms-max)"),
     ],
 )
-def test_the_default_limit_counts_real_time_and_a_lower_one_processor_time(
+def test_the_default_limit_counts_real_time_and_a_lower_one_cpu_time(
     monkeypatch: pytest.MonkeyPatch, limit_ms: int, cpu_ms: int, real_ms: int, error: str
 ) -> None:
     config, calls = ServerConfig(script_ms_max=limit_ms), []

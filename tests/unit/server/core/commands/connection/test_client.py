@@ -13,7 +13,7 @@ from tests.support.driven.cluster import (
 from tests.support.driven.sessions import ask, open_session
 
 
-def test_a_connection_has_a_number_and_may_have_a_name() -> None:
+def test_a_connection_has_an_id_and_an_optional_name() -> None:
     """redis CLIENT ID, SETNAME, GETNAME."""
     session = open_session()
     assert ask(session, "CLIENT", "ID") == 1
@@ -27,7 +27,7 @@ def test_a_connection_has_a_number_and_may_have_a_name() -> None:
     assert ask(session, "CLIENT", "GETNAME") is None
 
 
-def test_a_library_says_what_it_is() -> None:
+def test_setinfo_records_the_client_library() -> None:
     """redis 7.2 CLIENT SETINFO."""
     session = open_session()
     assert ask(session, "CLIENT", "SETINFO", "lib-name", "redis-py") is OK
@@ -113,6 +113,6 @@ def test_repeated_ids_do_not_make_a_list_longer_than_other_replies() -> None:
         ("foo", SYNTAX_ERROR),
     ],
 )
-def test_list_refuses_in_rediss_words(options: str, error: Error) -> None:
+def test_list_returns_redis_errors(options: str, error: Error) -> None:
     """redis CLIENT LIST."""
     assert ask(open_session(), "CLIENT", "LIST", *options.split()) == error

@@ -28,7 +28,7 @@ from tests.support.driven.sessions import ask, open_session
         ("ID 2 ID 3", 1, [3]),
     ],
 )
-def test_kill_closes_what_all_filters_leave(words: str, reply: int, killed: list[int]) -> None:
+def test_kill_closes_the_clients_that_match_all_filters(words: str, reply: int, killed: list[int]) -> None:
     """redis CLIENT KILL: the calling connection is not closed.
 
     If a filter is repeated, the last one counts.
@@ -41,7 +41,7 @@ def test_kill_closes_what_all_filters_leave(words: str, reply: int, killed: list
     assert not session.is_closing
 
 
-def test_kill_may_mean_the_one_that_asks() -> None:
+def test_kill_can_close_the_caller() -> None:
     """redis CLIENT KILL: the caller gets its reply before it is closed."""
     client = single_node().connect()
     assert client.ask("CLIENT KILL SKIPME no") == [1]
@@ -89,7 +89,7 @@ def test_kill_of_an_address_is_the_old_form() -> None:
         ("NO-TOUCH on x", Error("ERR wrong number of arguments for 'client|no-touch' command")),
     ],
 )
-def test_what_is_wrong_is_refused_in_rediss_words(words: str, error: Error) -> None:
+def test_invalid_arguments_get_redis_errors(words: str, error: Error) -> None:
     """redis CLIENT: the errors of redis-server 7.0.15, or of 7.2 where they differ."""
     node = single_node()
     assert ask(open_session(node), "CLIENT", *words.split()) == error
@@ -103,7 +103,7 @@ def test_a_pause_may_last_until_the_largest_time() -> None:
     assert node.ask(f"CLIENT PAUSE {longest_ms}", "PING") == [b"OK"]
 
 
-def test_reset_takes_back_what_client_changed() -> None:
+def test_reset_clears_the_client_flags() -> None:
     """redis RESET (clearClientConnectionState)"""
     session = open_session()
     ask(session, "CLIENT", "NO-EVICT", "on")

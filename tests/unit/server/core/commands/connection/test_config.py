@@ -9,7 +9,7 @@ from tests.support.driven.cluster import (
 from tests.support.driven.sessions import ask, open_session
 
 
-def test_get_answers_what_any_pattern_matches() -> None:
+def test_get_returns_the_settings_that_match_any_pattern() -> None:
     """redis CONFIG GET: redis-benchmark requests these two parameters."""
     session = open_session()
     assert ask(session, "CONFIG", "GET", "save") == {b"save": b""}
@@ -21,7 +21,7 @@ def test_get_answers_what_any_pattern_matches() -> None:
     assert len(everything) > 50
 
 
-def test_settings_for_tests_are_shown_to_who_names_them() -> None:
+def test_debug_settings_are_shown_only_by_exact_name() -> None:
     """redis HIDDEN_CONFIG"""
     session = open_session()
     shown = ask(session, "CONFIG", "GET", "debug-sync-*")

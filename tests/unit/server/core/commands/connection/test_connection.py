@@ -94,7 +94,7 @@ def test_hello_at_a_follower_says_replica() -> None:
         ("3 setname \t", "ERR Client names cannot contain spaces, newlines or special characters."),
     ],
 )
-def test_hello_refuses_in_rediss_words_and_changes_nothing(args: str, text: str) -> None:
+def test_hello_returns_redis_errors_and_changes_nothing(args: str, text: str) -> None:
     """redis HELLO."""
     session = open_session()
     assert ask(session, "HELLO", *args.split(" ")) == Error(text)

@@ -31,7 +31,7 @@ def test_counters() -> None:
         ("", "INCR n", NOT_AN_INTEGER),
     ],
 )
-def test_counters_refuse_what_they_can_not_count(value: str, line: str, reply: Error) -> None:
+def test_counters_reject_invalid_or_overflowing_values(value: str, line: str, reply: Error) -> None:
     """redis INCR: signed 64-bit integers in canonical spelling."""
     assert replies(f"SET n {value}", line, "GET n") == [OK, reply, value.encode()]
 
@@ -58,6 +58,6 @@ def test_incrbyfloat() -> None:
         ("1e4932", "1e4932", NOT_FINITE),
     ],
 )
-def test_incrbyfloat_refuses_what_it_can_not_count(value: str, number: str, reply: Error) -> None:
+def test_incrbyfloat_rejects_invalid_values(value: str, number: str, reply: Error) -> None:
     """redis INCRBYFLOAT"""
     assert replies(f"SET n {value}", f"INCRBYFLOAT n {number}", "GET n") == [OK, reply, value.encode()]

@@ -128,7 +128,7 @@ def test_copy(args: list[bytes], reply: Reply) -> None:
     assert replica.read(b"PEXPIRETIME", args[1], db=copied_to) == 5000
 
 
-def test_copy_that_replaces_takes_the_expiry_as_it_is() -> None:
+def test_copy_replace_overwrites_the_expiry() -> None:
     """redis COPY: a source without expiry replaces a key with one."""
     replica = two_databases()
     assert replica.write(b"COPY", b"k", b"mine", b"REPLACE") == 1
@@ -137,7 +137,7 @@ def test_copy_that_replaces_takes_the_expiry_as_it_is() -> None:
     check_rows(replica)
 
 
-def test_expired_key_is_in_nobodys_way() -> None:
+def test_an_expired_destination_key_counts_as_missing() -> None:
     """redis MOVE, COPY, RENAMENX: an expired key does not exist, in any database."""
     for args in ([b"MOVE", b"k", b"1"], [b"COPY", b"k", b"k", b"DB", b"1"]):
         replica = Replica()
@@ -185,7 +185,7 @@ def test_commands_behind_a_swap_see_the_other_database() -> None:
     check_rows(replica)
 
 
-def test_what_a_cluster_refuses_is_said_in_the_table() -> None:
+def test_the_command_table_declares_cluster_mode_errors() -> None:
     """redis 7.2 in cluster mode: MOVE, SWAPDB, and COPY with DB."""
     table = build_table()
 

@@ -8,7 +8,7 @@ from raftkv.server.core.resp.replies import NOT_AN_INTEGER, OK, Error
 from tests.unit.server.core.commands.script import NOW_MS, replies
 
 
-def test_expiry_is_set_read_and_taken_away() -> None:
+def test_expiry_is_set_read_and_removed() -> None:
     """redis EXPIRE, PEXPIRE, TTL, PTTL, PERSIST: TTL rounds to the nearest second."""
     lines = ("EXPIRE k 5", "TTL k", "PTTL k", "PERSIST k", "SET k v", "TTL k", "PTTL k", "PERSIST k")
     assert replies(*lines) == [0, -2, -2, 0, OK, -1, -1, 0]
@@ -59,13 +59,13 @@ def test_expiry_conditions(condition: str, without: int, shorter: int, equal: in
         ("10 GT LT", "ERR GT and LT options at the same time are not compatible"),
     ],
 )
-def test_expire_refuses_what_makes_no_sense(rest: str, text: str) -> None:
+def test_expire_rejects_invalid_arguments(rest: str, text: str) -> None:
     """redis EXPIRE: options are checked before the number, both before the key."""
     for before in ("SET other v", "SET k v EX 99"):
         assert replies(before, f"EXPIRE k {rest}")[1] == Error(text)
 
 
-def test_expiry_is_a_moment_too() -> None:
+def test_expiry_can_be_an_absolute_timestamp() -> None:
     """redis EXPIREAT, PEXPIREAT, EXPIRETIME, PEXPIRETIME: the latter rounds to the nearest second."""
     lines = ("SET k v", "EXPIRETIME k", "PEXPIRETIME k", "EXPIRETIME none", "PEXPIRETIME none")
     assert replies(*lines) == [OK, -1, -1, -2, -2]
@@ -79,7 +79,7 @@ def test_expiry_is_a_moment_too() -> None:
 @pytest.mark.parametrize(
     "line", [f"PEXPIREAT k {NOW_MS}", "PEXPIREAT k 0", "EXPIREAT k 1", "EXPIREAT k -9223372036854775"]
 )
-def test_moment_in_the_past_deletes(line: str) -> None:
+def test_timestamp_in_the_past_deletes_the_key(line: str) -> None:
     """redis EXPIREAT: the current time counts as past."""
     assert replies("SET k v", line, "EXISTS k") == [OK, 1, 0]
 
@@ -94,13 +94,13 @@ def test_moment_in_the_past_deletes(line: str) -> None:
         ("PEXPIRE k 9223372036854775807", "pexpire"),
     ],
 )
-def test_time_that_64_bits_do_not_hold_is_refused(line: str, command: str) -> None:
+def test_time_that_overflows_64_bits_is_rejected(line: str, command: str) -> None:
     """redis expireGenericCommand: the error names the command. It does not depend on the key."""
     error = Error(f"ERR invalid expire time in '{command}' command")
     assert replies(line, "SET k v EX 9", line, "TTL k") == [error, OK, error, 9]
 
 
-def test_last_moment_of_all_is_kept() -> None:
+def test_the_largest_timestamp_is_accepted() -> None:
     """redis PEXPIREAT: accepts all 64 bits."""
     lines = ("PEXPIREAT k 9223372036854775807", "PEXPIRETIME k", "EXPIRETIME k", "EXPIREAT k 5 GT")
     assert replies("SET k v", *lines) == [OK, 1, 9223372036854775807, 9223372036854776, 0]

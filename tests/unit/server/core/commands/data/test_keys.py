@@ -38,7 +38,7 @@ def test_touch_counts_as_exists_does() -> None:
     assert replies("MSET a 1 b 2", "TOUCH a a b x", "TOUCH x") == [OK, 3, 0]
 
 
-def test_rename_takes_value_and_expiry_along() -> None:
+def test_rename_keeps_value_and_expiry() -> None:
     """redis RENAME: replaces an existing key, including its expiry."""
     lines = ("SET a 1 EX 5", "RENAME a b", "EXISTS a", "GET b", "TTL b")
     assert replies(*lines) == [OK, OK, 0, b"1", 5]
@@ -52,13 +52,13 @@ def test_rename_to_itself_changes_nothing() -> None:
     assert replies(*lines) == [OK, OK, 0, b"1", 5]
 
 
-def test_renamenx_does_nothing_where_there_is_a_key() -> None:
+def test_renamenx_does_nothing_if_the_destination_exists() -> None:
     """redis RENAMENX"""
     lines = ("MSET a 1 b 2", "RENAMENX a b", "MGET a b", "RENAMENX a c", "MGET a c")
     assert replies(*lines) == [OK, 0, [b"1", b"2"], 1, [None, b"1"]]
 
 
-def test_rename_of_no_key_is_an_error() -> None:
+def test_rename_of_a_missing_key_is_an_error() -> None:
     """redis RENAME, RENAMENX: even if the new name exists."""
     lines = ("SET b 1", "RENAME a b", "RENAME a a", "RENAMENX a b", "GET b")
     assert replies(*lines) == [OK, NO_SUCH_KEY, NO_SUCH_KEY, NO_SUCH_KEY, b"1"]
@@ -90,7 +90,7 @@ def test_encoding_of_a_string_follows_from_the_string(value: bytes, encoding: by
     assert replica.read(b"OBJECT", b"ENCODING", b"appended") == encoding
 
 
-def test_object_of_no_key_is_null() -> None:
+def test_object_of_a_missing_key_is_null() -> None:
     """redis OBJECT"""
     replica = Replica()
     for word in (b"ENCODING", b"REFCOUNT", b"IDLETIME", b"FREQ"):
@@ -130,7 +130,7 @@ def test_idle_time_is_since_the_last_use_on_this_node(use: list[bytes]) -> None:
         assert idle_s(each, 9000) == 1
 
 
-def test_looking_is_no_use() -> None:
+def test_introspection_does_not_reset_the_idle_time() -> None:
     """redis LOOKUP_NOTOUCH: OBJECT, MEMORY USAGE, TYPE, EXISTS and TTL."""
     replica = Replica()
     replica.write(b"SET", b"k", b"v", time_ms=1000)
@@ -140,7 +140,7 @@ def test_looking_is_no_use() -> None:
     assert idle_s(replica, 6000) == 5
 
 
-def test_idle_time_begins_anew_where_it_is_not_known() -> None:
+def test_idle_time_restarts_when_it_is_unknown() -> None:
     """After a restart or an eviction, the node must not return a longer idle time than it has measured."""
     replica = Replica()
     replica.write(b"SET", b"k", b"v", time_ms=1000)

@@ -41,7 +41,7 @@ SHORT_MATCH = [[2, 3], [0, 1]]
         ("LEN IDX", Error("ERR If you want both the length and indexes, please just use IDX.")),
     ],
 )
-def test_lcs_answers_what_was_asked_for(options: str, reply: Reply) -> None:
+def test_lcs_reply_depends_on_the_options(options: str, reply: Reply) -> None:
     """redis LCS, "Examples" """
     assert replies("MSET a ohmytext b mynewtext", f"LCS a b {options}".strip())[1] == reply
 
@@ -62,7 +62,7 @@ def test_a_missing_key_is_an_empty_string(keys: str) -> None:
     assert replies("MSET a text empty ", *lines)[1:] == [b"", 0, {b"matches": [], b"len": 0}]
 
 
-def test_other_types_are_refused_before_the_options() -> None:
+def test_other_types_are_rejected_before_the_options() -> None:
     """redis LCS: the error is not WRONGTYPE."""
     store = MemoryRows()
     store.rows[key_row(0, b"list")] = pack_value(STRING + 1, 0, 1, b"")
@@ -129,9 +129,7 @@ STRINGS = (
 @pytest.mark.sampled
 @pytest.mark.parametrize("chunk_bits", [1, 3, 8, 1 << 16])
 @given(first=STRINGS, second=STRINGS)
-def test_any_two_strings_have_the_matches_of_the_textbook(
-    chunk_bits: int, first: bytes, second: bytes
-) -> None:
+def test_matches_agree_with_the_textbook_algorithm(chunk_bits: int, first: bytes, second: bytes) -> None:
     """redis lcsCommand, with either string as the shorter one, and rows split into chunks anywhere."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(lcs, "_CHUNK_BITS", chunk_bits)
@@ -142,7 +140,7 @@ def test_any_two_strings_have_the_matches_of_the_textbook(
     assert reply == {b"matches": runs(pairs), b"len": len(pairs)}
 
 
-def test_long_work_runs_in_steps_on_the_strings_as_they_were() -> None:
+def test_long_lcs_runs_in_steps_on_a_snapshot() -> None:
     """Long work runs in slices. It uses the strings as they were at the start."""
     replica = Replica()
     replica.write(b"MSET", b"a", b"xyz" * 100, b"b", b"zyx" * 100)

@@ -19,7 +19,7 @@ def test_a_new_leader_detects_a_retry() -> None:
     assert cluster.elect(2).ask("XADD s IDMP p m * a b", "XLEN s") == [*added, 1]
 
 
-def test_messages_expire_and_those_of_silent_producers_are_removed() -> None:
+def test_messages_expire_and_those_of_idle_producers_are_removed() -> None:
     node = single_node()
     node.ask("XADD s * a b", "XCFGSET s IDMP-DURATION 1", *(f"XADD s IDMP p{n} m * a b" for n in range(6)))
     assert info_of(node)[b"pids-tracked"] == 6

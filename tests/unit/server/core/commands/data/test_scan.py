@@ -49,7 +49,7 @@ def test_scan_options(args: list[bytes], reply: Reply) -> None:
     assert replica.read(b"SCAN", *args) == reply
 
 
-def test_keys_gives_what_matches_and_lives() -> None:
+def test_keys_returns_matching_unexpired_keys() -> None:
     """redis KEYS"""
     replica = Replica()
     replica.write(b"MSET", b"one", b"1", b"two", b"2", b"three", b"3")
@@ -72,7 +72,7 @@ def test_a_prefix_or_hash_tag_in_the_pattern_hides_no_matching_key(pattern: byte
     assert replica.read(b"SCAN", b"0", b"MATCH", pattern) == [b"0", matching]
 
 
-def test_long_reads_come_in_slices_of_what_there_was() -> None:
+def test_long_reads_run_in_slices_on_a_snapshot() -> None:
     """Work on many rows runs in slices. SCAN is already divided into steps by the client."""
     replica = Replica()
     replica.write(b"MSET", *[word for number in range(1000) for word in (b"%d" % number, b"v")])
@@ -100,7 +100,7 @@ def test_pattern_is_never_longer_than_the_limit() -> None:
 @pytest.mark.parametrize(
     ("args", "time_ms"), [((b"SCAN", b"0", b"TYPE", b"list", b"COUNT", b"1000"), 50), ((b"KEYS", b"*"), 100)]
 )
-def test_rows_that_are_passed_over_take_their_time_too(args: tuple[bytes, ...], time_ms: int) -> None:
+def test_skipped_rows_count_towards_the_time_slice(args: tuple[bytes, ...], time_ms: int) -> None:
     """Slices also end while keys of other types or expired keys are skipped."""
     replica = Replica()
     words = list(args)
@@ -170,7 +170,7 @@ def test_randomkey_leaves_the_rows_alone_and_may_differ_from_node_to_node() -> N
     assert replica.digest() == other.digest()
 
 
-def test_long_patterns_on_long_keys_take_many_steps_or_are_refused() -> None:
+def test_long_patterns_on_long_keys_take_many_steps_or_are_rejected() -> None:
     """Matching costs the product of both lengths, and one match can't be interrupted."""
     replica, args = Replica(), [b"KEYS", b"*" + b"a" * 1000 + b"*"]
     for number in range(20):

@@ -34,7 +34,7 @@ def test_set_and_get() -> None:
         ("PXAT 1", -2),
     ],
 )
-def test_set_gives_the_expiry_that_was_asked_for(options: str, left_ms: int) -> None:
+def test_set_applies_the_requested_expiry(options: str, left_ms: int) -> None:
     """redis SET: relative times count from the time of the entry."""
     assert replies("SET k v PX 50", f"SET k w {options}".strip(), "PTTL k")[2] == left_ms
 
@@ -52,7 +52,7 @@ def test_set_gives_the_expiry_that_was_asked_for(options: str, left_ms: int) -> 
         ("NX EX 0", INVALID_EXPIRY),
     ],
 )
-def test_set_refuses_what_makes_no_sense_and_changes_nothing(options: str, reply: Error) -> None:
+def test_set_rejects_invalid_arguments_and_changes_nothing(options: str, reply: Error) -> None:
     """redis SET: syntax is checked before numbers, both before conditions."""
     assert replies("SET k v", f"SET k w {options}", "GET k") == [OK, reply, b"v"]
 
@@ -67,7 +67,7 @@ def test_set_refuses_what_makes_no_sense_and_changes_nothing(options: str, reply
         ("XX GET", (None, None), (b"old", b"new")),
     ],
 )
-def test_set_keeps_to_its_conditions(
+def test_set_honors_its_conditions(
     options: str, missing: tuple[Reply, Reply], present: tuple[Reply, Reply]
 ) -> None:
     """redis SET: with GET, the reply is the old value, whether the key was set or not."""
@@ -75,14 +75,14 @@ def test_set_keeps_to_its_conditions(
     assert tuple(replies("SET k old", f"SET k new {options}", "GET k")[1:]) == present
 
 
-def test_several_keys_at_once() -> None:
+def test_mset_and_mget() -> None:
     """redis MSET, MGET: the last value of a repeated key is stored."""
     lines = ("SET a x EX 10", "MSET a 1 b 2 a 3", "MGET a b c a", "TTL a")
     assert replies(*lines) == [OK, OK, [b"3", b"2", None, b"3"], -1]
     assert replies("MSET a 1 b") == [Error("ERR wrong number of arguments for 'mset' command")]
 
 
-def test_setnx_sets_what_is_missing_alone() -> None:
+def test_setnx_sets_only_a_missing_key() -> None:
     """redis SETNX"""
     assert replies("SETNX k v", "SETNX k w", "GET k", "SET d v PXAT 1", "SETNX d w", "GET d") == [
         *(1, 0, b"v"),
@@ -97,7 +97,7 @@ def test_setex_and_psetex_set_value_and_expiry() -> None:
 
 @pytest.mark.parametrize("name", ["setex", "PSETEX"])
 @pytest.mark.parametrize("number", ["0", "-1", "9223372036854775807", "x", "1.5", ""])
-def test_setex_refuses_what_is_no_time_and_changes_nothing(name: str, number: str) -> None:
+def test_setex_rejects_an_invalid_ttl_and_changes_nothing(name: str, number: str) -> None:
     """redis SETEX: the error names the command."""
     refused = Error(f"ERR invalid expire time in '{name.lower()}' command")
     reply = refused if parse_integer(number.encode()) is not None else NOT_AN_INTEGER
@@ -109,7 +109,7 @@ def test_getset_replaces_value_and_expiry() -> None:
     assert replies("GETSET k v", "EXPIRE k 9", "GETSET k w", "GET k", "TTL k") == [None, 1, b"v", b"w", -1]
 
 
-def test_getdel_takes_the_key_away() -> None:
+def test_getdel_deletes_the_key() -> None:
     """redis GETDEL"""
     assert replies("GETDEL k", "SET k v EX 9", "GETDEL k", "EXISTS k", "DBSIZE") == [None, OK, b"v", 0, 0]
 
@@ -129,7 +129,7 @@ def test_getdel_takes_the_key_away() -> None:
         ("EXAT 1800000000", -2),
     ],
 )
-def test_getex_gives_the_expiry_that_was_asked_for(options: str, left_ms: int) -> None:
+def test_getex_applies_the_requested_expiry(options: str, left_ms: int) -> None:
     """redis GETEX: relative times count from the time of the entry.
 
     Without options, the expiry does not change.
@@ -159,7 +159,7 @@ def test_getex_leaves_a_key_without_expiry_as_it_is() -> None:
         ("EX 9223372036854775", INVALID_GETEX_EXPIRY),
     ],
 )
-def test_getex_refuses_what_makes_no_sense_and_changes_nothing(options: str, reply: Error) -> None:
+def test_getex_rejects_invalid_arguments_and_changes_nothing(options: str, reply: Error) -> None:
     """redis GETEX: for a missing key only the syntax is checked."""
     missing = reply if reply is SYNTAX_ERROR else None
     lines = (f"GETEX k {options}", "SET k v EX 9", f"GETEX k {options}", "TTL k")
@@ -173,7 +173,7 @@ def test_msetnx_sets_all_or_nothing() -> None:
     assert replies("MSETNX a 1 b") == [Error("ERR wrong number of arguments for 'msetnx' command")]
 
 
-def test_keys_and_values_are_any_bytes() -> None:
+def test_keys_and_values_are_binary_safe() -> None:
     """redis, "Keys": binary safe, also the empty string."""
     replica = Replica()
     everything = bytes(range(256))
@@ -202,7 +202,7 @@ def test_append_and_strlen() -> None:
         *((each, NOT_AN_INTEGER) for each in ("x 1", "1 x", "1.0 1", " 1", "0 9223372036854775808")),
     ],
 )
-def test_getrange_gives_what_lies_between_both_ends(name: str, places: str, part: Reply) -> None:
+def test_getrange_includes_both_ends(name: str, places: str, part: Reply) -> None:
     """redis GETRANGE, "Examples", and replies of redis-server 7.0."""
     replica = Replica()
     replica.write(b"SET", b"k", b"This is a string")
@@ -226,7 +226,7 @@ def test_setrange_pads_with_zero_bytes() -> None:
     ]
 
 
-def test_setrange_of_nothing_changes_nothing() -> None:
+def test_setrange_with_an_empty_value_changes_nothing() -> None:
     """redis SETRANGE: an empty value creates no key, whatever the offset."""
     assert replies("SETRANGE k 5 ", "EXISTS k", "SET k abc", "SETRANGE k 9223372036854775807 ", "GET k") == [
         *(0, 0),
@@ -244,7 +244,7 @@ def test_setrange_of_nothing_changes_nothing() -> None:
         ("67108864", STRING_TOO_LONG),
     ],
 )
-def test_setrange_refuses_what_makes_no_sense(offset: str, reply: Error) -> None:
+def test_setrange_rejects_invalid_arguments(offset: str, reply: Error) -> None:
     """redis SETRANGE: the offset is checked before the key. Strings are limited to proto-max-bulk-len."""
     assert replies(f"SETRANGE k {offset} v", "EXISTS k", "SET k abc", f"SETRANGE k {offset} v", "GET k") == [
         *(reply, 0),
