@@ -12,7 +12,7 @@ from tests.support.driven.cluster import (
 )
 from tests.support.driven.sessions import ask, open_session
 
-UNDER_WAY = "ERR Background save already in progress"
+IN_PROGRESS = "ERR Background save already in progress"
 
 
 def flushes_of(node: Node) -> int:
@@ -39,7 +39,7 @@ def test_a_save_during_a_flush_is_rejected_or_scheduled() -> None:
     node = single_node()
     node.ask("BGSAVE")
     session = open_session(node)
-    assert list(map(str, node.ask("SAVE", "BGSAVE"))) == [UNDER_WAY, UNDER_WAY]
+    assert list(map(str, node.ask("SAVE", "BGSAVE"))) == [IN_PROGRESS, IN_PROGRESS]
     assert ask(session, "BGSAVE", "SCHEDULE") == Simple("Background saving scheduled")
     assert ask(session, "BGREWRITEAOF") == Simple("Background append only file rewriting scheduled")
     assert flushes_of(node) == 3

@@ -16,7 +16,7 @@ def _reply(client: Client, request: str) -> object:
     return reply
 
 
-def _write_that_one_replica_lacks() -> tuple[Cluster, Client]:
+def _write_missing_on_one_replica() -> tuple[Cluster, Client]:
     cluster = three_nodes()
     cluster.cut |= {(1, 3)}
     client = cluster[1].connect()
@@ -26,7 +26,7 @@ def _write_that_one_replica_lacks() -> tuple[Cluster, Client]:
 
 @pytest.mark.parametrize(("line", "late", "complete"), [("WAIT 2", 1, 2), ("WAITAOF 1 2", [1, 1], [1, 2])])
 def test_wait_ends_at_its_timeout_or_with_enough_replicas(line: str, late: object, complete: object) -> None:
-    cluster, client = _write_that_one_replica_lacks()
+    cluster, client = _write_missing_on_one_replica()
     client.send(f"{line} 100", f"{line} 0")
     cluster.run(80)
     assert client.replies() == []
@@ -38,7 +38,7 @@ def test_wait_ends_at_its_timeout_or_with_enough_replicas(line: str, late: objec
 
 
 def test_nothing_blocks_in_a_transaction() -> None:
-    _, client = _write_that_one_replica_lacks()
+    _, client = _write_missing_on_one_replica()
     assert client.ask("MULTI", "WAIT 2 0", "WAITAOF 1 2 0", "EXEC")[-1] == [1, [1, 1]]
     client.send("WAIT 2 0")
     assert client.replies() == []
@@ -49,7 +49,7 @@ def test_nothing_blocks_in_a_transaction() -> None:
     [("TIMEOUT", b":1\r\n"), ("ERROR", b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n")],
 )
 def test_client_unblock_ends_a_wait(option: str, reply: bytes) -> None:
-    cluster, client = _write_that_one_replica_lacks()
+    cluster, client = _write_missing_on_one_replica()
     client.send("WAIT 2 0", "PING")
     unblock = f"CLIENT UNBLOCK {client.connection.client_id} {option}"
     assert cluster[1].ask(unblock, unblock) == [1, 0]

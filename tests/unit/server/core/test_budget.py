@@ -474,10 +474,10 @@ def test_a_node_takes_only_as_many_connections_as_fit_into_its_memory() -> None:
 @pytest.mark.parametrize("port", ["data", "sentinel"])
 def test_unauthenticated_clients_cannot_exhaust_the_budget(port: str) -> None:
     node = single_node(in_flight_bytes_max=BUDGET_BYTES, requirepass="secret", with_sentinel=True)
-    strangers = [node.connect() if port == "data" else node.connect_sentinel() for _ in range(40)]
-    for stranger in strangers:
-        stranger.send_bytes(b"*10\r\n" + b"$16000\r\n%b\r\n" % bytes(16000) * 9)
-    assert sum(stranger.held_bytes for stranger in strangers) <= BUDGET_BYTES // 6
+    anonymous_clients = [node.connect() if port == "data" else node.connect_sentinel() for _ in range(40)]
+    for anonymous in anonymous_clients:
+        anonymous.send_bytes(b"*10\r\n" + b"$16000\r\n%b\r\n" % bytes(16000) * 9)
+    assert sum(anonymous.held_bytes for anonymous in anonymous_clients) <= BUDGET_BYTES // 6
     assert node.ask("AUTH secret", [b"SET", b"k", VALUE], "GET k") == [b"OK", b"OK", VALUE]
     assert node.clients.context.budget.waiting_count == 0
 

@@ -187,8 +187,8 @@ def test_long_work_runs_in_slices() -> None:
     done: list[int] = []
 
     def work() -> Generator[None, None, Reply]:
-        for piece in range(3):
-            done.append(piece)
+        for step in range(3):
+            done.append(step)
             yield
         return done
 

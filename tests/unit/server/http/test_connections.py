@@ -36,14 +36,14 @@ async def serving() -> AsyncIterator[int]:
         yield node.config.http_port
 
 
-async def statuses(port: int, *pieces: bytes, leaves_early: bool = False) -> list[int]:
+async def statuses(port: int, *fragments: bytes, leaves_early: bool = False) -> list[int]:
     """Send one chunk per loop iteration. Return the status codes received until the connection closes."""
     loop, data = asyncio.get_running_loop(), b""
     with socket.create_connection((LOOPBACK, port)) as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setblocking(False)
-        for piece in pieces:
-            await loop.sock_sendall(sock, piece)
+        for fragment in fragments:
+            await loop.sock_sendall(sock, fragment)
             await asyncio.sleep(0)
         while not (leaves_early and data) and (chunk := await loop.sock_recv(sock, 1 << 16)):
             data += chunk

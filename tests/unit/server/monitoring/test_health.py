@@ -31,7 +31,7 @@ def reports_of(cluster: Cluster) -> list[NodeReport]:
     return [json.decode(node.ask("RAFT INFO JSON")[0], type=NodeReport) for node in running]
 
 
-def gist(status: GroupStatus) -> tuple[str, str, int, list[str]]:
+def summary_of(status: GroupStatus) -> tuple[str, str, int, list[str]]:
     return status.summary, status.health, status.failure_tolerance, status.problems
 
 
@@ -52,14 +52,14 @@ def with_member(report: NodeReport, node_id: int, **changes: Any) -> NodeReport:
 
 def test_full_disks_are_a_failure() -> None:
     cluster = three_nodes()
-    assert gist(assess_group(reports_of(cluster), {})) == (HEALTHY, "ok", 1, [])
+    assert summary_of(assess_group(reports_of(cluster), {})) == (HEALTHY, "ok", 1, [])
     for node in cluster.nodes.values():
         node.disk_usage = replace_field(node.disk_usage, free_bytes=200 << 20)
     cluster.run(1500)
     assert str(cluster[1].ask("SET a 1")[0]).startswith("MISCONF")
     status = assess_group(reports_of(cluster), {})
     problems = [f"node {node_id} is low on disk space" for node_id in (1, 2, 3)]
-    assert gist(status) == ("Read-only: 3/3 voters up", "failed", 0, problems)
+    assert summary_of(status) == ("Read-only: 3/3 voters up", "failed", 0, problems)
     assert (status.is_serving, status.serves_reads) == (False, True)
 
 
@@ -67,7 +67,7 @@ def test_a_cluster_is_not_healthy_while_an_import_makes_it_read_only() -> None:
     cluster = three_nodes()
     cluster[1].ask("RAFT IMPORT BEGIN x dump.rdb")
     status = assess_group(reports_of(cluster), {})
-    assert gist(status) == (
+    assert summary_of(status) == (
         "Read-only: 3/3 voters up",
         "failed",
         1,
@@ -82,7 +82,7 @@ def test_a_running_but_partitioned_voter_adds_no_failure_tolerance() -> None:
     cluster.isolate(3)
     cluster.run(1500)
     problems = ["node 3 is disconnected from the leader"]
-    assert gist(assess_group(reports_of(cluster), {})) == (DEGRADED[0], "degraded", 0, problems)
+    assert summary_of(assess_group(reports_of(cluster), {})) == (DEGRADED[0], "degraded", 0, problems)
     cluster[2].is_stopped = cluster[3].is_stopped = True
     assert assess_group(reports_of(cluster), {}).summary == "Unavailable: no quorum, 1/3 voters up"
 
@@ -97,7 +97,7 @@ def test_a_leader_at_maxclients_has_the_same_health_with_and_without_its_report(
     by_peers = assess_group(reports, {})
     by_client = assess_group(reports[1:], {by_peers.nodes[0].address: "maxclients"})
     problems = ["node 1 has reached maxclients and is rejecting new connections"]
-    assert gist(by_peers) == gist(by_client) == (DEGRADED[1], "degraded", 1, problems)
+    assert summary_of(by_peers) == summary_of(by_client) == (DEGRADED[1], "degraded", 1, problems)
     assert by_peers.nodes[0].state == by_client.nodes[0].state == "leader, at maxclients"
 
 
@@ -116,7 +116,7 @@ def test_a_fault_of_one_follower_degrades_the_cluster(
     healthy: list[NodeReport], changes: dict[str, Any], tolerance: int, mark: str, problem: str
 ) -> None:
     status = assess_group(changed(healthy, {1: {"commit_index": 1}, 3: changes}), {})
-    assert gist(status) == (DEGRADED[tolerance], "degraded", tolerance, [f"node 3 {problem}"])
+    assert summary_of(status) == (DEGRADED[tolerance], "degraded", tolerance, [f"node 3 {problem}"])
     assert status.nodes[2].state == f"follower, {mark}"
 
 
@@ -134,7 +134,7 @@ def test_the_reason_for_an_outage_does_not_depend_on_the_node_that_was_asked(
     healthy: list[NodeReport], changes: dict[int, dict[str, Any]], reason: str
 ) -> None:
     for reports in permutations(changed(healthy, changes)):
-        assert gist(assess_group(reports, {}))[:3] == (
+        assert summary_of(assess_group(reports, {}))[:3] == (
             f"Unavailable: {reason}, 3/3 voters up",
             "failed",
             0,
@@ -154,7 +154,7 @@ def test_the_leader_names_faults_that_the_nodes_do_not_report(healthy: list[Node
     status = assess_group([leader, healthy[1]], {assess_group(healthy, {}).nodes[2].address: "loading"})
     states = ["leader", "follower, INCONSISTENT, clock -5 s", "CORRUPT, loading, snapshot 37%"]
     assert [node.state for node in status.nodes] == states
-    assert gist(status)[:3] == (DEGRADED[0], "degraded", 0)
+    assert summary_of(status)[:3] == (DEGRADED[0], "degraded", 0)
 
 
 def test_a_removed_node_is_shown_as_one() -> None:
@@ -163,7 +163,7 @@ def test_a_removed_node_is_shown_as_one() -> None:
     cluster[1].ask("RAFT REMOVE 3")
     cluster.run(200)
     status = assess_group(reports_of(cluster)[::-1], {})
-    assert gist(status) == (
+    assert summary_of(status) == (
         "Degraded: 2/2 voters up, cannot tolerate any failures",
         "degraded",
         0,
@@ -187,7 +187,7 @@ def test_different_timing_is_only_a_note(healthy: list[NodeReport]) -> None:
         changed(healthy, {2: {"timing": healthy[1].timing | {"election_timeout_ms": 5000}}}), {}
     )
     usual = healthy[0].timing["election_timeout_ms"]
-    assert gist(status) == (HEALTHY, "ok", 1, [])
+    assert summary_of(status) == (HEALTHY, "ok", 1, [])
     assert status.notes == [
         f"election_timeout_ms differs between nodes, which is safe: {usual} on nodes 1 and 3; 5000 on node 2"
     ]

@@ -29,7 +29,7 @@ def sealed(body: bytes | bytearray, version: int = REDIS_7_2) -> bytes:
     return out.finish(version)
 
 
-def bomb(count: int, told_bytes: int = 0) -> bytes:
+def bomb(count: int, declared_bytes: int = 0) -> bytes:
     """Return a compressed string of `264 * count + 1` bytes."""
-    head = struct.pack(">BBIBI", 0xC3, 0x80, 2 + 3 * count, 0x80, told_bytes or 264 * count + 1)
+    head = struct.pack(">BBIBI", 0xC3, 0x80, 2 + 3 * count, 0x80, declared_bytes or 264 * count + 1)
     return head + b"\0x" + b"\xe0\xff\0" * count

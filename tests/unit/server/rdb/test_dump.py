@@ -104,7 +104,7 @@ def test_a_corrupt_compressed_string_is_rejected_or_has_its_stated_size() -> Non
 
 def test_hostile_payloads_are_rejected() -> None:
     replica = Replica(command_bytes_max=1 << 20)
-    for body, complaint in (
+    for body, error_text in (
         (b"\0" + bomb(1, 1 << 31), "string exceeds"),
         (b"\0" + bomb(1000, 10), "Bad data"),
         (b"\0" + bomb(1, 266), "Bad data"),  # shorter than stated
@@ -119,7 +119,7 @@ def test_hostile_payloads_are_rejected() -> None:
         (b"\2\2\1a\1a", "Bad data"),  # a member twice
         (b"\5\1\1a" + b"\xff" * 8, "Bad data"),  # NaN
     ):
-        assert complaint in str(replica.write(b"RESTORE", b"k", b"0", sealed(body)))
+        assert error_text in str(replica.write(b"RESTORE", b"k", b"0", sealed(body)))
     for payload in (b"", b"\1" + sealed(b"\0\0")[1:]):
         assert replica.write(b"RESTORE", b"k", b"0", payload) == Error(
             "ERR DUMP payload version or checksum are wrong"

@@ -59,7 +59,7 @@ def test_a_transaction_sees_its_own_libraries() -> None:
 def test_hostile_libraries_change_nothing() -> None:
     node = single_node(script_ms_max=20)
     _, before = node.ask(COUNTER, "FUNCTION DUMP")
-    for request, complaint in (
+    for request, error_text in (
         (load("while true do end"), "time limit"),
         (load("local s = 'x' while true do s = s .. s end"), "exceeded"),
         (load("for i = 1, 2049 do R('f' .. i, R) end"), "exceed"),
@@ -69,7 +69,7 @@ def test_hostile_libraries_change_nothing() -> None:
         ([b"FUNCTION", b"RESTORE", sealed(before[:-11]), b"FLUSH"], "Bad data"),
         ([b"FUNCTION", b"RESTORE", sealed(b"\xf5" + bomb(1, 1 << 31))], "exceeds"),
     ):
-        assert complaint in str(node.ask(request))
+        assert error_text in str(node.ask(request))
     assert node.ask("FUNCTION DUMP", "FCALL incr 0") == [before, 1]
     endless = load("R('f', function() redis.call('incr', 'a') while true do end end)")
     assert node.ask(endless, "FCALL f 0", "GET a")[-1] == b"1"

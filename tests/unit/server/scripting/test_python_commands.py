@@ -46,8 +46,12 @@ def test_replicas_need_no_module_even_for_nondeterministic_commands(node_id: int
     client = cluster[node_id].connect_standalone()
     (first, _), *_, (stored, (second, popped)) = client.ask("DRAW a", "MULTI", "GET a", "DRAW a", "EXEC")
     assert first == stored != second
-    lacking = cluster[3].connect_standalone()
-    assert texts(lacking.ask("GET a", [b"SISMEMBER", b"pool", popped], "DRAW a")) == [second, 0, UNKNOWN]
+    without_module = cluster[3].connect_standalone()
+    assert texts(without_module.ask("GET a", [b"SISMEMBER", b"pool", popped], "DRAW a")) == [
+        second,
+        0,
+        UNKNOWN,
+    ]
     assert_equal_replicas(cluster)
 
 

@@ -30,11 +30,11 @@ def test_scripts_see_the_writes_before_them(node_id: int) -> None:
 
 def test_only_the_leader_runs_a_script_and_only_once() -> None:
     cluster = three_nodes()
-    begun: dict[int, list[bytes]] = {node_id: [] for node_id in cluster.nodes}
-    for node_id, names in begun.items():
+    started: dict[int, list[bytes]] = {node_id: [] for node_id in cluster.nodes}
+    for node_id, names in started.items():
         cluster[node_id].server.scripts.engine.add_listener(names.append)
     assert cluster[2].connect_standalone().ask(INCR) == [[1]]
-    assert begun == {
+    assert started == {
         1: [b"compiler", sha1(INCR[1], usedforsecurity=False).hexdigest().encode()],
         2: [],
         3: [],

@@ -199,19 +199,19 @@ def test_a_restarted_node_publishes_the_first_leader_that_it_discovers(cluster: 
 
 
 def test_the_channels_of_sentinel_and_of_applications_are_separate(cluster: Cluster) -> None:
-    stranger = cluster[1].connect_sentinel()
+    anonymous = cluster[1].connect_sentinel()
     listener = cluster[1].connect_standalone()
     application = cluster[1].connect_standalone()
-    stranger.ask("PSUBSCRIBE *")
+    anonymous.ask("PSUBSCRIBE *")
     application.ask("CONFIG SET notify-keyspace-events KEA")
     assert application.ask("SET a 1", "PUBLISH +switch-master forged", "PUBSUB NUMPAT") == [b"OK", 0, 0]
     listener.ask("PSUBSCRIBE *")
     assert texts(cluster[1].connect_sentinel(), "PUBLISH news forged")[0].startswith(
         "ERR clients cannot publish"
     )
-    assert stranger.replies() == []
+    assert anonymous.replies() == []
     cluster.elect(2)
-    assert [message[2] for message in stranger.replies()] == [b"+switch-master", b"+slave"]
+    assert [message[2] for message in anonymous.replies()] == [b"+switch-master", b"+slave"]
     assert listener.replies() == []
 
 
@@ -238,25 +238,25 @@ def test_no_command_of_the_port_reaches_the_data(cluster: Cluster) -> None:
 def test_tracking_reveals_neither_keys_nor_clients_of_the_data_ports(cluster: Cluster) -> None:
     node = cluster[1]
     application = node.connect_standalone()
-    stranger = node.connect_sentinel()
-    stranger.ask("HELLO 3")
-    assert stranger.ask("CLIENT TRACKING ON BCAST") == [b"OK"]
+    anonymous = node.connect_sentinel()
+    anonymous.ask("HELLO 3")
+    assert anonymous.ask("CLIENT TRACKING ON BCAST") == [b"OK"]
     application_id, *written = application.ask("CLIENT ID", "SET secret 1", "FLUSHALL")
     assert written == [b"OK", b"OK"]
     cluster.run(10)
-    assert stranger.take() == b""
-    assert texts(stranger, f"CLIENT TRACKING ON BCAST REDIRECT {application_id}") == [
+    assert anonymous.take() == b""
+    assert texts(anonymous, f"CLIENT TRACKING ON BCAST REDIRECT {application_id}") == [
         "ERR The client ID you want redirect to does not exist"
     ]
-    stranger.end()
+    anonymous.end()
     cluster.run(10)
-    assert stranger.is_closed
+    assert anonymous.is_closed
 
 
 def test_an_unauthenticated_client_cannot_exempt_itself_from_eviction(cluster: Cluster) -> None:
-    stranger = cluster[1].connect_sentinel()
-    assert stranger.ask("CLIENT NO-EVICT ON") == [b"OK"]
-    assert b" flags=N " in stranger.ask("CLIENT INFO")[0]
+    anonymous = cluster[1].connect_sentinel()
+    assert anonymous.ask("CLIENT NO-EVICT ON") == [b"OK"]
+    assert b" flags=N " in anonymous.ask("CLIENT INFO")[0]
 
 
 @pytest.mark.slow

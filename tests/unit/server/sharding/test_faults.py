@@ -86,7 +86,7 @@ def test_values_of_every_type_that_change_during_a_migration_equal_twins_that_st
     assert shards.ask(2, "DBSIZE") == shards.ask(1, "DBSIZE")
 
 
-def lead_after_a_snapshot(shards: Shards, cluster: Cluster) -> None:
+def elect_after_a_snapshot(shards: Shards, cluster: Cluster) -> None:
     """Make the isolated node 3 the leader after it catches up from a snapshot."""
     cluster[1].rows.flush()
     cluster[1].engine.retention.drop_all()
@@ -106,7 +106,7 @@ def restart_all(_shards: Shards, cluster: Cluster) -> None:
 @pytest.mark.sampled
 @pytest.mark.parametrize("is_released", [False, True], ids=["copy", "release"])
 @pytest.mark.parametrize("number", [1, 2], ids=["source", "target"])
-@pytest.mark.parametrize("fault", [lead_after_a_snapshot, restart_all])
+@pytest.mark.parametrize("fault", [elect_after_a_snapshot, restart_all])
 def test_a_migration_continues_from_the_stored_rows(
     fault: Callable[[Shards, Cluster], None], number: int, is_released: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -156,11 +156,11 @@ def test_a_script_cannot_rename_across_slots() -> None:
 
 def test_the_guard_of_a_key_that_has_left_fails() -> None:
     shards, _ = moving()
-    newest = shards.leader(1).executor._open_uncommitted()
-    transaction = Transaction([Call(0, [b"SET", b"other", b"1"])], True, (guard_of(newest, b"{t}0"),))
+    uncommitted = shards.leader(1).executor._open_uncommitted()
+    transaction = Transaction([Call(0, [b"SET", b"other", b"1"])], True, (guard_of(uncommitted, b"{t}0"),))
     submit(shards, 1, Release(outgoing(shards)))
     shards.run(10)
-    assert transaction.refusal(newest) is NULL_ARRAY
+    assert transaction.refusal(uncommitted) is NULL_ARRAY
 
 
 def test_the_target_reads_nothing_before_the_last_chunk_is_stored() -> None:

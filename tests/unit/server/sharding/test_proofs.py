@@ -34,7 +34,7 @@ from tests.support.driven.repairs import (
 )
 from tests.support.driven.shards import Gate, Shards, overview_in, texts
 
-OUTDATED = f"is stale: shard 2 has recorded a later migration of slot {SLOT}"
+STALE_REASON = f"is stale: shard 2 has recorded a later migration of slot {SLOT}"
 #: By node: its log and its flushed rows.
 Volumes = dict[int, tuple[Any, ...]]
 
@@ -113,7 +113,7 @@ def test_a_source_from_before_a_migration_stops_and_keeps_its_keys() -> None:
     end_of_moves(shards)
     shards[1].restart(1).shard_links.is_cut = True
     shards.run(2000)
-    assert shards.ask(1, "GET {t}0", "SET other 1", "DBSIZE") == [needs_repair(OUTDATED).text] * 3
+    assert shards.ask(1, "GET {t}0", "SET other 1", "DBSIZE") == [needs_repair(STALE_REASON).text] * 3
     assert any(row.endswith(b"second") for row in shards[1][1].rows.rows.values())
     assert losses(shards) == [f"shard 1 may have accepted split-brain writes to 1 slot: {SLOT}"]
     shards.heal()
@@ -387,10 +387,10 @@ def test_old_nodes_come_back_only_if_their_successor_is_lost() -> None:
 def test_a_new_cluster_that_was_taken_for_a_duplicate_is_repaired_alone_without_a_loss() -> None:
     shards = with_duplicate()
     shards.ask(1, "SET t kept")
-    stranger = shards.table(2)
+    foreign_table = shards.table(2)
     shards.clusters.pop()
-    show(shards, 1, stranger, is_first_down=True)
+    show(shards, 1, foreign_table, is_first_down=True)
     assert (stops(shards), losses(shards)) == (["duplicate"], [])
     take_steps(shards)
-    show(shards, 1, stranger, is_first_down=True)
+    show(shards, 1, foreign_table, is_first_down=True)
     assert shards.ask(1, "GET t") == [b"kept"]

@@ -15,7 +15,7 @@ MOVED_TO_1 = b"-MOVED 15495 127.0.0.1:7001\r\n"
 MOVED_TO_2 = b"-MOVED 15495 127.0.0.1:7002\r\n"
 
 
-def told(node: Node, *requests: str) -> bytes:
+def reply_bytes(node: Node, *requests: str) -> bytes:
     """Return the bytes that a new client receives for a pipeline."""
     client = node.connect()
     client.send(*requests)
@@ -29,7 +29,9 @@ def told(node: Node, *requests: str) -> bytes:
 def test_a_pipeline_takes_effect_in_its_order() -> None:
     """docs/use/guarantees.md: the commands of one connection take effect in order."""
     node = single_node()
-    assert told(node, "SET a 1", "GET a", "INCR a", "INCR a", "GET a", "SET a x", "INCR a", "GET a") == (
+    assert reply_bytes(
+        node, "SET a 1", "GET a", "INCR a", "INCR a", "GET a", "SET a x", "INCR a", "GET a"
+    ) == (
         b"+OK\r\n$1\r\n1\r\n:2\r\n:3\r\n$1\r\n3\r\n+OK\r\n"
         b"-ERR value is not an integer or out of range\r\n$1\r\nx\r\n"
     )
@@ -69,8 +71,8 @@ def test_hello_changes_the_protocol_only_for_later_requests() -> None:
 def test_hello_does_not_reencode_earlier_replies() -> None:
     """redis HELLO: this includes replies that are known but not sent yet."""
     node = single_node()
-    assert told(node, "GET b", "HELLO 3", "GET b", "HELLO 2", "GET b").split(b"%7")[0] == b"$-1\r\n"
-    assert told(node, "GET b", "HELLO 3", "GET b").endswith(b"*0\r\n_\r\n")
+    assert reply_bytes(node, "GET b", "HELLO 3", "GET b", "HELLO 2", "GET b").split(b"%7")[0] == b"$-1\r\n"
+    assert reply_bytes(node, "GET b", "HELLO 3", "GET b").endswith(b"*0\r\n_\r\n")
 
 
 def test_hello_waits_for_a_read_queued_behind_committed_entries() -> None:

@@ -23,7 +23,7 @@ def idle_s(node: Node) -> int:
     return int(idle)
 
 
-def sparing_client(node: Node) -> Client:
+def no_touch_client(node: Node) -> Client:
     """Return a client with NO-TOUCH, on a node whose `k` was set five seconds ago."""
     node.ask("SET k 1")
     client = node.connect()
@@ -46,7 +46,7 @@ def sparing_client(node: Node) -> Client:
 def test_no_touch_reads_do_not_reset_the_idle_time(requests: tuple[str, ...]) -> None:
     """redis CLIENT NO-TOUCH: single and bulk reads, run immediately or after the client's own write."""
     node = single_node()
-    client = sparing_client(node)
+    client = no_touch_client(node)
     client.send(*requests)
     node.cluster.settle()
     assert client.owes_nothing
@@ -56,7 +56,7 @@ def test_no_touch_reads_do_not_reset_the_idle_time(requests: tuple[str, ...]) ->
 def test_touch_resets_the_idle_time_despite_no_touch() -> None:
     """redis CLIENT NO-TOUCH: the TOUCH command still counts."""
     node = single_node()
-    client = sparing_client(node)
+    client = no_touch_client(node)
     client.send("TOUCH k")
     node.cluster.settle()
     assert client.take() == b"+OK\r\n:1\r\n"
@@ -67,7 +67,7 @@ def test_touch_resets_the_idle_time_despite_no_touch() -> None:
 def test_reads_count_again_afterwards(end: str) -> None:
     """redis CLIENT NO-TOUCH OFF and RESET apply from the next request on, also within a pipeline."""
     node = single_node()
-    client = sparing_client(node)
+    client = no_touch_client(node)
     client.send("GET k", end, "CLIENT NO-TOUCH ON", "GET k")
     node.cluster.settle()
     assert idle_s(node) == 5
@@ -79,7 +79,7 @@ def test_reads_count_again_afterwards(end: str) -> None:
 def test_no_touch_applies_to_one_connection() -> None:
     """redis CLIENT NO-TOUCH does not affect other clients. CLIENT LIST shows the flag."""
     node = single_node()
-    client = sparing_client(node)
+    client = no_touch_client(node)
     other = node.connect()
     other.send("GET k")
     node.cluster.settle()
@@ -93,7 +93,7 @@ def test_no_touch_applies_to_one_connection() -> None:
 def test_a_write_counts_whoever_sends_it() -> None:
     """A log entry does not say which client sent a command."""
     node = single_node()
-    client = sparing_client(node)
+    client = no_touch_client(node)
     client.send("APPEND k 1")
     node.cluster.settle()
     assert idle_s(node) == 0
@@ -190,7 +190,7 @@ def test_reset_deauthenticates_the_client() -> None:
 
 
 @pytest.mark.parametrize(
-    ("request_", "garbage", "complaint"),
+    ("request_", "garbage", "error_text"),
     [
         ("PING", b"*x\r\n", b"invalid multibulk length"),
         ("RESET", b"*x\r\n", b"invalid multibulk length"),
@@ -199,14 +199,14 @@ def test_reset_deauthenticates_the_client() -> None:
 )
 @pytest.mark.parametrize("is_cut", [False, True])
 def test_garbage_behind_a_change_of_authentication_is_answered(
-    request_: str, garbage: bytes, complaint: bytes, is_cut: bool
+    request_: str, garbage: bytes, error_text: bytes, is_cut: bool
 ) -> None:
     """redis setProtocolError: a client that gets no answer would wait forever."""
     client = guarded_node().connect()
     first, second = request_bytes("AUTH secret"), request_bytes(request_) + garbage
     for chunk in [first, second] if is_cut else [first + second]:
         client.send_bytes(chunk)
-    assert client.take().endswith(b"\r\n-ERR Protocol error: " + complaint + b"\r\n")
+    assert client.take().endswith(b"\r\n-ERR Protocol error: " + error_text + b"\r\n")
     assert client.is_closed
 
 
@@ -227,7 +227,7 @@ def test_a_password_set_later_is_required_only_of_new_clients() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "complaint"),
+    ("data", "error_text"),
     [
         (b"*11\r\n$4\r\nPING\r\n", b"unauthenticated multibulk length"),
         (b"*2\r\n$4\r\nECHO\r\n$16385\r\n", b"unauthenticated bulk length"),
@@ -235,14 +235,14 @@ def test_a_password_set_later_is_required_only_of_new_clients() -> None:
         (b"*2\r\n$4\r\nECHO\r\n$999999999999\r\n", b"invalid bulk length"),
     ],
 )
-def test_an_unauthenticated_client_cannot_declare_a_large_request(data: bytes, complaint: bytes) -> None:
+def test_an_unauthenticated_client_cannot_declare_a_large_request(data: bytes, error_text: bytes) -> None:
     """redis processMultibulkBuffer, even if the bytes arrive one by one."""
     node = guarded_node()
-    for pieces in ([b"PING\r\n" + data], [bytes([byte]) for byte in b"PING\r\n" + data]):
+    for fragments in ([b"PING\r\n" + data], [bytes([byte]) for byte in b"PING\r\n" + data]):
         client = node.connect()
-        for piece in pieces:
-            client.send_bytes(piece)
-        assert client.take() == NO_AUTH + b"-ERR Protocol error: " + complaint + b"\r\n"
+        for fragment in fragments:
+            client.send_bytes(fragment)
+        assert client.take() == NO_AUTH + b"-ERR Protocol error: " + error_text + b"\r\n"
         assert client.is_closed
 
 

@@ -33,7 +33,7 @@ def compute(cluster: Cluster, nodes: list[Node], ms: int) -> None:
         node.tick()
 
 
-def lose_majority(cluster: Cluster) -> None:
+def lose_quorum(cluster: Cluster) -> None:
     for node_id in cluster.nodes:
         cluster.isolate(node_id)
     cluster.run_until(lambda: all(node.clients.context.is_unavailable for node in cluster.nodes.values()))
@@ -179,7 +179,7 @@ def test_a_node_without_quorum_closes_its_standalone_connections() -> None:
     others = [cluster[1].connect(), cluster[1].connect_like_http()]
     blocked.ask("BLPOP q 0")
     subscriber.ask("SUBSCRIBE news")
-    lose_majority(cluster)
+    lose_quorum(cluster)
     assert [(each.take(), each.is_closed) for each in (idle, blocked, subscriber)] == [(b"", True)] * 3
     assert not any(each.is_closed for each in others)
 
@@ -189,7 +189,7 @@ def test_a_node_without_quorum_closes_its_standalone_connections() -> None:
 def test_a_node_without_quorum_is_loading(node_id: int) -> None:
     """A connection that got -LOADING never runs a data command. Others resume when the node recovers."""
     cluster = three_nodes()
-    lose_majority(cluster)
+    lose_quorum(cluster)
     refused, polling = cluster[node_id].connect_standalone(), cluster[node_id].connect_standalone()
     refused.send(
         "PING", "GET n", "INCR n", SCRIPT, "BLPOP q 0", "WATCH n", "SELECT 0", "MULTI", "INCR n", "EXEC"
@@ -250,7 +250,7 @@ def test_a_connection_that_is_being_closed_pops_nothing() -> None:
     client = cluster[2].connect_standalone()
     client.ask("BLPOP q 0")
     client.socket.close = lambda: None  # type: ignore[method-assign]  # as if it waited for unsent bytes
-    lose_majority(cluster)
+    lose_quorum(cluster)
     cluster.heal()
     cluster.run(3000)
     other = cluster[1].connect_standalone()

@@ -369,20 +369,20 @@ def test_a_write_waits_behind_large_ones_for_longer_than_the_timeout() -> None:
 @pytest.mark.slow
 def test_a_large_write_gets_the_time_that_its_transfer_takes() -> None:
     """request_timeout_ms, and 200 ms for each MB."""
-    for has_majority in (True, False):
+    for has_quorum in (True, False):
         cluster = three_nodes(request_timeout_ms=1000)
         for node_id in (2, 3):
             cluster[node_id].disk.is_slow = True
         client = cluster[1].connect_like_http()
         client.send([b"SET", b"a", bytes(10 << 20)])
         cluster.settle()
-        if not has_majority:
+        if not has_quorum:
             cluster.isolate(1)
         cluster.run(2500)
-        assert client.take().startswith(UNKNOWN) is not has_majority
+        assert client.take().startswith(UNKNOWN) is not has_quorum
         cluster.heal()
         cluster.run(1000)
-        assert client.take() == (b"+OK\r\n" if has_majority else b"")
+        assert client.take() == (b"+OK\r\n" if has_quorum else b"")
 
 
 def test_a_write_that_waited_for_an_election_also_waits_until_the_node_has_caught_up() -> None:

@@ -450,8 +450,8 @@ def test_one_broadcast_compiles_the_patterns_of_few_users(monkeypatch: pytest.Mo
         client.ask(f"HELLO 3 AUTH u{number} x", "CLIENT TRACKING ON BCAST")
     for named_count in 1, 3:
         node.ask("SET a 1")
-        heard = [keys for client in clients for _, keys in client.replies()]
-        assert (heard.count([b"a"]), heard.count(None)) == (named_count, 3 - named_count)
+        received = [keys for client in clients for _, keys in client.replies()]
+        assert (received.count([b"a"]), received.count(None)) == (named_count, 3 - named_count)
 
 
 def test_a_node_that_catches_up_broadcasts_nothing_to_unauthenticated_clients() -> None:

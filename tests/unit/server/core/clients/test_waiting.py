@@ -16,7 +16,7 @@ class Waits:
         self.match_indexes = [5, 7]
         self.blocking = BlockingCommands(self.clock, lambda: self.match_indexes)
         self.looks: dict[int, int] = {}
-        self.told: dict[int, Reply] = {}
+        self.answered: dict[int, Reply] = {}
 
     def add(self, client_id: int, count: int, index: int, *, timeout_ms: int = 0) -> None:
         self.looks[client_id] = 0
@@ -30,7 +30,7 @@ class Waits:
                 self.blocking.unblock(client_id)
 
         def answer(error: Reply) -> None:
-            self.told[client_id] = error or reached_count()
+            self.answered[client_id] = error or reached_count()
 
         self.blocking.add(client_id, timeout_ms, Replicated(count, index), on_check=look, on_end=answer)
 
@@ -48,13 +48,13 @@ def test_clients_are_checked_only_when_replicas_reach_their_index() -> None:
     waits.add(3, 3, 1)
     for _ in range(10):
         waits.tick()
-    assert (waits.looks, waits.told) == ({1: 0, 2: 0, 3: 0}, {})
+    assert (waits.looks, waits.answered) == ({1: 0, 2: 0, 3: 0}, {})
     waits.match_indexes = [7, 7]
     waits.tick()
-    assert (waits.looks, waits.told) == ({1: 1, 2: 0, 3: 0}, {1: 2})
+    assert (waits.looks, waits.answered) == ({1: 1, 2: 0, 3: 0}, {1: 2})
     waits.match_indexes = [9, 9]
     waits.tick()
-    assert (waits.looks, waits.told) == ({1: 1, 2: 1, 3: 0}, {1: 2, 2: 2})
+    assert (waits.looks, waits.answered) == ({1: 1, 2: 1, 3: 0}, {1: 2, 2: 2})
 
 
 def test_clients_get_the_replica_count_at_their_deadlines() -> None:
@@ -64,14 +64,14 @@ def test_clients_get_the_replica_count_at_their_deadlines() -> None:
     waits.add(2, 2, 6, timeout_ms=20)
     waits.add(3, 2, 6)
     waits.tick(20)
-    assert waits.told == {2: 1}
+    assert waits.answered == {2: 1}
     waits.tick(10)
-    assert waits.told == {2: 1, 1: 1}
+    assert waits.answered == {2: 1, 1: 1}
     waits.tick(100_000)
-    assert 3 not in waits.told
+    assert 3 not in waits.answered
     assert waits.blocking.unblock(3)
     assert not waits.blocking.unblock(3)
-    assert waits.told[3] == 1
+    assert waits.answered[3] == 1
 
 
 def test_a_disconnected_client_is_removed() -> None:
@@ -81,7 +81,7 @@ def test_a_disconnected_client_is_removed() -> None:
     waits.blocking.remove(1)
     waits.match_indexes = [9, 9]
     waits.tick(100)
-    assert waits.told == {}
+    assert waits.answered == {}
     assert not any(waits.blocking._needs.values())
 
 

@@ -38,13 +38,13 @@ def test_config_get_shows_every_setting() -> None:
 
 def test_config_set_changes_the_running_configuration() -> None:
     """The listener is called after the new configuration is in place."""
-    told: list[int] = []
+    notified: list[int] = []
     settings = ServerSettings(ServerConfig())
-    settings.watchers.append(lambda config: told.append(config.clients_max))
+    settings.watchers.append(lambda config: notified.append(config.clients_max))
     settings.set("MaxClients", "12")
     assert settings.config.clients_max == 12
     assert settings.shown("maxclients") == "12"
-    assert told == [12]
+    assert notified == [12]
 
 
 def test_config_set_takes_units_and_classes() -> None:

@@ -134,11 +134,11 @@ def test_every_key_can_be_set_by_each_source(setting: Setting) -> None:
         "first_shard": {"shard": "2"},
         **TLS_NEEDS,
     }
-    beside = needs.get(setting.key, {})
+    prerequisites = needs.get(setting.key, {})
     table = {setting.key: Members().parse(text) if setting.key == "members" else value}
-    by_table = config_from(table, {}, beside)
-    by_environment = config_from({}, {setting.environment_name: text}, beside)
-    by_flag = config_from({}, {}, {**beside, setting.key: text})
+    by_table = config_from(table, {}, prerequisites)
+    by_environment = config_from({}, {setting.environment_name: text}, prerequisites)
+    by_flag = config_from({}, {}, {**prerequisites, setting.key: text})
     assert getattr(by_flag, setting.key) == value != setting.default
     assert by_table == by_environment == by_flag
 

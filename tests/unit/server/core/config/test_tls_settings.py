@@ -13,10 +13,10 @@ from raftkv.server.core.config.settings import ServerConfig
 from tests.unit.server.core.config.tls_values import FILES, TLS_NEEDS, TLS_VALUES
 
 
-@pytest.mark.parametrize(("key", "lacking"), [(key, each) for key in TLS_NEEDS for each in TLS_NEEDS[key]])
-def test_a_missing_file_is_named(key: str, lacking: str) -> None:
-    settings: dict[str, Any] = {key: TLS_VALUES[key], **TLS_NEEDS[key], lacking: ""}
-    with pytest.raises(ConfigError, match=f"^{lacking}: must be set, because"):
+@pytest.mark.parametrize(("key", "missing"), [(key, each) for key in TLS_NEEDS for each in TLS_NEEDS[key]])
+def test_a_missing_file_is_named(key: str, missing: str) -> None:
+    settings: dict[str, Any] = {key: TLS_VALUES[key], **TLS_NEEDS[key], missing: ""}
+    with pytest.raises(ConfigError, match=f"^{missing}: must be set, because"):
         ServerConfig(**settings)
 
 

@@ -24,7 +24,7 @@ def subscribed(node: Node, flags: str = "KA") -> Client:
     return client
 
 
-def heard(client: Client) -> list[bytes]:
+def received(client: Client) -> list[bytes]:
     return [message[3] for message in client.replies()]
 
 
@@ -56,7 +56,7 @@ def test_options_choose_the_event(request_text: str, expected: str) -> None:
     node.ask("RPUSH list a b", "ZADD scores 1 a 2 b")
     client = subscribed(node)
     node.ask(request_text)
-    assert heard(client) == expected.encode().split()
+    assert received(client) == expected.encode().split()
 
 
 def test_json_commands_report_their_names_in_the_class_of_modules() -> None:
@@ -65,9 +65,9 @@ def test_json_commands_report_their_names_in_the_class_of_modules() -> None:
     client = subscribed(node, "Kdgn")
     node.ask("JSON.SET a $ [1]", "JSON.MSET a $[0] 2 a $[0] [3]", "JSON.TOGGLE a $", "JSON.ARRPOP a $[0]")
     node.ask("JSON.ARRPOP a $[0]", "JSON.FORGET a")
-    assert heard(client) == b"new json.set json.mset json.mset json.arrpop json.del".split()
+    assert received(client) == b"new json.set json.mset json.mset json.arrpop json.del".split()
     node.ask(f"{SET} KA", "JSON.MERGE a $ 1", f"{SET} Kg$", "JSON.DEL a")
-    assert heard(client) == [b"json.merge"]
+    assert received(client) == [b"json.merge"]
 
 
 def test_the_setting_of_a_follower_reaches_all_nodes_and_lasts_until_it_is_emptied() -> None:
@@ -82,7 +82,7 @@ def test_the_setting_of_a_follower_reaches_all_nodes_and_lasts_until_it_is_empti
     assert [client.ask(GET, "PSUBSCRIBE *")[0][1] for client in clients] == [b"$K"] * 3
     cluster[1].ask("SET a 1", "SET a 2", OFF, "SET a 3")
     cluster.run(100)
-    assert [heard(client) for client in clients] == [[b"set", b"set"]] * 3
+    assert [received(client) for client in clients] == [[b"set", b"set"]] * 3
     assert not cluster[3].executor.is_observed
 
 
@@ -92,7 +92,7 @@ def test_the_setting_takes_effect_in_the_middle_of_an_entry() -> None:
     for request in ("SET a 1", f"{SET} KA", "INCR a", OFF, "DEL a"):
         node.connect().send(request)
     node.ask("PING")
-    assert heard(client) == [b"incrby"]
+    assert received(client) == [b"incrby"]
 
 
 @pytest.mark.parametrize("rest", ["KA timeout x", "K? timeout 7", "Km", "KA nosuch 1", "KA timeout"])
@@ -106,17 +106,17 @@ def test_a_write_is_reported_only_once_it_is_committed() -> None:
     client = subscribed(cluster[1])
     cluster.isolate(1)
     cluster[1].ask("EVAL redis.call('incr','a') 0")
-    assert heard(client) == []
+    assert received(client) == []
     cluster.heal()
     cluster.run(500)
-    assert heard(client) == [b"incrby"]
+    assert received(client) == [b"incrby"]
 
 
 def test_an_undone_transaction_reports_nothing() -> None:
     client = subscribed(node := single_node(command_bytes_max=10_000))
     replies = node.ask("INCR a", "MULTI", "SET a 1", "SETRANGE a 15000 x", "EXEC", "DEL a")
     assert "command-bytes-max" in str(replies[-2])
-    assert heard(client) == [b"incrby", b"del"]
+    assert received(client) == [b"incrby", b"del"]
 
 
 @pytest.mark.parametrize(
@@ -128,14 +128,14 @@ def test_a_key_expires_once_whatever_removes_it(request_: str, then: bytes) -> N
     client = subscribed(cluster[2], "KAn")
     cluster[1].ask("MULTI", "SET a 1 PXAT 1", request_, "EXEC")
     cluster.run(500)
-    assert heard(client) == [b"new", b"set", b"expire", b"expired", *then.split()]
+    assert received(client) == [b"new", b"set", b"expire", b"expired", *then.split()]
 
 
 def test_a_blocked_client_reports_its_pop() -> None:
     client = subscribed(node := single_node())
     node.connect().ask("BRPOP a 0")
     node.ask("LPUSH a 1")
-    assert heard(client) == [b"lpush", b"rpop", b"del"]
+    assert received(client) == [b"lpush", b"rpop", b"del"]
 
 
 def test_events_count_towards_the_limit_of_a_write() -> None:
@@ -159,7 +159,7 @@ def test_a_transaction_reports_its_commands_in_order() -> None:
     client, keys = subscribed(node := single_node()), list(map(str, range(600)))
     requests = f"MSET {' x '.join(keys)} x", "SADD s a", f"DEL {' '.join(keys)}"
     assert node.connect_standalone().ask("MULTI", *requests, "EXEC")[-1] == [b"OK", 1, 600]
-    assert heard(client) == [b"set"] * 600 + [b"sadd"] + [b"del"] * 600
+    assert received(client) == [b"set"] * 600 + [b"sadd"] + [b"del"] * 600
 
 
 @pytest.mark.parametrize(("old", "new", "expected"), [("g", "KA", [b"incrby"]), ("KA", "g", [])])
@@ -173,7 +173,7 @@ def test_a_snapshot_brings_the_setting_but_no_events(old: str, new: str, expecte
     cluster.heal()
     cluster.run(1000)
     assert cluster[2].connect_standalone().ask("INCR a") == [3]
-    assert heard(client) == expected
+    assert received(client) == expected
 
 
 def test_events_are_dropped_while_the_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,7 +185,7 @@ def test_events_are_dropped_while_the_queue_is_full(monkeypatch: pytest.MonkeyPa
             node.executor.on_events([[bytes(60_000), text]])
     assert b"pubsub_dropped_messages:1\r" in node.ask("INFO stats")[0]
     node.ask("SET a 1")
-    assert heard(client) == [b"1", b"2", b"set"]
+    assert received(client) == [b"1", b"2", b"set"]
 
 
 @pytest.mark.parametrize("is_script", [False, True])
@@ -205,10 +205,10 @@ def test_a_message_waits_for_queued_events_until_they_are_late(
         for _ in range(ticks):
             node.tick()
             node.cluster.iterate()
-        texts += heard(client)
+        texts += received(client)
         assert (b"hello" in texts) is has_arrived
     node.cluster.settle()
-    texts += heard(client)
+    texts += received(client)
     assert (len(texts), texts[-1]) == (1001, b"set")
 
 
@@ -223,4 +223,4 @@ def test_script_messages_are_interleaved_with_late_events(monkeypatch: pytest.Mo
         for _ in range(101):
             node.tick()
     node.cluster.settle()
-    assert heard(client) == [b"hello", b"set"] * 3
+    assert received(client) == [b"hello", b"set"] * 3

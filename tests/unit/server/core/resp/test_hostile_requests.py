@@ -58,13 +58,13 @@ def test_malformed_requests_parse_the_same_for_any_chunking(
     whole = read(kind, [data])
     assert not whole[1] or whole[1].startswith("ERR Protocol error: ")
     assert read(kind, [data[place : place + 1] for place in range(len(data))]) == whole
-    pieces: list[bytes] = []
+    fragments: list[bytes] = []
     rest = data
     while rest:
         size = source.randint(1, len(rest))
-        pieces.append(rest[:size])
+        fragments.append(rest[:size])
         rest = rest[size:]
-    assert read(kind, pieces) == whole
+    assert read(kind, fragments) == whole
 
 
 @pytest.mark.slow

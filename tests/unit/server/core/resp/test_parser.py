@@ -178,7 +178,7 @@ def test_http_is_rejected_before_the_commands_in_its_body(first: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    ("garbage", "complaint"),
+    ("garbage", "error_text"),
     [
         (b"*1025\r\n", "invalid multibulk length"),
         (b"*4294967295\r\n", "invalid multibulk length"),
@@ -204,9 +204,9 @@ def test_http_is_rejected_before_the_commands_in_its_body(first: bytes) -> None:
         (b"SET a 'b\r\n", "unbalanced quotes in request"),
     ],
 )
-def test_garbage_gets_the_redis_error(garbage: bytes, complaint: str) -> None:
+def test_garbage_gets_the_redis_error(garbage: bytes, error_text: str) -> None:
     """redis networking.c, setProtocolError."""
-    text = f"ERR Protocol error: {complaint}"
+    text = f"ERR Protocol error: {error_text}"
     good = request(b"SET", b"k", b"v")
     trailing = request(b"GET", b"k")
     assert parse([garbage]) == Outcome([], text)
@@ -218,16 +218,16 @@ def test_garbage_gets_the_redis_error(garbage: bytes, complaint: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "complaint"),
+    ("line", "error_text"),
     [
         (b"*" + b"1" * 200, "too big mbulk count string"),
         (b"*1\r\n$" + b"1" * 200, "too big bulk count string"),
         (b"x" * 201, "too big inline request"),
     ],
 )
-def test_a_line_without_an_end_is_rejected(line: bytes, complaint: str) -> None:
+def test_a_line_without_an_end_is_rejected(line: bytes, error_text: str) -> None:
     """redis networking.c, PROTO_INLINE_MAX_SIZE."""
-    text = f"ERR Protocol error: {complaint}"
+    text = f"ERR Protocol error: {error_text}"
     good = request(b"PING")
     assert parse([good + line]) == Outcome([[b"PING"]], text)
     assert parse([line[at : at + 1] for at in range(len(line))]) == Outcome([], text)

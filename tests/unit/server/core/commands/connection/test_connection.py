@@ -26,7 +26,7 @@ def test_ping_answers_pong_or_the_message() -> None:
 def test_hello_agrees_on_a_protocol() -> None:
     """redis HELLO."""
     session = open_session()
-    greeting = {
+    hello_reply = {
         b"server": b"redis",
         b"version": b"7.4.0",
         b"proto": 2,
@@ -35,10 +35,13 @@ def test_hello_agrees_on_a_protocol() -> None:
         b"role": b"master",
         b"modules": [{b"name": b"ReJSON", b"ver": 20800, b"path": b"", b"args": []}],
     }
-    assert ask(session, "HELLO") == greeting
-    assert ask(session, "hello", "3", "setname", "me", "AUTH", "default", "any") == {**greeting, b"proto": 3}
+    assert ask(session, "HELLO") == hello_reply
+    assert ask(session, "hello", "3", "setname", "me", "AUTH", "default", "any") == {
+        **hello_reply,
+        b"proto": 3,
+    }
     assert (session.protocol, session.name) == (3, b"me")
-    assert ask(session, "HELLO", "2") == greeting
+    assert ask(session, "HELLO", "2") == hello_reply
     assert session.protocol == 2
 
 
