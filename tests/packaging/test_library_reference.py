@@ -33,9 +33,9 @@ WIDTH = 120
 
 #: The sections of the reference: each has a title, a module, and the names to describe.
 SECTIONS = [
-    ("States", replica, "State Table command at"),
+    ("Defining state", replica, "State Table command at"),
     ("Replicas", replica, "Replica ByteReplica StateMachine"),
-    ("Lifecycle and members", replica, "MemberInfo LeaderChanged MembersChanged"),
+    ("Lifecycle and membership", replica, "MemberInfo LeaderChanged MembersChanged"),
     ("Clients and locks", replica, "Client Blocking lock Locks"),
     (
         "Errors",
@@ -60,7 +60,7 @@ def reference_page() -> str:
         blocks.append(f"## {title}")
         if module is not replica:
             blocks.append(f"Import these from `{module.__name__}`.")
-        if title == "Lifecycle and members":
+        if title == "Lifecycle and membership":
             blocks += [*_paragraphs(ClusterMember), *_methods(ClusterMember)]
         for name in names.split():
             blocks += _describe(getattr(module, name))
@@ -190,7 +190,7 @@ def test_examples_of_the_tutorial_work(module: Any, capsys: pytest.CaptureFixtur
             assert [await module.bid(house, "ann", "1", 5) for _ in range(2)] == [5, 5]
             assert await house.read(lambda state: state.bids_count) == 1
             await asyncio.gather(module.wait_for_price(house, 7), module.bid(house, "bob", "1", 7))
-            await module.export_at_the_leader(house)
+            await module.export_on_the_leader(house)
             await module.export_with_a_lock(house)
         assert await module.count() == b"5"
 
