@@ -42,7 +42,7 @@ from raftkv.server.scripting.stored_scripts import is_evictable, mark_used, scri
 _CHECK: Final = b"\x00check"
 
 _JUST_TIMED_OUT: Final = Error(
-    "ERR the script was not run because a script ahead of it in the queue timed out"
+    "ERR the script was not run because a script ahead of it in the queue exceeded its time limit"
 )
 #: Recorded timeouts are cleared this long after the last one, even if the write queue never drains.
 _TIMED_OUT_NS: Final = 5_000_000_000

@@ -175,8 +175,8 @@ def test_the_permissions_of_the_caller_apply_and_replicas_agree_on_rules() -> No
 @pytest.mark.parametrize(
     ("source", "reason"),
     [
-        ("@command()\ndef get(r: Redis): ...", "the command get exists"),
-        ("@command()\ndef draw(r: Redis): ...", "the command draw exists"),
+        ("@command()\ndef get(r: Redis): ...", "command get already exists"),
+        ("@command()\ndef draw(r: Redis): ...", "command draw already exists"),
         ("@command(name='a|b')\ndef f(r: Redis): ...", "must be a letter"),
         ("@command()\nasync def f(r: Redis): ...", "must be a plain function"),
         ("@command()\ndef f(key: Key): ...", "first parameter is a Redis"),
