@@ -101,7 +101,7 @@ def test_commands_page_lists_each_redis_command_once(links: tuple[Link, Link]) -
     expected |= NEW_IN_7_2 | {name for name in NEW_COMMANDS if not name.startswith("raft")}
     expected |= set(" ".join([*REFUSED_COMMANDS, *REFUSED_OPTIONS]).split())
     items = re.findall(
-        r"^\* ((?:`[^`]*`,?\s*)+):\s+\*\*(?:yes|no)", COMMANDS.read_text(encoding="utf-8"), re.M
+        r"^\* ((?:`[^`]*`,?\s*)+):\s+\*\*(?:un)?supported", COMMANDS.read_text(encoding="utf-8"), re.M
     )
     listed = [name.lower().replace(" ", "|") for name in re.findall("`(.*?)`", "".join(items))]
     assert sorted(listed) == sorted(expected)
